@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -49,7 +50,13 @@ def export(
         raise ConfigError(f"--as {kind}: choose {' or '.join(KINDS)}")
     if isinstance(place := locate(where := place_of(snapshots)), Path) and not place.is_dir():
         raise ConfigError(f"{snapshots} is not a folder; give the folder of the run's Snapshots")
-    from thinwire.bucket.reader import NoStoredModel, latest_phase, newest_model, settings_in
+    from thinwire.bucket.reader import (
+        NoStoredModel,
+        lacks_base,
+        latest_phase,
+        newest_model,
+        settings_in,
+    )
     from thinwire.hub import is_hub_state, needs_grpc
     from thinwire.port import open_place
     from thinwire.port.address import SCHEME
@@ -69,12 +76,16 @@ def export(
     if where.startswith(SCHEME) or settings_in(store) is not None:
         if step is not None:
             raise ConfigError(f"--step {step}: a bucket holds the newest model alone; leave it out")
+        from thinwire_cli.join.model_request import request_base, request_model
+        from thinwire_cli.status import open_run
+
+        if lacks_base(store):
+            # The folder of a later optimizer has no heartbeats. The export then warns.
+            with suppress(ConfigError):
+                request_base(open_run(snapshots, key), store)
         try:
             round, model = newest_model(store)
         except NoStoredModel:
-            from thinwire_cli.join.model_request import request_model
-            from thinwire_cli.status import open_run
-
             request_model(open_run(snapshots, key), store)
             round, model = newest_model(store)
         write_model(folder, model, kind, {"round": round})  # type: ignore[arg-type]

@@ -57,7 +57,7 @@ def near(expected: list[float]) -> Any:
 
 
 def test_a_new_format_needs_a_new_sample() -> None:
-    assert (state_dict.FORMAT, content.FORMAT, content.WITHOUT_FROZEN) == (1, 1, 2)
+    assert (state_dict.FORMAT, content.FORMAT, content.LAST_ROUND) == (1, 4, 5)
     runs = [*SAMPLES.glob("*/bucket-*plain/run"), *SAMPLES.glob("*/machines/run")]
     buckets = [read(run, "run.json") for run in runs]
     assert {run.get("format", 1) for run in buckets} == set(range(1, layout.FORMAT + 1))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 import torch
@@ -19,6 +20,7 @@ from torch.utils.data import (
 
 from tests.script.join_jobs import X, Y, enter
 from tests.script.save_jobs import read
+from tests.script.step_scripts import drawn_step
 
 EPOCHS, HELD_OUT = 3, 21
 TRAINING = ("shuffled", "in order", "sampler", "buckets", "stream", "shuffled stream")
@@ -37,6 +39,7 @@ class Parts:
         outer_no_grad: whether `no_grad` surrounds an evaluation's loop, or only its forward pass.
         stops_at: the epoch and the batch before which it is stopped, to resume; None for never.
         saves: the way in which it reads its model after each epoch.
+        draws_steps: whether its steps have closures, mode switches and failed attempts.
     """
 
     training: str
@@ -51,6 +54,7 @@ class Parts:
     folds: int
     stops_at: tuple[int, int] | None
     saves: str
+    draws_steps: bool
 
 
 class Stream(IterableDataset):
@@ -95,6 +99,10 @@ def length(loader):
 
 def draws():
     return torch.rand(()).item(), np.random.random(), random.random()
+
+
+def loss_of(model, rows):
+    return nn.functional.cross_entropy(model(X[rows]), Y[rows])
 
 
 def evaluate(model, loader, outer_no_grad):
@@ -151,10 +159,14 @@ def fold(me, parts):
             if parts.stops_at and not file.exists() and (epoch, number) >= parts.stops_at:
                 state = model.state_dict(), optimizer.state_dict(), torch.get_rng_state()
                 return torch.save((*state, epoch, number, found), file)
-            optimizer.zero_grad()
             noise = draws()
-            nn.functional.cross_entropy(model(X[own]), Y[own]).backward()
-            optimizer.step()
+            if parts.draws_steps:
+                way = random.Random(f"{parts.size} {epoch} {number} {me.rank}")
+                drawn_step(way, model, optimizer, partial(loss_of, model, own))
+            else:
+                optimizer.zero_grad()
+                loss_of(model, own).backward()
+                optimizer.step()
             for name, value in (("rows", own.tolist()), ("pairs", pair.tolist()), ("noise", noise)):
                 seen[name].append(value)
         seen["saved"] = read(parts.saves, model, kept)

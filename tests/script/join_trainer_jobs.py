@@ -142,3 +142,58 @@ def after_an_epoch(me, mode, trainer):
         fitter = pl.Trainer(accelerator="cpu", max_epochs=2, barebones=True, **ranks)
         fitter.fit(module, DataLoader(rows, 8))
     return found[0]
+
+
+class OwnAverage(pl.Callback):
+    """Reads `parameters()`, as the callbacks of many projects do."""
+
+    def on_train_start(self, _, module):
+        self.means = [p.detach().clone() for p in module.parameters()]
+
+    def on_train_batch_end(self, _, module, *__):
+        for mean, p in zip(self.means, module.parameters(), strict=True):
+            mean.lerp_(p.detach(), 0.2)
+
+    def on_train_end(self, _, module):
+        for mean, p in zip(self.means, module.parameters(), strict=True):
+            p.data.copy_(mean)
+
+
+def averages(me, H):
+    """Returns, for each kind of average, the final model, its loss, and the checkpoint's model."""
+    save_jobs.begin(me, "join", H)
+    prefix.in_lightning(pl)
+    callbacks = {
+        "none": pl.Callback(),
+        "EMA": pl.callbacks.EMAWeightAveraging(decay=0.8),
+        "SWA": pl.callbacks.StochasticWeightAveraging(0.01, swa_epoch_start=2),
+        "own": OwnAverage(),
+    }
+    found = {}
+    for name, callback in callbacks.items():
+        module = Model()
+        fitter = pl.Trainer(
+            accelerator="cpu", max_epochs=3, callbacks=[callback], logger=False,
+            enable_progress_bar=False, default_root_dir=me.folder / f"{name}-{me.rank}",
+        )  # fmt: skip
+        fitter.fit(module, DataLoader(DATA, BATCH, shuffle=True))
+        with torch.no_grad():
+            loss = nn.functional.cross_entropy(module.net.eval()(X[:288]), Y[:288]).item()
+        file = torch.load(fitter.checkpoint_callback.best_model_path, weights_only=False)
+        found[name] = saved(module), loss, [t.tolist() for t in file["state_dict"].values()]
+    return found
+
+
+def resumes_from_one_machine(me):
+    """Takes a fixed number of steps, from a checkpoint that it has saved without thinwire."""
+
+    def trainer_of(steps):
+        args = transformers.TrainingArguments(
+            str(me.folder / str(me.rank)), use_cpu=True, max_steps=steps, report_to=[]
+        )
+        return transformers.Trainer(Model(), args, train_dataset=DATA)
+
+    trainer_of(4).train()
+    save_jobs.begin(me, "join", H=None)
+    prefix.in_transformers(transformers.trainer)
+    trainer_of(18).train(resume_from_checkpoint=True)

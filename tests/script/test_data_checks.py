@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 from tests.groups.ways import Run
 from tests.script.data_scripts import OF_DATA
 from tests.script.join_jobs import X, Y, enter, follower, net, step
+from thinwire.errors import ConfigError
 
 pytestmark = pytest.mark.network
 
@@ -92,10 +93,35 @@ def other_orders(me):
     epochs(*made, DataLoader(range(320), 8, sampler=sampler))
 
 
+class Files:
+    """Its noise comes from a global generator, and its weight from one that nobody seeds."""
+
+    def __init__(self, seed):
+        self.rows = random.Random(seed).sample(range(320), 320)
+
+    def __len__(self):
+        return len(self.rows)
+
+    def __getitem__(self, index):
+        return X[self.rows[index]] + torch.randn(32), random.SystemRandom().random()
+
+
+def augments_in_its_own_way(me, seed=0):
+    model, optimizer = started(me)
+    workers = {"num_workers": 1, "multiprocessing_context": "fork"} if me.rank else {}
+    for x, weight in DataLoader(Files(seed), 8, shuffle=True, **workers):
+        (model(x).square().mean(1) * weight).mean().backward()
+        optimizer.step()
+
+
+def files_in_another_order(me):
+    augments_in_its_own_way(me, seed=me.rank)
+
+
 def other_batches_later(me):
     made = started(me)
     for batch in (8, 8 << me.rank):
-        epochs(*made, DataLoader(range(256), batch, shuffle=True))
+        epochs(*made, DataLoader(range(512), batch, shuffle=True))
 
 
 def other_rates(me):
@@ -196,7 +222,7 @@ def to_its_end(me, script):
     [
         (other_sizes, "machine 0 has 320 samples, and machine 1 has 328"),
         (other_orders, "read their data in different orders"),
-        (other_batches_later, "machine 0 has batches of 8, and machine 1 of 16"),
+        (files_in_another_order, "have other content on machine 0 than on machine 1"),
         (other_rates, "the learning rate is 0.01 on machine 0, and 0.011 on machine 1"),
         (other_ends, "machine 1 has finished at step 16"),
         (same_samples_with_noise, "machines [0, 1] train on the same batches"),
@@ -217,7 +243,13 @@ def test_a_mismatch_is_named_once_with_the_way_out(tmp_path, script, words: str)
 
 @pytest.mark.parametrize(
     "script",
-    [sound, equal_first_rollout, logs_its_length_in_the_loop, takes_a_mean_after_its_validation],
+    [
+        sound,
+        augments_in_its_own_way,
+        equal_first_rollout,
+        logs_its_length_in_the_loop,
+        takes_a_mean_after_its_validation,
+    ],
 )
 def test_a_sound_script_gets_no_warning(tmp_path, script) -> None:
     (run := Run("bucket", 2, tmp_path)).values(to_its_end, script=script)
@@ -265,3 +297,70 @@ def test_with_own_data_each_machine_reads_all_in_an_order_of_its_own(tmp_path, s
     assert sorted(first[1]) == sorted(second[1]) == list(range(320))
     assert not {*first[1][:120]} & {*second[1][:120]}
     assert first[2] == second[2] == first[1]
+
+
+def leaves_at_an_error(me, script):
+    try:
+        script(me)
+    except ConfigError as error:
+        return str(error)
+    finally:
+        follower().end(60.0)
+    return ""
+
+
+def test_a_machine_whose_batch_no_longer_fits_its_shard_stops(tmp_path) -> None:
+    run = Run("bucket", 2, tmp_path)
+    first, second = run.values(leaves_at_an_error, script=other_batches_later)
+    assert not first
+    assert run.logs[0].count("machine 0 has batches of 8, and machine 1 of 16") == 1
+    assert re.search("machine 1 has batches of 16, and machine 0 of 8.*--own-data", second)
+
+
+class IgnoresItsIndex:
+    def __init__(self):
+        self.rng = random.Random(0)
+
+    def __len__(self):
+        return 640
+
+    def __getitem__(self, _):
+        return self.rng.randrange(len(X))
+
+
+def same_batches_of_a_loader(me):
+    epochs(*started(me), DataLoader(IgnoresItsIndex(), 8, shuffle=True))
+
+
+def same_batches_of_a_list(me):
+    epochs(*started(me), torch.arange(640).split(8))
+
+
+@pytest.mark.parametrize("script", [same_batches_of_a_loader, same_batches_of_a_list])
+def test_machines_with_the_very_same_batches_stop(tmp_path, script) -> None:
+    for error in Run("bucket", 2, tmp_path).values(leaves_at_an_error, script=script):
+        assert re.search(r"machines \[0, 1\] train on the same batches.*--own-data", error)
+
+
+class Repeating(IterableDataset):
+    def __iter__(self):
+        return (row for low in range(0, 96, 8) for _ in range(3) for row in range(low, low + 8))
+
+
+def repeats_its_batches(me):
+    return epochs(*started(me), DataLoader(Repeating(), 8))
+
+
+def test_the_batches_that_a_stream_repeats_stay_on_one_machine(tmp_path) -> None:
+    first, second = Run("bucket", 2, tmp_path).values(to_its_end, script=repeats_its_batches)
+    assert sorted(first + second) == sorted(Repeating())
+    assert not {*first} & {*second}
+
+
+def has_a_short_batch(me):
+    epochs(*started(me), DataLoader(range(315), 8, shuffle=True))
+
+
+def test_a_short_batch_counts_its_own_samples(tmp_path) -> None:
+    (run := Run("bucket", 2, tmp_path)).values(to_its_end, script=has_a_short_batch)
+    assert "have trained on 315 samples, 1 times the 315" in run.logs[0]

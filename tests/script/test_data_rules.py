@@ -38,6 +38,7 @@ def drawn_parts(seed: int) -> Parts:
         if stops and seed % 2
         else (1, 0) * stops or None,
         saves=list(WAYS)[seed % len(WAYS)],
+        draws_steps=seed % 5 in (1, 3),
     )
 
 

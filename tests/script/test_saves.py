@@ -52,6 +52,25 @@ def test_a_trainers_epoch_ends_with_one_complete_model(tmp_path, mode, trainer) 
     assert "eps is 1e-08 and 2e-08" in run.logs[0]
 
 
+@pytest.mark.in_ci("overlapped")
+@pytest.mark.parametrize("H", [8, jobs.LATE], ids=["blocking", "overlapped"])
+def test_lightning_ends_with_one_average_of_any_kind(tmp_path, H) -> None:
+    job = Job("tests.script.join_trainer_jobs", "averages")
+    first, second = run_in("join", tmp_path).values(job, H=H)
+    for kind in ("EMA", "SWA", "own"):
+        assert first[kind][0] == second[kind][0] != first["none"][0], kind
+        assert first[kind][1] < 0.8, kind  # A guess has 1.6.
+        assert first[kind][2] == second[kind][2], kind
+
+
+def test_a_trainer_is_told_what_sharding_does_to_its_count_of_steps(tmp_path) -> None:
+    job = Job("tests.script.join_trainer_jobs", "resumes_from_one_machine")
+    (run := run_in("join", tmp_path)).values(job)
+    assert "the trainer resumes at step 4 from a checkpoint that was not" in run.logs[0]
+    assert "as by max_steps, and each machine takes all 18" in run.logs[0]
+    assert "one machine alone would take" not in run.logs[0]
+
+
 @both_modes
 def test_short_epochs_cost_no_round_and_still_show_one_model(tmp_path, mode) -> None:
     first, second = (run := run_in(mode, tmp_path)).values(jobs.short_epochs, mode=mode)
@@ -83,6 +102,7 @@ def test_the_last_line_compares_the_files(tmp_path, mode, kind, words) -> None:
     assert ("[different-saves]" in log) == (kind != "settings")
     assert ("weight_decay is 0 and 0.1" in log) == (kind == "settings")
     assert ("have chosen different epochs" in log) == ((mode, kind) == ("join", "best"))
+    assert ("% of their norm" in log) == (kind != "settings")
 
 
 @both_modes

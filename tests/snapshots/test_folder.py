@@ -316,7 +316,7 @@ def test_a_snapshot_of_another_version_is_refused(tmp_path: Path, monkeypatch) -
     monkeypatch.setattr("thinwire.snapshots.content.FORMAT", 99)
     kept(tmp_path).steps(2).close()
     monkeypatch.undo()
-    with pytest.raises(tw.ConfigError, match=r"in format 99, by thinwire .* reads formats 1 to 3"):
+    with pytest.raises(tw.ConfigError, match=r"in format 99, by thinwire .* reads formats 1 to 5"):
         kept(tmp_path)
 
 

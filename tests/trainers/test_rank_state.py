@@ -14,7 +14,7 @@ from thinwire.huggingface import last_checkpoint
 from thinwire.replica.summary import Summary
 from thinwire.trainers.attach import Attached
 from thinwire.trainers.huggingface.checkpoints import OwnFiles
-from thinwire.trainers.rank_state import resume_rounds, write_own_state
+from thinwire.trainers.rank_state import read_state, resume_rounds, write_own_state
 
 
 def attached() -> Attached:
@@ -71,7 +71,7 @@ def test_a_checkpoint_of_other_ranks_keeps_its_round(tmp_path: Path, caplog) -> 
     file, rounds = tmp_path / "thinwire-5.pt", attached()
     rounds.sync()
     write_own_state(file, rounds)
-    state = torch.load(file)
+    state = read_state(file)
     state["settings"]["N"], state["rank"] = 8, 5
     torch.save(state, file)
     again = attached()
@@ -84,7 +84,7 @@ def test_a_checkpoint_of_other_ranks_keeps_its_round(tmp_path: Path, caplog) -> 
 def test_other_settings_are_an_error_with_the_way_out(tmp_path: Path) -> None:
     file = tmp_path / "thinwire-0.pt"
     write_own_state(file, attached())
-    state = torch.load(file)
+    state = read_state(file)
     state["settings"]["H"] = 3
     torch.save(state, file)
     with pytest.raises(tw.ConfigError, match=r"remove the thinwire-\*.pt files"):

@@ -10,14 +10,15 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.base import host, piecewise
+from thinwire.base import host, piecewise, tensor_file
+from thinwire.base.flat import unwrapped_name
 from thinwire.base.host import Bytes
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine, get
 from thinwire.bucket.chunks import INDEX_PREFIX, CheckpointIndex, ModelCopy, long_vectors
 from thinwire.bucket.large import create_in_pieces, get_whole
 from thinwire.bucket.layout import FROZEN, OF_A_ROUND, WITH_NOTES, fingerprint, numbers
-from thinwire.bucket.opening import Run, write_settings
+from thinwire.bucket.opening import Run, frozen_in, write_settings
 from thinwire.bucket.statistics import PostedStatistics
 from thinwire.bucket.whole_model import WholeModel
 from thinwire.errors import FrameError
@@ -38,6 +39,10 @@ MIN_FROZEN_BUFFER_ENTRIES = 4096
 """A buffer of at least this size is stored with the frozen parameters, until it changes."""
 MAX_BUFFER_BYTES_EVERY_ROUND = 1 << 20
 """Buffers that change are stored in every round if together they are at most this large."""
+MIN_BASE_BYTES = 1 << 16
+MIN_BASE_SHARE = 0.1
+"""Frozen tensors are a base if they have so many bytes, and this share of a model checkpoint's.
+Less, such as a table of positions, is stored with the model."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -113,6 +118,7 @@ class Checkpoints:
 
     Attributes:
         damaged: the rounds of the model checkpoints that could not be read.
+        has_base: whether the frozen tensors are stored only on request, as in join mode.
     """
 
     def __init__(self, whole: WholeModel, run: Run, statistics: PostedStatistics) -> None:
@@ -126,7 +132,14 @@ class Checkpoints:
         shards = _named_parameters(worker)
         self._shards = shards if any(is_sharded(p) for _, p in shards) else None
         untrained = self._untrained_tensors(worker)
-        self._initial_checksums = {name: _checksum(t) for name, t in untrained.items()}
+        least = max(MIN_BASE_BYTES, MIN_BASE_SHARE * 4 * worker.whole_spans.d)
+        self.has_base = bool(run.get("notes")) and self.frozen_bytes(worker) > least
+        # To follow a base's changes would read all of it from its GPU, again and again.
+        self._initial = {
+            name: (t.dtype, _checksum(t))
+            for name, t in untrained.items()
+            if not (self.has_base and isinstance(t, nn.Parameter))
+        }
         self._changed: set[str] = set()
 
     def newest(self, after: int) -> StoreCoroutine[StoredCheckpoint | None]:
@@ -193,6 +206,17 @@ class Checkpoints:
         frozen = {name: t for name, t in self._untrained_tensors(worker).items() if _is_frozen(t)}
         return self._whole.with_whole_shards(frozen) if frozen else {}
 
+    def frozen_as_in_run(self, worker: Worker) -> tuple[dict[str, Tensor], bool]:
+        """Returns those of `frozen` that are here in the run's dtype, and whether all are."""
+        dtypes = {name: f"torch.{each.dtype}" for name, each in frozen_in(self._run).items()}
+        frozen = self.frozen(worker)
+        held = {
+            name: t
+            for name, t in frozen.items()
+            if not t.is_meta and dtypes.get(unwrapped_name(name), str(t.dtype)) == str(t.dtype)
+        }
+        return held, len(held) == len(frozen)
+
     def with_statistics(self, found: StoredCheckpoint) -> StoredCheckpoint:
         """Returns a checkpoint whose state has the running statistics of its frame."""
         buffers = self._statistics.of_state(found.statistics, found.round)
@@ -238,9 +262,12 @@ class Checkpoints:
 
     def _track_changes(self, tensors: dict[str, Tensor]) -> None:
         """Records which of these tensors have changed since the worker joined."""
-        unchanged = tensors.keys() - self._changed
-        for name in unchanged:
-            if _checksum(tensors[name]) != self._initial_checksums.get(name):
+        for name in tensors.keys() - self._changed:
+            tensor = tensors[name]
+            dtype, checksum = self._initial.get(name, (None, None))
+            # A script may cast its base, or merge its adapters into a new one, before it saves.
+            is_followed = tensor.dtype == dtype or not _is_frozen(tensor)
+            if is_followed and _checksum(tensor) != checksum:
                 self._changed.add(name)
 
     def _create_rest(self, worker: Worker) -> Create:
@@ -344,5 +371,5 @@ def _to_host(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
 
 def _serialize(content: dict[str, Any]) -> memoryview:
     file = io.BytesIO()
-    torch.save(content, file)
+    tensor_file.save(content, file)
     return file.getbuffer()

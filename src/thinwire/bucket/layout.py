@@ -16,7 +16,7 @@
 
 The format of a new run depends on the features that it needs:
 
-- Format 9 is used under `thinwire run --join`. Each update's object ends with round metadata
+- Format 10 is used under `thinwire run --join`. Each update's object ends with round metadata
   (metadata.py). `machines/` holds each machine's heartbeat, its ranks and batches, and the plans
   for the ratio of the machines' steps. Checkpoints and frozen tensors are stored in chunks
   (chunks.py), and a run need not have any: `wants/` holds the requests for them, and `start` the
@@ -30,7 +30,11 @@ The format of a new run depends on the features that it needs:
 
 Workers also add statistics, and updates in parts, to a run of an earlier format.
 
-Earlier releases wrote other formats in join mode. Format 8 has no `links/`, and no stage limits the
+`rest/` and `frozen/tensors` are tensor files (base/tensor_file.py); releases before format 10 wrote
+archives of `torch.save` there, in runs of any format.
+
+Earlier releases wrote other formats in join mode. Format 9 has no fingerprints of frozen tensors.
+Format 8 has no `links/`, and no stage limits the
 density; today's machines add both to such a run. Format 7 always has `state/0`, and stores models
 and updates whole; today's machines add chunks to such a run. Format 6 has an older heartbeat in
 place of `machines/records`, and no plans. In format 5 the round metadata does not describe the
@@ -53,7 +57,7 @@ from isal.isal_zlib import crc32
 from thinwire.errors import ConfigError
 from thinwire.wire.frame import HEADER
 
-FORMAT = 9
+FORMAT = 10
 WITH_CHUNKS = 8
 WITH_PARTS = 5
 WITH_NOTES = 4

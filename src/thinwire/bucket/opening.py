@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from typing import Any
+from typing import Any, NamedTuple
 
 from thinwire.base.backoff import doubling
 from thinwire.base.log import for_own_code
@@ -159,9 +159,9 @@ def compare(run: Run, own: Run, place: str) -> None:
         {**r, "thinwire": r["thinwire"].removesuffix(MARK), "tensors": unwrapped(r["tensors"])}
         for r in (run, own)
     )
-    if _is_of_join_mode(run):  # A machine receives the frozen tensors in which it differs.
+    if _is_of_join_mode(run):  # script/joined/model/frozen.py compares the frozen tensors.
         for side in (theirs, ours):
-            side["tensors"] = [t[:4] if t[3] == "frozen" else t for t in side["tensors"]]
+            side["tensors"] = [t for t in side["tensors"] if t[3] != "frozen"]
     if (found := difference(theirs, ours, 1)) is not None:
         found = found.removeprefix("rank 1 differs from rank 0 ")
         raise ConfigError(
@@ -178,9 +178,18 @@ def compare(run: Run, own: Run, place: str) -> None:
     note_releases(ours, {f"the run in {place}": theirs})
 
 
-def frozen_checksums(run: Run) -> list[int]:
-    """Returns the CRC-32 of each frozen parameter, in the order of `Worker.frozen`."""
-    return [int(tensor[4], 16) for tensor in run["tensors"] if tensor[3] == "frozen"]
+class FrozenTensor(NamedTuple):
+    """A frozen parameter as a run's settings describe it; `checksum` is its CRC-32."""
+
+    shape: str
+    dtype: str
+    checksum: int
+
+
+def frozen_in(run: Run) -> dict[str, FrozenTensor]:
+    """Returns those of `Worker.frozen`, in its order, by their names without wrappers."""
+    frozen = (t for t in unwrapped(run["tensors"]) if t[3] == "frozen")
+    return {t[0]: FrozenTensor(t[1], t[2], int(t[4], 16)) for t in frozen}
 
 
 def _is_of_join_mode(run: Run) -> bool:

@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import io
 import json
-import pickle
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
-from zipfile import BadZipFile, ZipFile
 
 import torch
 from torch import Tensor
 
 from thinwire.algorithm.one_round import Exchanged, RoundState
-from thinwire.base import host, piecewise
+from thinwire.base import host, piecewise, tensor_file
 from thinwire.base.flat import Difference, Spans, as_dtype, unwrapped_name
 from thinwire.base.host import Bytes
 from thinwire.base.rng import Key
@@ -45,7 +43,7 @@ from thinwire.bucket.opening import Run, find_run
 from thinwire.errors import ConfigError, FrameError
 from thinwire.exchange import RoundContext
 from thinwire.exchange.partial_gather import outcome_of_listed
-from thinwire.replica.model_files import Exported
+from thinwire.replica.model_files import NOTES, Exported
 from thinwire.runtime.catch_up import StateTransfer
 from thinwire.wire.statistics import split_statistics
 
@@ -138,6 +136,22 @@ def newest_model(store: Store) -> tuple[int, Exported]:
         ConfigError: there is no run, or an object is lost without which there is no model.
     """
     return Driver(store, STORE_TIMEOUT).drive(_newest_model(str(store)))
+
+
+def lacks_base(store: Store) -> bool:
+    """Returns whether an export needs frozen tensors that joined machines store only on request."""
+    return Driver(store, STORE_TIMEOUT).drive(_lacks_base(str(store)))
+
+
+def _lacks_base(place: str) -> StoreCoroutine[bool]:
+    run = yield from find_run(place)
+    rests = numbers((yield Names("rest")))
+    if not (run and run.get("notes") and rests) or {"list", "tensors"} & {*(yield Names("frozen"))}:
+        return False
+    rest = _deserialize((yield from get(f"rest/{rests[-1]}"))) or {}
+    # peft loads its adapters into a base that the user has.
+    notes = json.loads(rest.get("files", {}).get(NOTES, "{}"))
+    return bool(rest.get("frozen")) and not any(notes.get("adapters", {}).values())
 
 
 def _find_run_and_checkpoints(place: str) -> StoreCoroutine[tuple[Run, list[int]]]:
@@ -259,8 +273,8 @@ def _with_frozen_in_pieces(place: str, rest: dict[str, Any]) -> StoreCoroutine[d
                 frozen |= {unwrapped_name(name): tensor for name in entry["names"]}
     if lost := [name for name in rest["frozen"] if unwrapped_name(name) not in frozen]:
         raise ConfigError(
-            f"{place}: the frozen tensor {lost[0]!r} is missing or damaged. Remove frozen/; a "
-            "machine that starts stores it again"
+            f"{place}: the frozen tensor {lost[0]!r} is missing or damaged. Remove frozen/, and "
+            "export again while a machine trains"
         )
     rest["rest"] |= {name: frozen[unwrapped_name(name)] for name in rest["frozen"]}
     return rest
@@ -277,22 +291,15 @@ def _cached_checkpoint(like: StateTransfer, run: int) -> StoredCheckpoint | None
 
 
 def _deserialize(data: Bytes | None) -> dict[str, Any] | None:
-    """Returns what `torch.save` wrote; None if it is missing or damaged."""
-    file = io.BytesIO(data or b"")
+    """Returns the content of a tensor file; None if it is missing or damaged."""
     try:
-        # torch does not compare the checksums of its own archive.
-        with ZipFile(file) as archive:
-            if archive.testzip() is not None:
-                return None
-    except BadZipFile:
-        return None
-    file.seek(0)
-    try:
-        return dict(torch.load(file, map_location="cpu", weights_only=True))
-    except pickle.UnpicklingError as error:
+        return dict(tensor_file.load(io.BytesIO(data or b"")))
+    except tensor_file.UnknownClass as error:
         raise ConfigError(
             f"the model holds tensors of a class that cannot be read: {error}"
         ) from None
+    except ValueError:
+        return None
 
 
 def _replay(

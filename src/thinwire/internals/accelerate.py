@@ -1,7 +1,9 @@
-"""The private names of Accelerate that thinwire uses: the lists of what an Accelerator holds."""
+"""The private names of Accelerate that thinwire uses: what it holds, and what it has offloaded."""
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 from thinwire.internals import Library
@@ -33,6 +35,17 @@ def check_lists(accelerator: Any) -> None:
     """Raises a ConfigError if a list is missing: before training, and not at its first save."""
     for held in (optimizers, loaders, schedulers, registered_objects):
         held(accelerator)
+
+
+def offloaded(model: Any) -> Iterator[tuple[Any, Callable[[], Any]]]:
+    """Yields each parameter that it keeps on the meta device, with a function that loads it."""
+    for module in model.modules():
+        outer = vars(module).get("_hf_hook")
+        for hook in getattr(outer, "hooks", (outer,)):
+            if (weights := getattr(hook, "weights_map", None)) is not None:
+                for name, p in module.named_parameters(recurse=hook.place_submodules):
+                    if p.is_meta:
+                        yield p, partial(weights.__getitem__, name)
 
 
 def _list(accelerator: Any, name: str, purpose: str) -> list[Any]:

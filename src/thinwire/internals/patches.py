@@ -107,6 +107,11 @@ PATCHES = {
             "script.libraries.lightning:_patch_loops",
         ),
         Patch(
+            "`optimizer_step` and `on_train_end` of Lightning's strategy",
+            "end with one average of the weights",
+            "script.libraries.lightning:on_train_start script.libraries.lightning:on_train_end",
+        ),
+        Patch(
             "the script's handlers of signals to stop",
             "tell a preempted machine from a finished one",
             "script.joined.reporter:_wrap_signal_handlers",

@@ -701,6 +701,23 @@ def count_batches(new_count: Callable[[int], Any], fetch: Callable[..., Any]) ->
     iterator.__next__ = take_counted
 
 
+def sparse_parts(tensor: Tensor) -> list[Tensor]:
+    """Returns the indices and the values of a sparse tensor, without coalescing it."""
+    if tensor.layout == torch.sparse_coo:
+        return [tensor._indices(), tensor._values()]
+    if tensor.layout in (torch.sparse_csr, torch.sparse_bsr):
+        return [tensor.crow_indices(), tensor.col_indices(), tensor.values()]
+    return [tensor.ccol_indices(), tensor.row_indices(), tensor.values()]
+
+
+def device_for_objects(group: Any) -> torch.device:
+    """Returns the device on which torch's collectives of objects would run in a group."""
+    c10d = import_module("torch.distributed.distributed_c10d")
+    find = getattr(c10d, "_get_object_coll_device", None)
+    find = find or TORCH.need(c10d, "_get_pg_default_device", "compare the ranks' settings")
+    return torch.device(find(group))
+
+
 def cloned(batch: Any) -> Any:
     """Returns a batch with copies of its tensors."""
     return import_module("torch.utils._pytree").tree_map_only(Tensor, Tensor.clone, batch)

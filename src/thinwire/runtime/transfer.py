@@ -15,7 +15,7 @@ from typing import IO, Any
 import torch
 from torch import Tensor
 
-from thinwire.base import host
+from thinwire.base import host, tensor_file
 from thinwire.base.files import ReadAt
 from thinwire.errors import FrameError
 from thinwire.exchange.chain import stream
@@ -152,15 +152,14 @@ def send_state(state: Any, chain: Sequence[int], rank: int, run: int) -> CommCor
 
     file, sizes = io.BytesIO(), host.ints([0])
     if rank == chain[0]:
-        torch.save(mapped(state, outline), file)
+        tensor_file.save(mapped(state, outline), file)
         sizes = host.ints([file.tell()])
     trouble = yield from send_tensors([sizes], chain, rank, run)
     if trouble is None:
         read, write = reader_of(file), lambda _, data: file.write(data)
         trouble = yield from stream(int(sizes), chain, rank, run, read, write)
     if trouble is None and rank != chain[0]:
-        file.seek(0)
-        state = mapped(torch.load(file, weights_only=True), filled)
+        state = mapped(tensor_file.load(file), filled)
     trouble = trouble or (yield from send_tensors(tensors, chain, rank, run))
     if trouble is not None:
         raise FrameError(f"the state of rank {chain[0]} did not arrive: {trouble}") from trouble

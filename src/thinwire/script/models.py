@@ -39,17 +39,7 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
             # After an evaluation the module holds unsharded weights in place of the optimizer's
             # shards. A step with a closure, as in Lightning, begins before the next forward pass.
             module.reshard()
-    # Search the heap, since forward hooks would miss models: compiled code hides its calls, and
-    # Lightning never calls the root module.
-    modules = [m for m in objects_of(nn.Module, params[0]) if _is_initialized(m)]
-    # Leave out the containers that thinwire has created itself.
-    own_lists = {id(m.module) for m in modules if isinstance(m, Part) and len(m.wrapped) > 1}
-    modules = [
-        m
-        for m in modules
-        if not (isinstance(m, Part | Mirror | LooseParameters) or id(m) in own_lists)
-    ]
-    child_ids = {id(child) for m in modules for child in own_modules(m).values()}
+    modules = modules_of_script(params[0])
     indices = {id(p): index for index, p in enumerate(params)}
 
     def trained_indices(module: nn.Module) -> set[int]:
@@ -67,7 +57,7 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
     wrappers: list[nn.Module] = [
         m for m in modules if isinstance(m, Wrapper) and trained_indices(m)
     ]
-    candidates = wrappers if wrappers else [m for m in modules if id(m) not in child_ids]
+    candidates = wrappers if wrappers else outermost(modules)
     roots = [(trained_indices(m), m) for m in candidates]
     # Cover the parameters greedily, starting with the module that holds the most.
     by_first_index: dict[int, nn.Module] = {}
@@ -86,6 +76,26 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
         if index not in covered and isinstance(p, nn.Parameter) and p.requires_grad
     ]
     return [*models, LooseParameters(loose)] if loose else models
+
+
+def modules_of_script(made_after: object) -> list[nn.Module]:
+    """Returns all modules of the script; `made_after` is as for `objects_of`."""
+    # Search the heap, since forward hooks would miss models: compiled code hides its calls, and
+    # Lightning never calls the root module.
+    modules = [m for m in objects_of(nn.Module, made_after) if _is_initialized(m)]
+    # Leave out the containers that thinwire has created itself.
+    own_lists = {id(m.module) for m in modules if isinstance(m, Part) and len(m.wrapped) > 1}
+    return [
+        m
+        for m in modules
+        if not (isinstance(m, Part | Mirror | LooseParameters) or id(m) in own_lists)
+    ]
+
+
+def outermost(modules: list[nn.Module]) -> list[nn.Module]:
+    """Returns the modules that are no part of another one."""
+    child_ids = {id(child) for m in modules for child in own_modules(m).values()}
+    return [m for m in modules if id(m) not in child_ids]
 
 
 def _is_initialized(module: nn.Module) -> bool:

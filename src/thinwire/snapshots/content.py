@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from thinwire.base import host
+from thinwire.base import host, tensor_file
 from thinwire.base.files import Content
 from thinwire.base.flat import unwrapped_name
 from thinwire.errors import ConfigError, SnapshotError
@@ -40,11 +40,12 @@ from thinwire.version import __version__
 
 State = dict[str, Any]
 
-FORMAT = 1
-WITHOUT_FROZEN = 2
-"""The format of a snapshot that leaves frozen weights out; see frozen.py."""
-LAST_ROUND = 3
-"""The format of a file that a rank wrote alone: its model is the anchor, whatever "model" holds."""
+FORMAT = 4
+"""The state is a tensor file. Formats 1 to 3 have an archive of `torch.save` in its place, and from
+format 2 on a snapshot may leave frozen weights out; see frozen.py."""
+LAST_ROUND = 5
+OF_LAST_ROUND = (3, LAST_ROUND)
+"""Those of a file that a rank wrote alone: its model is the anchor, whatever "model" holds."""
 LENGTH = 8
 BUFFER = 1 << 20
 
@@ -129,10 +130,10 @@ class RunState:
         }
         head = self.head(step) | {"local": rounds["local"], "finished": rounds["round"]}
         if quantized := worker.quantized or quantized_sums(self.model):
-            head |= {"format": WITHOUT_FROZEN, "quantized": quantized}
+            head |= {"quantized": quantized}
         copied = None
         if frozen:
-            head |= {"format": WITHOUT_FROZEN, "frozen": digest_of(frozen)}
+            head |= {"frozen": digest_of(frozen)}
             if not files_with(folder, head["frozen"]):
                 copied = to_plain(frozen, "model", tied={})
         if last_round is not None:
@@ -200,7 +201,7 @@ def filler(head: Head, state: dict[str, Any]) -> Callable[[Writer], None]:
         file.write(len(text).to_bytes(LENGTH, "little"))
         file.write(text)
         try:
-            torch.save(state, file)  # type: ignore[arg-type]
+            tensor_file.save(state, file)
         except RuntimeError as error:
             # After a failed write torch still tries to end its archive, and raises a second error.
             # The first one gives the reason, such as a full disk.
@@ -270,9 +271,14 @@ def head_of(content: Content, file: File, where: str) -> Head:
 
 def state_of(content: Content) -> dict[str, Any]:
     """Returns the state in a whole file's content; no code of the file is run."""
-    # Torch reads some bytes before each tensor; in a bucket each read would be a request.
+    # Many tensors are small, and in a bucket each read would be a request.
     file = io.BufferedReader(content.after(LENGTH + _length(content)), BUFFER)
-    state: dict[str, Any] = torch.load(file, map_location="cpu", weights_only=True)
+    try:
+        state: dict[str, Any] = tensor_file.load(file, with_classes=True)
+    except ValueError as error:
+        raise SnapshotError(
+            f"a snapshot has a valid checksum, but its state cannot be read: {error}"
+        ) from error
     return state
 
 
@@ -285,10 +291,10 @@ def check_head(saved: Head, own: Head, where: str) -> None:
         where: the folder.
     """
     way_out = "give the same, or another folder"
-    if saved["format"] not in (FORMAT, WITHOUT_FROZEN, LAST_ROUND):
+    if saved["format"] not in range(1, LAST_ROUND + 1):
         raise ConfigError(
             f"{where} is written in format {saved['format']}, by thinwire {saved['thinwire']}; "
-            f"thinwire {own['thinwire']} reads formats {FORMAT} to {LAST_ROUND}. Install that "
+            f"thinwire {own['thinwire']} reads formats 1 to {LAST_ROUND}. Install that "
             "version, or give another folder"
         )
     # Name, shape, dtype and part of each; the entries that a rank has of it may change.
@@ -396,7 +402,7 @@ def restore_part(part: Part | torch.Generator, state: Any) -> None:
 
 
 def to_plain(value: Any, where: str, tied: dict[Any, Tensor] | None = None) -> Any:
-    """Returns a copy on the host that `torch.load(weights_only=True)` reads back.
+    """Returns a copy on the host that a tensor file can hold.
 
     Args:
         value: plain data, containers of it, and tensors.

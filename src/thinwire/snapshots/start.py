@@ -26,7 +26,7 @@ from thinwire.optimizer import LocalSGD, note_restored
 from thinwire.runtime.consistency import decide_together, mean_of
 from thinwire.runtime.offers import Offer, deliveries, newest, of_different_runs, saved_sets
 from thinwire.runtime.transfer import broadcast_inner_in_site, deliver, global_rank, takes_part
-from thinwire.snapshots.content import LAST_ROUND, RunState, head_of
+from thinwire.snapshots.content import OF_LAST_ROUND, RunState, head_of
 from thinwire.snapshots.folder import File, RankFiles
 from thinwire.snapshots.frozen import NAME as FROZEN
 from thinwire.snapshots.frozen import digest_of
@@ -124,7 +124,7 @@ def _offered(run: RunState, files: RankFiles, checked: dict[str, str] | None) ->
             round = file.step if by_steps else head.get("finished", head["round"])
             names = head.get("run", ""), head.get("job", "")
             place = file.N, file.rank, file.shards, file.shard
-            offer = Offer(0, file.step, round, *place, *names, head["format"] != LAST_ROUND)
+            offer = Offer(0, file.step, round, *place, *names, head["format"] not in OF_LAST_ROUND)
             offers.append([offer[1:], head.get("frozen")])
     frozen = {found[1]: name for name in files.folder.names() if (found := FROZEN.fullmatch(name))}
     held = {} if frozen else run.frozen()

@@ -13,8 +13,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Any
 
-import torch.distributed as dist
-
 from thinwire.algorithm.stats import Stats
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, SnapshotError
@@ -31,6 +29,7 @@ from thinwire.runtime.offers import (
 )
 from thinwire.runtime.transfer import reader_of
 from thinwire.trainers.rank_state import global_place
+from thinwire.trainers.values import all_gather_values
 from thinwire.transport import CommCoroutine, Private
 from thinwire.transport.run import run_coroutine
 from thinwire.transport.waits import waiting
@@ -211,7 +210,5 @@ def _over_all_ranks(group: object) -> Private | None:
 
 
 def _of_all(own: Any) -> list[Any]:
-    found = [own] * global_place()[1]
     with waiting("comparing the ranks' checkpoints"):
-        dist.all_gather_object(found, own)
-    return found
+        return all_gather_values(own)

@@ -10,9 +10,9 @@ import re
 import sys
 from typing import Any, Protocol
 
-import torch
 import torch.distributed as dist
 
+from thinwire.base import tensor_file
 from thinwire.base.warning import warn
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import loading_checkpoint
@@ -34,7 +34,7 @@ class PerRank:
         held: a `LocalSGD`, what `attach` returned, or anything else whose state differs by rank.
 
     Example:
-        >>> import thinwire as tw
+        >>> import thinwire as tw, torch
         >>> model = torch.nn.Linear(4, 1)
         >>> inner = torch.optim.SGD(model.parameters(), lr=0.1)
         >>> rounds = tw.attach(model, inner, **tw.qsparse_local_sgd(H=2))
@@ -69,7 +69,7 @@ class PerRank:
                 "in gossip use agreed_model(mean=True)",
             )
         file = io.BytesIO()
-        torch.save(self._held.state_dict(), file)
+        tensor_file.save(self._held.state_dict(), file)
         return {self._name: file.getvalue()}
 
     def load_state_dict(self, state_dict: dict[str, bytes]) -> None:
@@ -85,7 +85,7 @@ class PerRank:
                 "not sent yet among other ranks"
             )
         file = io.BytesIO(state_dict[self._name])
-        self._held.load_state_dict(torch.load(file, map_location="cpu", weights_only=True))
+        self._held.load_state_dict(tensor_file.load(file, with_classes=True))
 
 
 def _saved_ranks() -> int | None:

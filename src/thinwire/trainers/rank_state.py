@@ -19,6 +19,7 @@ import fsspec
 import torch
 import torch.distributed as dist
 
+from thinwire.base import tensor_file
 from thinwire.base.files import lock
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
@@ -28,8 +29,6 @@ from thinwire.runtime.group import GROUP
 from thinwire.runtime.state_dict import ORIGIN
 
 LOG = logging.getLogger("thinwire")
-UNREADABLE = (RuntimeError, EOFError, ValueError, pickle.UnpicklingError)
-"""What torch raises for a file that was cut short or altered."""
 OWN_STEPS = "own_steps"
 """The key of the number of local steps since the last round, in such a file."""
 SAVED_BY = "saved_by"
@@ -37,9 +36,15 @@ SAVED_BY = "saved_by"
 SAVED_POSITION = "saved_position"
 """The key of the run's position, in local steps."""
 OF_TRAINER = "trainer"
-"""The key of the trainer's own counters and schedules, as bytes of `torch.save`. With them the
+"""The key of the trainer's own counters and schedules, as bytes of a tensor file. With them the
 files of one machine are enough to resume, if the machine with the whole checkpoint is lost."""
 _LOCKED: dict[Path, int] = {}
+
+
+def read_state(file: Path, with_values: bool = True) -> Any:
+    """Returns the content of a rank's file, as `tensor_file.load` does."""
+    with file.open("rb") as opened:
+        return tensor_file.load(opened, with_values, with_classes=True)
 
 
 def own_state(file: str) -> Any:
@@ -53,8 +58,8 @@ def own_state(file: str) -> Any:
         return None
     with system.open(path, "rb") as opened:
         try:
-            return torch.load(opened, map_location="cpu", weights_only=True)
-        except UNREADABLE as error:
+            return tensor_file.load(opened, with_classes=True)
+        except ValueError as error:
             log_warning(
                 "damaged-file", "%s cannot be read, and is treated as missing: %s", file, error
             )
@@ -152,8 +157,8 @@ def run_in(files: Iterable[Path]) -> str:
         files: those of any ranks in it.
     """
     for file in files:
-        with suppress(OSError, KeyError, IndexError, *UNREADABLE):
-            saved = torch.load(file, "cpu", weights_only=True, mmap=True)
+        with suppress(OSError, KeyError, IndexError, ValueError):
+            saved = read_state(file, with_values=False)
             return str((saved[-1] if isinstance(saved, list) else saved)[ORIGIN])
     return ""
 
@@ -169,7 +174,7 @@ def state_of(rounds: LocalSGD, of_trainer: object = None) -> dict[str, Any]:
     if of_trainer is not None and rounds.worker.members.fixed and rounds.worker.members.has_peers:
         # Lightning leaves out hyperparameters that cannot be pickled; this must not fail either.
         with suppress(AttributeError, TypeError, pickle.PicklingError):
-            torch.save(of_trainer, file)
+            tensor_file.save(of_trainer, file)
             state[OF_TRAINER] = torch.frombuffer(bytearray(file.getvalue()), dtype=torch.uint8)
     if LEARNED in state:
         # The checkpoint's model is the agreed one, without local steps. So an older version, which
@@ -180,8 +185,8 @@ def state_of(rounds: LocalSGD, of_trainer: object = None) -> dict[str, Any]:
 
 def saved_position(file: Path, otherwise: int) -> int:
     """Returns the run's position when a file of `write_own_state` was written, if it tells."""
-    with suppress(OSError, KeyError, *UNREADABLE):
-        return int(torch.load(file, "cpu", weights_only=True, mmap=True)[SAVED_POSITION])
+    with suppress(OSError, KeyError, ValueError):
+        return int(read_state(file, with_values=False)[SAVED_POSITION])
     return otherwise
 
 
@@ -230,7 +235,8 @@ def write_own_state(file: Path, rounds: LocalSGD, of_trainer: object = None) -> 
     state = state_of(rounds, of_trainer)
     file.parent.mkdir(parents=True, exist_ok=True)
     unfinished = file.with_name(f"{file.name}.part")
-    torch.save(state, unfinished)
+    with unfinished.open("wb") as opened:
+        tensor_file.save(state, opened)
     unfinished.replace(file)
 
 

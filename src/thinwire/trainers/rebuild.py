@@ -13,15 +13,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
-from thinwire.base import host
+from thinwire.base import host, tensor_file
 from thinwire.base.flat import as_dtype, unwrapped_name
 from thinwire.base.warning import log_warning
 from thinwire.replica.site import real_shape
 from thinwire.runtime.agreed_loads import LEARNED
-from thinwire.trainers.rank_state import OF_TRAINER, UNREADABLE
+from thinwire.trainers.rank_state import OF_TRAINER, read_state
 
 State = dict[str, Any]
 
@@ -51,16 +50,14 @@ def rebuilt(files: Iterable[Path], model: nn.Module) -> Rebuilt | None:
     Raises:
         ValueError: the files do not name the model's parameters, as with several optimizers.
     """
-    sites: dict[int, list[list[State]]] = {}
+    sites: dict[int, list[Path]] = {}
     for file in files:
-        try:
-            saved = torch.load(file, "cpu", weights_only=True, mmap=True)
-        except (OSError, *UNREADABLE) as error:
-            log_warning("damaged-file", "%s cannot be read: %s", file, error)
+        if states := _states_in(file, with_values=False):
+            sites.setdefault(states[0]["rank"], []).append(file)
+    for of_site in sites.values():
+        ranks = [states for file in of_site if (states := _states_in(file, with_values=True))]
+        if not ranks:
             continue
-        states = saved if isinstance(saved, list) else [saved]
-        sites.setdefault(states[0]["rank"], []).append(states)
-    for ranks in sites.values():
         first = ranks[0]
         if len(ranks) < first[0]["settings"].get("shards", 1) or OF_TRAINER not in first[0]:
             continue
@@ -68,8 +65,8 @@ def rebuilt(files: Iterable[Path], model: nn.Module) -> Rebuilt | None:
             continue  # Layers were frozen during the run, and their weights are not in the anchor.
         try:
             held = io.BytesIO(host.bytes_of(first[0][OF_TRAINER]))
-            of_trainer = torch.load(held, "cpu", weights_only=True)
-        except UNREADABLE as error:
+            of_trainer = tensor_file.load(held, with_classes=True)
+        except ValueError as error:
             log_warning(
                 "damaged-file", "the trainer's state in a rank's file cannot be read: %s", error
             )
@@ -79,6 +76,16 @@ def rebuilt(files: Iterable[Path], model: nn.Module) -> Rebuilt | None:
             weights |= _weights(of_optimizer, model)
         return Rebuilt(weights, [state["inner"] for state in first], of_trainer)
     return None
+
+
+def _states_in(file: Path, with_values: bool) -> list[State]:
+    """Returns the state of each optimizer in a rank's file; none if it cannot be read."""
+    try:
+        saved = read_state(file, with_values)
+    except (OSError, ValueError) as error:
+        log_warning("damaged-file", "%s cannot be read: %s", file, error)
+        return []
+    return saved if isinstance(saved, list) else [saved]
 
 
 def _weights(states: Sequence[State], model: nn.Module) -> dict[str, Tensor]:

@@ -22,6 +22,7 @@ from torch.distributed.algorithms.join import Join, Joinable, JoinHook
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import divide_by_all_ranks, hooks_of_join
 from thinwire.trainers.hooked import HookedRounds
+from thinwire.trainers.values import broadcast_value
 
 DONE, FORWARD, FIRST_STEP = 0, 1, 1 << 20
 """What a rank tells its site: it has no inputs left, or what it does next. The highest counts."""
@@ -161,8 +162,7 @@ class SiteJoin:
         return SiteAction(what, source, what != -lowest, counts)
 
     def _from(self, source: int, value: Any) -> Any:
-        dist.broadcast_object_list(held := [value], source, self.group, self._device)
-        return held[0]
+        return broadcast_value(value, source, self.group, self._device)
 
     def _send_rates(self, rounds: HookedRounds, source: int) -> Any:
         rates = (group.get("lr") for group in rounds.inner.param_groups)
@@ -185,9 +185,7 @@ class SiteJoin:
         """
         state, sends = rounds.inner.state, dist.get_rank() == source
         for _, p in rounds.worker.named:
-            # On the host: a pickled tensor would return to the device of its sender.
-            own = state.get(p, {}).items() if sends else ()
-            sent = self._from(source, {n: v.cpu() if isinstance(v, Tensor) else v for n, v in own})
+            sent = self._from(source, dict(state.get(p, {})))
             for name, value in () if sends else sent.items():
                 device = getattr(state[p].get(name), "device", p.device)
                 state[p][name] = value.to(device) if isinstance(value, Tensor) else value

@@ -24,6 +24,7 @@ from thinwire.replica.machines import here, numbered, ranks_by_machine
 from thinwire.replica.site import Site
 from thinwire.resolve import RANKS, resolve
 from thinwire.runtime.group import Group
+from thinwire.trainers.values import all_gather_values
 from thinwire.transport import Paced, Private
 from thinwire.transport.groups import group_of
 from thinwire.transport.waits import waiting
@@ -80,7 +81,7 @@ def with_sites(
         described = [description(size)] * group.size()
         if group.size() > 1:
             with waiting("finding out which ranks share a machine"):
-                dist.all_gather_object(described, description(size), group)
+                described = all_gather_values(description(size), group)
     for rank, (_, theirs) in enumerate(described):
         if theirs != described[0][1]:
             raise ConfigError(

@@ -12,7 +12,6 @@ import os
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import torch.distributed as dist
 from torch import nn
 
 from thinwire.algorithm.stats import Stats
@@ -28,6 +27,7 @@ from thinwire.replica.site import Named, local
 from thinwire.replica.writes import is_quantized
 from thinwire.runtime.transfer import send_tensors
 from thinwire.trainers.rank_state import global_place
+from thinwire.trainers.values import all_gather_values
 from thinwire.transport import CommCoroutine
 from thinwire.transport.run import run_coroutine
 from thinwire.transport.waits import waiting
@@ -73,7 +73,7 @@ def unequal(what: str, own: object) -> str:
     found = [own] * global_place()[1]
     if len(found) > 1:
         with waiting(f"comparing the number of {what}"):
-            dist.all_gather_object(found, own)
+            found = all_gather_values(own)
     other = next((rank for rank, theirs in enumerate(found) if theirs != found[0]), 0)
     return f"rank 0 has {found[0]} {what}, and rank {other} has {found[other]}" if other else ""
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 from thinwire.base.log import LOG, show_log
 from thinwire.base.store import Store
@@ -20,16 +21,30 @@ LINE_INTERVAL = 30.0
 
 def request_model(registry: Registry, store: Store) -> None:
     """Returns once `store`, that of the run's latest phase, has a model, or no machine trains."""
+    _request(registry, store, "model", 0, lambda: bool(store.names("state")))
+
+
+def request_base(registry: Registry, store: Store) -> None:
+    """Like `request_model`, for the frozen tensors."""
+    _request(registry, store, "frozen tensors", None, lambda: "list" in store.names("frozen"))
+
+
+def _request(
+    registry: Registry, store: Store, what: str, round: int | None, is_stored: Callable[[], bool]
+) -> None:
     system = registry.system
     if not _training(registry):
         return
     show_log()
-    LOG.info("%s has no model yet, so this command asks a machine to store it", store)
+    LOG.info("%s has no %s yet, so this command asks a machine for that", store, what)
     driver = Driver(store, STORE_TIMEOUT)
-    driver.drive(requests.ask(registry.N, 0, [], system.random_bytes(4).hex()))
+    name = driver.drive(requests.ask(registry.N, round, [], system.random_bytes(4).hex()))
     next_line = -math.inf
     try:
-        while not registry.call(lambda: store.names("state")) and (training := _training(registry)):
+        while not registry.call(is_stored) and (training := _training(registry)):
+            if why := driver.drive(requests.refusal_of(name)):
+                LOG.info("a machine could not store the %s: %s", what, why)
+                return
             for machine, heartbeat in training.items():
                 if heartbeat.upload and system.monotonic() >= next_line:
                     next_line = system.monotonic() + LINE_INTERVAL

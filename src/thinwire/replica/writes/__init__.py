@@ -11,7 +11,7 @@ Each worker has one `WriteWatch`, `worker.writes`, which knows when to ask which
 
 from thinwire.replica.writes.changes import Change, TrackedModel, carried, compare_changes
 from thinwire.replica.writes.edits import EDITS
-from thinwire.replica.writes.frozen import is_quantized, quantized_sums
+from thinwire.replica.writes.frozen import is_quantized, quantized_sums, tensors_inside
 from thinwire.replica.writes.samples import Samples, Writes, spread
 from thinwire.replica.writes.since_step import SinceStep
 from thinwire.replica.writes.watch import WriteWatch
@@ -29,4 +29,5 @@ __all__ = [
     "is_quantized",
     "quantized_sums",
     "spread",
+    "tensors_inside",
 ]

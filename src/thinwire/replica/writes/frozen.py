@@ -36,15 +36,17 @@ def is_quantized(t: Tensor) -> bool:
 def quantized_sums(given: Given) -> dict[str, str]:
     """Returns a checksum of each frozen weight that is quantized, by its name without wrappers."""
     held = [(name, t) for name, t in tensors_of(given) if not t.requires_grad and is_quantized(t)]
-    sums = {unwrapped_name(name): list(map(piecewise.checksum, _inside(t))) for name, t in held}
+    sums = {
+        unwrapped_name(name): list(map(piecewise.checksum, tensors_inside(t))) for name, t in held
+    }
     return {name: f"{crc32(repr(each).encode()):08x}" for name, each in sums.items()}
 
 
-def _inside(t: Tensor) -> Iterator[Tensor]:
+def tensors_inside(t: Tensor) -> Iterator[Tensor]:
     """Yields the plain tensors that hold a quantized weight's codes and scales."""
     if hasattr(t, "__tensor_flatten__"):
         for name in t.__tensor_flatten__()[0]:
-            yield from _inside(getattr(t, name))
+            yield from tensors_inside(getattr(t, name))
     elif t.is_quantized:
         yield t.int_repr()
     else:

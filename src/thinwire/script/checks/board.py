@@ -41,6 +41,29 @@ class Noticeboard(ABC):
         return False
 
 
+class PostedCheck(ABC):
+    """Posts a text, and compares it with those of the other members."""
+
+    def __init__(self, board: Noticeboard, topic: str, text: str) -> None:
+        self._board = board
+        self._topic = topic
+        self._looks_left = 2
+        board.post(topic, text)
+
+    def compare(self, *_: object) -> None:
+        """Call it at the first step, and after rounds: a machine may come to its own later."""
+        if not self._looks_left:
+            return
+        texts = self._board.read(self._topic)
+        has_warned = any(self._warn_if_different(member, text) for member, text in texts.items())
+        is_done = has_warned or len(texts) == self._board.members - 1
+        self._looks_left = 0 if is_done else self._looks_left - 1
+
+    @abstractmethod
+    def _warn_if_different(self, member: int, text: str) -> bool:
+        """Returns whether it has warned of another member's text."""
+
+
 class RankBoard(Noticeboard):
     """The board of DDP mode, in the store of the wrapper's process group. Only rank 0 reads it."""
 

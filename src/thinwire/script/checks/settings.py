@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import count
 from numbers import Real
 from typing import Any
 
 import torch.distributed as dist
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from thinwire.base.text import one_line
 from thinwire.base.warning import log_warning
 from thinwire.replica.held import steps_taken
-from thinwire.script.checks.board import Noticeboard, RankBoard
+from thinwire.script.checks.bases import BaseCheck, bases_beside
+from thinwire.script.checks.board import Noticeboard, PostedCheck, RankBoard
 from thinwire.script.in_step import Peers
 from thinwire.trainers.attach import PluggedIn
 
@@ -58,7 +59,7 @@ def _as_text(value: Any) -> str:
     return ""
 
 
-class SettingsCheck:
+class SettingsCheck(PostedCheck):
     """Posts the settings of one optimizer, and warns if another machine's differ.
 
     Args:
@@ -68,31 +69,20 @@ class SettingsCheck:
     """
 
     def __init__(self, board: Noticeboard, number: int, settings: Mapping[str, str]) -> None:
-        self._board = board
-        self._topic = f"optimizer-{number}"
+        super().__init__(board, f"optimizer-{number}", json.dumps(settings))
         self._settings = settings
-        self._looks_left = 2
-        board.post(self._topic, json.dumps(settings))
 
-    def compare(self, *_: Any) -> None:
-        """Call it at the first step, and after rounds: a machine may come to its own later."""
-        if not self._looks_left:
-            return
-        board = self._board
-        texts = board.read(self._topic)
-        self._looks_left = 0 if len(texts) == board.members - 1 else self._looks_left - 1
-        for member, text in texts.items():
-            if differences := self._differences(text):
-                self._looks_left = 0
-                log_warning(
-                    "machines-differ",
-                    "the optimizers of %ss %d and %d have different settings: %s. They train one "
-                    "model, so its result belongs to neither. Give both the same hyperparameters. "
-                    "If a search draws them, seed its sampler, as in "
-                    "optuna.samplers.TPESampler(seed=0)",
-                    board.noun, board.member, member, "; ".join(differences),
-                )  # fmt: skip
-                return
+    def _warn_if_different(self, member: int, text: str) -> bool:
+        if differences := self._differences(text):
+            log_warning(
+                "machines-differ",
+                "the optimizers of %ss %d and %d have different settings: %s. They train one "
+                "model, so its result belongs to neither. Give both the same hyperparameters. "
+                "If a search draws them, seed its sampler, as in "
+                "optuna.samplers.TPESampler(seed=0)",
+                self._board.noun, self._board.member, member, "; ".join(differences),
+            )  # fmt: skip
+        return bool(differences)
 
     def _differences(self, text: str) -> list[str]:
         with suppress(ValueError, AttributeError):
@@ -106,6 +96,22 @@ class SettingsCheck:
         return []
 
 
+def post_checks(
+    board: Noticeboard,
+    number: int,
+    optimizer: Optimizer,
+    models: Sequence[nn.Module],
+    resumes: bool,
+) -> list[PostedCheck]:
+    """Posts what the machines compare at the first step of the optimizer with this number."""
+    checks: list[PostedCheck] = []
+    if not resumes:
+        checks.append(SettingsCheck(board, number, settings_of(optimizer)))
+    if bases := bases_beside(optimizer, models, has_trained=resumes or number > 0):
+        checks.append(BaseCheck(board, number, bases))
+    return checks
+
+
 def check_plug_in(rounds: object) -> None:
     """Compares the settings of a trainer's new optimizer in DDP mode, after its first round."""
     if not (
@@ -113,7 +119,8 @@ def check_plug_in(rounds: object) -> None:
     ):
         return
     number = next(_PLUGGED_IN)
-    if not steps_taken(rounds.inner):
-        board = RankBoard(Peers(dist.group.WORLD, "trainer"))
-        check = SettingsCheck(board, number, settings_of(rounds.inner))
+    board = RankBoard(Peers(dist.group.WORLD, "trainer"))
+    given = rounds.worker.given
+    models = [given] if isinstance(given, nn.Module) else []
+    for check in post_checks(board, number, rounds.inner, models, steps_taken(rounds.inner) > 0):
         rounds.runner.on_applied.append(check.compare)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from hashlib import shake_128
 from itertools import islice
 from typing import Any
 
@@ -94,7 +95,7 @@ def sketch_of(samples: Sequence[Tensor]) -> tuple[float, ...]:
     if not samples:
         return ()
     values = torch.cat(list(samples)).numpy()
-    rng = np.random.RandomState(0)  # Its numbers are the same in all versions of NumPy.
-    signs = 2 * rng.randint(2, size=len(values)) - 1
+    bits = np.frombuffer(shake_128().digest(len(values)), np.uint8) & 1
+    signs = 2.0 * bits - 1
     sums = np.bincount(np.arange(len(values)) % SKETCH_SIZE, signs * values, SKETCH_SIZE)
     return tuple(float(f"{each:.7g}") for each in sums)

@@ -8,11 +8,12 @@ from __future__ import annotations
 
 import sys
 import threading
-import time
 from collections.abc import Callable
 from types import CodeType, FrameType
 
 from torch import nn
+
+from thinwire.base.system import REAL
 
 INTERVAL = 2.0
 """Seconds between two looks."""
@@ -38,7 +39,7 @@ class ForwardWatch:
     def _run(self) -> None:
         while threading.main_thread().is_alive():
             self.look()
-            time.sleep(INTERVAL)
+            REAL.sleep(INTERVAL)
 
     def look(self) -> None:
         """Looks once, unless the script's count of `steps` shows its progress."""

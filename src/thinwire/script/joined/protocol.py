@@ -57,8 +57,8 @@ from thinwire.bucket.manifests import (
 from thinwire.bucket.membership import Incarnation, RoundMembership, StoreLost, read_membership
 from thinwire.bucket.metadata import RoundMetadata, largest_times, metadata_in
 from thinwire.bucket.opening import (
+    Run,
     await_run,
-    frozen_checksums,
     join_format,
     log_encryption,
     run_or_nothing,
@@ -74,7 +74,7 @@ from thinwire.script.joined.channel import HALTED, RUNNING, Channel
 from thinwire.script.joined.environment import Environment, MachineId, MachineIncarnation
 from thinwire.script.joined.links import agree_on_stages, measure_links
 from thinwire.script.joined.model.download import Downloader, Others
-from thinwire.script.joined.model.frozen import frozen_to_replace
+from thinwire.script.joined.model.frozen import FINGERPRINTS, frozen_fingerprints, frozen_to_replace
 from thinwire.script.joined.model.provider import CHECKPOINT_INTERVAL, ModelProvider
 from thinwire.script.joined.model.requests import Request, withdraw
 from thinwire.script.joined.model.room import Room
@@ -181,7 +181,7 @@ class JoinProtocol(StoreRounds):
         self._is_held = False
         self._others = _others_in(self._channel, phase.folder, self.N)
         # These exist once the machine has joined.
-        self._own_frozen: list[int]
+        self._proposed: Run
         self._model_bytes: int
         self._disk: DiskCache | None
         self._downloader: Downloader
@@ -265,7 +265,8 @@ class JoinProtocol(StoreRounds):
         if found is not None:
             # The launcher has checked the number of machines, which may change after a stop.
             own["settings"]["N"] = found["settings"].get("N")
-        self._own_frozen = frozen_checksums(own)
+        own[FINGERPRINTS] = frozen_fingerprints(self._site.worker)
+        self._proposed = own
         own["origin"] = own["name"] if self.origin is None else self.origin
         return (yield from self._open(own, found))
 
@@ -301,7 +302,7 @@ class JoinProtocol(StoreRounds):
         yield from withdraw(self.rank)
         resumes = self.origin is not None or self.metadata.step > 1
         other_frozen = yield from frozen_to_replace(
-            worker, self._config, self._own_frozen, frozen_checksums(opened.settings), resumes
+            worker, self._config, self._proposed, opened.settings, resumes
         )
         if other_frozen:
             yield from self._downloader.read_frozen(other_frozen)

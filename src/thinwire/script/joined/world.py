@@ -23,7 +23,7 @@ from thinwire.errors import OWN_ROUNDS, ConfigError
 from thinwire.replica.held import params_of, steps_taken
 from thinwire.replica.parameters import Part, unwrapped_module
 from thinwire.replica.site import is_sharded
-from thinwire.script.checks.settings import SettingsCheck, settings_of
+from thinwire.script.checks.settings import post_checks
 from thinwire.script.follower import World
 from thinwire.script.in_step import Peers
 from thinwire.script.joined.board import MachineBoard
@@ -288,12 +288,13 @@ class JoinedWorld(World):
         guard = next((w.peers.guard for w in follower.wrapped_of(optimizer)), None)
         if self.reporter is not None:
             self.reporter.joins(protocol, script_steps, is_first=rank == 0)
-        check = None
+        checks = []
         if rank == 0:
             if not self._numbers:
                 self._training_begins(script_steps)
-            if not (script_steps or phase.number):
-                check = self._post_settings(optimizer, phase.optimizer)
+            if (board := follower.saves.board) is not None and phase.optimizer not in self._numbers:
+                resumes = bool(script_steps or phase.number)
+                checks = post_checks(board, phase.optimizer, optimizer, models, resumes)
         rounds = follower.start_rounds(
             _part_of(models, optimizer, has_buffers),
             Peers(site, name, guard),
@@ -302,7 +303,7 @@ class JoinedWorld(World):
             site=site,
         )
         self._numbers.append(phase.optimizer)
-        if check is not None:
+        for check in checks:
             check.compare()
             rounds.runner.on_applied.append(check.compare)
         if RUN in loaded and IN_DATA in loaded:
@@ -323,10 +324,6 @@ class JoinedWorld(World):
             self.follower.saves.board = MachineBoard(own_identity(), launcher_channel())
         if (channel := launcher_channel()) is not None:
             begin_training(channel, own_training(), script_steps)
-
-    def _post_settings(self, optimizer: Optimizer, number: int) -> SettingsCheck | None:
-        board = self.follower.saves.board
-        return None if board is None else SettingsCheck(board, number, settings_of(optimizer))
 
     def script_has_ended(self) -> None:
         """Compares the machines' saves. A script may still save after its process group is gone."""

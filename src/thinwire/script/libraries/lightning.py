@@ -85,6 +85,8 @@ class JoinedCallback:
         self._pace: Pace | None = None
         self._follow_averages: Call = lambda: None
         self._undo = ExitStack()
+        # Whether SWA has measured BatchNorm's statistics on this machine's shard.
+        self._has_own_statistics = False
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         """Records what limits the fit, and wraps its averages and its strategy."""
@@ -117,6 +119,7 @@ class JoinedCallback:
             self._follow_averages()  # A callback may make its average when training starts.
             if only_looks(trainer):  # It has put the average into the model.
                 _run_last_rounds()
+                self._has_own_statistics = True
         # Lightning adds up the steps of several optimizers, while the run counts them separately.
         if len(trainer.optimizers) != 1:
             return
@@ -165,7 +168,8 @@ class JoinedCallback:
         """Runs the last round, before other callbacks put their averages into the model."""
         from thinwire.trainers.patch import replaced
 
-        _run_last_rounds()
+        _run_last_rounds(written=self._has_own_statistics)
+        self._has_own_statistics = False
         # Lightning calls the strategy after all callbacks and the module.
         end = partial(self._fit_ends, trainer.strategy.on_train_end)
         self._undo.enter_context(replaced(trainer.strategy, "on_train_end", end))
@@ -186,9 +190,9 @@ class JoinedCallback:
         return _callback, (type(self).__bases__[-1],)
 
 
-def _run_last_rounds() -> None:
+def _run_last_rounds(written: bool = False) -> None:
     for rounds in follower().rounds:
-        rounds.finish()
+        rounds.finish(written=written)
 
 
 def _end_trials(module: Any) -> None:

@@ -25,7 +25,7 @@ from thinwire.replica.shared_link import near_of
 from thinwire.replica.site import Site, is_sharded, local
 from thinwire.runtime.group import Group
 from thinwire.script.checks.board import RankBoard
-from thinwire.script.checks.settings import SettingsCheck, settings_of
+from thinwire.script.checks.settings import post_checks
 from thinwire.script.follower import World
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
 from thinwire.script.losses import LossSum
@@ -244,14 +244,14 @@ class SharedWorld(World):
             else []
         )
         backups = [p.detach().to(host.CPU, copy=True) for p in params]
-        check = None
+        checks = []
         if first.peers.guard is not None:
             follower.saves.board = board = RankBoard(first.peers)
-            if saved is None and not steps_taken(optimizer):
-                check = SettingsCheck(board, optimizer_index, settings_of(optimizer))
+            resumes = saved is not None or steps_taken(optimizer) > 0
+            checks = post_checks(board, optimizer_index, optimizer, models, resumes)
         with trainable_as_saved(optimizer, part, saved):
             rounds = follower.start_rounds(part, first.peers, StateInOptimizer, **first.options)
-        if check is not None:
+        for check in checks:
             check.compare()  # All ranks have posted, since they have started their rounds together.
         worker = rounds.worker
         shares_one_model = worker.members.fixed and worker.settings.in_step

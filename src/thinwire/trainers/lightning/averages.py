@@ -25,7 +25,7 @@ def agreed_tensors(all_rounds: Iterable[LocalSGD]) -> dict[int, Tensor]:
 
     They are views of the anchor where that has the parameters' dtype and device.
     """
-    found = {}
+    found: dict[int, Tensor] = {}
     for rounds in all_rounds:
         worker = rounds.worker
         found |= worker.shared.agreed_copies()

@@ -23,6 +23,7 @@ import torch
 from fsspec.implementations.local import LocalFileSystem
 from torch import nn
 
+from thinwire.base import tensor_file
 from thinwire.base.store import equal_parts
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
@@ -69,12 +70,13 @@ def write(
     if not isinstance(system, LocalFileSystem):
         # A store shows a file only when all of it is there.
         with system.open(path, "wb") as file:
-            torch.save(states, file)
+            tensor_file.save(states, file)
         return
     # If the process is killed while it writes, the previous file is still there when it restarts.
     # If the path is a link, this replaces the link, and not the file that it points to.
     part = f"{path}.part"
-    torch.save(states, part)
+    with open(part, "wb") as file:
+        tensor_file.save(states, file)
     os.replace(part, path)
 
 
@@ -220,7 +222,10 @@ def _step_in(file: str) -> int | None:
     Raises:
         FileNotFoundError: there is no such file.
     """
-    with suppress(IsADirectoryError, ValueError, zipfile.BadZipFile):
+    with suppress(IsADirectoryError, LookupError, ValueError, zipfile.BadZipFile):
+        with fsspec.open(file, "rb") as opened:
+            if tensor_file.is_tensor_file(opened):
+                return int(tensor_file.load(opened, with_values=False)[0][SAVED_AT])
         with fsspec.open(file, "rb") as opened, zipfile.ZipFile(opened) as archive:
             (name,) = (name for name in archive.namelist() if name.endswith("/data.pkl"))
             # Not torch.load: a checkpoint may hold objects, whose code must not run here.

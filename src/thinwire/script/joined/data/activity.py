@@ -163,7 +163,7 @@ class Activity:
         if self._trailing_steps:
             # The loader has ended, so any of these steps may be the last one of the epoch.
             self._trailing_steps -= 1
-            self.use_shared_rng()
+            self.use_shared_rng("epoch")
 
     def on_epoch_begin(self) -> None:
         """Records that a pass over a loader is confirmed to feed training."""
@@ -183,7 +183,7 @@ class Activity:
         """
         self._trailing_steps = MAX_STEPS_AFTER_LOADER_END
         if immediately:
-            self.use_shared_rng()
+            self.use_shared_rng("epoch")
 
     def use_per_machine_rng(self) -> None:
         """Switches the global RNGs to this machine's own state."""
@@ -203,10 +203,14 @@ class Activity:
 
     # Everything else uses the shared RNG state.
 
-    def use_shared_rng(self) -> None:
-        """Switches the global RNGs to the state that all machines share."""
+    def use_shared_rng(self, purpose: str = "pause") -> None:
+        """Switches the global RNGs to the state that all machines share.
+
+        Each purpose counts its own switches. So an `eval()` amid an epoch that only one machine
+        calls, as when it repeats a failed step, does not change the numbers after that epoch.
+        """
         if self.rng is not None and self.rng.is_per_machine and _can_switch_rng():
-            self.rng.to_shared(self._shared_seeds("pause"))
+            self.rng.to_shared(self._shared_seeds(purpose))
 
     def on_evaluation_begin(self, ends_visibly: bool) -> None:
         """Switches to the shared RNG state, if the return to training will be detected in time.

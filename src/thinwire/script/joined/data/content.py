@@ -113,18 +113,21 @@ class _Probed:
             return list(map(_number_of, islice(_fields(self._dataset[index]), PROBED_FIELDS)))
 
 
-def probe_dataset(loader: Any) -> Probe:
-    """Loads a few samples twice, and describes the fields that were equal both times."""
+def probe_dataset(dataset: Any, workers: int, context: Any) -> Probe:
+    """Loads a few samples twice, and describes the fields that were equal both times.
+
+    The arguments are a loader's `dataset`, `num_workers` and `multiprocessing_context`.
+    """
     try:
-        last = len(loader.dataset) - 1
+        last = len(dataset) - 1
         indices = sorted({last * n // (PROBED_SAMPLES - 1) for n in range(PROBED_SAMPLES)})
         # A dataset for workers may open its files at the first access, and must do so in a worker.
         probing: Any = DataLoader(
-            _Probed(loader.dataset),  # type: ignore[arg-type]
+            _Probed(dataset),  # type: ignore[arg-type]
             batch_size=None,
             sampler=2 * indices,
-            num_workers=min(1, loader.num_workers),
-            multiprocessing_context=loader.multiprocessing_context,
+            num_workers=min(1, workers),
+            multiprocessing_context=context,
             generator=torch.Generator(),
         )
         with warnings.catch_warnings():

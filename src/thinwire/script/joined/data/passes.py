@@ -57,7 +57,9 @@ class LoaderPass(Iterator[Any]):
         self._data = data
         self._activity = data.activity
         self.role = data.roles.of(loader)
-        self._loader = ref(loader)
+        self._probe = functools.partial(
+            probe_dataset, loader.dataset, loader.num_workers, loader.multiprocessing_context
+        )
         # The grad mode is part of the key, since one source line may both train and evaluate.
         self._stack = (*stack_of_script(), ("", torch.is_grad_enabled()))
         # Without collation or workers, a stream may reuse one buffer for all its batches.
@@ -390,11 +392,10 @@ class LoaderPass(Iterator[Any]):
 
     def _probe_dataset(self) -> None:
         data = self._data
-        loader = self._loader()
         is_new = self.role.source_line not in data.probes
-        if is_new and loader is not None and self._is_compared and not self.role.is_stream:
+        if is_new and self._is_compared and not self.role.is_stream:
             with data.inside_loader():
-                data.probes[self.role.source_line] = probe_dataset(loader)
+                data.probes[self.role.source_line] = self._probe()
 
     @property
     def _length(self) -> int:

@@ -457,6 +457,13 @@ class Downloader:
             )
             if not (yield from self._has_asked(f"{self._config.rank}.frozen.")):
                 yield from self._ask(None, tensors)
+            if why := (yield from requests.refusal_of(self._request)):
+                yield from self._stop_asking()
+                raise ConfigError(
+                    f"this machine's frozen tensor {tensors[0]!r} differs from that of the run in "
+                    f"{self._config.place}, and another machine could not store the run's: {why}. "
+                    "Load the same weights on all machines"
+                )
             self.keep_ranks_waiting()
             yield Pause(next(pauses))
         return data

@@ -96,10 +96,18 @@ class ModelProvider:
 
     def _store_frozen_if_missing(self, worker: Worker) -> StoreCoroutine[None]:
         if (yield from self._lacks_frozen(worker)):
-            self.uploader.add(Upload(self._checkpoints.frozen(worker), self._is_local))
+            self._store_frozen(worker, [])
+
+    def _store_frozen(self, worker: Worker, requests: list[Request]) -> None:
+        tensors, is_whole = self._checkpoints.frozen_as_in_run(worker)
+        is_base = self._checkpoints.has_base
+        self.uploader.add(
+            Upload(tensors, self._is_local, requests, is_base=is_base, is_whole=is_whole)
+        )
 
     def _lacks_frozen(self, worker: Worker) -> StoreCoroutine[bool]:
-        if not self._checkpoints.frozen_bytes(worker):
+        """Returns whether the store lacks frozen tensors that go with each model checkpoint."""
+        if self._checkpoints.has_base or not self._checkpoints.frozen_bytes(worker):
             return False
         return not {"list", "tensors"} & {*(yield Names("frozen"))}
 
@@ -113,9 +121,7 @@ class ModelProvider:
         if since >= CHECKPOINT_MODELS * self._model_bytes:
             yield from self._checkpoints.store_beside(worker)
             self.uploader.add(Upload(self._copy(worker, last), is_justified=True))
-        is_justified = total >= CHECKPOINT_MODELS * self._checkpoints.frozen_bytes(worker)
-        if is_justified and (yield from self._lacks_frozen(worker)):
-            self.uploader.add(Upload(self._checkpoints.frozen(worker), is_justified=True))
+            yield from self._store_frozen_if_missing(worker)
 
     def serve(
         self, worker: Worker, last: RoundManifest | None, may_begin: Callable[[Request], bool]
@@ -131,7 +137,7 @@ class ModelProvider:
                 if not may_begin(request):
                     continue
                 if request.round is None:
-                    self.uploader.add(Upload(self._checkpoints.frozen(worker), False, [request]))
+                    self._store_frozen(worker, [request])
                 elif self.uploader.holds_a_copy:
                     continue  # A second copy would double the memory, and wait for the first.
                 else:
@@ -198,6 +204,7 @@ class ModelProvider:
             last: the manifest of its last round.
             stores: whether this machine is the one to store a model that the store lacks.
         """
+        self.uploader.drop_base()
         lacks_model = not numbers((yield Names("state")))
         is_needed = lacks_model or (yield from self._lacks_frozen(worker))
         if not self._is_local:

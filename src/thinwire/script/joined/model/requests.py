@@ -2,7 +2,8 @@
 
     wants/2.120.9f1c04aa      machine 2 needs a checkpoint of round 120 or later; the object has the
                               checksums of the chunks that it holds already
-    wants/2.frozen.9f1c04aa   it needs the frozen tensors that the object names
+    wants/2.frozen.9f1c04aa   it needs the frozen tensors that the object names, or else all
+    wants/2.frozen.9f1c04aa.no   why the machine whose turn it was cannot store them
 
 The machine removes its request when it is satisfied. `thinwire export` asks under the number that
 follows the last machine's.
@@ -16,6 +17,7 @@ from collections.abc import Container, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from thinwire.base.text import one_line
 from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine, get
 
 FOLDER = "wants"
@@ -43,6 +45,17 @@ def ask(machine: int, round: int | None, items: Sequence[str], token: str) -> St
     name = f"{machine}.{'frozen' if round is None else round}.{token}"
     yield Create(f"{FOLDER}/{name}", json.dumps(items).encode())
     return name
+
+
+def refuse(request: Request, why: str) -> Create:
+    """Returns the call that tells a machine why it will not get what it has asked for."""
+    return Create(f"{FOLDER}/{request.name}.no", why.encode())
+
+
+def refusal_of(name: str) -> StoreCoroutine[str]:
+    """Returns why the request of this name was refused; "" if it was not."""
+    why = yield from get(f"{FOLDER}/{name}.no")
+    return one_line((why or b"").decode(errors="replace"), 200)
 
 
 def withdraw(machine: int) -> StoreCoroutine[None]:

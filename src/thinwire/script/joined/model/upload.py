@@ -9,20 +9,22 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from threading import Event, Lock
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from torch import Tensor
 
 from thinwire.base import host
 from thinwire.base.backoff import doubling
+from thinwire.base.files import is_full
 from thinwire.base.flat import unwrapped_name
 from thinwire.base.host import Bytes
 from thinwire.base.system import System
 from thinwire.base.warning import log_warning
-from thinwire.bucket.calls import Create, Names, Stopped, StoreCoroutine
+from thinwire.bucket.calls import Create, Names, Remove, Stopped, StoreCoroutine
 from thinwire.bucket.checkpoints import clean_up
 from thinwire.bucket.chunks import FROZEN_INDEX, ModelCopy, frozen_index, frozen_pieces
 from thinwire.bucket.driver import Driver
@@ -30,7 +32,7 @@ from thinwire.bucket.layout import fingerprint
 from thinwire.bucket.opening import find_run
 from thinwire.errors import ConfigError, TransportError
 from thinwire.script.joined.channel import TransferKind
-from thinwire.script.joined.model.requests import Request
+from thinwire.script.joined.model.requests import Request, refuse
 from thinwire.script.joined.transfers import TransferMeter
 
 QUICK_SECONDS = 20.0
@@ -59,12 +61,18 @@ class Upload:
         is_justified: whether all of it is stored, however long that takes.
         requests: those that it serves; the round's thread may add more.
         is_dropped: whether a newer one replaces it.
+        is_base: whether nothing of it is stored that no request names.
+        is_whole: False if it lacks frozen tensors, which are offloaded here or have another dtype.
+        stored: the names of the objects that it has created.
     """
 
     content: ModelCopy | Mapping[str, Tensor]
     is_justified: bool = False
     requests: list[Request] = field(default_factory=list)
     is_dropped: bool = False
+    is_base: bool = False
+    is_whole: bool = True
+    stored: list[str] = field(default_factory=list)
 
     @property
     def round(self) -> int | None:
@@ -99,7 +107,7 @@ def _lacks_chunk(number: int, checksum: str, request: Request) -> bool:
 
 
 def _names_tensor(name: str, request: Request) -> bool:
-    return name in request.items
+    return not request.items or name in request.items
 
 
 def _bytes_of(piece: Tensor) -> Bytes:
@@ -203,6 +211,12 @@ class Uploader:
                 if upload.round is not None and not upload.requests:
                     upload.is_dropped = True
 
+    def drop_base(self) -> None:
+        """Gives up the upload of a base, which nobody needs after the last step."""
+        with self._lock:
+            for upload in self._uploads:
+                upload.is_dropped |= upload.is_base
+
     def only_quick(self) -> None:
         """From now on, gives up any upload that takes long, also one that was asked for."""
         self._only_quick = True
@@ -227,6 +241,8 @@ class Uploader:
                 self._retried(upload)
             except Exception as error:  # A thread that died would count as busy for ever.
                 log_warning("cannot-write", "the run's model was not stored: %s", error)
+                with suppress(ConfigError, TransportError, Stopped):
+                    self._connect().drive(_remove_failed(upload, error))
                 with self._lock:
                     self._failed |= {request.name for request in upload.requests}
             self._meter.end()
@@ -248,9 +264,10 @@ class Uploader:
                 return
             except Stopped:
                 return
-            except (ConfigError, TransportError):
+            except (ConfigError, TransportError) as error:
                 failures = failures + 1 if self._meter.current == before else 1
-                if failures == MAX_FAILURES or self._only_quick:
+                # On a full disk it would keep the rounds from writing, and the script from saving.
+                if failures == MAX_FAILURES or self._only_quick or is_full(error):
                     raise
             self._system.wait(None, next(pauses), unless=lambda: self._is_stopped)
 
@@ -262,6 +279,11 @@ class Uploader:
         content = upload.content
         objects = list(upload.objects())
         missing = yield from _missing(objects)
+        if not upload.is_whole:
+            held = set(map(unwrapped_name, cast("Mapping[str, Tensor]", content)))
+            for request in upload.requests:
+                if not (request.items and held.issuperset(request.items)):
+                    yield refuse(request, "it has offloaded them, or has them in another dtype")
         if isinstance(content, ModelCopy):
             yield Create(f"{content.index.folder}/list", content.index.to_bytes())
         sent = 0
@@ -273,13 +295,15 @@ class Uploader:
             self._meter.update(kind, sent, sent + sum(each.nbytes for each in due))
             first = due[0]
             began = self._system.monotonic()
-            yield Create(first.name, (first.read(),))
+            if (yield Create(first.name, (first.read(),))):
+                upload.stored.append(first.name)
             self._sending_seconds += self._system.monotonic() - began
             self._sent_bytes += first.nbytes
             missing.remove(first)
             sent += first.nbytes
         if not isinstance(content, ModelCopy):
-            yield Create(FROZEN_INDEX, frozen_index(content))
+            if upload.is_whole:
+                yield Create(FROZEN_INDEX, frozen_index(content))
             return
         is_new = yield Create(f"state/{content.round}", content.index.to_bytes())
         if is_new and self._may_clean_up():
@@ -292,10 +316,21 @@ class Uploader:
             if wanted := [o for o in missing if any(map(o.is_wanted, requests))]:
                 return wanted
         must_be_quick = self._only_quick or not upload.is_justified
+        if upload.is_base:
+            return ()
         if must_be_quick and self.takes_long(sent + sum(each.nbytes for each in missing)):
             return ()
         self._system.wait(self.link_is_free)
         return missing
+
+
+def _remove_failed(upload: Upload, error: Exception) -> StoreCoroutine[None]:
+    """Removes what a failed upload has stored, unless another machine has completed it."""
+    folder, index = ("frozen", "list") if upload.round is None else ("state", str(upload.round))
+    if upload.stored and index not in (yield Names(folder)):
+        yield Remove(tuple(upload.stored))
+    for request in upload.requests if upload.round is None else ():
+        yield refuse(request, "the store is full" if is_full(error) else "its upload has failed")
 
 
 def _missing(objects: Sequence[_Object]) -> StoreCoroutine[list[_Object]]:

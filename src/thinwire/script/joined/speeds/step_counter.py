@@ -110,7 +110,7 @@ class StepCounter:
         self._follow_plan()
         runner = self._rounds.runner
         if self._may_advise and latest is not None and runner.pacer.last_step:
-            self._advise_on_batch_size(latest, runner.pacer.last_step)
+            self._advise_on_batch_size(latest, self.last_step or runner.pacer.last_step)
         own = self._steps[data.machine]
         if not own:
             return runner.until_meeting, 1  # It waits in that round until the run has ended.

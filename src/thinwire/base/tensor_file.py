@@ -1,0 +1,186 @@
+"""Writes and reads nested plain data with tensors, without a pickle.
+
+    8 bytes   `MAGIC`
+    8 bytes   the length of the outline, little-endian
+    outline   JSON: the dtype, shape and order of axes of each tensor, and the value
+    4 bytes   its CRC-32
+    then      for each tensor its raw entries, and their CRC-32
+
+In the outline, all that is no JSON scalar is a list that begins with its kind, such as
+["tuple", 0.9, 0.999] or ["tensor", 3]. safetensors has no nesting, and cannot write to a stream.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import math
+import pickle
+from base64 import b64decode, b64encode
+from collections import Counter, OrderedDict
+from collections.abc import Callable
+from typing import IO, Any, Protocol
+from zipfile import BadZipFile
+
+import numpy as np
+import torch
+from isal.isal_zlib import crc32
+from torch import Tensor, nn
+
+from thinwire.base import host, piecewise, torch_archive
+from thinwire.base.torch_archive import UnknownClass, named, read_into, sparse_tensor
+from thinwire.internals.torch import sparse_parts
+
+__all__ = ["UnknownClass", "is_tensor_file", "load", "save"]
+
+MAGIC = b"thinTns1"
+_SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, torch.Size)}
+_MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
+_OTHERS: dict[str, Callable[..., Any]] = {
+    "bytes": b64decode,
+    "complex": complex,
+    "device": torch.device,
+    "dtype": lambda name: named(torch.dtype, name),
+    "sparse": sparse_tensor,
+}
+_METADATA = "_metadata"
+"""The attribute in which a module's state has the versions of its layers."""
+_DAMAGE = (
+    ArithmeticError, AttributeError, BadZipFile, EOFError, LookupError, MemoryError, RuntimeError,
+    TypeError, pickle.UnpicklingError,
+)  # fmt: skip
+
+
+class Sink(Protocol):
+    """An open file."""
+
+    def write(self, data: Any, /) -> object: ...
+
+
+def save(value: Any, file: Sink) -> None:
+    """Writes a value. One with other classes, such as a DTensor, is left to `torch.save`.
+
+    Example:
+        >>> save({0: (torch.ones(2), "a")}, file := io.BytesIO())
+        >>> load(file)
+        {0: (tensor([1., 1.]), 'a')}
+    """
+    tensors: dict[Tensor, int] = {}
+    try:
+        outline = _outline(value, tensors)
+    except UnknownClass:
+        torch.save(value, file)  # type: ignore[arg-type]
+        return
+    described = [[str(t.dtype), t.shape, _axes(t)] for t in tensors]
+    text = json.dumps([described, outline], separators=(",", ":")).encode()
+    file.write(MAGIC + len(text).to_bytes(8, "little") + text + crc32(text).to_bytes(4, "little"))
+    for tensor in tensors:
+        checksum = 0
+        for piece in piecewise.pieces(tensor.permute(_axes(tensor))) if tensor.numel() else ():
+            # Not through pinned memory, which torch never gives back.
+            dense = piece.to(host.CPU).resolve_conj().resolve_neg().contiguous()
+            data = host.bytes_of(dense.as_strided((dense.numel(),), (1,)))
+            checksum = crc32(data, checksum)
+            file.write(data)
+        file.write(checksum.to_bytes(4, "little"))
+
+
+def _axes(tensor: Tensor) -> list[int]:
+    """Returns the axes in their order in memory, which a fused optimizer's state must keep."""
+    axes = range(tensor.dim())
+    return list(axes) if tensor.is_contiguous() else sorted(axes, key=tensor.stride, reverse=True)
+
+
+def _outline(value: Any, tensors: dict[Tensor, int]) -> Any:
+    """Returns a value as JSON, and numbers its tensors."""
+    if isinstance(value, np.generic):
+        value = value.item()
+    kind = type(value)
+    if value is None or kind in (bool, int, float, str):
+        return value
+    name = kind.__name__
+    inside: Any
+    if kind in (Tensor, nn.Parameter) and not (value.is_quantized or value.is_meta):
+        if value.layout == torch.strided:
+            return ["tensor", tensors.setdefault(value, len(tensors))]
+        name = "sparse"
+        inside = [str(value.layout), sparse_parts(value), value.shape]
+    elif kind in _SEQUENCES.values():
+        inside = value
+    elif kind in _MAPPINGS.values():
+        inside = [
+            getattr(value, _METADATA, None),
+            *(each for item in value.items() for each in item),
+        ]
+    elif kind is bytes:
+        inside = [b64encode(value).decode()]
+    elif kind in (complex, torch.device, torch.dtype):
+        inside = [str(value)]
+    else:
+        raise UnknownClass(f"it holds a {name}")
+    return [name, *(_outline(each, tensors) for each in inside)]
+
+
+def _filled(outline: Any, tensors: list[Tensor]) -> Any:
+    if not isinstance(outline, list):
+        return outline
+    name, *inside = (_filled(each, tensors) for each in outline)
+    if name == "tensor":
+        return tensors[inside[0]]
+    if name in _SEQUENCES:
+        return _SEQUENCES[name](inside)
+    if name not in _MAPPINGS:
+        return _OTHERS[name](*inside)
+    mapping = _MAPPINGS[name](dict(zip(inside[1::2], inside[2::2], strict=True)))
+    if inside[0] is not None:
+        vars(mapping)[_METADATA] = inside[0]
+    return mapping
+
+
+def is_tensor_file(file: IO[bytes]) -> bool:
+    """Returns False for an archive of `torch.save`, or anything else."""
+    file.seek(0)
+    return file.read(len(MAGIC)) == MAGIC
+
+
+def load(file: IO[bytes], with_values: bool = True, with_classes: bool = False) -> Any:
+    """Returns what `save` or `torch.save` has written, with its tensors on the host.
+
+    Args:
+        file: is read from its start, and must be seekable.
+        with_values: False leaves the tensors unread where it can, on the meta device.
+        with_classes: whether an archive may hold classes that torch's `weights_only` allows.
+
+    Raises:
+        ValueError: it is damaged; an `UnknownClass` if it holds such classes, and may not.
+    """
+    try:
+        size = file.seek(0, io.SEEK_END)
+        if not is_tensor_file(file):
+            return torch_archive.load(file, with_values, with_classes)
+        text = file.read(min(size, int.from_bytes(file.read(8), "little")))
+        _check(text, file)
+        described, outline = json.loads(text)
+        nbytes = (named(torch.dtype, d).itemsize * math.prod(shape) for d, shape, _ in described)
+        if file.tell() + sum(abs(each) + 4 for each in nbytes) != size:
+            raise ValueError("it is cut short, or has another size than its tensors")
+        return _filled(outline, [_read(file, with_values, *each) for each in described])
+    except _DAMAGE as error:
+        raise ValueError(f"it is damaged: {error}") from error
+
+
+def _read(
+    file: IO[bytes], with_values: bool, dtype: str, shape: list[int], axes: list[int]
+) -> Tensor:
+    device = host.CPU if with_values else "meta"
+    tensor = torch.empty_permuted(shape, axes, dtype=named(torch.dtype, dtype), device=device)
+    if with_values:
+        data = host.bytes_of(tensor.as_strided((tensor.numel(),), (1,)))
+        read_into(file, data)
+        _check(data, file)
+    return tensor
+
+
+def _check(data: host.Bytes, file: IO[bytes]) -> None:
+    if crc32(data).to_bytes(4, "little") != file.read(4):
+        raise ValueError("a checksum is wrong")

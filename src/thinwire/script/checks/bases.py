@@ -1,0 +1,89 @@
+"""Compares the weights that a script keeps outside its trained modules, at the first step.
+
+kohya's adapters patch a base that they do not hold, diffusers keeps its encoders beside the model,
+and a teacher is a module of its own. Nothing tells which of these feed the loss, so a difference
+gets a warning, and nothing is replaced.
+"""
+
+from __future__ import annotations
+
+import json
+import zlib
+from collections.abc import Sequence
+from contextlib import suppress
+
+from torch import nn
+from torch.optim import Optimizer
+
+from thinwire.base.warning import log_warning
+from thinwire.replica.fingerprints import fingerprints_of, may_be_same, shape_in
+from thinwire.replica.held import params_of
+from thinwire.replica.parameters import unwrapped_module
+from thinwire.script.checks.board import Noticeboard, PostedCheck
+from thinwire.script.loads import MADE_AT
+from thinwire.script.models import modules_of_script, outermost
+
+MAX_TENSORS = 64
+"""So many tensors of each module are compared, chosen by their names."""
+Bases = dict[str, list[str]]
+"""The fingerprints under each class and name; a script may have several modules of one class."""
+
+
+def bases_beside(optimizer: Optimizer, models: Sequence[nn.Module], has_trained: bool) -> Bases:
+    """Returns the fingerprints of the weights that neither train nor are frozen in these models.
+
+    Args:
+        optimizer: is about to take its first step in this process.
+        models: those that it trains.
+        has_trained: whether steps have come before, so that a copy of a model may be an average.
+    """
+    trained = [p for p in params_of(optimizer) if p.requires_grad]
+    shapes = {p.shape for p in trained}
+    made = (each for each in (optimizer, *MADE_AT) if "param_groups" in vars(each))
+    known = {id(p) for each in made for p in params_of(each) if p.requires_grad}
+    known |= {id(p) for model in models for p in model.parameters() if not p.requires_grad}
+    bases: Bases = {}
+    for module in outermost(modules_of_script(params_of(optimizer)[0])):
+        others = [
+            p for p in module.parameters() if id(p) not in known and not nn.parameter.is_lazy(p)
+        ]
+        if not others or (has_trained and shapes <= {p.shape for p in others}):
+            continue
+        found = fingerprints_of(module, known)
+        for name in sorted(found, key=lambda name: zlib.crc32(name.encode()))[:MAX_TENSORS]:
+            label = f"{type(unwrapped_module(module)).__name__}.{name} ({shape_in(found[name])})"
+            bases.setdefault(label, []).append(found[name])
+    return bases
+
+
+def differing(own: Bases, other: Bases) -> list[str]:
+    """Returns the labels under which each side has a tensor that the other lacks."""
+
+    def has_more(first: list[str], second: list[str]) -> bool:
+        return not all(any(may_be_same(a, b) for b in second) for a in first)
+
+    # One side alone may have a further module, such as one that is garbage already.
+    common = sorted(own.keys() & other.keys())
+    return [n for n in common if has_more(own[n], other[n]) and has_more(other[n], own[n])]
+
+
+class BaseCheck(PostedCheck):
+    """Posts what `bases_beside` has found for an optimizer, and warns if another's differ."""
+
+    def __init__(self, board: Noticeboard, number: int, bases: Bases) -> None:
+        super().__init__(board, f"bases-{number}", json.dumps(bases))
+        self._bases = bases
+
+    def _warn_if_different(self, member: int, text: str) -> bool:
+        labels = []
+        with suppress(ValueError, AttributeError, TypeError):
+            labels = differing(self._bases, json.loads(text))
+        if labels:
+            log_warning(
+                "different-weights",
+                "%ss %d and %d have different frozen weights outside the trained model, first %s. "
+                "If that is its base, an encoder or a teacher, the result fits neither: stop the "
+                "run, and load the same checkpoint on both",
+                self._board.noun, self._board.member, member, labels[0],
+            )  # fmt: skip
+        return bool(labels)
