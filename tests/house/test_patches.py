@@ -24,6 +24,7 @@ NO_PATCHES = {
     "script.libraries.torch:patch", "script.libraries.deepspeed.engine:make_optimizer",
     "port.store:_connected", "replica.whole:__init__", "moved:find_spec",
     "base.tensor_file:_filled", "base.torch_archive:_build",
+    "script.joined.data.loaders:inside_loader",
 }  # fmt: skip
 """Functions that change an object of thinwire's own making, and the helper that others call."""
 

@@ -160,9 +160,15 @@ class OwnAverage(pl.Callback):
 
 
 def averages(me, H):
-    """Returns, for each kind of average, the final model, its loss, and the checkpoint's model."""
+    """Returns `fits_with_averages` of this machine alone, and of the two."""
+    alone = fits_with_averages(me, 2 * BATCH)
     save_jobs.begin(me, "join", H)
     prefix.in_lightning(pl)
+    return alone, fits_with_averages(me, BATCH)
+
+
+def fits_with_averages(me, batch):
+    """Returns, for each kind of average, the final model, its loss, and the checkpoint's model."""
     callbacks = {
         "none": pl.Callback(),
         "EMA": pl.callbacks.EMAWeightAveraging(decay=0.8),
@@ -174,9 +180,9 @@ def averages(me, H):
         module = Model()
         fitter = pl.Trainer(
             accelerator="cpu", max_epochs=3, callbacks=[callback], logger=False,
-            enable_progress_bar=False, default_root_dir=me.folder / f"{name}-{me.rank}",
+            enable_progress_bar=False, default_root_dir=me.folder / f"{name}-{batch}-{me.rank}",
         )  # fmt: skip
-        fitter.fit(module, DataLoader(DATA, BATCH, shuffle=True))
+        fitter.fit(module, DataLoader(DATA, batch, shuffle=True))
         with torch.no_grad():
             loss = nn.functional.cross_entropy(module.net.eval()(X[:288]), Y[:288]).item()
         file = torch.load(fitter.checkpoint_callback.best_model_path, weights_only=False)

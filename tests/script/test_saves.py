@@ -56,10 +56,12 @@ def test_a_trainers_epoch_ends_with_one_complete_model(tmp_path, mode, trainer) 
 @pytest.mark.parametrize("H", [8, jobs.LATE], ids=["blocking", "overlapped"])
 def test_lightning_ends_with_one_average_of_any_kind(tmp_path, H) -> None:
     job = Job("tests.script.join_trainer_jobs", "averages")
-    first, second = run_in("join", tmp_path).values(job, H=H)
+    (alone, first), (_, second) = run_in("join", tmp_path).values(job, H=H)
     for kind in ("EMA", "SWA", "own"):
         assert first[kind][0] == second[kind][0] != first["none"][0], kind
-        assert first[kind][1] < 0.8, kind  # A guess has 1.6.
+        # An average lags behind the last weights, and not much more than alone.
+        lags = [each[kind][1] / each["none"][1] for each in (first, alone)]
+        assert 1 < lags[0] < 1.3 * lags[1], kind
         assert first[kind][2] == second[kind][2], kind
 
 
