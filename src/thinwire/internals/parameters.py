@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import copy
 import sys
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
+from itertools import repeat
+from operator import attrgetter, is_, setitem
 from typing import Any
 
 import torch
@@ -87,12 +89,30 @@ class ParameterWatch:
         self._modules = modules
         self.notify = notify
         self._is_on = False
+        # While no other watch shares them, each step swaps the same tables, all in one call.
+        self._attributes = [vars(module) for module in modules]
+        self._tables: list[_WatchedTable] = []
+        self._originals: list[dict[str, Any]] = []
+
+    def _swap(self, old: Sequence[object], new: Sequence[object]) -> bool:
+        """Replaces the tables of all modules, if they are the old ones; returns whether it has."""
+        is_shared = sum(map(len, map(attrgetter("watches"), self._tables))) != len(self._modules)
+        if is_shared or not all(map(is_, map(dict.get, self._attributes, repeat(TABLE)), old)):
+            self._tables = []
+            self._originals = []
+            return False
+        deque(map(setitem, self._attributes, repeat(TABLE), new), maxlen=0)
+        return True
 
     def start(self) -> None:
         """Begins to watch."""
         if self._is_on:
             return
         self._is_on = True
+        if self._swap(self._originals, self._tables):
+            deque(map(dict.clear, self._tables), maxlen=0)
+            deque(map(dict.update, self._tables, self._originals), maxlen=0)
+            return
         for module in self._modules:
             original = vars(module).get(TABLE)
             if original is not None and type(original) in (dict, OrderedDict):
@@ -100,6 +120,8 @@ class ParameterWatch:
                 table.original = original
                 table.watches = [self]
                 vars(module)[TABLE] = table
+                self._tables.append(table)
+                self._originals.append(original)
             elif isinstance(original, _WatchedTable):
                 original.watches.append(self)
 
@@ -108,6 +130,8 @@ class ParameterWatch:
         if not self._is_on:
             return
         self._is_on = False
+        if self._swap(self._tables, self._originals):
+            return
         for module in self._modules:
             table = vars(module).get(TABLE)
             if isinstance(table, _WatchedTable) and self in table.watches:

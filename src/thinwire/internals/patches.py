@@ -92,7 +92,8 @@ PATCHES = {
         Patch(
             "`__init__` of `Optimizer` and DDP; `Module.eval`, `train`",
             "notice training and evaluations",
-            "script.libraries.torch:install_join_mode",
+            "script.libraries.torch:install_join_mode "
+            "script.joined.train_mode:start script.joined.train_mode:stepped",
         ),
         Patch(
             "DDP's `_pre_forward`, `_post_forward` and `join_hook`",

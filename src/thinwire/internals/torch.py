@@ -5,11 +5,13 @@ from __future__ import annotations
 import functools
 import sys
 import threading
-from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from importlib import import_module
 from importlib.util import find_spec
+from itertools import compress, repeat
+from operator import attrgetter, is_, not_, setitem
 from types import FrameType, MethodType
 from typing import Any, TypeVar, cast
 from weakref import ref
@@ -38,6 +40,14 @@ def version_of(tensor: Tensor) -> int:
         return tensor._version
     except AttributeError as error:
         raise TORCH.error("Tensor._version", "notice when a program changes weights") from error
+
+
+def versions_of(tensors: Sequence[Tensor]) -> list[int]:
+    """Returns `version_of` each tensor."""
+    try:
+        return list(map(attrgetter("_version"), tensors))
+    except AttributeError:
+        return list(map(version_of, tensors))
 
 
 def copy_each(to: Sequence[Tensor], given: Sequence[Tensor]) -> None:
@@ -215,20 +225,27 @@ class BeforeCall:
             )
         self._module, self._notify = ref(module), notify
         self._next: Callable[..., Any] | None = None
-        self._on = self._placed = False
+
+    def _chain(self) -> Iterator[BeforeCall]:
+        """Yields the watchers of the module, each of which passes a call on to the next."""
+        link = getattr(self._module(), "__dict__", {}).get(self.PLACE)
+        while isinstance(link, BeforeCall):
+            yield link
+            link = link._next
 
     def start(self) -> None:
         """Begins to call the function."""
-        self._on = True
-        if not self._placed and (module := self._module()) is not None:
-            self._next, vars(module)[self.PLACE] = vars(module).get(self.PLACE), self
-            self._placed = True
+        if self not in self._chain() and (module := self._module()) is not None:
+            self._next = vars(module).get(self.PLACE)
+            vars(module)[self.PLACE] = self
 
     def stop(self) -> None:
-        """Stops calling it. If something has taken the place since, this only passes calls on."""
-        self._on = False
-        if (module := self._module()) is not None and vars(module).get(self.PLACE) is self:
-            vars(module)[self.PLACE], self._placed = self._next, False
+        """Stops calling it."""
+        for link in self._chain():
+            if link is self:
+                vars(self._module())[self.PLACE] = self._next
+            elif link._next is self:
+                link._next = self._next
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Calls the function, and then the module."""
@@ -239,9 +256,8 @@ class BeforeCall:
         caller = sys._getframe(1).f_locals.get("self")
         module = caller if isinstance(caller, nn.Module) else module
         outer = getattr(self._thread, "module", None)
-        if self._on:
-            with untraced():
-                self._notify(module, (args, kwargs) if outer is None or outer is module else None)
+        with untraced():
+            self._notify(module, (args, kwargs) if outer is None or outer is module else None)
         self._thread.module = module if outer is None else outer
         try:
             return (self._next or module._call_impl)(*args, **kwargs)
@@ -251,6 +267,43 @@ class BeforeCall:
     def __reduce__(self) -> tuple[Any, ...]:
         # Recurrent layers copy and pickle all their attributes.
         return type(None), ()
+
+
+class BeforeCalls:
+    """Starts and stops many watchers in each step, without running Python code for each."""
+
+    def __init__(self, watchers: Sequence[BeforeCall]) -> None:
+        self._watchers = watchers
+        # Those that have their module to themselves, these modules' attributes, and the others.
+        self._sole: list[BeforeCall] = []
+        self._attributes: list[dict[str, Any]] = []
+        self._others = watchers
+
+    def _set_sole(self, values: Iterable[BeforeCall | None]) -> None:
+        found = list(map(dict.get, self._attributes, repeat(BeforeCall.PLACE)))
+        if found.count(None) + sum(map(is_, found, self._sole)) == len(found):
+            deque(map(setitem, self._attributes, repeat(BeforeCall.PLACE), values), maxlen=0)
+        else:  # The script has compiled a module, or something else watches it.
+            self._sole = []
+            self._attributes = []
+            self._others = self._watchers
+
+    def start(self) -> None:
+        """Starts all."""
+        self._set_sole(self._sole)
+        for watcher in self._others:
+            watcher.start()
+        if self._others is self._watchers:
+            is_sole = [w._next is None and [*w._chain()] == [w] for w in self._watchers]
+            self._sole = list(compress(self._watchers, is_sole))
+            self._attributes = [vars(watcher._module()) for watcher in self._sole]
+            self._others = list(compress(self._watchers, map(not_, is_sole)))
+
+    def stop(self) -> None:
+        """Stops all."""
+        self._set_sole(repeat(None))
+        for watcher in self._others:
+            watcher.stop()
 
 
 def in_backward() -> bool:

@@ -19,6 +19,7 @@ from thinwire.base import host, piecewise
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.outer import Evened
+from thinwire.replica.decay import DecaySums
 from thinwire.replica.devices import GpuBudget
 from thinwire.replica.held import Pairs, are_weights, held_by, like, params_of
 from thinwire.replica.membership import Membership
@@ -44,15 +45,13 @@ class InnerWatch:
 
     Attributes:
         wrappers: the program's objects that step the optimizer and may keep weights, by their id.
-        decayed: maps `id(parameter)` to the fraction of it that weight decay has removed since its
-            last round.
         budget: tells whether that copy fits on the card.
     """
 
     def __init__(self, inner: torch.optim.Optimizer, simulated: bool) -> None:
         self._inner, self._simulated = inner, simulated
         self.wrappers: WeakValueDictionary[int, Any] = WeakValueDictionary()
-        self.decayed: dict[int, float] = {}
+        self.decayed = {}
         self._moves: dict[str, bool | None] = {}
         self._keeps_none_at, self._moving, self._has_warned = -1, False, False
         self._probed = 0, Behaviour()
@@ -83,24 +82,24 @@ class InnerWatch:
 
     def count_decay(self, of_all: bool = False) -> None:
         """Adds the decay of the last step: of parameters with a gradient, or of all."""
-        decays, rounds, decayed = self.behaviour.decays, self.behaviour.rounds_decay, self.decayed
-        for n, group in enumerate(self._inner.param_groups) if decays else ():
-            if group.get("lr") is None or not group.get("weight_decay"):
-                continue
-            # A rate that is a tensor stays one until the round, since to read it may be a wait.
-            share = group["lr"] * group["weight_decay"]
-            for p in group["params"]:
-                if (of_all or p.grad is not None) and (n, p.dim()) in decays:
-                    # To count a decay that rounding has undone would make the weights grow.
-                    rounded = p.element_size() == 2 and (n, p.dim()) in rounds
-                    taken = share * (share >= torch.finfo(p.dtype).eps / 2) if rounded else share
-                    decayed[id(p)] = decayed.get(id(p), 0.0) + taken
+        self._decay.add_step(self._inner, self.behaviour, of_all)
+
+    @property
+    def decayed(self) -> dict[int, Any]:
+        """Maps `id(tensor)` to the fraction that weight decay has taken since its last round."""
+        return self._decay.sums()
+
+    @decayed.setter
+    def decayed(self, sums: dict[int, Any]) -> None:
+        self._decay: DecaySums = DecaySums()
+        self._decay.sums().update(sums)
 
     def take_decays(self, named: Named) -> dict[int, float]:
         """Returns `decayed`, and counts from zero for these tensors, whose round begins."""
-        decays = {t: float(share) for t, share in self.decayed.items()}
+        decayed = self.decayed
+        decays = {t: float(share) for t, share in decayed.items()}
         for _, p in named:
-            self.decayed.pop(id(p), None)
+            decayed.pop(id(p), None)
         return decays
 
     # The weights that it keeps.

@@ -61,6 +61,8 @@ class OtherBuffers:
             return
         self._looks += 1
         reads_all, changed = not self._looks & (self._looks - 1), []
+        if not (seen or reads_all):
+            return  # Most models have no such buffer, and a search for new ones visits each module.
         for name, buffer in self._buffers(shared).items():
             before = seen.get(name)
             if before is not None and before.mark == _mark(buffer) and not reads_all:

@@ -109,7 +109,7 @@ def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
     if not isinstance(worker.settings.outer, Evened) or worker.change is not None:
         return
     numbers, named, lead = range(len(worker.named)), worker.named, worker.lead
-    free = (t for part in worker.parts if part not in on_way for t in numbers[part.tensors])
+    free = [t for part in worker.parts if part not in on_way for t in numbers[part.tensors]]
     due = [t for t in free if id(named[t][1]) not in lead.shares]
     if due and (gains := gains_of(worker, applied, worker.learning_rate())):
         residuals = worker.residuals()

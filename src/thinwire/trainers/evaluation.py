@@ -17,13 +17,14 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from functools import cached_property
 from math import inf
 from typing import Any
 
 import torch
 from torch import nn
 
-from thinwire.internals.torch import BeforeCall, in_backward, never_compiled, untraced
+from thinwire.internals.torch import BeforeCall, BeforeCalls, in_backward, never_compiled, untraced
 from thinwire.trainers.hooked import HookedRounds
 from thinwire.trainers.rollouts import Rollouts
 
@@ -224,6 +225,10 @@ class _Trained:
             calls.append(call)
             self.undo.callback(calls.remove, call)
 
+    @cached_property
+    def _all_watchers(self) -> BeforeCalls:
+        return BeforeCalls(list(self.watchers.values()))
+
     @property
     def may_swap(self) -> bool:
         """Whether neither autograd nor the optimizer needs this rank's own weights."""
@@ -231,21 +236,20 @@ class _Trained:
 
     def graph_is_gone(self) -> None:
         """Notes that no forward pass waits for its backward pass any more."""
+        if self.in_graph or not self.watching:
+            self.watch()
         self.in_graph = False
-        self.watch()
 
     def watch(self) -> None:
         """Starts to watch the calls of all parts."""
         self.watching = True
-        for watcher in self.watchers.values():
-            watcher.start()
+        self._all_watchers.start()
 
     def rest(self) -> None:
         """Puts back this rank's own weights, and stops watching, so that training is not slowed."""
         if self.watching:
             self.watching = False
-            for watcher in self.watchers.values():
-                watcher.stop()
+            self._all_watchers.stop()
         self.put_back()
 
     def train(self, inputs: Any) -> None:

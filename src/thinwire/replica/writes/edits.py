@@ -48,6 +48,8 @@ class Edits:
         for old, new in () if self.ignores_next else comparable(before, after):
             if old.rms is None or new.rms is None:
                 continue
+            if new.rms.is_cpu and old.rms.equal(new.rms) and old.entries.equal(new.entries):
+                continue  # As in nearly every step. On a GPU, to find that out would be a wait.
             size, moved = torch.maximum(old.rms, new.rms), (new.entries - old.entries).abs().float()
             # A program that adds something and takes it away again, as SAM does, changes last bits.
             noise = (

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Iterator
+from itertools import groupby
 from typing import NamedTuple
 
 import torch
@@ -28,6 +29,10 @@ LAST_STEPS, USUAL = 4, 4.0
 """A write is part of training if it is at most `USUAL` times the largest of the recent writes."""
 FAR = 8.0
 """Other weights are far away if they differ by more than `FAR` times the last step."""
+SMALL, BATCH = 1 << 14, 1 << 18
+"""On a CPU, tensors of up to `SMALL` entries are copied into batches of up to `BATCH` entries,
+since an operation on each would cost more than the copy."""
+_PLAIN = {Tensor, nn.Parameter}
 
 
 class Sample(NamedTuple):
@@ -47,6 +52,52 @@ class Sample(NamedTuple):
 Samples = list[Sample]
 
 
+class _Sampler:
+    """Takes the `Sample` of tensors that have one device and dtype, given by their identities."""
+
+    def __init__(self, tensors: dict[int, Tensor]) -> None:
+        def batch_key(t: Tensor) -> int:
+            return t.numel() if t.is_contiguous() and t.numel() <= SMALL else SMALL + 1
+
+        # The order is the same on every device, since a script may move its model.
+        self._ids = sorted(tensors, key=lambda t: batch_key(tensors[t]))
+        ordered = [tensors[t] for t in self._ids]
+        self._device = ordered[0].device
+        self._roots = host.floats([t.numel() for t in ordered]).sqrt()
+        self._batches: list[list[Tensor]] = []
+        self._single: list[Tensor] = []
+        for size, alike in groupby(ordered, batch_key):
+            if size > SMALL or self._device != host.CPU:
+                self._single += alike
+                continue
+            rows = [t.view(1, -1) for t in alike]
+            self._batches += [
+                rows[at : at + BATCH // size] for at in range(0, len(rows), BATCH // size)
+            ]
+        self._views = list(map(spread, self._single))
+
+    def take(self, with_norms: bool) -> Sample:
+        entries = []
+        norms = []
+        for rows in self._batches:
+            batch = torch.cat(rows)
+            size = batch.shape[1]
+            strides = (size, (size - 1) // (ENTRIES - 1))
+            entries.append(batch.as_strided((len(rows), ENTRIES), strides).clone())
+            if with_norms:
+                norms.append(torch.linalg.vector_norm(batch.float(), dim=1))
+        if self._single:
+            entries.append(torch.cat(self._views).view(-1, ENTRIES))
+            if with_norms:
+                norms.append(norm_each(self._single))
+        rms = _joined(norms) / host.constant(self._roots, self._device) if norms else None
+        return Sample(self._ids, _joined(entries), rms)
+
+
+def _joined(parts: list[Tensor]) -> Tensor:
+    return parts[0] if len(parts) == 1 else torch.cat(parts)
+
+
 class Writes:
     """Compares a model's parameters with what they held when `note` was last called.
 
@@ -62,8 +113,8 @@ class Writes:
         self.seen: Samples = []
         # For each of the last steps: what the step before had left, and what it began with.
         self._between: deque[tuple[Samples, Samples]] = deque(maxlen=LAST_STEPS)
-        self._memory: list[tuple[int, int]] = []
-        self._views: list[tuple[list[int], list[Tensor], list[Tensor], Tensor]] = []
+        self._memory: tuple[list[int], list[int]] = ([], [])
+        self._samplers: list[_Sampler] = []
 
     def note(self, named: Named) -> None:
         """Records the present values; later calls report writes relative to them."""
@@ -105,42 +156,22 @@ class Writes:
         self._between.clear()
 
     def _samples(self, named: Named, norms: bool = True) -> Samples:
-        plain = Tensor, nn.Parameter
         # This runs three times in a step, so it asks little of each tensor.
-        held = [(id(p), p if type(p) in plain else local(p)) for _, p in named]
-        memory = [(t, own.data_ptr()) for t, own in held if type(own) in plain]
+        held = [p for _, p in named]
+        ids = list(map(id, held))
+        if not _PLAIN.issuperset(map(type, held)):
+            shards = {id(p): own for p in held if type(own := local(p)) in _PLAIN}
+            ids = list(shards)
+            held = list(shards.values())
+        memory = (ids, list(map(Tensor.data_ptr, held)))
         if memory != self._memory:
-            alike: defaultdict[object, tuple[list[int], list[Tensor]]]
-            alike = defaultdict(lambda: ([], []))
-            for t, p in held:
-                if type(p) not in plain or not p.numel():
-                    continue
-                own = local(p)
-                tensors, views = alike[own.device, own.dtype]
-                tensors.append(t)
-                views.append(own.detach())
-            self._memory, self._views = (
-                memory,
-                [
-                    (
-                        tensors,
-                        each,
-                        list(map(spread, each)),
-                        host.floats([t.numel() for t in each]).sqrt(),
-                    )
-                    for tensors, each in alike.values()
-                ],
-            )
-        return [
-            Sample(
-                tensors,
-                torch.cat(views).view(-1, ENTRIES),
-                norm_each(whole) / host.constant(roots, whole[0].device)
-                if norms and self._norms
-                else None,
-            )
-            for tensors, whole, views, roots in self._views
-        ]
+            alike: defaultdict[object, dict[int, Tensor]] = defaultdict(dict)
+            for t, own in zip(ids, map(local, held), strict=True):
+                if own.numel():
+                    alike[own.device, own.dtype][t] = own.detach()
+            self._memory = memory
+            self._samplers = list(map(_Sampler, alike.values()))
+        return [sampler.take(norms and self._norms) for sampler in self._samplers]
 
 
 def spread(t: Tensor, entries: int = ENTRIES) -> Tensor:

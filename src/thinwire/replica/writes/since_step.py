@@ -8,7 +8,7 @@ from typing import Protocol
 from torch import Tensor, nn
 
 from thinwire.base.warning import WarningName, warn
-from thinwire.internals.torch import version_of
+from thinwire.internals.torch import versions_of
 from thinwire.replica.buffers import SharedBuffers
 from thinwire.replica.membership import Membership
 from thinwire.replica.settings import Settings
@@ -114,7 +114,7 @@ class SinceStep:
 
     def versions(self) -> int:
         """Returns the sum of the counters that torch raises with each write to a parameter."""
-        return sum(version_of(p) for _, p in self._worker.named)
+        return sum(versions_of([p for _, p in self._worker.named]))
 
     @property
     def layout(self) -> dict[int, slice]:

@@ -68,7 +68,9 @@ class WriteWatch:
         Raises:
             ConfigError: see `check_frozen`.
         """
-        if self._tracked.fresh or not ahead or self._just_loaded:
+        # Where workers come and go, each write counts, and a warning can wait for the next round.
+        may_wait = not self._members.fixed and settings.watch.frozen == "warn"
+        if (self._tracked.fresh or not ahead or self._just_loaded) and not may_wait:
             self.check_frozen(settings, state.round, agreed=True)
         self._just_loaded = False
         return self._tracked.look(state.anchor, not ahead, before, edited)

@@ -37,6 +37,7 @@ from thinwire.script.joined.machine import own_identity, own_ranks, protocol_for
 from thinwire.script.joined.phases import Phase, newest_phase, own_training
 from thinwire.script.joined.reporter import Reporter
 from thinwire.script.joined.state import IN_DATA, OPTIMIZER, RUN, SPEED, StateInStore, training_in
+from thinwire.script.joined.train_mode import TrainModeWatch
 from thinwire.script.joined.trainings import begin_training
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY, WAS_LOADED
 from thinwire.script.manual_steps import MAX_PASSES_WITHOUT_STEP
@@ -83,6 +84,7 @@ class JoinedWorld(World):
         self._data = data
         self._activity = data.activity
         self._sample_counts = SampleCounts()
+        self._train_mode = TrainModeWatch(self._mode_is_train)
         launcher = launcher_channel()
         self.reporter = Reporter(launcher, data, self._sample_counts) if launcher else None
         # The optimizers that were made since the last step, with the backward passes until then.
@@ -141,6 +143,7 @@ class JoinedWorld(World):
 
     def _stepped(self, rounds: ScriptRounds) -> None:
         self._new.clear()
+        self._train_mode.stepped()
         self._activity.models.update(map(unwrapped_module, rounds.models))
         self._activity.has_rollouts |= self.follower.evaluation.rollouts.have_trained
         self._activity.on_step(_keeper(rounds).phase.optimizer, rounds.script_steps)
@@ -158,6 +161,7 @@ class JoinedWorld(World):
             self.reporter.scaler_steps(scaler)
 
     def _scored(self) -> None:
+        self._train_mode.start()
         self._activity.count("eval_forwards")
         self._activity.on_evaluation_begin(ends_visibly=False)
 
@@ -167,6 +171,7 @@ class JoinedWorld(World):
         if any(rounds.is_stepping for rounds in self.follower.rounds):
             return  # A closure updates its metrics in eval mode.
         if unwrapped_module(module) in self._activity.models:
+            self._train_mode.start()
             # A function that only evaluates, and restores train mode before it returns.
             names = caller.f_code.co_names
             is_apart = "backward" not in names and caller.f_code.co_name != "<module>"
@@ -174,9 +179,9 @@ class JoinedWorld(World):
         if any(module is model for rounds in self.follower.rounds for model in rounds.models):
             self.follower.evaluation.mode_is_eval(module)
 
-    def mode_is_train(self, module: nn.Module) -> None:
+    def _mode_is_train(self, module: nn.Module) -> None:
         """Ends an evaluation amid training, if the script calls `train()` of a whole model."""
-        if not module.training and module in self._activity.models:
+        if module in self._activity.models:
             amid = any(each.saved_position() for each in self._data.open_passes())
             if amid or not (self._activity.has_loader or self._activity.has_new_optimizer):
                 self._activity.resume_per_machine_rng()

@@ -253,13 +253,6 @@ def install_join_mode() -> None:
             _uncompiled()(joined_world().mode_is_eval, module, sys._getframe(2))
         return result
 
-    # In a script that samples its batches without a loader, `train()` is the first sign of its end.
-    @patch(nn.Module, "train")
-    def patched_train(original: Call, module: nn.Module, mode: bool = True) -> Any:
-        if not torch.compiler.is_compiling() and mode and follower.cache_info().currsize:
-            _uncompiled()(joined_world().mode_is_train, module)
-        return original(module, mode)
-
 
 def _shard_loaders(data: MachineData) -> None:
     """Patches `DataLoader`, so that training loaders are sharded between the machines."""

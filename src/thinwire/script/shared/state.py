@@ -8,14 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
+from operator import methodcaller
 from typing import Any, cast
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from thinwire.base import flat, piecewise
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import is_capturing, version_of
+from thinwire.internals.torch import is_capturing, versions_of
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import Part, tensors_of
 from thinwire.replica.site import Site, is_sharded, local
@@ -84,7 +85,9 @@ class StateInOptimizer(StateKeeper):
 
     def _current_fingerprint(self) -> int:
         """Returns a number that changes when a parameter is written in place or reallocated."""
-        return sum(version_of(p) + local(p).data_ptr() for _, p in self._rounds.worker.named)
+        params = [p for _, p in self._rounds.worker.named]
+        shards = [p if type(p) is nn.Parameter else local(p) for p in params]
+        return sum(versions_of(params)) + sum(map(methodcaller("data_ptr"), shards))
 
     def forward_begins(self) -> None:
         """Checks for replaced weights before a training forward pass, if a write is likely."""
