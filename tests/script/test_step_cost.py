@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import os
+import subprocess
 import sys
 from collections import Counter
 from pathlib import Path
@@ -77,3 +80,14 @@ def test_64_layers_cost_no_more_calls_than_2(tmp_path_factory, mode) -> None:
     assert deep_operations == operations
     assert 0 < calls.total() < 600
     assert 0 < operations.total() < 50
+
+
+def test_a_process_that_does_not_train_imports_no_kernels(tmp_path) -> None:
+    """The one that compiles them imports torch from there, so that would also be a cycle."""
+    join = {"where": str(tmp_path), "machine": 0, "machines": 2, "seed": 1, "own_data": False}
+    options = json.dumps({"preset": None, "arguments": {}, "settings": {}, "join": join})
+    env = os.environ | {"THINWIRE_RUN": options, "PYTHONPATH": f"{SOURCE}/script/startup"}
+    program = "import sys, torch; print(*sys.modules)"
+    modules = subprocess.check_output([sys.executable, "-c", program], env=env, text=True).split()
+    assert "thinwire.script.joined.data.passes" in modules
+    assert "thinwire.kernels" not in modules

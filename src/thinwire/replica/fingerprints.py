@@ -38,7 +38,7 @@ def fingerprints_of(model: nn.Module, trained: Container[int]) -> Fingerprints:
 
 
 def _fingerprint(tensor: Tensor) -> str:
-    shape = "x".join(map(str, tensor.shape))
+    shape = shape_of(tensor)
     if is_quantized(tensor):
         tensor = next(tensors_inside(tensor))
     is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
@@ -56,8 +56,13 @@ def _fingerprint(tensor: Tensor) -> str:
     return f"{shape}:{str(tensor.dtype).removeprefix('torch.')}:{b64encode(values).decode()}"
 
 
+def shape_of(tensor: Tensor) -> str:
+    """Returns a tensor's shape as a fingerprint has it, such as "4x16"."""
+    return "x".join(map(str, tensor.shape))
+
+
 def shape_in(fingerprint: str) -> str:
-    """Returns the shape of a fingerprint's tensor, such as "4x16"."""
+    """Returns the shape of a fingerprint's tensor."""
     return fingerprint.partition(":")[0]
 
 

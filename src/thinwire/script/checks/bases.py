@@ -15,8 +15,9 @@ from contextlib import suppress
 from torch import nn
 from torch.optim import Optimizer
 
+from thinwire.base.log import detail
 from thinwire.base.warning import log_warning
-from thinwire.replica.fingerprints import fingerprints_of, may_be_same, shape_in
+from thinwire.replica.fingerprints import fingerprints_of, may_be_same, shape_in, shape_of
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import unwrapped_module
 from thinwire.script.checks.board import Noticeboard, PostedCheck
@@ -38,18 +39,19 @@ def bases_beside(optimizer: Optimizer, models: Sequence[nn.Module], has_trained:
         has_trained: whether steps have come before, so that a copy of a model may be an average.
     """
     trained = [p for p in params_of(optimizer) if p.requires_grad]
-    shapes = {p.shape for p in trained}
+    shapes = set(map(shape_of, trained))
     made = (each for each in (optimizer, *MADE_AT) if "param_groups" in vars(each))
     known = {id(p) for each in made for p in params_of(each) if p.requires_grad}
     known |= {id(p) for model in models for p in model.parameters() if not p.requires_grad}
     bases: Bases = {}
     for module in outermost(modules_of_script(params_of(optimizer)[0])):
-        others = [
-            p for p in module.parameters() if id(p) not in known and not nn.parameter.is_lazy(p)
-        ]
-        if not others or (has_trained and shapes <= {p.shape for p in others}):
+        try:
+            found = fingerprints_of(module, known)
+        except Exception as error:  # Any library's module may be on the heap, in any state.
+            detail("the weights of a %s are not compared: %r", type(module).__name__, error)
             continue
-        found = fingerprints_of(module, known)
+        if has_trained and shapes <= set(map(shape_in, found.values())):
+            continue
         for name in sorted(found, key=lambda name: zlib.crc32(name.encode()))[:MAX_TENSORS]:
             label = f"{type(unwrapped_module(module)).__name__}.{name} ({shape_in(found[name])})"
             bases.setdefault(label, []).append(found[name])

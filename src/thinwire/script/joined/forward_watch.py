@@ -6,6 +6,7 @@ main thread's stack now and then.
 
 from __future__ import annotations
 
+import gc
 import sys
 import threading
 from collections.abc import Callable
@@ -18,6 +19,7 @@ from thinwire.base.system import REAL
 INTERVAL = 2.0
 """Seconds between two looks."""
 Stack = list[tuple[CodeType, int]]
+_FILE_OF_MODULE = nn.Module.modules.__code__.co_filename
 
 
 class ForwardWatch:
@@ -46,11 +48,24 @@ class ForwardWatch:
         if self._steps() != self._last_steps:
             self._last_steps = self._steps()
             return
-        stack = _stack_of(sys._current_frames().get(self._thread))
-        is_in_module = any(code is nn.Module.__call__.__code__ for code, _ in stack)
+        stack = _stack_of(_frame_of(self._thread))
+        is_in_module = any(
+            code.co_filename == _FILE_OF_MODULE and "call" in code.co_name for code, _ in stack
+        )
         if is_in_module and stack != self._last:
             self._on_progress()
         self._last = stack
+
+
+def _frame_of(thread: int) -> FrameType | None:
+    # Python holds its lock of all threads in this call, and a finalizer might need that lock.
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        return sys._current_frames().get(thread)
+    finally:
+        if was_enabled:
+            gc.enable()
 
 
 def _stack_of(frame: FrameType | None) -> Stack:

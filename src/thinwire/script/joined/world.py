@@ -167,10 +167,10 @@ class JoinedWorld(World):
 
     def mode_is_eval(self, module: nn.Module, caller: FrameType) -> None:
         """Begins an evaluation, if the script has called `eval()` of a whole model."""
-        self.follower.evaluation.catch_up()
-        if any(rounds.is_stepping for rounds in self.follower.rounds):
-            return  # A closure updates its metrics in eval mode.
         if unwrapped_module(module) in self._activity.models:
+            self.follower.evaluation.catch_up()
+            if any(rounds.is_stepping for rounds in self.follower.rounds):
+                return  # A closure updates its metrics in eval mode.
             self._train_mode.start()
             # A function that only evaluates, and restores train mode before it returns.
             names = caller.f_code.co_names

@@ -27,6 +27,8 @@ PROBED_FIELDS = 4
 """So many samples of a dataset are compared, each by its first fields."""
 TOLERANCE = 0.01
 """Processors and image decoders round differently, so floats may differ by this fraction."""
+DIGESTED_BATCHES = 32
+"""The machines compare so many batches at the start of their training."""
 DIGEST_ENTRIES = 4096
 """A batch's digest covers about so many entries of each field, evenly spread."""
 MAX_FIELDS = 1024

@@ -23,8 +23,6 @@ MIN_MATCHING_SKETCHES = 3
 
 By chance that happens once in 1e13 times.
 """
-DIGESTED_BATCHES = 32
-"""The machines compare so many batches at the start of their training."""
 MIN_EQUAL_BATCHES = 8
 """So many different batches that were equal, each in the same step, are a proof."""
 

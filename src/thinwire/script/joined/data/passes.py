@@ -18,10 +18,14 @@ import torch
 from thinwire.internals.torch import is_restoring_loader
 from thinwire.script.closing.epochs import FETCHES, BatchCount
 from thinwire.script.joined.data.activity import SavedPosition
-from thinwire.script.joined.data.content import digest_of, probe_dataset, samples_in
+from thinwire.script.joined.data.content import (
+    DIGESTED_BATCHES,
+    digest_of,
+    probe_dataset,
+    samples_in,
+)
 from thinwire.script.joined.data.generators import IsolatedRNGState, Seeds, derive_seed
 from thinwire.script.joined.data.loaders import DataPosition, MachineData, drops_last, reading_ranks
-from thinwire.script.joined.data.overlap import DIGESTED_BATCHES
 from thinwire.script.joined.data.roles import (
     OWN_DATA_HINT,
     LoaderRole,
