@@ -61,7 +61,7 @@ def test_lightning_ends_with_one_average_of_any_kind(tmp_path, H) -> None:
         assert first[kind][0] == second[kind][0] != first["none"][0], kind
         # An average lags behind the last weights, and not much more than alone.
         lags = [each[kind][1] / each["none"][1] for each in (first, alone)]
-        assert 1 < lags[0] < 1.3 * lags[1], kind
+        assert 1 < lags[0] < 1.3 * lags[1], (kind, lags)
         assert first[kind][2] == second[kind][2], kind
 
 

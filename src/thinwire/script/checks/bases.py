@@ -11,6 +11,7 @@ import json
 import zlib
 from collections.abc import Sequence
 from contextlib import suppress
+from weakref import WeakValueDictionary
 
 from torch import nn
 from torch.optim import Optimizer
@@ -28,33 +29,44 @@ MAX_TENSORS = 64
 """So many tensors of each module are compared, chosen by their names."""
 Bases = dict[str, list[str]]
 """The fingerprints under each class and name; a script may have several modules of one class."""
+_COMPARED: WeakValueDictionary[int, nn.Module] = WeakValueDictionary()
+"""The modules of earlier first steps, by their identity. A teacher may have changed since."""
+_TRAINED_SHAPES: set[frozenset[str]] = set()
+"""Those of each model that has trained. A module with all of them may be an average of it."""
 
 
-def bases_beside(optimizer: Optimizer, models: Sequence[nn.Module], has_trained: bool) -> Bases:
+def bases_beside(optimizer: Optimizer, models: Sequence[nn.Module], resumes: bool) -> Bases:
     """Returns the fingerprints of the weights that neither train nor are frozen in these models.
 
     Args:
         optimizer: is about to take its first step in this process.
         models: those that it trains.
-        has_trained: whether steps have come before, so that a copy of a model may be an average.
+        resumes: whether it has loaded a checkpoint.
     """
     trained = [p for p in params_of(optimizer) if p.requires_grad]
-    shapes = set(map(shape_of, trained))
+    shapes = frozenset(map(shape_of, trained))
+    if resumes:
+        _TRAINED_SHAPES.add(shapes)
     made = (each for each in (optimizer, *MADE_AT) if "param_groups" in vars(each))
     known = {id(p) for each in made for p in params_of(each) if p.requires_grad}
     known |= {id(p) for model in models for p in model.parameters() if not p.requires_grad}
     bases: Bases = {}
     for module in outermost(modules_of_script(params_of(optimizer)[0])):
+        if id(module) in _COMPARED:
+            continue
         try:
+            _COMPARED.update({id(part): part for part in module.modules()})
             found = fingerprints_of(module, known)
         except Exception as error:  # Any library's module may be on the heap, in any state.
             detail("the weights of a %s are not compared: %r", type(module).__name__, error)
             continue
-        if has_trained and shapes <= set(map(shape_in, found.values())):
+        held = set(map(shape_in, found.values()))
+        if any(each <= held for each in _TRAINED_SHAPES):
             continue
         for name in sorted(found, key=lambda name: zlib.crc32(name.encode()))[:MAX_TENSORS]:
             label = f"{type(unwrapped_module(module)).__name__}.{name} ({shape_in(found[name])})"
             bases.setdefault(label, []).append(found[name])
+    _TRAINED_SHAPES.add(shapes)
     return bases
 
 

@@ -107,7 +107,7 @@ def post_checks(
     checks: list[PostedCheck] = []
     if not resumes:
         checks.append(SettingsCheck(board, number, settings_of(optimizer)))
-    if bases := bases_beside(optimizer, models, has_trained=resumes or number > 0):
+    if bases := bases_beside(optimizer, models, resumes):
         checks.append(BaseCheck(board, number, bases))
     return checks
 

@@ -85,8 +85,6 @@ class JoinedCallback:
         self._pace: Pace | None = None
         self._follow_averages: Call = lambda: None
         self._undo = ExitStack()
-        # Whether SWA has measured BatchNorm's statistics on this machine's shard.
-        self._has_own_statistics = False
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         """Records what limits the fit, and wraps its averages and its strategy."""
@@ -119,7 +117,6 @@ class JoinedCallback:
             self._follow_averages()  # A callback may make its average when training starts.
             if only_looks(trainer):  # It has put the average into the model.
                 _run_last_rounds()
-                self._has_own_statistics = True
         # Lightning adds up the steps of several optimizers, while the run counts them separately.
         if len(trainer.optimizers) != 1:
             return
@@ -133,6 +130,11 @@ class JoinedCallback:
 
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         """Skips ahead to the run's step, and runs the final round before the last validation."""
+        from thinwire.trainers.lightning.pace import only_looks
+
+        if trainer.is_last_batch and only_looks(trainer):
+            # SWA has measured BatchNorm's statistics on this machine's shard.
+            _run_last_rounds(written=True)
         self._skip_to_run_step(trainer)
         is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         # A fit that has skipped steps ends in an earlier epoch.
@@ -168,8 +170,7 @@ class JoinedCallback:
         """Runs the last round, before other callbacks put their averages into the model."""
         from thinwire.trainers.patch import replaced
 
-        _run_last_rounds(written=self._has_own_statistics)
-        self._has_own_statistics = False
+        _run_last_rounds()
         # Lightning calls the strategy after all callbacks and the module.
         end = partial(self._fit_ends, trainer.strategy.on_train_end)
         self._undo.enter_context(replaced(trainer.strategy, "on_train_end", end))
