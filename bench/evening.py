@@ -24,10 +24,10 @@ from real_size import shapes_of
 from torch import nn
 
 import thinwire as tw
-from thinwire.algorithm import evening
-from thinwire.algorithm.evening import Gain, Trained, evened
 from thinwire.base.flat import Spans, pieces
-from thinwire.outer import TILE
+from thinwire.method import orthogonalize
+from thinwire.method.matrices import TILE
+from thinwire.method.update import Coefficients, Trained, shaped_update
 
 NAME, PRODUCT = "evening", "one plain matrix product"
 SUITE = Path(__file__).with_name("suite")
@@ -73,7 +73,7 @@ def outer_steps(device: torch.device) -> dict[str, float]:
     moved = torch.randn(spans.d, device=device)
     ends = [torch.zeros(shape, device=device) for shape in shapes.values()]
     trained = [
-        Trained(anchor, end, Gain(2, end.dim() - 1), 0.01, anchor, 0.5)
+        Trained(anchor, end, Coefficients(2, end.dim() - 1), 0.01, anchor, 0.5)
         for anchor, end in zip(pieces(moved, ends), ends, strict=True)
     ]
     square, wide = moved[: WIDTH**2].view(WIDTH, -1), moved[: 12 * WIDTH**2].view(WIDTH, -1)
@@ -81,12 +81,12 @@ def outer_steps(device: torch.device) -> dict[str, float]:
         square, wide = square.bfloat16(), wide.bfloat16()
 
     def even() -> None:
-        evened(trained, device)
+        shaped_update(trained, device)
 
     ways = {
         PRODUCT: lambda: square @ wide,
         "`Evened`, in bands": even,
-        "the same with whole matrices": patch.object(evening, "BAND", TILE)(even),
+        "the same with whole matrices": patch.object(orthogonalize, "BAND", TILE)(even),
         "`Isotropic`": lambda: tw.Isotropic().shape_direction(moved, spans),
     }
     return {name: BLOCKS * seconds(way, device) for name, way in ways.items()}
@@ -103,9 +103,9 @@ def loss_with(band: int, seed: int) -> float:
         model=lambda seed: GPT(replace(SHAPE, layers=1, heads=8, width=512), seed),
         batch=lambda draws: code().batch(0, 1, 16, SHAPE.context, draws),
     )
-    changed = {"BAND": band, "BANDS": TILE} if band else {"orthogonalized": torch.clone}
-    with patch.multiple(evening, **changed):
-        return suite["train"](task, suite["Run"]("isoloco", 2), seed)["loss"]
+    outer = tw.Evened(without=() if band else ("orthogonalization",))
+    with patch.multiple(orthogonalize, BAND=band, BANDS=TILE):
+        return suite["train"](task, suite["Run"]("isoloco", 2), seed, outer=outer)["loss"]
 
 
 def page(rows: list[stored.Row]) -> list[str]:

@@ -35,11 +35,11 @@ import thinwire as tw
 from tests.cuda import mock
 from tests.runtime.impostor import language_model
 from tests.waiting import until
-from thinwire.algorithm import evening
 from thinwire.base import host
 from thinwire.base.encryption import SharedKey, make_key_file
 from thinwire.base.store import FolderStore
 from thinwire.kernels import cpu
+from thinwire.method.update import BATCH
 from thinwire.transport import DistributedTransport
 
 RANKS = 8
@@ -176,7 +176,7 @@ def main() -> None:
     # The mock's kernels run on the host, and what they have freed must not stay with the process.
     host.KEPT = host.SHELF = 0
     ctypes.CDLL(None).mallopt(-3, 1 << 17)  # M_MMAP_THRESHOLD
-    evening.BATCH["cuda"] = 1 << 22  # So that eight cards fit into this host.
+    BATCH["cuda"] = 1 << 22  # So that eight cards fit into this host.
     lines = [f"| inside | parameters | to a GPU | {' | '.join(PHASES)} |"]
     # Under DDP each card holds the whole model, and eight of GPT-2's size do not fit.
     for how, width in (("FSDP2", 768), ("DDP", 480)):

@@ -45,7 +45,7 @@ def losses(rows: Rows, job: str, method: str, divisor: int = 1, off: str = "") -
     """Returns the loss of each seed."""
     usual = stored.find(rows, job=job, method=method, divisor=divisor, off="")
     if off:
-        unchanged = [row for row in usual if off not in row["acted"]]
+        unchanged = [row for row in usual if off not in row.get("acted", [off])]
         usual = unchanged + stored.find(rows, job=job, method=method, divisor=divisor, off=off)
     return {row["seed"]: row["loss"] or math.inf for row in usual}
 

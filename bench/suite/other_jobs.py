@@ -14,7 +14,7 @@ import argparse
 import gc
 import math
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
@@ -23,7 +23,7 @@ import jobs
 import run
 import stored
 from budgets import chosen
-from heuristics import HEURISTICS, observed
+from heuristics import HEURISTICS, logged_warnings
 from jobs import Job
 from jobs_page import BUDGET, MACHINES, page
 from non_iid_jobs import non_iid_jobs
@@ -37,11 +37,11 @@ DEPEND_ON_BATCH = ("contrastive", "moe", "stairs", "onecycle")
 """Their loss is no mean over samples, so DDP with a divided batch is not one machine's training."""
 
 
-def with_thinwire(job: Job, seed: int, divisor: int) -> float:
+def with_thinwire(job: Job, seed: int, divisor: int, outer: tw.Outer) -> float:
     """Returns a job's loss with the schedule that `H="auto"` chooses."""
     stages, _ = chosen(job.model(), job.steps * divisor // MACHINES, BUDGET)
     schedule = tuple(map(tuple, stages.chosen))
-    return jobs.train(job, seed, MACHINES, divisor, **tw.isoloco(H=schedule))
+    return jobs.train(job, seed, MACHINES, divisor, **tw.isoloco(H=schedule) | {"outer": outer})
 
 
 class Measurement:
@@ -71,13 +71,20 @@ class Measurement:
         keeps_batch = self._name.startswith("one-")
         how = run.Run("joined" if keeps_batch else "isoloco", MACHINES, late=8)
         divisor = 1 if keeps_batch else MACHINES
-        self._thinwire(divisor, lambda: run.train(task, how, self._seed)["loss"], HEURISTICS)
 
-    def _thinwire(self, divisor: int, train: Callable[[], float], off: tuple[str, ...]) -> None:
-        acted = self._row("thinwire", divisor, train)["acted"]
-        # Without a heuristic that has never acted, a run has the same bits.
-        for heuristic in (each for each in off if each in acted):
-            self._row("thinwire", divisor, train, heuristic)
+        def train(outer: tw.Outer) -> float:
+            return run.train(task, how, self._seed, outer=outer)["loss"]
+
+        self._thinwire(divisor, train, HEURISTICS)
+
+    def _thinwire(
+        self, divisor: int, train: Callable[[tw.Outer], float], off: Iterable[str]
+    ) -> None:
+        self._row("thinwire", divisor, partial(train, tw.Evened()))
+        for part in off:
+            self._row(
+                "thinwire", divisor, partial(train, tw.Evened(without=(HEURISTICS[part],))), part
+            )
 
     def _row(
         self, method: str, divisor: int, train: Callable[[], float], off: str = ""
@@ -91,14 +98,14 @@ class Measurement:
         }
         if known := stored.find(stored.rows_of(NAME, self._folder), **key):
             return known[0]
-        with observed(off) as seen:
+        with logged_warnings() as warnings:
             try:
                 loss = train()
             except tw.NonFiniteError:
                 loss = math.inf
         found: stored.Row = {"loss": float(f"{loss:.5g}") if math.isfinite(loss) else None}
         if method == "thinwire":
-            found |= {"acted": sorted(seen.acted), "warnings": sorted(seen.warnings)}
+            found["warnings"] = sorted(warnings)
         stored.store(NAME, COMMAND, key, found, self._folder)
         return found
 

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from dataclasses import dataclass, replace
-from fnmatch import fnmatchcase
-from functools import lru_cache
 from glob import escape
-from math import prod, sqrt
 from typing import Any, ClassVar
 
 import torch
@@ -19,6 +16,9 @@ from thinwire.base.flat import Spans, unwrapped_name
 from thinwire.base.value import Value
 from thinwire.errors import ConfigError
 from thinwire.kernels.polar import flatten_spectrum
+from thinwire.method import step_size
+from thinwire.method.matrices import MIN_SIDE, TILE, is_narrow, is_plain, tiles_of
+from thinwire.method.rule import PARTS
 
 OuterState = dict[str, Tensor]
 
@@ -114,17 +114,6 @@ class Average(Outer):
         anchor.sub_(direction if self.lr == 1 else direction.mul_(host.float_(self.lr)))
 
 
-NARROWEST, LONGEST = 32, 16
-"""Matrices are evened out if their sides are at least so long, and at most so unequal."""
-TILE = 1024
-"""They are evened out in tiles of at most so many rows, and four times as many columns."""
-RAMP = 4
-"""The rounds in which the gains of `Evened` rise from 1: at first workers' updates agree."""
-LONG_RAMP = 8
-"""The same for the hidden matrices of three or more workers. An optimizer's first steps are large,
-and orthogonalized they fill small weights with noise."""
-
-
 @dataclass(frozen=True, repr=False)
 class Evened(Outer):
     """Each worker evens out and lengthens its own update before it compresses it; no rate to tune.
@@ -152,6 +141,8 @@ class Evened(Outer):
     Args:
         plain: patterns of further names that are not evened out, such as ("*head*",). `LocalSGD`
             adds the embeddings of a module; of bare parameters it cannot know them.
+        without: the parts to switch off, for an ablation: "step_size", "boost", "damping",
+            "orthogonalization", "lookahead", "drift_correction" or "sparse_momentum".
 
     Example:
         >>> Evened().gains(N=16, adaptive=True, turn=100)
@@ -162,18 +153,22 @@ class Evened(Outer):
     """
 
     plain: tuple[str, ...] = ()
+    without: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         _check_patterns(self, self.plain)
+        of_kind(self, "without", self.without, tuple)
+        for part in self.without:
+            if part not in PARTS:
+                raise ConfigError(
+                    f"without={part!r}: the default method has no such part. Choose from "
+                    f"{', '.join(PARTS)}"
+                )
+        # Ranks compare their settings, and the order means nothing.
+        object.__setattr__(self, "without", tuple(sorted({*self.without})))
 
     def for_model(self, model: nn.Module) -> Outer:
         return replace(self, plain=_with_tables(self.plain, model))
-
-    def is_hidden(self, spans: Spans, t: int, convolution: bool = False) -> bool:
-        """Returns whether this tensor is evened out."""
-        if not spans.sizes[t] or _is_plain(spans, t, self.plain):
-            return False
-        return is_stack(spans.shapes[t], convolution) or not _is_narrow(spans, t)
 
     def gains(self, N: int, adaptive: bool, turn: int) -> tuple[float, float]:
         """Returns the factor on the updates of hidden matrices, and on all others.
@@ -183,12 +178,7 @@ class Evened(Outer):
             adaptive: whether the inner optimizer normalizes its steps.
             turn: how many rounds these tensors have had.
         """
-        root = float(N**0.25)
-        hidden = 1.5 * root
-        # Adam divides by the noise of one worker's gradient, which is sqrt(N) times the mean's.
-        # The lookahead keeps a factor of up to 2 stable.
-        others = max(root, min(sqrt(N), 2.0)) if adaptive else 1.0
-        return _risen(hidden, turn, LONG_RAMP if N > 2 else RAMP), _risen(others, turn, RAMP)
+        return step_size.for_workers(N, adaptive, turn)
 
     def init(self, anchor: Tensor) -> OuterState:
         return {}
@@ -244,7 +234,7 @@ class Isotropic(Outer):
         in_range(self, "lr", self.lr, 0.0, 1e6)
         if self.plain_lr is not None:
             in_range(self, "plain_lr", self.plain_lr, 0.0, 1e6)
-        whole(self, "tile", self.tile, NARROWEST, 1 << 14)
+        whole(self, "tile", self.tile, MIN_SIDE, 1 << 14)
         _check_patterns(self, self.plain)
 
     def for_model(self, model: nn.Module) -> Outer:
@@ -255,9 +245,9 @@ class Isotropic(Outer):
 
     def shape_direction(self, direction: Tensor, spans: Spans) -> None:
         for t, piece in enumerate(torch.split(direction, list(spans.sizes))):
-            if _is_plain(spans, t, self.plain):
+            if is_plain(spans, t, self.plain):
                 piece.mul_(host.float_(self.lr if self.plain_lr is None else self.plain_lr))
-            elif len(piece) and not _is_narrow(spans, t):
+            elif len(piece) and not is_narrow(spans, t):
                 for tile in tiles_of(piece.view(spans.shapes[t][0], -1), self.tile):
                     flatten_spectrum(tile)
                 piece.mul_(host.float_(self.lr))
@@ -270,35 +260,6 @@ class Isotropic(Outer):
 
     def step_in_place(self, anchor: Tensor, direction: Tensor, state: OuterState) -> None:
         anchor.sub_(direction)
-
-
-@lru_cache(maxsize=16)
-def hidden_in(
-    outer: Evened, spans: Spans, convolutions: frozenset[int] = frozenset()
-) -> tuple[bool, ...]:
-    """Returns for each tensor whether it is evened out, given the numbers of convolutions."""
-    return tuple(outer.is_hidden(spans, t, t in convolutions) for t in range(len(spans.names)))
-
-
-def _risen(gain: float, turn: int, rounds: int) -> float:
-    return 1 + (gain - 1) * min(1.0, (turn + 1) / rounds)
-
-
-def is_stack(shape: tuple[int, ...], convolution: bool) -> bool:
-    """Returns whether a tensor holds several hidden matrices, one for each of its leading indices.
-
-    Example:
-        >>> is_stack((8, 256, 64), convolution=False), is_stack((1, 197, 768), convolution=False)
-        (True, False)
-    """
-    return not convolution and prod(shape[:-2]) > 1 and not _are_narrow(*shape[-2:])
-
-
-def tiles_of(matrices: Tensor, tile: int = TILE) -> list[Tensor]:
-    """Returns views of at most `tile` by 4 `tile` entries of (..., r, c), the short side first."""
-    wide = matrices if matrices.shape[-2] <= matrices.shape[-1] else matrices.mT
-    down, across = -(-wide.shape[-2] // tile), -(-wide.shape[-1] // (4 * tile))
-    return [each for rows in wide.tensor_split(down, -2) for each in rows.tensor_split(across, -1)]
 
 
 def _check_patterns(owner: Outer, plain: tuple[str, ...]) -> None:
@@ -315,22 +276,6 @@ def _with_tables(plain: tuple[str, ...], model: nn.Module) -> tuple[str, ...]:
     ids = {id(p) for p in tables if p.requires_grad}
     names = [escape(unwrapped_name(n)) for n, p in model.named_parameters() if id(p) in ids]
     return tuple(dict.fromkeys((*plain, *names)))
-
-
-def _is_plain(spans: Spans, t: int, plain: tuple[str, ...]) -> bool:
-    name = unwrapped_name(spans.names[t])
-    return len(spans.shapes[t]) < 2 or any(fnmatchcase(name, pattern) for pattern in plain)
-
-
-def _is_narrow(spans: Spans, t: int) -> bool:
-    # A shard counts with the rows of the whole tensor.
-    columns = spans.sizes[t] // spans.shapes[t][0]
-    rows = (spans.shares[t][2] if spans.shares else spans.sizes[t]) // columns
-    return _are_narrow(rows, columns)
-
-
-def _are_narrow(rows: int, columns: int) -> bool:
-    return min(rows, columns) < NARROWEST or max(rows, columns) > LONGEST * min(rows, columns)
 
 
 def check_on_master(owner: object, outer: Outer) -> None:

@@ -6,7 +6,7 @@ results can be compared, and do not run over a bucket or a hub.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import TypedDict
 
 from thinwire.base.arguments import known_names
@@ -93,7 +93,7 @@ def qsparse_local_sgd(
 
 
 @known_names
-def isoloco(H: HSchedule = 8, lr: float | None = None) -> Preset:
+def isoloco(H: HSchedule = 8, lr: float | None = None, without: str | Sequence[str] = ()) -> Preset:
     """Qsparse-local-SGD's compression of orthogonalized updates, for DDP's learning rate.
 
     With `H="auto"` it is the default of `thinwire run`. Not for a hub.
@@ -102,11 +102,21 @@ def isoloco(H: HSchedule = 8, lr: float | None = None) -> Preset:
         H: local steps per round, or "auto".
         lr: None for `Evened`, which needs no rate. A number gives the paper's step with that outer
             learning rate; see `Isotropic`.
+        without: the parts of `Evened` to switch off, such as "lookahead,damping".
+
+    Raises:
+        ConfigError: `Evened` has no such part, or `lr` is given, too.
 
     Source: IsoLoCo (arXiv 2607.03011).
     Differs: its authors' code does not compress, and orthogonalizes the mean.
     """
-    outer = Evened() if lr is None else Isotropic(lr)
+    parts = tuple(without if isinstance(without, list | tuple) else str(without).split(","))
+    if parts and lr is not None:
+        raise ConfigError(
+            f"isoloco: lr={lr!r} selects the paper's outer step, which has no parts that "
+            f"without={without!r} could switch off; give one of the two"
+        )
+    outer = Evened(without=parts) if lr is None else Isotropic(lr)
     return Preset(H=H, compressor=SPARSE, exchange=Auto(), outer=outer)
 
 

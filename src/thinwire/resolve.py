@@ -37,6 +37,8 @@ PLAIN: Named = {
 BY_NAME: dict[str, Callable[..., Preset]] = {**PRESETS, "streaming_diloco": streaming_diloco}
 """What `--preset` takes."""
 RANKS = "ranks_per_worker"
+OF_DEFAULT = {"H", "without"}
+"""The arguments that the default takes, so that they select no other preset."""
 
 
 def resolve(script: Named, way: Way = "call", command: Named | None = None) -> dict[str, Any]:
@@ -59,8 +61,10 @@ def resolve(script: Named, way: Way = "call", command: Named | None = None) -> d
     preset, typed = _typed(command)
     for name, value in typed.items():
         _check_same(name, script.get(name), value, command)
+    # Without a preset, an outer step comes from `--set without`, which keeps the other defaults.
+    chosen = {name: value for name, value in typed.items() if preset or name != "outer"}
     layers: list[tuple[Source, Named]] = [
-        ("default", {**PLAIN, **_default(way, {**script, **typed})}),
+        ("default", {**PLAIN, **_default(way, {**script, **chosen})}),
         ("default", {name: None for name, value in script.items() if value is None}),
         # A preset's H and overlap were not typed themselves, so the script may give others.
         ("command line", preset),
@@ -97,7 +101,7 @@ def check_ranks(size: int) -> None:
 
 def preset_of(command: Named) -> str | None:
     """Returns the preset that a command line names, or selects by an argument such as density."""
-    selects = command.get("arguments", {}).keys() - {"H"}
+    selects = command.get("arguments", {}).keys() - OF_DEFAULT
     return command.get("preset") or (qsparse_local_sgd.__name__ if selects else None)
 
 
@@ -121,6 +125,8 @@ def _typed(command: Named) -> tuple[Named, Named]:
     if isinstance(H := arguments.get("H"), list):  # JSON has no tuples.
         arguments["H"] = tuple(tuple(row) if isinstance(row, list) else row for row in H)
     if (name := preset_of(command)) is None:
+        if "without" in arguments:
+            arguments["outer"] = isoloco(without=arguments.pop("without"))["outer"]
         return {}, {**arguments, **settings}
     _check_preset(name, arguments)
     preset: Named = BY_NAME[name](**arguments)

@@ -63,7 +63,8 @@ def run(
         typer.Option(
             "--set",
             metavar="NAME=VALUE",
-            help="Another argument of the preset, such as density=0.02, or one of "
+            help="Another argument of the preset, such as density=0.02 or without=lookahead, "
+            "or one of "
             f"{', '.join(SETTINGS)}. May be repeated.",
         ),
     ] = None,

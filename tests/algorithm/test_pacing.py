@@ -10,7 +10,7 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.algorithm.test_evening import cluster_of
+from tests.method.test_update import cluster_of
 from thinwire.algorithm.forecast import forecast, planned_rounds
 from thinwire.algorithm.pacing import (
     Budget,

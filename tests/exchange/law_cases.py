@@ -195,7 +195,7 @@ HUB_OUTERS: tuple[tw.Outer, ...] = (tw.Adopt(), tw.DelayedNesterov(every=3))
 ISOTROPIC = tw.Isotropic(2.0, plain=("*head*",))
 """It needs the shapes of tensors, and has its own laws in tests/test_outer_isotropic.py."""
 EVENED = tw.Evened(plain=("*head*",))
-"""It changes what a worker sends, and has its own laws in tests/algorithm/test_evening.py."""
+"""It changes what a worker sends, and has its own laws in tests/method/test_update.py."""
 
 WITHOUT = ExcludingRanks(tw.Auto(), (0, 2))
 """A round of another exchange, no exchange of its own."""

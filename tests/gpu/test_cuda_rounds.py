@@ -10,8 +10,8 @@ import torch
 
 import thinwire as tw
 from thinwire import kernels
-from thinwire.algorithm.sample import Sample
 from thinwire.base import host
+from thinwire.method.sample import Sample
 
 pytestmark = [
     pytest.mark.gpu,

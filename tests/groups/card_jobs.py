@@ -19,9 +19,9 @@ from tests.groups.loop_jobs import normed, values
 from tests.groups.ways import Me, net
 from tests.programs import other_engine
 from tests.script import join_jobs
-from thinwire.algorithm import evening
 from thinwire.base import host
 from thinwire.exchange.updates import Codec
+from thinwire.method import orthogonalize
 from thinwire.replica import whole
 from thinwire.replica.site import Site
 from thinwire.script.libraries.torch import follower
@@ -95,10 +95,11 @@ def counts(me: Me, late: int, size: tuple[int, ...] = (48, 2, 500), **more: Any)
     """Counts a settled round of a narrow GPT-2 with its local steps; bytes are for a parameter."""
     from tests.runtime import impostor as fake
 
-    Far, broadcast, polar, evened = fake.Far, dist.broadcast, evening.orthogonalized, []
+    Far, broadcast, evened = fake.Far, dist.broadcast, []
+    polar = orthogonalize.orthogonalized
     dist.broadcast = lambda tensor, *given: broadcast(fake.near(tensor), *given)
     dist.get_backend_config = lambda group: "cuda:nccl"
-    evening.orthogonalized = lambda X: evened.append(X.numel()) or polar(X)
+    orthogonalize.orthogonalized = lambda X: evened.append(X.numel()) or polar(X)
     encode, compressed = Codec.encode, []
     Codec.encode = lambda codec, u: compressed.append(len(u)) or encode(codec, u)
     method = tw.isoloco(H=4)

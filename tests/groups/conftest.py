@@ -4,4 +4,4 @@ import pytest
 @pytest.fixture
 def evened_net(monkeypatch):
     """Has the default even out the first matrix of `ways.net()`, which is else too narrow."""
-    monkeypatch.setattr("thinwire.outer.NARROWEST", 16)
+    monkeypatch.setattr("thinwire.method.matrices.MIN_SIDE", 16)

@@ -17,7 +17,6 @@ import thinwire as tw
 from tests.groups.ways import Me
 from tests.optimizers import noise
 from tests.script import join_jobs
-from thinwire.algorithm.evening import Gain
 from thinwire.script.libraries.torch import follower
 
 WIDTH = 66
@@ -71,8 +70,6 @@ def trains(
 
 def layouts(me: Me) -> dict[str, Any]:
     """Returns how far late rounds move tensors of several dtypes that are sharded in each way."""
-    # No brake: of shards that are not rows it samples other entries, and so gives other gains.
-    Gain.of = lambda braked, risen, hidden, boost: Gain(risen, float(hidden))
     me.group()
     mesh = init_device_mesh("cpu", (2, me.each), mesh_dim_names=("sites", "gpus"))
     kinds = [((33, 40), way, torch.float32) for way in (Shard(0), Shard(1), Replicate())]
@@ -84,7 +81,12 @@ def layouts(me: Me) -> dict[str, Any]:
         return [distribute_tensor(t, mesh["gpus"], [way]) for t, way in each]
 
     model = nn.ParameterList(spread(torch.zeros))
-    settings = tw.isoloco(H=2) | {"compressor": None, "late": 1, "group": mesh["sites"]}
+    # Of shards that are not rows, damping samples other entries, and so gives other step sizes.
+    settings = tw.isoloco(H=2, without="damping") | {
+        "compressor": None,
+        "late": 1,
+        "group": mesh["sites"],
+    }
     optimizer = tw.LocalSGD(model, torch.optim.SGD(model.parameters(), 0.125), **settings)
     for step in range(5):
         for p, gradient in zip(model, spread(partial(noise, 2 * step + me.rank)), strict=True):

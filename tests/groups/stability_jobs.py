@@ -8,10 +8,10 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from tests.algorithm.quadratics import OPTIMIZERS, Quadratic
 from tests.groups.card_jobs import placed
 from tests.groups.loop_jobs import values
 from tests.groups.ways import Me
+from tests.method.quadratics import OPTIMIZERS, Quadratic
 from tests.optimizers import KINDS, classifier, noise
 
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import pytest
 
 import thinwire as tw
-from tests.algorithm.quadratics import Cluster, Quadratic
 from tests.groups.contract import variant
 from tests.groups.loop_jobs import values
 from tests.groups.stability_jobs import descends
 from tests.groups.ways import run_of
+from tests.method.quadratics import Cluster, Quadratic
 
 pytestmark = pytest.mark.network
 ways = pytest.mark.parametrize("way", ["process group", variant(2), "elastic", "bucket"])

@@ -29,7 +29,7 @@ from torch import nn
 import thinwire as tw
 from tests.bucket.with_minio import bucket_for
 from tests.programs import other_engine
-from thinwire import outer
+from thinwire.method import matrices
 from thinwire.trainers.sites import with_sites
 
 H = 2
@@ -127,7 +127,7 @@ class Ended:
 def _work(
     job: Callable[..., Any], me: Me, given: dict[str, Any], file: Path, narrowest: int
 ) -> None:
-    outer.NARROWEST = narrowest  # The fixture `evened_net` changes it.
+    matrices.MIN_SIDE = narrowest  # The fixture `evened_net` changes it.
     os.environ |= {"GLOO_SOCKET_IFNAME": "lo", "TORCHFT_USE_OTEL": "false", "HF_HUB_OFFLINE": "1"}
     torch.set_num_threads(1)
     log, handler = logging.getLogger("thinwire"), logging.FileHandler(file.with_suffix(".log"))
@@ -182,7 +182,7 @@ class Run:
             workers = []
             for (rank, local), file in zip(places, files, strict=True):
                 me = Me(self.way, rank, self.N, self.folder, self.address, self.lives, local)
-                arguments = job, me, given, file, outer.NARROWEST
+                arguments = job, me, given, file, matrices.MIN_SIDE
                 workers.append(context.Process(target=_work, args=arguments))
                 workers[-1].start()
                 running.callback(workers[-1].join)

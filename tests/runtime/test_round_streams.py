@@ -13,10 +13,10 @@ import thinwire as tw
 
 pytest.importorskip("triton", minversion="3.6")
 from tests.runtime.impostor import CUDA, Far, Impostor, impostor, with_streams
-from thinwire.algorithm.evening import Gain, Trained, evened
 from thinwire.base import host
 from thinwire.base.schedules import Stages
 from thinwire.base.streams import StreamLock
+from thinwire.method.update import Coefficients, Trained, shaped_update
 from thinwire.runtime.pacer import Pacer, Times
 
 
@@ -61,10 +61,10 @@ def test_auto_overlaps_only_if_the_card_has_room(peak, blocks, monkeypatch, capl
 
 def test_state_on_the_host_is_evened_out_on_the_models_card() -> None:
     end = torch.randn(32, 48, generator=torch.Generator().manual_seed(0))
-    near = evened([Trained(0 * end, end, Gain(2, 1))], host.CPU).float()
+    near = shaped_update([Trained(0 * end, end, Coefficients(2, 1))], host.CPU).float()
     Far.counts.clear()
     with Impostor():
-        far = evened([Trained(0 * end, Far(end), Gain(2, 1))], host.CPU).float()
+        far = shaped_update([Trained(0 * end, Far(end), Coefficients(2, 1))], host.CPU).float()
     assert Far.counts["to_device"] == end.nbytes
     assert 0 < (far - near).norm() < 0.05 * near.norm()
 

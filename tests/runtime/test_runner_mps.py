@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.algorithm.quadratics import Cluster
+from tests.method.quadratics import Cluster
 from thinwire.replica.worker import Worker
 
 

@@ -1,25 +1,4 @@
-"""Corrects the gradients of a worker whose data differs from that of the others.
-
-Workers with other classes pull against each other for good, and their mean learns neither's. So
-each takes out of its gradients what is its own, g = gradient - shift. The shifts sum to about zero,
-so the workers together still follow the gradient of all data. There are two rules for them:
-
-    by updates:    shift = LASTS shift + rate (q - mean q) |mean g of a round| / |mean q|
-    by gradients:  shift = KEPT shift + RATE (C(mean g of the round) - the workers' mean of that)
-
-q is the update that the worker has sent. The norms are each tensor's, averaged over some hundred
-rounds. If they followed each round, every worker would scale its differences in another way each
-time, and the shifts would no longer cancel: their sum then pushes the model away for good.
-
-The first rule sends no byte, and so works over a bucket. It acts only once compression has let an
-update through, which is too slow for many workers. The second sends a second update to all other
-workers. A process group takes it if it does not gather.
-
-Neither begins before algorithm/unlike.py has found that the data differ. If the skew is mild, the
-first rule gets a low rate, and the second does not begin.
-
-Source: SCAFFOLD (arXiv 1910.06378). Differs: the shifts move by compressed differences, and fade.
-"""
+"""Keeps and exchanges the shifts of one rank's gradients; see method/drift_correction.py."""
 
 from __future__ import annotations
 
@@ -40,6 +19,7 @@ from thinwire.exchange.beside import frames_beside
 from thinwire.exchange.context import RoundContext
 from thinwire.exchange.outcome import Outcome
 from thinwire.exchange.updates import Codec
+from thinwire.method.drift_correction import ByGradients, ByUpdates, corrected
 from thinwire.replica.site import Named, Site, all_in_site, local
 from thinwire.transport.base import CommCoroutine, Recv, Send
 from thinwire.wire.frame import DRIFT_PART, Address, Kind, seal, unseal
@@ -47,30 +27,6 @@ from thinwire.wire.frame import DRIFT_PART, Address, Kind, seal, unseal
 R = TypeVar("R")
 DRIFT = "drift"
 """The key in a worker's state."""
-KEPT, RATE = 0.99, 0.25
-"""A sparse message of gradients is noisy, so it takes several rounds to move a shift far."""
-LASTS = 0.998
-MILD = 0.07
-"""The factor on the rates if the data differ only mildly. Shifts also add up the noise of the
-updates, and at the full rate that costs such a run more than its drift does."""
-NORM_RATE = 0.01
-"""The rate at which the average norms follow those of each round."""
-MOMENTUM = 6
-"""A shift needs about so many steps to show in an update, so shorter rounds get a lower rate."""
-
-
-def rates_for(hidden: Sequence[bool], is_adaptive: bool, is_mild: bool) -> list[float]:
-    """Returns each tensor's rate in the rule by updates, for four workers and `MOMENTUM` steps.
-
-    Args:
-        hidden: whether each tensor is a hidden matrix. That has the larger outer step size, and so
-            answers a shift more strongly.
-        is_adaptive: whether the inner optimizer normalizes its steps, as Adam does.
-        is_mild: whether the workers' updates largely agree.
-    """
-    of_hidden, of_others = (0.06, 0.21) if is_adaptive else (0.015, 0.085)
-    factor = MILD if is_mild else 1.0
-    return [factor * (of_hidden if is_hidden else of_others) for is_hidden in hidden]
 
 
 @dataclass(frozen=True, eq=False)
@@ -152,17 +108,8 @@ class Drift:
         for p, grad, shift, total in zip(
             self._params, grads, self._known.shifts, sums, strict=True
         ):
-            if grad is None:
-                continue
-            # Where the batch gives no gradient, Adam would make a full step of the shift alone.
-            used = shift.to(grad.device) * (grad != 0)
-            if scale is None:
-                corrected = grad.sub_(used)
-            else:
-                factor = scale.to(grad.device)
-                # The optimizer skips a step that has overflowed.
-                corrected = (grad.sub_(used.mul_(factor)) / factor).nan_to_num_(0, 0, 0)
-            total.add_(self._site.piece(p, corrected).to(total.device))
+            if grad is not None:
+                total.add_(self._site.piece(p, corrected(grad, shift, scale)).to(total.device))
 
     def gradient_lengths(self) -> list[Tensor]:
         """Returns the norm of each tensor's mean gradient, and begins the next round's sum."""
@@ -194,28 +141,22 @@ class Drift:
         if not self.has_begun:
             self.begin()
         known, device = self._known if self.has_begun else self._coming, outcome.ctx.device
-        share, sent, mean = min(1.0, steps / MOMENTUM), outcome.ctx.zeros(), outcome.ctx.zeros()
+        rule = ByUpdates(len(outcome.results[0].updates), steps, rates)
+        sent = outcome.ctx.zeros()
+        mean = outcome.ctx.zeros()
         for tile in outcome.tiles():
             kernels.active(device).add_entries(sent[tile.low : tile.high], tile.sent, self.stretch)
             tile.mean(mean[tile.low : tile.high])
-        shifts = [LASTS**share * shift for shift in known.shifts]
+        shifts = [rule.kept * shift for shift in known.shifts]
         own = list(map(self._site.piece, self._params, shifts))
         norms = known.norms
         if lengths:
             latest = torch.stack([each.norm() for each in flat.pieces(mean, own)])
-            norms = _averaged(
-                norms, [torch.stack([*lengths]).to(device), latest], share * NORM_RATE
-            )
-            of_gradients, of_updates = norms
-            # The larger norm, so that no sudden long update moves a shift far.
-            factors = of_gradients / torch.maximum(of_updates, latest)
-            # The mean of N sparse updates is about sqrt(N) times shorter than each of them. Of
-            # few workers, each is also a large part of the mean, and so differs less from it.
-            fewer = 4 / len(outcome.results[0].updates)
-            factors *= max(fewer, fewer**0.5)
+            norms = rule.averaged(norms, [torch.stack([*lengths]).to(device), latest])
+            factors = rule.factors(norms, latest)
             differences = flat.pieces(sent.sub_(mean), own)
-            for rows, move, factor, rate in zip(own, differences, factors, rates, strict=True):
-                move.mul_(share * rate * factor).nan_to_num_(0.0, 0.0, 0.0)
+            for rows, move, factor in zip(own, differences, factors, strict=True):
+                move.mul_(factor).nan_to_num_(0.0, 0.0, 0.0)
                 rows.add_(move.to(rows.device))
         yield from self._site.broadcast_in_site(self._params, at, shifts)
         self._coming = Known(known.count + 1, shifts, norms=norms)
@@ -242,10 +183,12 @@ class Drift:
             self.begin()
             return
         sent = {rank: body[4:] for rank, body in enumerate(bodies) if len(body) > 4}
-        change, shifts = ctx.zeros(), [KEPT * shift for shift in known.shifts]
+        rule = ByGradients(ctx.N, ctx.rank)
+        change = ctx.zeros()
+        shifts = [rule.kept * shift for shift in known.shifts]
         for rank, body in sent.items():
             reader = ctx.reader(body, rank)
-            add(change, reader, rank, ctx, RATE * ((rank == ctx.rank) - 1 / ctx.N))
+            add(change, reader, rank, ctx, rule.factor(rank))
             reader.end()
         own = list(map(self._site.piece, self._params, shifts))
         for rows, more in zip(own, flat.pieces(change, own), strict=True):
@@ -315,8 +258,3 @@ def _body(frame: Bytes, rank: int, ctx: RoundContext) -> memoryview:
         return unseal(frame, ctx.address(rank, DRIFT_PART), Kind.HELLO, Kind.UPDATE)[1]
     except FrameError as error:
         raise FrameError(f"{error}. Use the same optimizer and thinwire on all ranks") from error
-
-
-def _averaged(averages: list[Tensor], latest: list[Tensor], rate: float) -> list[Tensor]:
-    pairs = zip(averages or latest, latest, strict=True)
-    return [average.to(new.device).lerp(new, rate) for average, new in pairs]

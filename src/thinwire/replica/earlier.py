@@ -68,6 +68,7 @@ def as_stored(settings: Settings, saved: Mapping[str, Any]) -> Settings:
         for row in EARLIER
         if row.stays
         and isinstance(getattr(settings, row.setting), type(row.now))
+        and not getattr(getattr(settings, row.setting), "without", ())
         and _without_names(saved.get(row.setting)) == row.was.to_json()
         and (row.same_preset or not settings.is_typed(row.setting))
     }

@@ -1,9 +1,6 @@
-"""The lead: with `Evened`, a worker trains ahead of the anchor, towards what it has not sent yet.
+"""Knows by how much each tensor is ahead of the anchor; method/lookahead.py says why it is.
 
-    local steps begin at    anchor - share (residual + the update on its way)
-
-From the anchor itself it would learn again what waits in its residual, and overshoot once all that
-is sent. A round still ends with the anchor in every model, as programs expect. The lead is added
+A round ends with the anchor in every model, as programs expect. The lookahead, or lead, is added
 after the next local step, and the next update is measured from there.
 """
 
@@ -14,7 +11,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from thinwire.algorithm.evening import move_ahead
+from thinwire.method.update import move_ahead
 from thinwire.replica.site import Site, local
 from thinwire.transport import CommCoroutine
 from thinwire.wire.frame import Address

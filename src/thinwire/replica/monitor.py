@@ -1,15 +1,16 @@
-"""Follows a sample of the anchor from round to round: for the gains, and to find divergence.
+"""Follows a sample of the anchor from round to round: for the step sizes, and to find divergence.
 
 The anchor is bit-identical on all workers, and the ranks of a site put their samples together. So
-all come to the same gains and the same verdict in the same round, without a message between
-workers, and a replayed run does, too. A worker that was away gets the gains and the verdict of the
-others, but not their earlier moves; so its gains may differ for a while, which harms no replica.
+all come to the same step sizes and the same verdict in the same round, without a message between
+workers, and a replayed run does, too. A worker that was away gets the step sizes and the verdict of
+the others, but not their earlier moves; so its step sizes may differ for a while, which harms no
+replica.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
@@ -19,15 +20,16 @@ from isal.isal_zlib import crc32
 from numpy.typing import NDArray
 from torch import Tensor
 
-from thinwire.algorithm.boost import Boost
-from thinwire.algorithm.brake import Brake
-from thinwire.algorithm.divergence import EVERY, Trend
-from thinwire.algorithm.sample import PerTensor, Sample, Values
-from thinwire.algorithm.unlike import Comparison, Signs, Skew, weights_of
 from thinwire.base import host
 from thinwire.base.flat import Spans, unwrapped_name
 from thinwire.base.schedules import H_at
 from thinwire.exchange.all_gather import all_gather
+from thinwire.method.boost import Boost
+from thinwire.method.damping import Damping
+from thinwire.method.divergence import EVERY, Trend
+from thinwire.method.non_iid import Comparison, Signs, Skew, weights_of
+from thinwire.method.rule import Method, State
+from thinwire.method.sample import PerTensor, Sample, Values
 from thinwire.outer import Adopt, Average, Evened
 from thinwire.replica.settings import Settings
 from thinwire.replica.site import Site, all_in_site
@@ -42,7 +44,7 @@ MOST_SENT = 2048
 """The most tensors whose numbers fit into the message for a worker that was away."""
 NUMBERS = ("checked", "first", "level", "doubled", "swings")
 Record = dict[str, NDArray[Any]]
-"""One tensor's part of the fields of a `Trend` and a `Brake`."""
+"""One tensor's part of the fields of a `Trend` and a `Damping`."""
 
 
 class Monitor:
@@ -66,7 +68,7 @@ class Monitor:
     def forget(self) -> None:
         """Starts anew, for weights that have nothing to do with the last ones."""
         self._start: Tensor | None = None
-        self._brake: Brake | None = None
+        self._damping: Damping | None = None
         self._trend: Trend | None = None
         self._boost: Boost | None = None
         self.comparison = Comparison()
@@ -80,9 +82,9 @@ class Monitor:
         """
         self._aside = self._aside | {
             name: {field: view.copy() for field, view in record.items()}
-            for name, record in self._records(self._trend, self._brake)
+            for name, record in self._records(self._trend, self._damping)
         }
-        self._start = self._brake = self._trend = self._boost = None
+        self._start = self._damping = self._trend = self._boost = None
         if spans != self._spans:
             self.comparison = Comparison()
         self._spans, self._sample = spans, Sample.of(spans)
@@ -90,10 +92,6 @@ class Monitor:
     def compare(self, signs: Signs | None, steps: int, is_whole: bool) -> None:
         """Continues the `comparison` with a round's updates."""
         self.comparison = self.comparison.after(signs, steps, weights_of(self._sample), is_whole)
-
-    def conclude_comparison(self, is_like_adam: bool) -> None:
-        """Sets the `skew` by the comparison, or repeats that."""
-        self.skew, self.comparison = self.comparison.concluded(is_like_adam)
 
     def set_skew(self, skew: Skew) -> None:
         """Sets the `skew`, and begins any further comparison anew."""
@@ -119,7 +117,9 @@ class Monitor:
             seen[name] += 1
             yield f"{name} {seen[name]}"
 
-    def _records(self, trend: Trend | None, brake: Brake | None) -> Iterator[tuple[str, Record]]:
+    def _records(
+        self, trend: Trend | None, damping: Damping | None
+    ) -> Iterator[tuple[str, Record]]:
         """Yields each tensor's name, and views of its part of these."""
         if trend is None:
             return
@@ -128,15 +128,15 @@ class Monitor:
             one, entries = slice(t, t + 1), slice(ends[t] - self._sample.counts[t], ends[t])
             record = {field: getattr(trend, field)[..., one] for field in NUMBERS}
             record["values"] = trend.values[entries]
-            if brake is not None:
-                record |= {"factors": brake.factors[one], "earlier": brake.earlier[:, entries]}
+            if damping is not None:
+                record |= {"factors": damping.factors[one], "earlier": damping.earlier[:, entries]}
             yield name, record
 
-    def _begin(self, start: Values, brakes: bool) -> tuple[Trend, Brake | None]:
+    def _begin(self, start: Values, damps: bool) -> tuple[Trend, Damping | None]:
         """Returns the state at this sample of the anchor, with the records that were set aside."""
         trend = Trend.at(start.copy(), self._sample)
-        brake = Brake.at(start, self._sample) if brakes else None
-        for name, record in self._records(trend, brake) if self._aside else ():
+        damping = Damping.at(start, self._sample) if damps else None
+        for name, record in self._records(trend, damping) if self._aside else ():
             kept = self._aside.get(name, record)
             # A stored state of a bucket's site may hold the factors alone.
             both = kept.get("values", record["values"]), record["values"]
@@ -146,24 +146,28 @@ class Monitor:
             for field in record.keys() & kept.keys() & {*fields}:
                 if record[field].shape == kept[field].shape:
                     record[field][:] = kept[field]
-        return trend, brake
+        return trend, damping
 
     @property
     def factors(self) -> PerTensor:
-        """The brake's factor on each tensor's gain."""
-        aside, brake = self._aside, self._brake
-        if brake is not None:
-            return brake.factors
+        """The damping's factor on each tensor's step size."""
+        aside, damping = self._aside, self._damping
+        if damping is not None:
+            return damping.factors
         return np.array([aside.get(name, {}).get("factors", [1.0])[0] for name in self._names()])
 
     @property
     def boost(self) -> float:
-        """The factor on all gains; above 1 while the learning rate is low."""
+        """The factor on all step sizes; above 1 while the learning rate is low."""
         return 1.0 if self._boost is None else self._boost.factor
 
     def for_decay(self, lr: float) -> float:
-        """Returns a further factor on gains; above 1 once the learning rate has decayed."""
+        """Returns a further factor on step sizes; above 1 once the learning rate has decayed."""
         return 1.0 if self._boost is None else self._boost.for_decay(lr)
+
+    def state(self, is_corrected: bool = False) -> State:
+        """Returns what the method needs of it, for a worker that shifts its gradients or not."""
+        return State(self.factors, self._boost, self.skew, is_corrected, self.diverged)
 
     def before_round(self, anchor: Tensor) -> None:
         """Keeps the sample from which the run starts, unless it has one."""
@@ -173,51 +177,40 @@ class Monitor:
     def after_round(
         self,
         anchor: Tensor,
-        full: PerTensor | None,
-        hidden: Sequence[bool],
+        method: Method | None,
         settings: Settings,
         site: Site,
         at: Address,
         lr: float,
-        N: int,
-        is_firm: bool,
     ) -> CommCoroutine[str]:
         """Follows a round's result; returns a warning if the run diverges, else "".
 
         Args:
             anchor: this rank's, after the round.
-            full: each tensor's gain without the brake; None if the method has no gains.
-            hidden: whether each tensor is a hidden matrix.
+            method: None if updates go as they are.
             settings: the run's.
             site: this rank's site; all its ranks must call this.
             at: this rank's address there, in the finished round.
             lr: the learning rate when that round began.
-            N: its workers.
-            is_firm: as `Brake.after` takes it.
         """
         turns, amid = divmod(at.round + 1, settings.fragments)
         checks, sample = not (amid or turns % EVERY), self._sample
-        if full is None and not checks:
+        if method is None and not checks:
             return ""
         own, found = self._own(anchor), None
         both = own[None] if self._start is None else torch.stack([own, self._start])
         values, start = yield from self._whole(both, site, at)
         if self._trend is None:
-            self._trend, self._brake = self._begin(start, full is not None)
+            self._trend, self._damping = self._begin(start, method is not None)
             self._start = None
             frozen = sorted(self._aside.keys() - self._names())
             self._aside = {name: self._aside[name] for name in frozen}
-        if full is not None:
-            brake = self._brake or Brake.at(self._trend.values, sample)
-            self._brake = brake.after(values, sample, full, is_firm)
-            # With fragments, a round may begin while another still changes the factor on all.
-            if settings.fragments == 1:
-                boost = self._boost or Boost.at(brake.values)
-                steps = H_at(settings.H, at.round)
-                self._boost = boost.after(values, sample, steps, lr, N, hidden)
-                # Both answer the same overshoot, and together they would all but stop a tensor.
-                fell = max(1.0, boost.factor / self._boost.factor)
-                self._brake = replace(self._brake, factors=(self._brake.factors * fell).clip(max=1))
+        if method is not None:
+            damping = self._damping or Damping.at(self._trend.values, sample)
+            steps = H_at(settings.H, at.round)
+            self._damping, self._boost = method.after_round(
+                self.state(), damping, values, sample, at.round, lr, steps
+            )
         if checks:
             steps = H_at(settings.H, turns - 1)
             self._trend, found = self._trend.after(values, sample, turns, steps)
@@ -260,7 +253,7 @@ class Monitor:
             state["start"] = _tensors({"own": self._sample.own}) | {"values": start.clone()}
         if aside := self._aside:
             state["aside"] = {name: _tensors(record) for name, record in aside.items()}
-        for part, held in (("trend", self._trend), ("brake", self._brake)):
+        for part, held in (("trend", self._trend), ("brake", self._damping)):
             if held is not None:
                 state[part] = _tensors(vars(held))
         if (boost := self._boost) is not None:
@@ -275,21 +268,23 @@ class Monitor:
         self.forget()
         self.diverged, self._quiet_until = state.get("diverged"), 0
         self._take_data(state)
-        start, trend, brake = (_arrays(state.get(part, {})) for part in ("start", "trend", "brake"))
+        start, trend, damping = (
+            _arrays(state.get(part, {})) for part in ("start", "trend", "brake")
+        )
         self._aside = {name: _arrays(record) for name, record in state.get("aside", {}).items()}
         if start and np.array_equal(start["own"], self._sample.own):
             self._start = torch.from_numpy(start["values"])
         lengths = len(self._sample), len(self._spans.names)
         if trend and (len(trend["values"]), len(trend["first"])) == lengths:
             self._trend = Trend(**trend)
-            self._brake = Brake(**brake) if brake else None
+            self._damping = Damping(**damping) if damping else None
             if boost := state.get("boost"):
                 arrays = _arrays({name: boost[name] for name in ("values", "earlier")})
                 self._boost = Boost(**{**boost, **arrays})
 
     def agree_in_site(self, site: Site, at: Address) -> CommCoroutine[None]:
-        """Starts anew unless all ranks of a site have loaded the same: they need equal gains."""
-        seen = self._trend and crc32((self._brake or self._trend).values.tobytes())
+        """Starts anew unless all ranks of a site have loaded the same: their updates must agree."""
+        seen = self._trend and crc32((self._damping or self._trend).values.tobytes())
         own: dict[str, Any] = {"seen": seen, "aside": len(self._aside), "diverged": self.diverged}
         own |= {"boost": self._boost and [self._boost.factor, self._boost.moves]}
         own |= {"compared": crc32(repr(self._of_data()).encode()), "skew": self.skew.value}
@@ -300,8 +295,8 @@ class Monitor:
             self.diverged = next((i["diverged"] for i in infos if i["diverged"] is not None), None)
 
     def to_json(self) -> dict[str, Any]:
-        """Returns what a worker that was away needs to continue with the gains of the others."""
-        if self._brake is None or self._trend is None:
+        """Returns what a worker that was away needs to continue with the others' step sizes."""
+        if self._damping is None or self._trend is None:
             return {}
         told: dict[str, Any] = {"diverged": self.diverged, **self._of_data()}
         if len(self.factors) <= MOST_SENT:
@@ -322,7 +317,9 @@ class Monitor:
         if "factors" in told:
             values, _ = yield from self._whole(self._own(anchor)[None], site, at)
             self._trend = Trend(values, *(np.array(told[n]) for n in NUMBERS))
-            self._brake = replace(Brake.at(values, self._sample), factors=np.array(told["factors"]))
+            self._damping = replace(
+                Damping.at(values, self._sample), factors=np.array(told["factors"])
+            )
             boost = Boost.at(values, told.get("boost", 1.0))
             self._boost = replace(boost, lr=told.get("lr", 0.0), peak_lr=told.get("peak_lr", 0.0))
 

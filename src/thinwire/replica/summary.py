@@ -102,7 +102,8 @@ def method_in_words(settings: Settings) -> str:
     else:
         words.append(_kept(C) + _coded(C))
     if isinstance(settings.outer, Evened):
-        words.append("with orthogonalized updates")
+        off = " and ".join(settings.outer.without)
+        words.append(f"without {off}" if off else "with orthogonalized updates")
     elif not (settings.preset or isinstance(settings.outer, (Average, Adopt))):
         words.append(f"with the outer step {type(settings.outer).__name__}")
     if not (settings.preset or isinstance(settings.exchange, (Auto, Hub))):

@@ -20,7 +20,6 @@ from thinwire.algorithm.fragments import (
 )
 from thinwire.algorithm.one_round import RoundState
 from thinwire.algorithm.stats import Stats
-from thinwire.algorithm.unlike import Skew
 from thinwire.base import flat, host
 from thinwire.base.arguments import of_kind
 from thinwire.base.flat import ALL, Spans
@@ -31,6 +30,11 @@ from thinwire.base.warning import log_warning
 from thinwire.compress import ByTensor
 from thinwire.errors import ConfigError
 from thinwire.exchange import Auto, ExchangeState, Gather, RoundContext
+from thinwire.method.matrices import hidden_in
+from thinwire.method.non_iid import Skew
+from thinwire.method.rule import Method
+from thinwire.method.rule import Part as MethodPart
+from thinwire.method.sparse_momentum import advance_momentum
 from thinwire.outer import Evened
 from thinwire.replica.buffers import named_buffers
 from thinwire.replica.copies import AgreedCopies
@@ -55,7 +59,6 @@ from thinwire.replica.parameters import (
 from thinwire.replica.settings import OWNER, Settings, Source
 from thinwire.replica.shared_link import link_of
 from thinwire.replica.site import Named, Site, fail_together, local, real_shape
-from thinwire.replica.sparse_rows import advance_momentum
 from thinwire.replica.statistics import shared_buffers
 from thinwire.replica.summary import Summary, announce
 from thinwire.replica.unsent import Unsent
@@ -485,21 +488,49 @@ class Worker:
         """Whether a round may run in a second thread, which can abort a process that uses MPS."""
         return self.named[0][1].device.type != "mps"
 
-    # The correction of its gradients.
+    # The default method.
+
+    @property
+    def shapes_updates(self) -> bool:
+        """Whether the default method changes its updates; a single worker's go as they are."""
+        return isinstance(self.settings.outer, Evened) and self.present > 1
+
+    @property
+    def method(self) -> Method:
+        """The default method for its model, optimizer and group; only with `Evened`."""
+        outer = self.settings.outer
+        assert isinstance(outer, Evened)
+        inner = self.inner_watch.behaviour
+        return Method(
+            N=self.present,
+            hidden=hidden_in(self.whole_spans, outer.plain, self.convolutions),
+            matrices=sum(len(shape) > 1 for shape in self.whole_spans.shapes),
+            is_adaptive=inner.adaptive,
+            takes_signs=inner.takes_signs,
+            needs_plain_mean=bool(inner.doubt),
+            fragments=len(self.parts),
+            without=outer.without,
+            for_workers=outer.gains,
+        )
+
+    def uses(self, part: MethodPart) -> bool:
+        """Returns whether it runs the default method, with this part on."""
+        outer = self.settings.outer
+        return isinstance(outer, Evened) and part not in outer.without
 
     @property
     def may_correct(self) -> bool:
         """Whether its settings allow a correction for unlike data."""
         # A bound promises that no worker moves the others further than its update does.
         bounded = getattr(self.settings.exchange, "bound", None) is not None
-        return self.members.has_peers and isinstance(self.settings.outer, Evened) and not bounded
+        return self.members.has_peers and self.uses("drift_correction") and not bounded
 
     @property
     def compares_updates(self) -> bool:
         """Whether it looks for unlike data in the updates that a round brings."""
-        evens = self.members.has_peers and isinstance(self.settings.outer, Evened)
+        looks = self.members.has_peers and self.uses("drift_correction")
         in_step = self.is_synchronous or not self.members.fixed
-        return evens and in_step and not self.sends_gradients
+        return looks and in_step and not self.sends_gradients
 
     @property
     def gathers(self) -> bool:
@@ -542,7 +573,8 @@ class Worker:
 
     def _correct(self, scale: Tensor | None) -> None:
         self.drift.correct(scale)
-        advance_momentum(self.inner, self.present)
+        if self.uses("sparse_momentum"):
+            advance_momentum(self.inner, self.present)
 
     # The state of its rounds.
 

@@ -14,7 +14,6 @@ from isal.isal_zlib import crc32
 from torch import Tensor
 
 from thinwire.algorithm.one_round import RoundState
-from thinwire.algorithm.unlike import Agreement, Comparison
 from thinwire.base import flat, piecewise
 from thinwire.base.flat import Spans
 from thinwire.base.warning import warn_once
@@ -32,12 +31,13 @@ from thinwire.exchange.consensus import (
     digests,
 )
 from thinwire.kernels import usable
+from thinwire.method.non_iid import Agreement, Comparison
 from thinwire.replica.membership import RankInGroup
 from thinwire.replica.parameters import Part
 from thinwire.replica.site import Named, all_in_site, fail_together
 from thinwire.replica.worker import Worker
 from thinwire.replica.writes import Change, compare_changes
-from thinwire.runtime.unlike import conclude_comparison
+from thinwire.runtime.non_iid import conclude_comparison
 from thinwire.transport import CommCoroutine
 from thinwire.wire.frame import WATCH_PART, Address
 
@@ -236,7 +236,7 @@ def follow_changes(
         if verdict["unchanged"]:
             return False, set()  # The monitor keeps what it knows of the anchor's moves.
     exact = [old[t] for t in verdict.get("large", ())]
-    # A write is no move of the anchor that the brake should follow.
+    # A write is no move of the anchor that the damping should follow.
     worker.monitor.lay_out(worker.spans)
     if verdict.get("differ"):
         worker.writes.edits.alike = bool(exact)

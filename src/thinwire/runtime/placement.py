@@ -16,14 +16,15 @@ from typing import NamedTuple
 
 import torch
 
-from thinwire.algorithm.evening import BATCH
 from thinwire.base import host
 from thinwire.base.log import LOG
 from thinwire.base.streams import empty_cache
 from thinwire.base.units import format_size
 from thinwire.compress import ByTensor
 from thinwire.exchange import Server
-from thinwire.outer import Evened, hidden_in, is_stack
+from thinwire.method.matrices import hidden_in, is_stack
+from thinwire.method.update import BATCH
+from thinwire.outer import Evened
 from thinwire.replica.devices import Bytes, bytes_on_cards
 from thinwire.replica.site import all_in_site, local
 from thinwire.replica.worker import Worker
@@ -155,7 +156,7 @@ def _evening_bytes(worker: Worker) -> int:
     spans, kernels, most = worker.whole_spans, worker.convolutions, BATCH["cuda"]
     # Matrices of one shape go together, and none is cut. Other tensors go in pieces.
     batches = [min(n * prod(shape), most) for shape, n in Counter(spans.shapes).items()]
-    for t, hidden in enumerate(hidden_in(outer, spans, kernels)):
+    for t, hidden in enumerate(hidden_in(spans, outer.plain, kernels)):
         shape = spans.shapes[t]
         batches.append(hidden * prod(shape[-2:] if is_stack(shape, t in kernels) else shape))
     # Sharded matrices are put together first.

@@ -11,10 +11,10 @@ from functools import partial
 from typing import Any
 
 from thinwire.algorithm.stats import Stats
-from thinwire.algorithm.unlike import Skew
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.exchange.consensus import Info
+from thinwire.method.non_iid import Skew
 from thinwire.runtime.from_peer import name_counters, take_from_peer
 from thinwire.runtime.resume import MARK, Loaded, compare_loaded, keep_what_fits
 from thinwire.runtime.runner import RoundRunner

@@ -26,7 +26,6 @@ import torch
 from torch import Tensor
 
 from thinwire.algorithm import in_place
-from thinwire.algorithm.evening import LocalSteps
 from thinwire.algorithm.fragments import Fragment
 from thinwire.algorithm.ledger import Entry, recorded
 from thinwire.algorithm.nonfinite import apply_policy, reset_nonfinite_state
@@ -49,6 +48,7 @@ from thinwire.exchange.consensus import decide, first_problem
 from thinwire.exchange.failure import ModelChanged
 from thinwire.exchange.outcome import Outcome
 from thinwire.internals.torch import zero_each
+from thinwire.method.update import LocalSteps
 from thinwire.outer import Evened
 from thinwire.replica.drift import drift_beside
 from thinwire.replica.membership import RankInGroup
@@ -57,10 +57,10 @@ from thinwire.replica.statistics import Statistics
 from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import Stopwatch
 from thinwire.runtime.consistency import follow_changes
-from thinwire.runtime.evened import full_gains, hidden_of, needs_firm_brake, update_of
 from thinwire.runtime.late_copies import LateCopies
+from thinwire.runtime.non_iid import follow_updates
 from thinwire.runtime.site_meeting import SiteMeeting, report_of_site
-from thinwire.runtime.unlike import follow_updates
+from thinwire.runtime.update import update_of
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Work
 from thinwire.wire.frame import WATCH_PART
@@ -472,19 +472,11 @@ class Round:
         yield from worker.drift.take(frames, self._whole_ctx(), at)
 
     def _watch(self, number: int) -> CommCoroutine[None]:
-        """Updates the brake with the new anchor, and logs if the run diverges."""
+        """Updates the damping with the new anchor, and logs if the run diverges."""
         worker, at = self.worker, replace(self.worker.at_site, round=number)
-        settings, full = worker.settings, full_gains(worker, number, self.lr)
+        method = worker.method if worker.shapes_updates else None
         found = yield from worker.monitor.after_round(
-            worker.anchor,
-            full,
-            hidden_of(worker),
-            settings,
-            worker.site,
-            at,
-            self.lr,
-            worker.present,
-            full is not None and needs_firm_brake(worker),
+            worker.anchor, method, worker.settings, worker.site, at, self.lr
         )
         # On every machine, since its owner may see no other log.
         if found and worker.site.rank == 0:

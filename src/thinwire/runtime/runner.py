@@ -24,13 +24,13 @@ from thinwire.errors import ConfigError, TransportError
 from thinwire.outer import Evened
 from thinwire.replica.worker import Worker
 from thinwire.runtime.clock import RoundClock
-from thinwire.runtime.evened import take_lead
 from thinwire.runtime.group import Group
 from thinwire.runtime.pacer import NUMBERS, Pacer
 from thinwire.runtime.placement import choose_placement
 from thinwire.runtime.position import Position, steps_of
 from thinwire.runtime.progress import Progress
 from thinwire.runtime.round import Round
+from thinwire.runtime.update import take_lead
 from thinwire.transport import CommCoroutine
 from thinwire.transport.work import Await, Begin, WorkCoroutine, WorkThread, inline
 

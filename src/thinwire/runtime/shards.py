@@ -1,9 +1,9 @@
-"""Evens out matrices that are sharded over a site as whole ones, each on one of its ranks.
+"""Orthogonalizes matrices that are sharded over a site as whole ones, each on one of its ranks.
 
-    each rank's shard of start and end --> the matrix's owner, which evens it out
+    each rank's shard of start and end --> the matrix's owner, which orthogonalizes it
     its shard of the update            <--'
 
-A shard that is evened out alone does not see the other rows, so more shards would give a higher
+A shard that is orthogonalized alone does not see the other rows, so more shards would give a higher
 loss. Memory: a rank holds only the whole matrices that it owns in one turn.
 """
 
@@ -16,8 +16,8 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from thinwire.algorithm.evening import Trained, evened
 from thinwire.base import flat
+from thinwire.method.update import Trained, shaped_update
 from thinwire.replica.site import BLOCK, Site, cells_of, packed
 from thinwire.replica.whole import Cells
 
@@ -41,25 +41,25 @@ class Sharded(NamedTuple):
 
 
 def is_cut(p: Tensor, trained: Trained) -> bool:
-    """Returns whether a tensor is evened out, and sharding has cut its matrices."""
+    """Returns whether a tensor is orthogonalized, and sharding has cut its matrices."""
     sides = slice(-2 if trained.stacked else 0, None)
     cut = bool(cells_of(p)) and p.shape[sides] != trained.end.shape[sides]
-    return cut and trained.gain.evenness > 0
+    return cut and trained.coefficients.orthogonal > 0
 
 
-def even_whole(matrices: Sequence[Sharded], site: Site, take_from: TakeFrom, leads: bool) -> None:
-    """Writes the evened update of each matrix to its place; all ranks of the site call this.
+def shape_whole(matrices: Sequence[Sharded], site: Site, take_from: TakeFrom, leads: bool) -> None:
+    """Writes the shaped update of each matrix to its place; all ranks of the site call this.
 
     Args:
         matrices: the same on all ranks.
         site: this rank's.
         take_from: overwrites a tensor with that of a rank.
-        leads: as `evened` takes it.
+        leads: as `shaped_update` takes it.
     """
     for turn in _turns(matrices, site.size):
         like, own = turn[0].trained.end, _gathered(turn, site, take_from)
-        # Each rank evens out its matrices before any of them waits for another's.
-        made = [evened(own, like.device, leads)] if own else []
+        # Each rank orthogonalizes its matrices before any of them waits for another's.
+        made = [shaped_update(own, like.device, leads)] if own else []
         for owner in range(min(site.size, len(turn))):
             owned, sends = turn[owner :: site.size], owner == site.rank
             wholes = [m.p for m in owned]

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from thinwire.algorithm.evening import LocalSteps
 from thinwire.algorithm.stats import RoundReport
 from thinwire.base import host
 from thinwire.errors import FrameError
+from thinwire.method.update import LocalSteps
 from thinwire.replica.shared_link import added, of_machine
 from thinwire.replica.site import Named, all_in_site, local
 from thinwire.replica.worker import Worker
 from thinwire.runtime.consistency import compares_copies, fingerprint
-from thinwire.runtime.evened import plan_of
+from thinwire.runtime.update import plan_of
 from thinwire.transport import CommCoroutine
 
 

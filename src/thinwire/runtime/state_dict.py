@@ -12,11 +12,11 @@ import torch
 from torch import Tensor
 
 from thinwire.algorithm.one_round import RoundState
-from thinwire.algorithm.unlike import Skew
 from thinwire.base import flat, host, piecewise
 from thinwire.errors import ConfigError
 from thinwire.exchange import Exchange
 from thinwire.exchange.consensus import without_memory
+from thinwire.method.non_iid import Skew
 from thinwire.replica.devices import copied
 from thinwire.replica.drift import DRIFT
 from thinwire.replica.earlier import mismatch_with_saved, newer_defaults

@@ -23,7 +23,6 @@ from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from itertools import pairwise
 
-from thinwire.algorithm.evening import BATCH
 from thinwire.algorithm.pacing import LADDER
 from thinwire.base import host
 from thinwire.base.arguments import whole
@@ -47,6 +46,7 @@ from thinwire.exchange import (
 from thinwire.exchange.base import Streaming
 from thinwire.exchange.statistics import DIRECT, OWNERS
 from thinwire.exchange.traffic import TENSOR, Sizes, TrafficContext
+from thinwire.method.update import BATCH
 from thinwire.outer import Average, Evened
 from thinwire.presets import (
     Preset,

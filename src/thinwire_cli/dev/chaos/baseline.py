@@ -30,8 +30,8 @@ from thinwire.outer import Average
 from thinwire.presets import Preset, isoloco
 from thinwire.replica.membership import Seat
 from thinwire.research import Choco
-from thinwire.runtime.evened import take_lead
 from thinwire.runtime.round import Round
+from thinwire.runtime.update import take_lead
 from thinwire.simulate import LockStep
 from thinwire.topology import RingGraph
 from thinwire.transport.network import Network
@@ -141,7 +141,7 @@ class LocalSteps:
         round: the round in which the worker was.
         step: the first of these steps, as the worker counts.
         present: the number of workers that it knew of when it began; its gains depend on that.
-        monitor: its brake then, which it may have from any other worker; None to compute it.
+        monitor: its damping then, which it may have from any other worker; None to compute it.
         attempts: the attempts of that round to which it sent its update.
         notified: if it received the round's result from others, the number of workers that it
             knew of then; else 0.

@@ -24,11 +24,11 @@ from torch import Tensor, nn
 
 import thinwire as tw
 from thinwire import kernels
-from thinwire.algorithm.evening import BANDS
 from thinwire.base import flat, host
 from thinwire.kernels import selfcheck
 from thinwire.kernels.polar import orthogonalized
-from thinwire.outer import TILE
+from thinwire.method.matrices import TILE
+from thinwire.method.orthogonalize import BANDS
 
 Args = dict[str, Any]
 Emit = Callable[..., None]

@@ -9,11 +9,11 @@ from dataclasses import replace
 from fractions import Fraction
 from threading import current_thread, main_thread
 
-from thinwire.algorithm.unlike import Skew
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
 from thinwire.bucket.metadata import RoundMetadata
+from thinwire.method.non_iid import Skew
 from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.loaders import MachineData, OpenPass
 from thinwire.script.joined.phases import open_driver

@@ -32,8 +32,8 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
-from thinwire.algorithm.brake import TINY
-from thinwire.algorithm.sample import PerTensor, Sample, Values
+from thinwire.method.damping import TINY
+from thinwire.method.sample import PerTensor, Sample, Values
 
 STEPS = 8
 """A move has at least so many local steps; momentum makes shorter ones agree at any rate."""

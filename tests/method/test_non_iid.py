@@ -12,7 +12,7 @@ import torch
 
 import thinwire as tw
 from tests.optimizers import Signs, classifier, noise
-from thinwire.algorithm.unlike import FIRST, REST, Agreement, Comparison, Skew
+from thinwire.method.non_iid import FIRST, REST, Agreement, Comparison, Skew
 from thinwire.replica.probe import probe
 
 

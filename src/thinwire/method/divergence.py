@@ -16,7 +16,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from thinwire.algorithm.sample import FEWEST, PerTensor, Sample, Values
+from thinwire.method.sample import FEWEST, PerTensor, Sample, Values
 
 EVERY = 5
 """Rounds of a tensor from one check to the next; odd, so that a swing in every round shows."""

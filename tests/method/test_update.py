@@ -13,20 +13,22 @@ from torch.utils.flop_counter import FlopCounterMode
 
 import thinwire as tw
 from tests.test_outer_isotropic import matrix
-from thinwire.algorithm import evening
-from thinwire.algorithm.evening import Gain, Trained, evened
 from thinwire.base.flat import Spans
 from thinwire.kernels import polar
-from thinwire.outer import hidden_in
+from thinwire.method.lookahead import fraction
+from thinwire.method.matrices import hidden_in
+from thinwire.method.update import BATCH, Coefficients, Trained, shaped_update
 
 
 def sent(moved: dict[str, torch.Tensor], decay: float = 0.0, start: float = 0.0, **outer):
     """Returns the update for these changes of tensors, with the gains 3 and 2."""
     spans = Spans.of_tensors(list(moved.items()))
-    gains = [Gain(3, 1) if hidden else Gain(2) for hidden in hidden_in(tw.Evened(**outer), spans)]
+    gains = [
+        Coefficients(3, 1) if hidden else Coefficients(2) for hidden in hidden_in(spans, **outer)
+    ]
     pairs = zip(moved.values(), gains, strict=True)
     trained = [Trained(torch.full_like(m, start), start - m, gain, decay) for m, gain in pairs]
-    update = evened(trained, torch.device("cpu")).float()
+    update = shaped_update(trained, torch.device("cpu")).float()
     parts = zip(moved.items(), update.split(spans.sizes), strict=True)
     return {name: part.view(each.shape) for (name, each), part in parts}
 
@@ -93,7 +95,7 @@ def test_vectors_embeddings_and_narrow_matrices_are_only_scaled() -> None:
 def test_equal_matrices_in_one_batch_come_out_as_they_do_alone(monkeypatch) -> None:
     moved = {f"w{n}": 10**n * matrix(40, 64, n) for n in range(3)}
     together = sent(moved)
-    monkeypatch.setitem(evening.BATCH, "cpu", 1)
+    monkeypatch.setitem(BATCH, "cpu", 1)
     for name, alone in sent(moved).items():
         assert (together[name] - alone).norm() < 0.01 * alone.norm()
 
@@ -128,8 +130,10 @@ def test_stacked_experts_are_evened_out_as_separate_ones_are(rows) -> None:
     apart = {f"w{n}": 10**n * matrix(40, 64, n) for n in range(3)}
     stack, expected = (torch.stack(list(each.values())) for each in (apart, sent(apart)))
     spans = Spans.of_tensors([("experts", stack), ("kernel", stack)])
-    assert hidden_in(tw.Evened(), spans, frozenset({1})) == (True, False)
-    found = evened([Trained(0 * stack, -stack, Gain(3, 1), rows=rows, stacked=True)], stack.device)
+    assert hidden_in(spans, (), frozenset({1})) == (True, False)
+    found = shaped_update(
+        [Trained(0 * stack, -stack, Coefficients(3, 1), rows=rows, stacked=True)], stack.device
+    )
     assert torch.equal(found.float(), (rows(expected) if rows else expected).flatten())
 
 
@@ -147,10 +151,11 @@ def test_a_billion_parameters_take_few_launches_and_no_wait(monkeypatch) -> None
     tensors = [torch.empty(shape, device="meta") for shape in [(32000, 2048), *block * 19]]
     # A tensor on this device has no values, so reading one on the host would raise an error.
     trained = [
-        Trained(t, t, Gain(3, n and t.dim() - 1), 0.01, t, 0.3) for n, t in enumerate(tensors)
+        Trained(t, t, Coefficients(3, n and t.dim() - 1), 0.01, t, 0.3)
+        for n, t in enumerate(tensors)
     ]
     with Counted() as counted:
-        assert len(evened(trained, torch.device("meta"), leads=True)) > 1e9
+        assert len(shaped_update(trained, torch.device("meta"), leads=True)) > 1e9
     assert counted.launches < 5000
 
 
@@ -217,14 +222,14 @@ def test_a_round_is_applied_before_the_next_one_begins_also_with_a_schedule() ->
 
 
 def test_non_iid_data_shortens_the_lookahead_unless_the_mean_keeps_its_direction() -> None:
-    assert Gain(2.0, is_non_iid=True).lead == pytest.approx(Gain(2.0).lead / 5)
-    assert Gain(10.0, boost=5.0, is_non_iid=True).lead == Gain(10.0, boost=5.0).lead
+    assert fraction(2.0, is_non_iid=True) == pytest.approx(fraction(2.0) / 5)
+    assert fraction(10.0, boost=5.0, is_non_iid=True) == fraction(10.0, boost=5.0)
 
 
 def test_an_orthogonalized_matrix_looks_further_ahead_if_it_may_swing() -> None:
-    assert Gain(2.0, evenness=1.0).lead == pytest.approx(0.7)
-    assert Gain(2.0).lead == Gain(2.0, evenness=1.0, may_swing=False).lead == 0.5
-    assert Gain(1.2, evenness=0.2).lead == 0.8
+    assert fraction(2.0, is_orthogonalized=True) == pytest.approx(0.7)
+    assert fraction(2.0) == fraction(2.0, is_orthogonalized=True, may_swing=False) == 0.5
+    assert fraction(1.2, is_orthogonalized=True) == 0.8
 
 
 @pytest.mark.parametrize(

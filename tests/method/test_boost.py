@@ -11,9 +11,9 @@ from torch import nn
 
 import thinwire as tw
 from tests.optimizers import noise
-from thinwire.algorithm.boost import HIGHEST, Boost
-from thinwire.algorithm.sample import Sample
 from thinwire.base.flat import Spans
+from thinwire.method.boost import HIGHEST, Boost
+from thinwire.method.sample import Sample
 from thinwire.transport.network import Network
 
 SAMPLE, ONES = Sample.of(Spans.of(1000)), np.ones(1000, np.float32)

@@ -1,12 +1,11 @@
-"""How a worker evens out its own update before it compresses it; see `Evened`.
+"""The one pass over a worker's entries, which applies the `Coefficients` of each tensor.
 
-    start       = anchor - lead residual      where its local steps began; see replica/lead.py
-    start - end = w start + learned           w: what decoupled weight decay has taken
-    update      = w start + gain even(learned)
+    start       = anchor - lookahead residual    where its local steps began
+    start - end = w start + learned              w: what decoupled weight decay has taken
+    update      = w start + step_size orthogonalize(learned)
 
-`even` cuts a hidden matrix into bands of rows. It gives all singular values of a band one size, and
-keeps its Frobenius norm. Only the compressed result reaches other workers, so nothing here has to
-be bit-identical between devices.
+It reads no value on the host. Only the compressed result reaches other workers, so nothing here has
+to be bit-identical between devices.
 """
 
 from __future__ import annotations
@@ -21,24 +20,11 @@ import torch
 from torch import Tensor
 
 from thinwire.base import flat, host, piecewise
-from thinwire.kernels.polar import orthogonalized
-from thinwire.outer import tiles_of
+from thinwire.method.lookahead import MAX_LEAD
+from thinwire.method.orthogonalize import keep_only, orthogonalize
 
 BATCH = {"cpu": 1 << 20, "cuda": 1 << 25}
 """Entries that are computed together: a device needs few, large launches."""
-BAND, BANDS = 128, 4
-"""A tile is cut into bands of so many rows, but into no more than so many. Four take a quarter of
-the work at the same loss; sixteen cost loss (bench/results/evening.md)."""
-NON_IID_LEAD = 0.2
-"""With strongly non-IID data the lookahead is shorter by this factor: the others' residuals cancel
-most of this one's, so the global model never gets where that points."""
-MAX_LEAD = 0.8
-"""What a worker does not train ahead by, it learns again during an overlapped round. With half, a
-model that reaches its optimum within one round swings around it for dozens. It costs some deep
-networks loss, so runtime/evened.py decides which runs get it."""
-EVENED_REACH = 1.4
-"""In those runs, an orthogonalized matrix looks ahead by so many times the length of its own steps.
-Only about two thirds of its update point where these steps went."""
 
 
 class LocalSteps(NamedTuple):
@@ -53,50 +39,18 @@ class LocalSteps(NamedTuple):
     written: frozenset[int]
 
 
-class Gain(NamedTuple):
-    """What a worker does to the update of one tensor.
+class Coefficients(NamedTuple):
+    """All that the method decides about one tensor in one round. By default it changes nothing.
 
     Args:
-        factor: by which it lengthens it.
-        evenness: how far it evens it out, from 0 to 1.
-        boost: the part of the factor that makes up for a low learning rate.
-        is_non_iid: whether this worker's updates say little of the mean: the skew is strong.
-        may_swing: whether the tensor is likely to swing around its optimum; see `MAX_LEAD`.
+        step_size: the factor on its update.
+        orthogonal: the weight of the orthogonalized update; 0 for none.
+        lookahead: the fraction of its pending updates by which a worker trains ahead of the anchor.
     """
 
-    factor: float = 1.0
-    evenness: float = 0.0
-    boost: float = 1.0
-    is_non_iid: bool = False
-    may_swing: bool = True
-
-    @staticmethod
-    def of(braked: float, risen: float, hidden: bool, boost: float = 1.0) -> Gain:
-        """Returns the gain that the brake and the first rounds allow.
-
-        Evening lengthens the weak directions, so it fades out as the brake takes the gain to 1.
-
-        Example:
-            >>> Gain.of(3.0, 2.0, hidden=True)[:2], Gain.of(0.5, 2.0, hidden=True)[:2]
-            ((2.0, 1.0), (0.5, 0.0))
-        """
-        return Gain(min(braked, risen), hidden * min(1.0, max(0.0, (braked - 1) / 0.75)), boost)
-
-    @property
-    def lead(self) -> float:
-        """The share of its pending updates by which a worker trains ahead of the anchor."""
-        # Never further than its own steps have gone: else workers would swing against each other.
-        # The boost counts as steps, or a late round would add them again before it shows them.
-        factor = self.factor / self.boost
-        share = 1 / max(2.0, factor)
-        if self.may_swing:
-            share = max(share, MAX_LEAD / max(1.0, factor))
-            if self.evenness:
-                share = min(MAX_LEAD, EVENED_REACH / factor)
-        if self.is_non_iid:
-            # A boost shows that the mean keeps one direction, so the residuals have more in common.
-            share *= min(1.0, NON_IID_LEAD * self.boost)
-        return share
+    step_size: float = 1.0
+    orthogonal: float = 0.0
+    lookahead: float = MAX_LEAD
 
 
 class Team(NamedTuple):
@@ -123,7 +77,7 @@ class Trained:
     Args:
         anchor: its agreed values.
         end: its values now.
-        gain: what to do to its update.
+        coefficients: what to do to its update.
         decay: the share of it that weight decay has taken.
         residual: what the worker has not sent of it yet.
         lead: the share of that by which the local steps began ahead of the anchor.
@@ -134,7 +88,7 @@ class Trained:
 
     anchor: Tensor
     end: Tensor
-    gain: Gain
+    coefficients: Coefficients
     decay: float = 0.0
     residual: Tensor | None = None
     lead: float = 0.0
@@ -180,10 +134,10 @@ def move_ahead(tensor: Tensor, pending: Tensor, share: float) -> None:
         own.sub_(part.to(own.device).float() * host.float_(share))
 
 
-def evened(
+def shaped_update(
     tensors: Sequence[Trained], device: torch.device, leads: bool = False, team: Team = ALONE
 ) -> Tensor:
-    """Returns the evened update of these tensors as one vector.
+    """Returns the shaped update of these tensors as one vector.
 
     It is in bfloat16, which is precise enough for the two bits an entry that are sent.
     Memory: 2 bytes an entry, and while it runs some six float32 copies of a batch.
@@ -192,60 +146,62 @@ def evened(
         tensors: a worker's, after its local steps.
         device: where their anchors are.
         leads: also moves each `end` to where the worker trains on while this update travels: from
-            its start, by the gain's lead times the update.
+            its start, by its lookahead times the update.
         team: the ranks that make this call together.
     """
     shapes = [t.end if t.rows is None else t.rows(t.end) for t in tensors]
     d = sum(t.numel() for t in shapes)
-    # Evening and compressing free temporaries of different sizes, which would add up.
+    # Orthogonalizing and compressing free temporaries of different sizes, which would add up.
     if is_large := device == host.CPU and d > 16 * BATCH["cpu"]:
         host.make_room()
     update = host.empty_bfloat16(d, device)
     places = dict(zip(tensors, flat.pieces(update, shapes), strict=True))
     matrices = {}
     for t, own in places.items():
-        evens = t.gain.evenness and t.end.numel()
-        if evens and not t.stacked:
+        orthogonalizes = t.coefficients.orthogonal and t.end.numel()
+        if orthogonalizes and not t.stacked:
             matrices[t] = own
             continue
         whole = own if t.rows is None else torch.empty_like(t.anchor, dtype=update.dtype)
-        if evens:
-            _even_all(dict(t.matrices(whole)), device, leads, team)
+        if orthogonalizes:
+            _shape_matrices(dict(t.matrices(whole)), device, leads, team)
         else:
             for piece, place in zip(
                 t.pieces(), piecewise.pieces(whole, _at_once(device)), strict=True
             ):
                 start = piece.start()
                 learned, moved = _learned(start, piece.end.to(device), t.decay)
-                place.copy_(_lengthened(piece, start, learned, moved, leads))
+                place.copy_(_scaled(piece, start, learned, moved, leads))
         if t.rows is not None:
             own.copy_(t.rows(whole))
-    _even_all(matrices, device, leads, team)
+    _shape_matrices(matrices, device, leads, team)
     if is_large:
         host.make_room()
     return update
 
 
-def _even_all(places: dict[Trained, Tensor], device: torch.device, leads: bool, team: Team) -> None:
-    """Writes the evened update of each matrix to its place."""
+def _shape_matrices(
+    places: dict[Trained, Tensor], device: torch.device, leads: bool, team: Team
+) -> None:
+    """Writes the shaped update of each matrix to its place."""
     batches = list(_batches(list(places), device, team.size))
     size, rank = (team.size, team.rank) if team.take_from else (1, 0)
     for first in range(0, len(batches), size):
-        # Each rank evens out one batch before any of them waits for another's.
+        # Each rank orthogonalizes one batch before any of them waits for another's.
         turn = batches[first : first + size]
-        own = [_stacked(batch, device, evens=True) for batch in turn[rank : rank + 1]]
+        own = [_stacked(batch, device, orthogonalizes=True) for batch in turn[rank : rank + 1]]
         for owner, batch in enumerate(turn):
             start, learned, moved = own.pop() if owner == rank else _stacked(batch, device)
             if team.take_from:
                 team.take_from(owner, learned)
             for n, t in enumerate(batch):
-                whole = _lengthened(t, start[n], learned[n], moved[n], leads)
+                whole = _scaled(t, start[n], learned[n], moved[n], leads)
                 places[t].copy_(whole if t.rows is None else t.rows(whole))
             del start, learned, moved, whole
 
 
 def _stacked(
-    batch: list[Trained], device: torch.device, evens: bool = False
+    batch: list[Trained], device: torch.device, orthogonalizes: bool = False
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Returns the start of these matrices and what `_learned` does, each (b, r, c)."""
     rows = len(batch[0].end)
@@ -258,24 +214,9 @@ def _stacked(
     learned, moved = _learned(start, stack([t.end.to(device) for t in batch]), batch[0].decay)
     # State on the host goes through the model's card, which needs room for one tile only.
     card = batch[0].end.device if batch[0].end.device.type == "cuda" else device
-    for tile, mask in zip(_bands(learned), _bands(moved), strict=True) if evens else ():
-        _even(tile, mask, [t.gain.evenness for t in batch], card)
+    if orthogonalizes:
+        orthogonalize(learned, moved, [t.coefficients.orthogonal for t in batch], card)
     return start, learned, moved
-
-
-def _bands(matrices: Tensor) -> Iterator[Tensor]:
-    """Yields views of (b, r, c) matrices: for each tile its equal bands, (b, bands, rows, columns).
-
-    Example:
-        >>> [tuple(each.shape) for each in _bands(torch.empty(1, 500, 301))]
-        [(1, 1, 101, 500), (1, 2, 100, 500)]
-    """
-    for tile in tiles_of(matrices):
-        count = min(BANDS, -(-tile.shape[1] // BAND))
-        rows, longer = divmod(tile.shape[1], count)
-        if cut := longer * (rows + 1):
-            yield torch.unflatten(tile[:, :cut], 1, (longer, rows + 1))
-        yield torch.unflatten(tile[:, cut:], 1, (count - longer, rows))
 
 
 def _at_once(device: torch.device) -> int:
@@ -303,42 +244,17 @@ def _learned(start: Tensor, end: Tensor, decay: float) -> tuple[Tensor, Tensor]:
     else:
         learned = (start - end.float()).contiguous()  # Other ranks may receive it.
         moved = learned != 0
-    return _only(learned.sub_(start, alpha=decay), moved) if decay else learned, moved
+    return keep_only(learned.sub_(start, alpha=decay), moved) if decay else learned, moved
 
 
-def _only(values: Tensor, mask: Tensor) -> Tensor:
-    """Sets the float32 values outside a mask to zero, in place, even those that are not finite."""
-    values.view(torch.int32).mul_(mask)
-    return values
-
-
-def _even(learned: Tensor, moved: Tensor, evenness: list[float], card: torch.device) -> None:
-    """Evens out the bands of b matrices in place, each matrix as far as its evenness says."""
-    # A factor that is not finite would spread to the entries that must stay.
-    size = _norms(learned).nan_to_num_(1.0, 1.0)
-    # The bands of several matrices must be copied anyway, to form one batch.
-    scaled = learned.div_(size) if len(learned) == 1 else learned / size
-    X = orthogonalized(scaled.flatten(0, 1).to(card))
-    X = _only(X.to(learned.device).view(learned.shape), moved)
-    length = _norms(X).nan_to_num_(1.0, 1.0)
-    for n, share in enumerate(evenness):
-        if share < 1:
-            X[n].lerp_(scaled[n].mul_(length[n]), 1 - share)
-    torch.mul(X, size.div_(length), out=learned)
-
-
-def _lengthened(t: Trained, start: Tensor, learned: Tensor, moved: Tensor, leads: bool) -> Tensor:
-    """Returns decay start + gain learned, in the tensor's shape; overwrites `learned`."""
-    update = learned.mul_(host.float_(t.gain.factor))
+def _scaled(t: Trained, start: Tensor, learned: Tensor, moved: Tensor, leads: bool) -> Tensor:
+    """Returns decay start + step size learned, in the tensor's shape; overwrites `learned`."""
+    update = learned.mul_(host.float_(t.coefficients.step_size))
     if t.decay:
-        # A gain under 1 shortens the decay, too, which would else pull the optimum towards zero.
-        _only(update.add_(start, alpha=t.decay * min(1.0, t.gain.factor)), moved)
+        # A step size under 1 shortens the decay, too, which would else pull the optimum towards
+        # zero.
+        keep_only(update.add_(start, alpha=t.decay * min(1.0, t.coefficients.step_size)), moved)
     if leads and not t.written:
-        ahead = start.sub(update, alpha=t.gain.lead).view(t.end.shape)
+        ahead = start.sub(update, alpha=t.coefficients.lookahead).view(t.end.shape)
         flat.once_each(t.end).copy_(flat.once_each(ahead, like=t.end))
     return update.view(t.end.shape)
-
-
-def _norms(X: Tensor) -> Tensor:
-    norms: Tensor = torch.linalg.vector_norm(X, dim=(-2, -1), keepdim=True)
-    return norms.clamp_(min=1e-30)

@@ -1,4 +1,4 @@
-"""What a worker does after a round if the workers' data may differ; replica/drift.py says why.
+"""What a worker does after a round if the workers' data may differ; see method/non_iid.py.
 
 It compares the updates that it has received. If each worker has received all, they all come to the
 same verdict, and correct their gradients by these updates. Else a worker knows only a segment, and
@@ -10,26 +10,29 @@ found.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 
 import numpy as np
+import torch
 from torch import Tensor
 
-from thinwire.algorithm.sample import Sample
-from thinwire.algorithm.unlike import (
-    Signs,
-    Skew,
-    signs_from_json,
-    signs_in,
-    signs_to_json,
-)
+from thinwire import kernels
+from thinwire.base import host
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
 from thinwire.exchange.outcome import Outcome
-from thinwire.replica.drift import rates_for
+from thinwire.method.non_iid import (
+    WORKERS,
+    Signs,
+    Skew,
+    compared,
+    signs_from_json,
+    signs_to_json,
+)
+from thinwire.method.sample import Sample
 from thinwire.replica.site import all_in_site
 from thinwire.replica.worker import Worker
-from thinwire.runtime.evened import hidden_of
 from thinwire.transport import CommCoroutine
 from thinwire.wire.frame import Address
 
@@ -51,7 +54,7 @@ def follow_updates(
     if monitor.skew is Skew.NONE:
         signs = None
         if monitor.comparison.needs_signs:
-            signs = yield from _of_site(worker, signs_in(outcome, Sample.of(worker.spans)), at)
+            signs = yield from _of_site(worker, _signs_in(outcome, Sample.of(worker.spans)), at)
         monitor.compare(signs, steps, has_all)
         if monitor.comparison.found and not corrects:
             monitor.set_skew(Skew.STRONG)
@@ -60,20 +63,17 @@ def follow_updates(
         elif monitor.comparison.found and gathers:
             conclude_comparison(worker, at.round)
     if monitor.skew is not Skew.NONE and gathers and corrects:
-        is_adaptive = worker.inner_watch.behaviour.adaptive
-        rates = rates_for(hidden_of(worker), is_adaptive, monitor.skew is Skew.MILD)
+        rates = worker.method.correction_rates(monitor.skew)
         yield from worker.drift.follow(outcome, lengths, rates, steps, at)
 
 
 def conclude_comparison(worker: Worker, round: int) -> None:
     """Acts on a difference that some worker has found; all call it with the same comparison."""
     monitor = worker.monitor
-    inner = worker.inner_watch.behaviour
-    monitor.conclude_comparison(inner.adaptive and not inner.takes_signs)
-    if monitor.skew is Skew.STRONG and inner.takes_signs and worker.present > 2:
-        # Where a gradient is small, any error of its shift becomes a full step. Only those of two
-        # workers are opposite, and cancel.
-        monitor.set_skew(Skew.MILD)
+    verdict = worker.method.verdict(monitor.comparison)
+    monitor.set_skew(verdict.skew)
+    monitor.comparison = verdict.comparison
+    if verdict.is_limited:
         _warn_of_unlike_data(worker, round, f"fully with {type(worker.inner).__name__}")
         return
     if monitor.skew is Skew.STRONG and not worker.gathers:
@@ -113,3 +113,34 @@ def _of_site(worker: Worker, own: Signs, at: Address) -> CommCoroutine[Signs]:
     most = max(each, key=len)
     signs: Signs = np.sum([e for e in each if e.shape == most.shape], axis=0, dtype=np.int8)
     return signs
+
+
+def _signs_in(outcome: Outcome, sample: Sample) -> Signs:
+    """Returns the signs of the workers' updates; 0 where this rank has received only their mean.
+
+    Cost: it decodes the updates once more.
+    """
+    # The owner of a segment has the other workers' updates among its addends.
+    each = {
+        result: [u for u in result.addends if u is not None] or result.updates
+        for result in outcome.results
+    }
+    results = [replace(r, updates=us[:WORKERS], sent=None, addends=()) for r, us in each.items()]
+    results = [result for result in results if len(result.updates) > 1]
+    rows = max((len(result.updates) for result in results), default=0)
+    signs, device = np.zeros((rows, len(sample)), np.int8), outcome.ctx.device
+    places, values, filled = host.constant(sample.index, device), [], []
+    for tile in replace(outcome, results=results).tiles():
+        low, high = sample.index.numpy().searchsorted([tile.low, tile.high]).tolist()
+        index = places[low:high].long() - tile.low
+        # Only the sample's entries are set and read.
+        vector, read = host.empty(tile.high - tile.low, device=device), []
+        for update in tile.updates:
+            kernels.active(device).add_entries(vector.index_fill_(0, index, 0.0), update, 1.0)
+            read.append(vector.index_select(0, index))
+        values.append(torch.stack(read))
+        filled.append(sample.own[low:high])
+    if values:
+        signs[:, np.concatenate(filled)] = host.to_cpu(torch.cat(values, 1)).sign().numpy()
+    chosen: Signs = signs[:, compared(sample)].copy()
+    return chosen

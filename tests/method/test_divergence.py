@@ -7,12 +7,12 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.algorithm.quadratics import Cluster
-from thinwire.algorithm.divergence import EVERY, Trend
-from thinwire.algorithm.evening import Gain
-from thinwire.algorithm.sample import Sample
+from tests.method.quadratics import Cluster
 from thinwire.base.flat import Spans
-from thinwire.runtime.evened import gains_of
+from thinwire.method.divergence import EVERY, Trend
+from thinwire.method.sample import Sample
+from thinwire.method.update import Coefficients
+from thinwire.runtime.update import coefficients_of
 
 
 def first_finding(size, tensors: int = 3) -> int | None:
@@ -97,14 +97,14 @@ def test_any_method_names_the_tensor_and_the_way_out(inner, method, way_out, cap
 @pytest.mark.parametrize("layout", [{}, {"shards": 2, "late": 2, "fragments": 2}], ids=str)
 def test_the_default_falls_back_on_all_ranks_and_recovers(layout, caplog, monkeypatch) -> None:
     # A fault that the brake cannot mend.
-    monkeypatch.setattr("thinwire.algorithm.brake.DOWN", 0.0)
+    monkeypatch.setattr("thinwire.method.damping.DOWN", 0.0)
     monkeypatch.setattr(tw.Evened, "gains", lambda *_: (3.0, 1.0))
     cluster, resumed = (Cluster("exact", H=2, outer=tw.Evened(), **layout) for _ in range(2))
     resumed.load(cluster.train(41))
     (round,) = {each.worker.monitor.diverged for each in cluster.workers + resumed.workers}
     first = round + layout.get("fragments", 1)
     assert caplog.text.count(f"From round {first} on, all workers fall back to the plain mean") == 2
-    assert gains_of(cluster.workers[0].worker, first, 0.1) == [Gain(1.0, 0.0)] * 2
+    assert coefficients_of(cluster.workers[0].worker, first, 0.1) == [Coefficients(1.0, 0.0)] * 2
     assert torch.equal(cluster.train(60).held(), resumed.train(60).held())
     assert cluster.models[0].loss() < 0.01
     assert "still diverges" not in caplog.text

@@ -1,11 +1,11 @@
-"""Lowers the gain of a tensor that swings back and forth, and raises it again when it travels.
+"""Lowers the step size of a tensor that swings back and forth, and raises it again when it travels.
 
     c    = the smallest cosine between this round's move of the anchor and its earlier moves
-    gain = min(full gain, gain exp(RATE c))
+    step size = min(full step size, step size exp(RATE c))
 
-A gain helps while a tensor is far from its optimum, and successive moves agree. Near the optimum it
-only amplifies noise, or overshoots; either way later moves undo earlier ones, and c is negative.
-Momentum and late rounds make slow swings, so the earlier moves are averaged at four ages.
+A step size helps while a tensor is far from its optimum, and successive moves agree. Near the
+optimum it only amplifies noise, or overshoots; either way later moves undo earlier ones, and c is
+negative. Momentum and late rounds make slow swings, so the earlier moves are averaged at four ages.
 
 The constants were chosen on small regressions and a small GPT, with other seeds than the suite's.
 """
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from thinwire.algorithm.sample import PerTensor, Sample, Values
+from thinwire.method.sample import PerTensor, Sample, Values
 
 WEIGHTS = (1 / 4, 1 / 4, 1 / 8, 1 / 16)
 """Each average follows the one before it at this rate: they are 4, 7, 14 and 29 rounds old."""
@@ -29,30 +29,31 @@ updates of two workers arrive in different rounds, and undo each other without a
 DOWN, UP = 3.0, 0.3
 """The RATE for a negative and for a positive cosine."""
 GENTLY = 0.05
-"""Below a gain of 1, it falls at this share of the rate: after a single overshoot, a tensor must
-still be able to come back."""
+"""Below a step size of 1, it falls at this share of the rate: after a single overshoot, a tensor
+must still be able to come back."""
 FIRM_DOWN = 5.0
 FIRMLY = 0.4
-"""These replace `DOWN` and `GENTLY` in a firm brake."""
+"""These replace `DOWN` and `GENTLY` in a firm damping."""
 PULL = 0.1
-"""Below a gain of 1, c gets this times -ln(gain) added: mere noise must not stop a tensor."""
+"""Below a step size of 1, c gets this times -ln(step size) added: mere noise must not stop a
+tensor."""
 LOWEST = 0.01
 TINY = 1e-30
 
 
 @dataclass(frozen=True, eq=False)
-class Brake:
+class Damping:
     """What a worker remembers of the anchor's moves. All workers see the same moves.
 
     Args:
-        factors: the factor on each tensor's full gain, at most 1.
+        factors: the factor on each tensor's full step size, at most 1.
         values: the sample of the anchor after the last round.
         earlier: (4, entries), the averages of its earlier moves, each of which had the norm 1.
 
     Example:
         >>> from thinwire.base.flat import Spans
         >>> sample, ones = Sample.of(Spans.of(500)), np.ones(500, np.float32)
-        >>> travels = swings = Brake.at(0 * ones, sample)
+        >>> travels = swings = Damping.at(0 * ones, sample)
         >>> for n in (1, 2):
         ...     travels = travels.after(n * ones, sample, np.array([3.0]))
         ...     swings = swings.after(n % 2 * ones, sample, np.array([3.0]))
@@ -65,20 +66,20 @@ class Brake:
     earlier: Values
 
     @staticmethod
-    def at(values: Values, sample: Sample) -> Brake:
-        """Returns the brake of an anchor that has not moved yet."""
+    def at(values: Values, sample: Sample) -> Damping:
+        """Returns the damping of an anchor that has not moved yet."""
         earlier = np.zeros((len(WEIGHTS), len(values)), np.float32)
-        return Brake(np.ones(len(sample.counts)), values, earlier)
+        return Damping(np.ones(len(sample.counts)), values, earlier)
 
     def after(
         self, values: Values, sample: Sample, full: PerTensor, is_firm: bool = False
-    ) -> Brake:
-        """Returns the brake after a round; a tensor that has not moved keeps its state.
+    ) -> Damping:
+        """Returns the damping after a round; a tensor that has not moved keeps its state.
 
         Args:
             values: the sample of the new anchor.
             sample: its layout.
-            full: each tensor's gain without the brake.
+            full: each tensor's step size without the damping.
             is_firm: whether it acts sooner, and falls faster.
         """
         move = values - self.values
@@ -101,4 +102,4 @@ class Brake:
         earlier, follows = self.earlier.copy(), sample.spread(moved.astype(np.float64))
         for age, weight in enumerate(WEIGHTS):
             earlier[age] += weight * follows * ((earlier[age - 1] if age else move) - earlier[age])
-        return Brake(factors.clip(LOWEST / full, 1), values, earlier)
+        return Damping(factors.clip(LOWEST / full, 1), values, earlier)

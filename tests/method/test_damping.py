@@ -11,22 +11,22 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from tests.algorithm.quadratics import OPTIMIZERS, Cluster
-from thinwire.algorithm.brake import Brake
-from thinwire.algorithm.evening import Gain
-from thinwire.algorithm.sample import Sample
+from tests.method.quadratics import OPTIMIZERS, Cluster
 from thinwire.base.flat import Spans
+from thinwire.method.damping import Damping
+from thinwire.method.lookahead import fraction
+from thinwire.method.sample import Sample
 from thinwire.replica.monitor import Monitor
-from thinwire.runtime.evened import gains_of
+from thinwire.runtime.update import coefficients_of
 
 slow = pytest.mark.slow
 
 
-def final_loss(inner: str, N: int, H: int, late: int, monkeypatch) -> float:
+def final_loss(inner: str, N: int, H: int, late: int, monkeypatch, without=()) -> float:
     """Two workers with the gains of N: the others would only average out noise."""
     gains = tw.Evened.gains
     monkeypatch.setattr(tw.Evened, "gains", lambda self, _, *rest: gains(self, N, *rest))
-    cluster = Cluster(inner, **tw.isoloco(H), late=late).train(max(80 * H, 480))
+    cluster = Cluster(inner, **tw.isoloco(H, without=without), late=late).train(max(80 * H, 480))
     alarmed = cluster.workers[0].worker.monitor.diverged is not None
     return float("inf") if alarmed else cluster.models[0].loss()
 
@@ -50,8 +50,7 @@ def test_the_default_ends_at_the_optimum(inner, N, H, late, monkeypatch) -> None
 
 @slow
 def test_without_the_brake_it_would_not(monkeypatch) -> None:
-    monkeypatch.setattr(Brake, "after", lambda self, *_: self)
-    assert final_loss("exact", 16, 8, 8, monkeypatch) > 1
+    assert final_loss("exact", 16, 8, 8, monkeypatch, "damping") > 1
 
 
 @pytest.mark.in_ci("2-2-2")
@@ -70,7 +69,7 @@ def test_with_the_lead_no_delay_makes_an_error_grow(gain, may_swing) -> None:
     reach, chance = draws.random((2, 1000))
     error, pending, bound = np.ones(1000), np.zeros(1000), np.ones(1000)
     for _ in range(200):
-        pending += gain * reach * (error - Gain(gain, may_swing=may_swing).lead * pending)
+        pending += gain * reach * (error - fraction(gain, may_swing=may_swing) * pending)
         sent = pending * (draws.random(1000) < chance**3)
         error, pending = error - sent, pending - sent
         before, bound = bound, np.maximum(abs(error), abs(error - pending))
@@ -81,7 +80,7 @@ def test_with_the_lead_no_delay_makes_an_error_grow(gain, may_swing) -> None:
 def test_the_brake_stops_a_swing_and_lets_go_when_the_tensor_travels(period) -> None:
     sample, full = Sample.of(Spans.of(1024)), np.array([4.0])
     phases = np.linspace(0, 2 * np.pi, 1024, dtype=np.float32)
-    brake = Brake.at(np.sin(phases), sample)
+    brake = Damping.at(np.sin(phases), sample)
     for round in range(1, 2 * period + 10):
         brake = brake.after(np.sin(phases + 2 * np.pi * round / period), sample, full)
     assert brake.factors * full < 0.5
@@ -92,7 +91,7 @@ def test_the_brake_stops_a_swing_and_lets_go_when_the_tensor_travels(period) -> 
 
 def test_a_single_overshoot_does_not_stop_a_tensor() -> None:
     sample, full, ones = Sample.of(Spans.of(64)), np.array([4.0]), np.ones(64, np.float32)
-    brake, gains = Brake.at(0 * ones, sample), []
+    brake, gains = Damping.at(0 * ones, sample), []
     for place in (1, 2, 3, 4, 5, 4.5, 4.2, 4.1, 4.0):
         brake = brake.after(place * ones, sample, full)
         gains.append(brake.factors[0] * 4)
@@ -118,7 +117,7 @@ def test_only_a_tensor_that_may_swing_has_the_long_lead(
         workers.append(tw.LocalSGD(model, optimizer, group=tw.Seat(rank, N), **tw.isoloco(1)))
     tw.LockStep(workers).step()
     monkeypatch.setattr(Monitor, "factors", np.full(2 * layers, 0.3))
-    assert max(gain.lead for gain in gains_of(workers[0].worker, 1, 0.1)) == lead
+    assert max(gain.lookahead for gain in coefficients_of(workers[0].worker, 1, 0.1)) == lead
 
 
 def test_a_round_ends_at_the_anchor_and_the_next_step_takes_the_lead() -> None:
@@ -129,7 +128,9 @@ def test_a_round_ends_at_the_anchor_and_the_next_step_takes_the_lead() -> None:
     cluster.all.step()
     assert worker.residual.any()
     sizes = torch.tensor(worker.worker.spans.sizes)
-    leads = torch.tensor([gain.lead for gain in gains_of(worker.worker, worker.round, 0.1)])
+    leads = torch.tensor(
+        [gain.lookahead for gain in coefficients_of(worker.worker, worker.round, 0.1)]
+    )
     assert leads.min() >= 0.5
     ahead = worker.anchor - worker.residual * leads.repeat_interleave(sizes)
     assert torch.equal(cluster.held()[0], ahead)
@@ -224,5 +225,5 @@ def test_only_a_deep_network_with_sgd_is_braked_firmly(widths, inner, expected) 
         for p in (p for model in models for p in model.parameters()):
             p.grad = torch.full_like(p, gradient)
         together.step()
-    of_bias = gains_of(workers[0].worker, 2, 0.1)[1].factor
+    of_bias = coefficients_of(workers[0].worker, 2, 0.1)[1].step_size
     assert of_bias < 0.5 if expected else 0.8 < of_bias < 1

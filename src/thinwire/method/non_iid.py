@@ -16,7 +16,7 @@ without a correction. What harms is that the workers' updates cancel. With S, T 
     agreement = mean of <S_i, T_j> over different workers i, j  /  mean of <S_i, T_i>
 
 It is near 1 with like data, whatever their noise, and under 0 if the mean goes nowhere. While it is
-high the skew is mild, and so is the correction, if there is any; see replica/drift.py.
+high the skew is mild, and so is the correction, if there is any; see drift_correction.py.
 """
 
 from __future__ import annotations
@@ -28,13 +28,9 @@ from enum import Enum
 from typing import Any, NamedTuple
 
 import numpy as np
-import torch
 from numpy.typing import NDArray
 
-from thinwire import kernels
-from thinwire.algorithm.sample import Sample
-from thinwire.base import host
-from thinwire.exchange.outcome import Outcome
+from thinwire.method.sample import Sample
 
 Signs = NDArray[np.int8]
 """(workers, entries): the signs of some entries of each worker's update, or sums of such signs."""
@@ -203,43 +199,13 @@ def signs_from_json(rows: list[str]) -> Signs:
     return np.stack([np.frombuffer(b64decode(r), np.int8) for r in rows]) if rows else _no_signs()
 
 
-def signs_in(outcome: Outcome, sample: Sample) -> Signs:
-    """Returns the signs of the workers' updates; 0 where this rank has received only their mean.
-
-    Cost: it decodes the updates once more.
-    """
-    # The owner of a segment has the other workers' updates among its addends.
-    each = {
-        result: [u for u in result.addends if u is not None] or result.updates
-        for result in outcome.results
-    }
-    results = [replace(r, updates=us[:WORKERS], sent=None, addends=()) for r, us in each.items()]
-    results = [result for result in results if len(result.updates) > 1]
-    rows = max((len(result.updates) for result in results), default=0)
-    signs, device = np.zeros((rows, len(sample)), np.int8), outcome.ctx.device
-    places, values, filled = host.constant(sample.index, device), [], []
-    for tile in replace(outcome, results=results).tiles():
-        low, high = sample.index.numpy().searchsorted([tile.low, tile.high]).tolist()
-        index = places[low:high].long() - tile.low
-        # Only the sample's entries are set and read.
-        vector, read = host.empty(tile.high - tile.low, device=device), []
-        for update in tile.updates:
-            kernels.active(device).add_entries(vector.index_fill_(0, index, 0.0), update, 1.0)
-            read.append(vector.index_select(0, index))
-        values.append(torch.stack(read))
-        filled.append(sample.own[low:high])
-    if values:
-        signs[:, np.concatenate(filled)] = host.to_cpu(torch.cat(values, 1)).sign().numpy()
-    chosen: Signs = signs[:, _compared(sample)].copy()
-    return chosen
-
-
 def weights_of(sample: Sample) -> Weights:
     """Returns how many entries of the model each entry that is compared stands for."""
-    return np.repeat(sample.sizes // sample.counts, sample.counts)[_compared(sample)]
+    return np.repeat(sample.sizes // sample.counts, sample.counts)[compared(sample)]
 
 
-def _compared(sample: Sample) -> slice:
+def compared(sample: Sample) -> slice:
+    """Returns the entries of a sample whose signs are compared."""
     return slice(None, None, -(-len(sample) // ENTRIES))
 
 
