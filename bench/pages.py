@@ -16,6 +16,7 @@ sys.path += [
 import budgets_page
 import cifar_line
 import evening
+import fine_tunings_page
 import headline_page
 import in_time
 import jobs_page
@@ -35,6 +36,7 @@ PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "suite": suite_page.page,
     "budgets": budgets_page.page,
     "jobs": jobs_page.page,
+    "fine_tunings": fine_tunings_page.page,
     "in_time": in_time.page,
     "cifar_line": cifar_line.page,
     "optimizers": optimizers.page,

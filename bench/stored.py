@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import fcntl
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
@@ -20,6 +21,10 @@ from thinwire.runs import machine
 ROOT = Path(__file__).parent.parent
 FOLDER = ROOT / "bench" / "results"
 Row = dict[str, Any]
+RULE = 2
+"""Raise it when the default method learns differently: pages then say which rows are older."""
+OF_DEFAULT = re.compile("isoloco|thinwire run|bench/(suite|headline|scoreboard|optimizers|evening)")
+"""Finds the rows that depend on it."""
 
 
 def rows_of(name: str, folder: Path = FOLDER) -> list[Row]:
@@ -46,6 +51,7 @@ def origin() -> Row:
     own = machine()
     return {
         "commit": asked.stdout.strip() or "unknown",
+        "rule": RULE,
         "machine": f"{own['cpu']}, {own['cores']} cores, torch {own['torch']}",
     }
 
@@ -79,7 +85,12 @@ def source(rows: Sequence[Row]) -> str:
         sorted({row[name] for row in rows}) for name in ("command", "commit", "machine")
     )
     run = ", ".join(f"`{command}`" for command in commands)
-    return f"Measured by {run} at commit {', '.join(commits)}, on {'; '.join(machines)}."
+    text = f"Measured by {run} at commit {', '.join(commits)}, on {'; '.join(machines)}."
+    earlier = [row for row in rows if row.get("rule") != RULE]
+    if not OF_DEFAULT.search(json.dumps(earlier)):
+        return text
+    note = "Figures of the default method come from an earlier rule, with larger outer steps."
+    return f"{text} **{note}**"
 
 
 def table(head: Sequence[str], lines: Sequence[Sequence[str]]) -> str:

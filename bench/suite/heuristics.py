@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 HEURISTICS = {
-    "boost": "boost",
+    "boost": "missing_steps",
     "brake": "damping",
     "lookahead": "lookahead",
     "correction": "drift_correction",

@@ -173,6 +173,8 @@ class _Part:
                 tw.LocalSGD(module, inner, group=tw.Seat(rank, len(modules)), **method)
                 for rank, (module, inner) in enumerate(zip(modules, optimizers, strict=True))
             ]
+            for each in optimizers:
+                each.worker.set_step_ratio(job.steps / steps)
         self._stepped = tw.LockStep(optimizers) if method else optimizers[0]
         self._schedulers = [job.schedule(each, steps) for each in optimizers if job.schedule]
 

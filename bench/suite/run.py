@@ -70,13 +70,13 @@ def runs_of(name: str, task: Task, seed: int) -> Iterator[Run]:
         yield from (Run("isoloco", 4, H, late) for H, late in stages)
 
 
-def train(task: Task, run: Run, seed: int, **changed: Any) -> dict[str, float]:
+def train(task: Task, run: Run, seed: int, step_ratio: int = 1, **changed: Any) -> dict[str, float]:
     """Returns the scores of a run in this process; `changed` replaces settings of its preset."""
     if run.method == "unequal":
         return {**suite_unequal.train(task, run.workers, run.H, seed), "before": task.before(seed)}
     if run.method in ("alone", "joined"):
         run = run._replace(method="isoloco" if run.workers > 1 else "ddp")
-        found = train(suite_tasks.on_machines(task, run.workers), run, seed, **changed)
+        found = train(suite_tasks.on_machines(task, run.workers), run, seed, run.workers, **changed)
         return {**found, "before": task.before(seed)}
     first, N, draws = task.model(seed), run.workers, torch.Generator().manual_seed(seed)
     models = [copy.deepcopy(first) for _ in range(1 if run.method == "ddp" else N)]
@@ -88,6 +88,8 @@ def train(task: Task, run: Run, seed: int, **changed: Any) -> dict[str, float]:
             tw.LocalSGD(model, own, group=tw.Seat(rank, N), late=run.late, **preset)
             for rank, (model, own) in enumerate(zip(models, inner, strict=True))
         ]
+        for each in workers:
+            each.worker.set_step_ratio(step_ratio)
     stepped = inner[0] if run.method == "ddp" else tw.LockStep(workers)
     schedules = [torch.optim.lr_scheduler.LambdaLR(each, task.rate) for each in workers]
     for _ in range(task.steps):

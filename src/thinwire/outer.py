@@ -116,37 +116,34 @@ class Average(Outer):
 
 @dataclass(frozen=True, repr=False)
 class Evened(Outer):
-    """Each worker evens out and lengthens its own update before it compresses it; no rate to tune.
+    """The default method: each worker orthogonalizes and scales its update, and then compresses it.
 
-    A worker's batch is smaller than DDP's, so the mean of N updates is too short, and most of all
-    in its weak directions. So a worker gives all singular values of each hidden matrix's update one
-    size, and multiplies it by a gain. Decoupled weight decay is left as it is. The anchor then
-    moves by the plain mean. Use the learning rate that you use with DDP.
+    N workers with an Nth of the batch each then move about as far along their optimizer's updates
+    as one machine does, so keep your learning rate. The anchor moves by the plain mean.
 
-    The gain is 1.5 N^(1/4). Vectors, embeddings and narrow matrices are not evened out, and have
-    their own; see `gains`. A single worker sends its update as it is. `Isotropic` says which
-    matrices are narrow. Experts that are stacked in one tensor count as a matrix each.
+    The update of each hidden matrix gets a perpendicular part that lengthens its weak directions.
+    Vectors, embeddings and narrow matrices do not; `Isotropic` says which matrices are narrow.
+    Experts that are stacked in one tensor count as a matrix each. All are multiplied by the outer
+    step size; see `gains`. Decoupled weight decay, and a single worker's update, stay as they are.
 
     thinwire tries the optimizer on a small copy of the model. If its steps depend on where the
     weights are, as Prodigy's do, it gets the plain mean, and the log says so.
 
-    Gains rise as the learning rate decays, and while it is so low that the model moves in a
-    straight line. Each tensor's falls while it swings back and forth, as it does near its optimum.
-    And a worker trains ahead of the anchor, by a share of what it has not sent yet.
-    The last two keep the rounds stable; see docs/algorithms.md. If a run diverges all the same, the
-    log says so, and no further update is evened out or lengthened.
+    A tensor's step size is damped while it oscillates, and a worker trains ahead of the anchor by a
+    part of what it has not sent yet. That keeps the rounds stable; see docs/algorithms.md. If a run
+    diverges all the same, the log says so, and no further update is orthogonalized or lengthened.
 
     Memory: 2 bytes a parameter during a round.
 
     Args:
         plain: patterns of further names that are not evened out, such as ("*head*",). `LocalSGD`
             adds the embeddings of a module; of bare parameters it cannot know them.
-        without: the parts to switch off, for an ablation: "step_size", "boost", "damping",
+        without: the parts to switch off, for an ablation: "step_size", "missing_steps", "damping",
             "orthogonalization", "lookahead", "drift_correction" or "sparse_momentum".
 
     Example:
         >>> Evened().gains(N=16, adaptive=True, turn=100)
-        (3.0, 2.0)
+        (2.0, 2.0)
 
     Source: IsoLoCo (arXiv 2607.03011).
     Differs: it evens out the mean, which would amplify the noise of compression, and tunes a rate.
@@ -171,14 +168,15 @@ class Evened(Outer):
         return replace(self, plain=_with_tables(self.plain, model))
 
     def gains(self, N: int, adaptive: bool, turn: int) -> tuple[float, float]:
-        """Returns the factor on the updates of hidden matrices, and on all others.
+        """Returns the outer step size of hidden matrices, and that of all others; they are equal.
 
         Args:
             N: workers.
             adaptive: whether the inner optimizer normalizes its steps.
             turn: how many rounds these tensors have had.
         """
-        return step_size.for_workers(N, adaptive, turn)
+        both = step_size.warmed_up(step_size.for_workers(N, adaptive), turn)
+        return both, both
 
     def init(self, anchor: Tensor) -> OuterState:
         return {}

@@ -2,30 +2,26 @@
 
 from __future__ import annotations
 
-import copy
-from itertools import pairwise
-
 import numpy as np
 import pytest
 import torch
 from torch import nn
 
 import thinwire as tw
-from tests.method.quadratics import OPTIMIZERS, Cluster
+from tests.method.quadratics import Cluster
 from thinwire.base.flat import Spans
 from thinwire.method.damping import Damping
-from thinwire.method.lookahead import fraction
+from thinwire.method.lookahead import fractions
 from thinwire.method.sample import Sample
-from thinwire.replica.monitor import Monitor
 from thinwire.runtime.update import coefficients_of
 
 slow = pytest.mark.slow
 
 
 def final_loss(inner: str, N: int, H: int, late: int, monkeypatch, without=()) -> float:
-    """Two workers with the gains of N: the others would only average out noise."""
+    """Two workers with the step size of N with Adam: the others would only average out noise."""
     gains = tw.Evened.gains
-    monkeypatch.setattr(tw.Evened, "gains", lambda self, _, *rest: gains(self, N, *rest))
+    monkeypatch.setattr(tw.Evened, "gains", lambda self, _, __, turn: gains(self, N, True, turn))
     cluster = Cluster(inner, **tw.isoloco(H, without=without), late=late).train(max(80 * H, 480))
     alarmed = cluster.workers[0].worker.monitor.diverged is not None
     return float("inf") if alarmed else cluster.models[0].loss()
@@ -50,7 +46,7 @@ def test_the_default_ends_at_the_optimum(inner, N, H, late, monkeypatch) -> None
 
 @slow
 def test_without_the_brake_it_would_not(monkeypatch) -> None:
-    assert final_loss("exact", 16, 8, 8, monkeypatch, "damping") > 1
+    assert final_loss("exact", 81, 8, 8, monkeypatch, "damping") > 1
 
 
 @pytest.mark.in_ci("2-2-2")
@@ -62,14 +58,13 @@ def test_it_holds_with_owners_of_segments_and_in_sites(N, shards, fragments) -> 
 
 
 @pytest.mark.parametrize("gain", [0.3, 1.0, 1.4, 2.0])
-@pytest.mark.parametrize("may_swing", [False, True])
-def test_with_the_lead_no_delay_makes_an_error_grow(gain, may_swing) -> None:
+def test_with_the_lead_no_delay_makes_an_error_grow(gain) -> None:
     """The manual's argument, for entries that are sent at random times."""
     draws = np.random.default_rng(0)
     reach, chance = draws.random((2, 1000))
     error, pending, bound = np.ones(1000), np.zeros(1000), np.ones(1000)
     for _ in range(200):
-        pending += gain * reach * (error - fraction(gain, may_swing=may_swing) * pending)
+        pending += gain * reach * (error - fractions(np.array(gain)) * pending)
         sent = pending * (draws.random(1000) < chance**3)
         error, pending = error - sent, pending - sent
         before, bound = bound, np.maximum(abs(error), abs(error - pending))
@@ -98,28 +93,6 @@ def test_a_single_overshoot_does_not_stop_a_tensor() -> None:
     assert 0.5 < min(gains) < 1
 
 
-@pytest.mark.parametrize(
-    ("layers", "inner", "N", "lead"),
-    [
-        (1, "momentum", 2, 0.8),
-        (2, "momentum", 4, 0.5),
-        (2, "adam", 2, 0.5),
-        (2, "adam", 4, 0.8),
-    ],
-)
-def test_only_a_tensor_that_may_swing_has_the_long_lead(
-    layers, inner, N, lead, monkeypatch
-) -> None:
-    workers = []
-    for rank in range(N):
-        model = nn.Sequential(*(nn.Linear(64, 64) for _ in range(layers)))
-        optimizer = OPTIMIZERS[inner](model.parameters())
-        workers.append(tw.LocalSGD(model, optimizer, group=tw.Seat(rank, N), **tw.isoloco(1)))
-    tw.LockStep(workers).step()
-    monkeypatch.setattr(Monitor, "factors", np.full(2 * layers, 0.3))
-    assert max(gain.lookahead for gain in coefficients_of(workers[0].worker, 1, 0.1)) == lead
-
-
 def test_a_round_ends_at_the_anchor_and_the_next_step_takes_the_lead() -> None:
     cluster = Cluster("exact", **tw.isoloco(2)).train(10)
     worker = cluster.workers[0]
@@ -128,9 +101,7 @@ def test_a_round_ends_at_the_anchor_and_the_next_step_takes_the_lead() -> None:
     cluster.all.step()
     assert worker.residual.any()
     sizes = torch.tensor(worker.worker.spans.sizes)
-    leads = torch.tensor(
-        [gain.lookahead for gain in coefficients_of(worker.worker, worker.round, 0.1)]
-    )
+    leads = torch.tensor([gain.lookahead for gain in coefficients_of(worker.worker, worker.round)])
     assert leads.min() >= 0.5
     ahead = worker.anchor - worker.residual * leads.repeat_interleave(sizes)
     assert torch.equal(cluster.held()[0], ahead)
@@ -200,30 +171,3 @@ def test_a_cleared_residual_does_not_return_by_another_fragments_lead() -> None:
         for _ in range(2):
             cluster.all.step()
         assert (float(cluster.workers[0].residual.abs().max()) < 1e-6) == drops
-
-
-@pytest.mark.parametrize(
-    ("widths", "inner", "expected"),
-    [
-        ((32, 32, 4), torch.optim.SGD, True),
-        ((32, 32, 4), torch.optim.Adam, False),
-        ((32, 32), torch.optim.SGD, False),
-    ],
-)
-def test_only_a_deep_network_with_sgd_is_braked_firmly(widths, inner, expected) -> None:
-    torch.manual_seed(0)
-    first = nn.Sequential(*(nn.Linear(a, b) for a, b in pairwise(widths)))
-    models = [first, copy.deepcopy(first)]
-    method = {**tw.isoloco(1), "compressor": tw.TwoLevel()}
-    workers = [
-        tw.LocalSGD(model, inner(model.parameters(), 0.01), group=tw.Seat(rank, 2), **method)
-        for rank, model in enumerate(models)
-    ]
-    together = tw.LockStep(workers)
-    # The second gradient undoes the first, also against a momentum.
-    for gradient in (1.0, -4.0):
-        for p in (p for model in models for p in model.parameters()):
-            p.grad = torch.full_like(p, gradient)
-        together.step()
-    of_bias = coefficients_of(workers[0].worker, 2, 0.1)[1].step_size
-    assert of_bias < 0.5 if expected else 0.8 < of_bias < 1

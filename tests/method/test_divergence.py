@@ -104,7 +104,7 @@ def test_the_default_falls_back_on_all_ranks_and_recovers(layout, caplog, monkey
     (round,) = {each.worker.monitor.diverged for each in cluster.workers + resumed.workers}
     first = round + layout.get("fragments", 1)
     assert caplog.text.count(f"From round {first} on, all workers fall back to the plain mean") == 2
-    assert coefficients_of(cluster.workers[0].worker, first, 0.1) == [Coefficients(1.0, 0.0)] * 2
+    assert coefficients_of(cluster.workers[0].worker, first) == [Coefficients(1.0, 0.0)] * 2
     assert torch.equal(cluster.train(60).held(), resumed.train(60).held())
     assert cluster.models[0].loss() < 0.01
     assert "still diverges" not in caplog.text

@@ -15,8 +15,8 @@ import thinwire as tw
 from tests.test_outer_isotropic import matrix
 from thinwire.base.flat import Spans
 from thinwire.kernels import polar
-from thinwire.method.lookahead import fraction
 from thinwire.method.matrices import hidden_in
+from thinwire.method.orthogonalize import _bands
 from thinwire.method.update import BATCH, Coefficients, Trained, shaped_update
 
 
@@ -34,22 +34,61 @@ def sent(moved: dict[str, torch.Tensor], decay: float = 0.0, start: float = 0.0,
 
 
 @pytest.mark.parametrize("shape", [(32, 32), (48, 200), (200, 48)])
-def test_a_hidden_matrix_gets_even_singular_values_and_its_norm_times_the_gain(shape) -> None:
+def test_a_hidden_matrix_gets_even_singular_values_and_goes_as_far_along_its_update(
+    shape, monkeypatch
+) -> None:
+    monkeypatch.setattr("thinwire.method.orthogonalize.OUTLIER", torch.inf)
     M = matrix(*shape)
     found = sent({"w": M})["w"]
     singular = torch.linalg.svdvals(found)
     assert singular[0] < 1.8 * singular[-1]
-    assert float(found.norm() / M.norm()) == pytest.approx(3, rel=0.01)
+    assert float((found * M).sum() / M.square().sum()) == pytest.approx(3, rel=0.01)
     U, _, V = torch.linalg.svd(M, full_matrices=False)
     assert torch.cosine_similarity(found.flatten(), (U @ V).flatten(), dim=0) > 0.97
 
 
 @pytest.mark.parametrize("turn", [torch.clone, torch.t])
-def test_a_large_matrix_is_evened_out_in_bands_along_its_short_side(turn) -> None:
+def test_a_large_matrix_is_evened_out_in_bands_along_its_short_side(turn, monkeypatch) -> None:
+    monkeypatch.setattr("thinwire.method.orthogonalize.OUTLIER", torch.inf)
     M = matrix(301, 400) * torch.linspace(1, 9, 301)[:, None]
     found = turn(sent({"w": turn(M).contiguous()})["w"])
     for band, given in zip(found.tensor_split(3), M.tensor_split(3), strict=True):
-        assert (band - sent({"w": given})["w"]).norm() < 0.01 * band.norm()
+        alone = sent({"w": given})["w"]
+        expected = alone * (given.norm() / alone.norm()) * (found.norm() / M.norm())
+        assert (band - expected).norm() < 0.01 * band.norm()
+
+
+def test_a_small_move_keeps_most_of_its_strongest_direction() -> None:
+    M = matrix(48, 200)
+    large, small = (sent({"w": M}, start=start)["w"] / 3 - M for start in (0.0, 0.5))
+    assert large.norm() > 0.5 * M.norm()
+    assert (small - 0.3 * large).norm() < 0.01 * M.norm()
+    assert abs(torch.cosine_similarity(large.flatten(), M.flatten(), dim=0)) < 0.01
+
+
+def test_the_entries_with_the_largest_gradients_still_move_downhill() -> None:
+    torch.manual_seed(0)
+    W = nn.Parameter(torch.zeros(128, 128))
+    adam = torch.optim.Adam([W], 3e-4)
+    path = []
+    for x in torch.randn(80, 2, 128):
+        path.append(W.detach().clone())
+        adam.zero_grad()
+        (x @ W - x).square().mean().backward()
+        adam.step()
+    M = W.detach() - path[-16]
+    X = polar.orthogonalized(M[None] / M.norm())[0]
+    assert X.trace() / X.norm() < 0.1 * M.trace() / M.norm()
+    assert sent({"w": M})["w"].trace() / 3 > 0.8 * M.trace()
+
+
+@pytest.mark.parametrize("shape", [(1, 2048, 2048), (1, 8193, 2048), (1, 1025, 2048)])
+def test_a_device_has_the_bands_of_the_host(shape) -> None:
+    def places(device):
+        bands = [b for each in _bands(torch.empty(shape, device=device)) for b in each[0]]
+        return sorted((b.storage_offset(), b.shape, b.stride()) for b in bands)
+
+    assert places("meta") == places("cpu")
 
 
 def test_bands_take_a_quarter_of_the_operations() -> None:
@@ -102,7 +141,7 @@ def test_equal_matrices_in_one_batch_come_out_as_they_do_alone(monkeypatch) -> N
 
 def test_weight_decay_is_neither_evened_nor_lengthened() -> None:
     moved = {"w": matrix(32, 64), "bias": matrix(1, 40)[0]}
-    without = sent(moved)
+    without = sent(moved, start=0.5)
     decayed = sent({name: m + 0.5 * 2**-10 for name, m in moved.items()}, decay=2**-10, start=0.5)
     for name in moved:
         assert (decayed[name] - 0.5 * 2**-10 - without[name]).norm() < 0.02 * without[name].norm()
@@ -219,17 +258,6 @@ def test_a_state_that_does_not_fit_leaves_the_method_alone() -> None:
 def test_a_round_is_applied_before_the_next_one_begins_also_with_a_schedule() -> None:
     ends = [cluster_of(2, H=((0, 2),), late=late)[1](range(8)) for late in (2, 5)]
     assert torch.equal(*ends)
-
-
-def test_non_iid_data_shortens_the_lookahead_unless_the_mean_keeps_its_direction() -> None:
-    assert fraction(2.0, is_non_iid=True) == pytest.approx(fraction(2.0) / 5)
-    assert fraction(10.0, boost=5.0, is_non_iid=True) == fraction(10.0, boost=5.0)
-
-
-def test_an_orthogonalized_matrix_looks_further_ahead_if_it_may_swing() -> None:
-    assert fraction(2.0, is_orthogonalized=True) == pytest.approx(0.7)
-    assert fraction(2.0) == fraction(2.0, is_orthogonalized=True, may_swing=False) == 0.5
-    assert fraction(1.2, is_orthogonalized=True) == 0.8
 
 
 @pytest.mark.parametrize(

@@ -82,6 +82,11 @@ for x in loader:
     optimizer.zero_grad()
     torch.nn.functional.mse_loss(model(x), x.sum(1, keepdim=True)).backward()
     optimizer.step()
+
+import gc, sys
+from thinwire.replica.worker import Worker
+ratios = {w.step_ratio for w in gc.get_objects() if type(w) is Worker}
+print(f"ratios {ratios}", file=sys.stderr)
 """
 
 
@@ -90,7 +95,9 @@ for x in loader:
     ("mode", "names"),
     [("join", ["precise-regression", "short-run"]), ("DDP", ["precise-regression"])],
 )
-def test_the_command_gives_these_warnings(mode, names, tmp_path) -> None:
+def test_the_command_gives_these_warnings_and_knows_whether_steps_are_missing(
+    mode, names, tmp_path
+) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
     run = [sys.executable, "-m", "thinwire_cli", "run"]
     commands = [[*run, "--join", "run", "--machine", f"{n}/2", sys.executable] for n in range(2)]
@@ -107,3 +114,4 @@ def test_the_command_gives_these_warnings(mode, names, tmp_path) -> None:
     with ThreadPoolExecutor() as pool:
         log, *_ = pool.map(log_of, commands)
     assert sorted(re.findall(r" \[(precise-regression|short-run)\]$", log, re.MULTILINE)) == names
+    assert ("ratios {2.0}" if mode == "join" else "ratios {1.0}") in log

@@ -45,6 +45,7 @@ WarningName = Literal[
     "preset-changed",
     "ranks-drift",
     "refused",
+    "rising-loss",
     "same-batches",
     "security",
     "short-run",

@@ -2,7 +2,7 @@
 
     rule.py              the whole method, which composes the parts
     step_size.py         the outer step size for N workers
-    boost.py             raises it while the learning rate is low
+    missing_steps.py     raises it where machines share the steps of an epoch
     damping.py           lowers it for a tensor that oscillates
     lookahead.py         where local steps begin
     matrices.py          which tensors are hidden matrices
@@ -12,6 +12,7 @@
     drift_correction.py  the shift of the gradients if they do
     sparse_momentum.py   the momentum of `SparseAdam`
     divergence.py        whether a run diverges
+    loss_rise.py         whether its training loss has risen
     sample.py            the entries by which the global model is followed
 
 Nothing here knows a model, a group or a clock. `replica/` keeps the state, and `runtime/` brings

@@ -1,6 +1,6 @@
 """Lowers the step size of a tensor that swings back and forth, and raises it again when it travels.
 
-    c    = the smallest cosine between this round's move of the anchor and its earlier moves
+    c         = the smallest cosine between this round's move of the anchor and its earlier moves
     step size = min(full step size, step size exp(RATE c))
 
 A step size helps while a tensor is far from its optimum, and successive moves agree. Near the
@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from thinwire.method.sample import PerTensor, Sample, Values
+from thinwire.method.sample import TINY, PerTensor, Sample, Values
 
 WEIGHTS = (1 / 4, 1 / 4, 1 / 8, 1 / 16)
 """Each average follows the one before it at this rate: they are 4, 7, 14 and 29 rounds old."""
@@ -26,19 +26,16 @@ run, too."""
 MAX_SLACK = 0.1
 """The most that is added for a small tensor. A round sends only a few of its entries, so opposite
 updates of two workers arrive in different rounds, and undo each other without any overshoot."""
-DOWN, UP = 3.0, 0.3
+DOWN = 3.0
+UP = 0.3
 """The RATE for a negative and for a positive cosine."""
 GENTLY = 0.05
 """Below a step size of 1, it falls at this share of the rate: after a single overshoot, a tensor
 must still be able to come back."""
-FIRM_DOWN = 5.0
-FIRMLY = 0.4
-"""These replace `DOWN` and `GENTLY` in a firm damping."""
 PULL = 0.1
 """Below a step size of 1, c gets this times -ln(step size) added: mere noise must not stop a
 tensor."""
 LOWEST = 0.01
-TINY = 1e-30
 
 
 @dataclass(frozen=True, eq=False)
@@ -71,16 +68,13 @@ class Damping:
         earlier = np.zeros((len(WEIGHTS), len(values)), np.float32)
         return Damping(np.ones(len(sample.counts)), values, earlier)
 
-    def after(
-        self, values: Values, sample: Sample, full: PerTensor, is_firm: bool = False
-    ) -> Damping:
+    def after(self, values: Values, sample: Sample, full: PerTensor) -> Damping:
         """Returns the damping after a round; a tensor that has not moved keeps its state.
 
         Args:
             values: the sample of the new anchor.
             sample: its layout.
             full: each tensor's step size without the damping.
-            is_firm: whether it acts sooner, and falls faster.
         """
         move = values - self.values
         norms = np.sqrt(sample.dots(move, move))
@@ -90,15 +84,12 @@ class Damping:
         cosines = sample.dots(self.earlier, move) / (lengths + TINY)
         # The cosine of n entries is uncertain by 1 / sqrt(n).
         c = (cosines + np.array(MARGINS)[:, None]).min(0) + 0.5 / np.sqrt(sample.counts)
-        if not is_firm:
-            c += np.minimum(MAX_SLACK, 1 / np.sqrt(sample.counts))
+        c += np.minimum(MAX_SLACK, 1 / np.sqrt(sample.counts))
         level = np.log(self.factors * full)
         c -= PULL * level.clip(max=0)
-        down = FIRM_DOWN if is_firm else DOWN
-        step = np.where(c < 0, down, UP) * c * moved
+        step = np.where(c < 0, DOWN, UP) * c * moved
         below_one = (step + level.clip(min=0)).clip(max=0)
-        share = FIRMLY if is_firm else GENTLY
-        factors = self.factors * np.exp(step - (1 - share) * below_one)
+        factors = self.factors * np.exp(step - (1 - GENTLY) * below_one)
         earlier, follows = self.earlier.copy(), sample.spread(moved.astype(np.float64))
         for age, weight in enumerate(WEIGHTS):
             earlier[age] += weight * follows * ((earlier[age - 1] if age else move) - earlier[age])

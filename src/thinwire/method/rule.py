@@ -4,7 +4,7 @@
     2  end       = H steps from start, on gradient - shift            drift_correction.py
     3  learned   = start - end - weight decay                         update.py
     4  learned   = orthogonalize(learned), for a hidden matrix        orthogonalize.py
-    5  step size = for N workers, times boost, times damping          step_size.py
+    5  step size = for N workers, for missing steps, damped           step_size.py, missing_steps.py
     6  update    = weight decay + step size learned                   update.py
     7  anchor    = anchor - mean of compress(update + residual)       algorithm/one_round.py
     8  damping and shift follow that move                             damping.py, non_iid.py
@@ -21,15 +21,15 @@ from typing import Literal, NamedTuple, get_args
 import numpy as np
 
 from thinwire.method import drift_correction, lookahead, step_size
-from thinwire.method.boost import Boost
 from thinwire.method.damping import Damping
+from thinwire.method.missing_steps import Boost, limit_for
 from thinwire.method.non_iid import Comparison, Skew
 from thinwire.method.sample import PerTensor, Sample, Values
 from thinwire.method.update import Coefficients
 
 Part = Literal[
     "step_size",
-    "boost",
+    "missing_steps",
     "damping",
     "orthogonalization",
     "lookahead",
@@ -45,7 +45,7 @@ class State(NamedTuple):
 
     Args:
         damping: the factor on each tensor's step size, at most 1.
-        boost: None before the first round.
+        boost: the factor for missing steps; None if none are missing.
         skew: how far the workers' data differ.
         is_corrected: whether this worker shifts its gradients.
         diverged: the round in which the run was found to diverge; None if it never was.
@@ -73,41 +73,42 @@ class Method:
     Args:
         N: the workers.
         hidden: whether each tensor is a hidden matrix.
-        matrices: how many tensors have several axes.
+        gains: `Evened.gains`, which is step_size.py unless a subclass replaces it.
         is_adaptive: whether the inner optimizer normalizes its steps, as Adam and Muon do.
         takes_signs: whether it moves all entries equally far, as Lion does.
         needs_plain_mean: whether its steps depend on where the weights are, as Prodigy's do.
         fragments: the parts of the model that take turns.
         without: the `PARTS` that are off.
-        for_workers: `Evened.gains`, which a subclass may replace.
+        step_ratio: the script's steps on one machine, over those of this run.
     """
 
     N: int
     hidden: tuple[bool, ...]
-    matrices: int
+    gains: Callable[[int, bool, int], tuple[float, float]]
     is_adaptive: bool
     takes_signs: bool = False
     needs_plain_mean: bool = False
     fragments: int = 1
     without: tuple[str, ...] = ()
-    for_workers: Callable[[int, bool, int], tuple[float, float]] = step_size.for_workers
+    step_ratio: float = 1.0
 
-    def coefficients(self, state: State, round: int, lr: float) -> list[Coefficients]:
+    def coefficients(self, state: State, round: int) -> list[Coefficients]:
         """Returns each tensor's numbers for lines 1, 4 and 5."""
-        damped = self._undamped(state, round, lr) * state.damping
-        step_sizes = np.minimum(damped, self._undamped(state, round, lr, round // self.fragments))
-        # Orthogonalization lengthens the weak directions, so it fades out with the step size.
-        orthogonal = ((damped - 1) / 0.75).clip(0, 1) * self.hidden * self._has("orthogonalization")
-        boost = 1.0 if state.boost is None else state.boost.factor
+        warm = self._for_workers(state, round, turn=round // self.fragments)
+        damped = np.minimum(warm, self._for_workers(state, round) * state.damping)
+        step_sizes = damped * self._for_missing_steps(state, round)
+
+        # Longer weak directions would keep an oscillation going, so they are damped, too.
+        orthogonal = state.damping * self.hidden
+        orthogonal *= self._has("orthogonalization") and not self._falls_back(state, round)
+
         # Of two workers, each one's residual is half of the mean.
-        is_non_iid = state.is_corrected and state.skew is not Skew.MILD and self.N > 2
-        # In deep networks with SGD, and with two workers, the long lookahead costs loss.
-        may_swing = not self._is_deep or (self.is_adaptive and self.N > 2)
-        each = []
-        for size, weight in zip(step_sizes.tolist(), orthogonal.tolist(), strict=True):
-            ahead = lookahead.fraction(size, boost, weight > 0, may_swing, is_non_iid)
-            each.append(Coefficients(size, weight, ahead * self._has("lookahead")))
-        return each
+        residuals_cancel = state.is_corrected and state.skew is not Skew.MILD and self.N > 2
+        # What makes up for missing steps counts as steps, so it does not shorten the lookahead.
+        lookaheads = lookahead.fractions(damped, residuals_cancel) * self._has("lookahead")
+
+        columns = step_sizes.tolist(), orthogonal.tolist(), lookaheads.tolist()
+        return [Coefficients(*each) for each in zip(*columns, strict=True)]
 
     def after_round(
         self,
@@ -119,17 +120,26 @@ class Method:
         lr: float,
         steps: int,
     ) -> tuple[Damping, Boost | None]:
-        """Returns the state of line 8, given the sample of the new anchor."""
+        """Returns the state of line 8.
+
+        Args:
+            state: before the round.
+            old: the damping before it.
+            values: the sample of the new anchor.
+            sample: its layout.
+            round: the round's number.
+            lr: the learning rate at the end of its local steps.
+            steps: their number.
+        """
         new = replace(old, values=values)
         if self._has("damping"):
-            # With SGD, BatchNorm weights can oscillate even with a step size of 1.
-            is_firm = not self.is_adaptive and self._is_deep and state.skew is not Skew.STRONG
-            new = old.after(values, sample, self._undamped(state, round, lr), is_firm)
-        # With fragments, a round may begin while another still changes the factor on all.
-        if self.fragments > 1 or not self._has("boost"):
-            return new, state.boost
+            undamped = self._for_workers(state, round) * self._for_missing_steps(state, round)
+            new = old.after(values, sample, undamped)
+        limit = self._max_boost(round + 1)
+        if limit == 1:
+            return new, None
         before = state.boost or Boost.at(old.values)
-        boost = before.after(values, sample, steps, lr, self.N, self.hidden)
+        boost = before.after(values, sample, steps, lr, limit)
         # Both answer the same overshoot, and together they would all but stop a tensor.
         fell = max(1.0, before.factor / boost.factor)
         return replace(new, factors=(new.factors * fell).clip(max=1)), boost
@@ -147,22 +157,22 @@ class Method:
         """Returns the rate at which each tensor's shift follows the updates."""
         return drift_correction.rates_for(self.hidden, self.is_adaptive, skew is Skew.MILD)
 
-    def _undamped(
-        self, state: State, round: int, lr: float, turn: int = step_size.LONG_WARM_UP
-    ) -> PerTensor:
+    def _for_workers(self, state: State, round: int, turn: int = step_size.WARM_UP) -> PerTensor:
         if self._falls_back(state, round) or not self._has("step_size"):
             return np.ones(len(self.hidden))
-        hidden, others = self.for_workers(self.N, self.is_adaptive, turn)
-        if state.boost is None:
-            return np.where(self.hidden, hidden, others)
-        hidden *= state.boost.for_decay(lr)
-        if not self.is_adaptive:
-            others *= state.boost.for_decay(lr)  # With Adam, more raises LoRA's loss.
-        return np.where(self.hidden, hidden, others) * state.boost.factor
+        return np.where(self.hidden, *self.gains(self.N, self.is_adaptive, turn))
 
-    @property
-    def _is_deep(self) -> bool:
-        return self.matrices > 1 and any(self.hidden)
+    def _for_missing_steps(self, state: State, round: int) -> float:
+        if state.boost is None or self._falls_back(state, round):
+            return 1.0
+        return state.boost.factor
+
+    def _max_boost(self, round: int) -> float:
+        if self.step_ratio == 1 or not self._has("missing_steps"):
+            return 1.0
+        # The steps of machines that are away are not in the mean.
+        step_ratio = min(self.step_ratio, self.N)
+        return limit_for(step_ratio, max(self.gains(self.N, self.is_adaptive, round)))
 
     def _falls_back(self, state: State, round: int) -> bool:
         """Returns whether updates are neither lengthened nor orthogonalized."""

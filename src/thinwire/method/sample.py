@@ -16,6 +16,8 @@ Values = NDArray[np.float32]
 """One value for each entry of a sample, along the last axis."""
 PerTensor = NDArray[np.float64]
 """One number for each tensor, along the last axis."""
+TINY = 1e-30
+"""Keeps a divisor above zero."""
 EACH, TOTAL, FEWEST = 1024, 1 << 19, 64
 """Entries of each tensor. A model of many tensors gets fewer of each, to stay near the total."""
 

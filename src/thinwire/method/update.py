@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import flat, host, piecewise
-from thinwire.method.lookahead import MAX_LEAD
+from thinwire.method.lookahead import STABLE_STEP_SIZE
 from thinwire.method.orthogonalize import keep_only, orthogonalize
 
 BATCH = {"cpu": 1 << 20, "cuda": 1 << 25}
@@ -44,13 +44,13 @@ class Coefficients(NamedTuple):
 
     Args:
         step_size: the factor on its update.
-        orthogonal: the weight of the orthogonalized update; 0 for none.
+        orthogonal: how much of the orthogonalization it gets, from 0 to 1.
         lookahead: the fraction of its pending updates by which a worker trains ahead of the anchor.
     """
 
     step_size: float = 1.0
     orthogonal: float = 0.0
-    lookahead: float = MAX_LEAD
+    lookahead: float = 1 / STABLE_STEP_SIZE
 
 
 class Team(NamedTuple):
@@ -215,7 +215,7 @@ def _stacked(
     # State on the host goes through the model's card, which needs room for one tile only.
     card = batch[0].end.device if batch[0].end.device.type == "cuda" else device
     if orthogonalizes:
-        orthogonalize(learned, moved, [t.coefficients.orthogonal for t in batch], card)
+        orthogonalize(learned, start, moved, [t.coefficients.orthogonal for t in batch], card)
     return start, learned, moved
 
 

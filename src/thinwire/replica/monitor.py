@@ -24,9 +24,9 @@ from thinwire.base import host
 from thinwire.base.flat import Spans, unwrapped_name
 from thinwire.base.schedules import H_at
 from thinwire.exchange.all_gather import all_gather
-from thinwire.method.boost import Boost
 from thinwire.method.damping import Damping
 from thinwire.method.divergence import EVERY, Trend
+from thinwire.method.missing_steps import Boost
 from thinwire.method.non_iid import Comparison, Signs, Skew, weights_of
 from thinwire.method.rule import Method, State
 from thinwire.method.sample import PerTensor, Sample, Values
@@ -158,12 +158,8 @@ class Monitor:
 
     @property
     def boost(self) -> float:
-        """The factor on all step sizes; above 1 while the learning rate is low."""
+        """The factor on all step sizes; above 1 only where steps are missing."""
         return 1.0 if self._boost is None else self._boost.factor
-
-    def for_decay(self, lr: float) -> float:
-        """Returns a further factor on step sizes; above 1 once the learning rate has decayed."""
-        return 1.0 if self._boost is None else self._boost.for_decay(lr)
 
     def state(self, is_corrected: bool = False) -> State:
         """Returns what the method needs of it, for a worker that shifts its gradients or not."""
@@ -280,7 +276,9 @@ class Monitor:
             self._damping = Damping(**damping) if damping else None
             if boost := state.get("boost"):
                 arrays = _arrays({name: boost[name] for name in ("values", "earlier")})
-                self._boost = Boost(**{**boost, **arrays})
+                # A stored state may have more.
+                numbers = {name: boost[name] for name in ("factor", "moves", "steps", "lr")}
+                self._boost = Boost(arrays["values"], arrays["earlier"], **numbers)
 
     def agree_in_site(self, site: Site, at: Address) -> CommCoroutine[None]:
         """Starts anew unless all ranks of a site have loaded the same: their updates must agree."""
@@ -303,7 +301,7 @@ class Monitor:
             told |= {name: getattr(self._trend, name).tolist() for name in NUMBERS}
             told |= {"factors": self.factors.tolist(), "boost": self.boost}
             if self._boost is not None:
-                told |= {"lr": self._boost.lr, "peak_lr": self._boost.peak_lr}
+                told["lr"] = self._boost.lr
         return {MONITOR: told}
 
     def catch_up(
@@ -320,8 +318,8 @@ class Monitor:
             self._damping = replace(
                 Damping.at(values, self._sample), factors=np.array(told["factors"])
             )
-            boost = Boost.at(values, told.get("boost", 1.0))
-            self._boost = replace(boost, lr=told.get("lr", 0.0), peak_lr=told.get("peak_lr", 0.0))
+            if "lr" in told:
+                self._boost = replace(Boost.at(values, told["boost"]), lr=told["lr"])
 
 
 def _in_runs(places: NDArray[Any], values: Values) -> bytes:

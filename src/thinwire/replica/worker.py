@@ -104,6 +104,7 @@ class Worker:
         lr: the learning rate when the last round began.
         refused: the number of rounds in a row that have failed because of a NaN or an infinity.
         present: the number of workers in the last round; before the first, the group's limit.
+        step_ratio: the script's steps on one machine, over those of this run.
         has_former_method: whether it uses the defaults of a stored run; see `resume_as`.
         stats: bytes so far, by kind of frame.
         unsent: counts the local steps that no round has sent, for a warning at the end.
@@ -121,6 +122,7 @@ class Worker:
         self.given, self.inner, self.settings = given, inner, settings
         self.stats, self.unsent = Stats(), Unsent()
         self.summary: Summary | None = None
+        self.step_ratio = 1.0
         self.lock = StreamLock()
         self.change: Change | None = None
         self.ahead, self.refused, self.reads_own = False, 0, False
@@ -209,6 +211,10 @@ class Worker:
     def count_workers(self, n: int) -> None:
         """Notes how many workers a round has."""
         self.present = n
+
+    def set_step_ratio(self, ratio: float) -> None:
+        """Notes that one machine would take so many times this run's steps."""
+        self.step_ratio = ratio
 
     def announce(self, workers: str) -> None:
         """Logs what the run will send, and at its end what it sent; `workers` is as "4 workers"."""
@@ -504,13 +510,13 @@ class Worker:
         return Method(
             N=self.present,
             hidden=hidden_in(self.whole_spans, outer.plain, self.convolutions),
-            matrices=sum(len(shape) > 1 for shape in self.whole_spans.shapes),
+            gains=outer.gains,
             is_adaptive=inner.adaptive,
             takes_signs=inner.takes_signs,
             needs_plain_mean=bool(inner.doubt),
             fragments=len(self.parts),
             without=outer.without,
-            for_workers=outer.gains,
+            step_ratio=self.step_ratio,
         )
 
     def uses(self, part: MethodPart) -> bool:

@@ -230,16 +230,14 @@ class Round:
         """Holds the site's meeting, which also decides how late the round is."""
         assert self.steps is not None
         self.left = yield from self.meeting.hold(
-            self.worker, self.number, self.lr, self.steps, self.left, bool(self.large),
+            self.worker, self.number, self.steps, self.left, bool(self.large),
             self.moves_buffers,
         )  # fmt: skip
 
     def _evened(self, tensors: slice, leads: bool = False) -> Tensor | None:
         assert self.steps is not None
         ends, divided = self.late.begun, self.meeting.end_division()
-        return update_of(
-            self.worker, self.number, self.lr, tensors, self.steps, ends, leads, divided
-        )
+        return update_of(self.worker, self.number, tensors, self.steps, ends, leads, divided)
 
     # What its runner and its group tell it.
 
@@ -475,6 +473,10 @@ class Round:
         """Updates the damping with the new anchor, and logs if the run diverges."""
         worker, at = self.worker, replace(self.worker.at_site, round=number)
         method = worker.method if worker.shapes_updates else None
+        if method is not None and worker.site.size > 1 and not worker.members.fixed:
+            # The ranks need equal step sizes, but a new ratio may reach only some before this does.
+            infos = yield from all_in_site({"ratio": method.step_ratio}, worker.site, at)
+            method = replace(method, step_ratio=infos[0]["ratio"])
         found = yield from worker.monitor.after_round(
             worker.anchor, method, worker.settings, worker.site, at, self.lr
         )

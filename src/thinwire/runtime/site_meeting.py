@@ -35,7 +35,6 @@ class SiteMeeting:
         self,
         worker: Worker,
         number: int,
-        lr: float,
         steps: LocalSteps,
         late: int,
         large: bool,
@@ -46,7 +45,6 @@ class SiteMeeting:
         Args:
             worker: this rank's worker.
             number: the round's number.
-            lr: the learning rate when it began.
             steps: what has happened to the model since the last round.
             late: the local steps after which this rank would apply the round.
             large: whether the program has made a large write on this rank.
@@ -60,7 +58,7 @@ class SiteMeeting:
         kept = all(getattr(worker.copies.of(p), "dtype", None) == local(p).dtype for p in params)
         rows = kept and site.all_hold(params) and len(worker.parts) == 1 and not buffers
         engine = site.can_use_engine(params)
-        own = {"round": [late, plain, rows, engine, plan_of(worker, number, lr, steps)]}
+        own = {"round": [late, plain, rows, engine, plan_of(worker, number, steps)]}
         # Each rank waits for the others: divided work would hang unless all have the same plan.
         infos = yield from all_in_site(own | {"lacks": worker.lead.released}, site, worker.at_site)
         if any(info["lacks"] for info in infos):

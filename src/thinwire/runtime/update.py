@@ -25,11 +25,11 @@ from thinwire.transport.run import run_coroutine
 R = TypeVar("R")
 
 
-def coefficients_of(worker: Worker, round: int, lr: float) -> list[Coefficients] | None:
+def coefficients_of(worker: Worker, round: int) -> list[Coefficients] | None:
     """Returns each tensor's coefficients in a round; None if updates go as they are."""
     if not worker.shapes_updates:
         return None
-    return worker.method.coefficients(worker.monitor.state(worker.drift.has_begun), round, lr)
+    return worker.method.coefficients(worker.monitor.state(worker.drift.has_begun), round)
 
 
 def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
@@ -46,7 +46,7 @@ def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
     numbers, named, lead = range(len(worker.named)), worker.named, worker.lead
     free = (t for part in worker.parts if part not in on_way for t in numbers[part.tensors])
     due = [t for t in free if id(named[t][1]) not in lead.shares]
-    if due and (each := coefficients_of(worker, applied, worker.learning_rate())):
+    if due and (each := coefficients_of(worker, applied)):
         residuals = worker.residuals()
         with worker.moving([named[t] for t in due]):
             for t in due:
@@ -54,14 +54,14 @@ def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
         worker.tracked.written()
 
 
-def plan_of(worker: Worker, round: int, lr: float, steps: LocalSteps) -> int:
+def plan_of(worker: Worker, round: int, steps: LocalSteps) -> int:
     """Returns a checksum of what decides which matrices are orthogonalized, in which order."""
     # One rank may have moved its model to the host to save it, and would then divide otherwise.
     each = [
         (id(p) in steps.written, steps.decays.get(id(p), 0.0), p.device.type)
         for _, p in worker.named
     ]
-    return crc32(repr((coefficients_of(worker, round, lr), each, worker.device.type)).encode())
+    return crc32(repr((coefficients_of(worker, round), each, worker.device.type)).encode())
 
 
 def _team(worker: Worker, divided: bool) -> Team:
@@ -120,7 +120,6 @@ def _with_shards(worker: Worker, named: Named, trained: list[Trained], leads: bo
 def update_of(
     worker: Worker,
     round: int,
-    lr: float,
     tensors: slice,
     steps: LocalSteps,
     ends: Sequence[Tensor] = (),
@@ -132,14 +131,13 @@ def update_of(
     Args:
         worker: has taken its local steps.
         round: the round that sends the update.
-        lr: the learning rate when it began.
         tensors: which of the worker's tensors it covers.
         steps: what has happened to them.
         ends: the values of all tensors after these steps, if the model no longer holds them.
         leads: as `shaped_update` takes it.
         divided: whether all ranks of this site make this call now, with the same `plan_of`.
     """
-    each, lead = coefficients_of(worker, round, lr), worker.lead
+    each, lead = coefficients_of(worker, round), worker.lead
     if each is None and not lead.shares:
         return None
     anchors, residuals, trained = flat.pieces(worker.anchor, worker.params), worker.residuals(), []

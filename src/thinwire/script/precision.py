@@ -1,4 +1,4 @@
-"""Warns of a regression whose loss falls by orders of magnitude.
+"""Warns of a regression whose loss falls by orders of magnitude, and of any loss that rises.
 
 Local steps leave some noise in the model. Usually the data's own noise hides it, but not in a
 noise-free regression; see the SIREN and the PINN of bench/results/jobs.md.
@@ -10,6 +10,7 @@ from collections import deque
 from typing import Any
 
 from thinwire.base.warning import log_warning
+from thinwire.method.loss_rise import LossRise
 
 FIRST_STEPS = 4
 """The first loss is the mean of so many steps."""
@@ -60,6 +61,38 @@ class LossFall:
                 "the training loss has fallen from %.3g to %.3g. If its last digits matter, as in "
                 "a regression without noise, compare with one machine alone: local steps can end "
                 "at many times its loss", self._first, mean,
+            )  # fmt: skip
+
+
+class LossWatch:
+    """Gives each of the two warnings at most once."""
+
+    def __init__(self) -> None:
+        self._fall = LossFall()
+        self._rise = LossRise()
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it needs no further losses."""
+        return self._fall.is_over and self._rise.is_found
+
+    def look_at(self, losses: Any) -> None:
+        """Takes the argument of a backward pass."""
+        self._fall.look_at(losses)
+
+    def step_ends(self, total: float, steps: int) -> None:
+        """Takes the sum of the losses of so many steps."""
+        self._fall.step_ends(total, steps)
+        if self._rise.is_found:
+            return
+        self._rise = rise = self._rise.after(total, steps)
+        if rise.is_found:
+            log_warning(
+                "rising-loss",
+                "after %d steps the training loss stays near %.3g, though it began at %.3g and "
+                "its best was %.3g. Unless it also rises on one machine, resume from an earlier "
+                "checkpoint with a lower learning rate, or start again with --H 8, which waits "
+                "for the link", steps, rise.latest, rise.first, rise.best,
             )  # fmt: skip
 
 

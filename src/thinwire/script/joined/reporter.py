@@ -20,7 +20,7 @@ from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.status import StatusTracker
 from thinwire.script.loops import TotalStepsEstimator
 from thinwire.script.losses import LossSum
-from thinwire.script.precision import LossFall
+from thinwire.script.precision import LossWatch
 from thinwire.script.rounds import ScriptRounds
 
 STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
@@ -45,7 +45,7 @@ class Reporter:
         self._tracker = StatusTracker(channel)
         self._status = self._tracker.status
         self._losses = LossSum()
-        self._fall = LossFall() if data.machines > 1 else None
+        self._fall = LossWatch() if data.machines > 1 else None
         self._end = TotalStepsEstimator(data.batches_of_epoch)
         # The step of each optimizer that has rounds, and the steps of all trainings before them.
         self._steps: dict[int, int] = {}

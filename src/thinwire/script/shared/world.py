@@ -29,7 +29,7 @@ from thinwire.script.checks.settings import SettingsCheck, settings_of
 from thinwire.script.follower import World
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
 from thinwire.script.losses import LossSum
-from thinwire.script.precision import LossFall
+from thinwire.script.precision import LossWatch
 from thinwire.script.rounds import ScriptRounds
 from thinwire.script.shared import takeover
 from thinwire.script.shared.state import StateInOptimizer, trainable_as_saved
@@ -133,7 +133,7 @@ class SharedWorld(World):
         # The optimizers that have had rounds in this process, perhaps under an earlier wrapper.
         self._had_rounds: WeakSet[Optimizer] = WeakSet()
         # Of the first rank alone, once it has rounds with other workers.
-        self._fall: LossFall | None = None
+        self._fall: LossWatch | None = None
         self._losses = LossSum()
         self.before_forward = never_compiled(self._before_forward)
 
@@ -281,7 +281,7 @@ class SharedWorld(World):
             if worker.site.rank == 0:
                 rounds.runner.on_wait.append(functools.partial(guard.post, optimizer_index))
         if self._fall is None and worker.members.is_first and worker.has_others:
-            self._fall = LossFall()
+            self._fall = LossWatch()
         name = f"{first.peers.name}/{optimizer_index}"
         rounds.watch_wrapper(first.wrapper, name, worker.site.formed)
 

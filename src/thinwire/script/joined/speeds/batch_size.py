@@ -51,7 +51,7 @@ def advice_for(steps: int, factor: float, batch_size: int, accumulates: int) -> 
         f"this run has only {steps:,} steps, where one machine alone would take about "
         f"{round(steps * factor):,}, and so short a run learns less in fewer steps. Unless you "
         f"have divided the batch already, {change}, likewise on all machines, and keep the "
-        "learning rate"
+        "learning rate. With a divided batch, add --set without=missing_steps"
     )
 
 

@@ -103,6 +103,10 @@ class StepCounter:
             self._batches[fetched - self._fetched] += 1 if is_same_pass else 0
             self._fetched = fetched
         self._follow_plan()
+        if latest is not None:
+            is_shortened = data.counts_epochs and latest.is_sharded
+            ratio = batch_factor(data.work().samples, self._steps) if is_shortened else 1.0
+            self._rounds.worker.set_step_ratio(ratio)
         runner = self._rounds.runner
         if self._may_advise and latest is not None and runner.pacer.last_step:
             self._advise_on_batch_size(latest, runner.pacer.last_step)

@@ -1,4 +1,4 @@
-"""At a low learning rate the gains rise, so that N workers learn as much as one alone."""
+"""Where steps are missing the step size rises, so that N workers learn as much as one alone."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from torch import nn
 import thinwire as tw
 from tests.optimizers import noise
 from thinwire.base.flat import Spans
-from thinwire.method.boost import HIGHEST, Boost
+from thinwire.method.missing_steps import MAX_STEP_SIZE, Boost, limit_for
 from thinwire.method.sample import Sample
+from thinwire.runtime.update import coefficients_of
 from thinwire.transport.network import Network
 
 SAMPLE, ONES = Sample.of(Spans.of(1000)), np.ones(1000, np.float32)
@@ -23,7 +24,7 @@ def factors(moves, rates=None, steps=8, N=4, start=1000.0):
     """Returns the boost after each of these moves of the anchor."""
     boost, values, found = Boost.at(start * ONES), start * ONES, []
     for move, lr in zip(moves, rates or [0.1] * len(moves), strict=True):
-        boost = boost.after(values := values + move, SAMPLE, steps, lr, N)
+        boost = boost.after(values := values + move, SAMPLE, steps, lr, limit_for(N, 1.0))
         found.append(boost.factor)
     return found
 
@@ -32,7 +33,7 @@ def random_moves(n):
     return list(np.random.default_rng(0).standard_normal((n, 1000), np.float32))
 
 
-@pytest.mark.parametrize(("N", "most"), [(2, 1.5 * 3**0.75), (4, 1.5 * 4**0.75), (256, HIGHEST)])
+@pytest.mark.parametrize(("N", "most"), [(1, 1), (2, 2), (4, 4), (256, MAX_STEP_SIZE)])
 def test_moves_in_a_straight_line_raise_it_to_a_limit(N, most) -> None:
     assert factors([ONES] * 4, N=N) == [1, most, most, most]
 
@@ -53,22 +54,6 @@ def test_a_higher_learning_rate_takes_its_place() -> None:
     assert after == pytest.approx(before / 2)
 
 
-def test_a_learning_rate_that_has_decayed_gets_none() -> None:
-    (move,) = random_moves(1)
-    assert factors([move] * 6, [1.0] * 6)[-1] > 1
-    assert factors([move] * 6, [1.0] + [0.5] * 5) == [1] * 6
-
-
-@pytest.mark.parametrize(("hidden", "rises"), [((False, False), True), ((False, True), False)])
-def test_a_small_hidden_matrix_limits_it_beside_large_weights(hidden, rises) -> None:
-    sample = Sample.of(Spans(("large", "small"), ((500,), (20, 25))))
-    start = np.repeat(np.float32([1000, 1]), 500)
-    boost = Boost.at(start)
-    for n in (1, 2, 3):
-        boost = boost.after(start + n, sample, 8, 0.1, 4, hidden)
-    assert (boost.factor > 1) == rises
-
-
 def test_short_rounds_are_judged_together() -> None:
     assert set(factors([move for move in random_moves(6) for _ in range(4)], steps=2)) == {1}
 
@@ -87,6 +72,8 @@ class Workers:
             )
             for rank, model in enumerate(self.models)
         ]  # fmt: skip
+        for each in self.workers:
+            each.worker.set_step_ratio(N)
         self.all = tw.LockStep(self.workers)
 
     def loss(self, rank=0, seed=7, rows=1024):
@@ -104,11 +91,11 @@ class Workers:
 
 
 @pytest.mark.slow
-def test_two_workers_learn_what_one_learns_in_twice_the_steps(monkeypatch) -> None:
+def test_two_workers_learn_what_one_learns_in_twice_the_steps() -> None:
     start = Workers(1).loss().item()
-    alone, joined = (start - Workers(N).train(192 // N).loss().item() for N in (1, 2))
-    monkeypatch.setattr(Boost, "after", lambda self, *_: self)
-    assert start - Workers(2).train(96).loss().item() < 0.75 * alone < 0.95 * alone < joined
+    alone, joined = (start - Workers(N).train(480 // N).loss().item() for N in (1, 2))
+    without = Workers(2, outer=tw.Evened(without=("missing_steps",)))
+    assert start - without.train(240).loss().item() < 0.75 * alone < 0.95 * alone < joined
 
 
 @pytest.mark.quick("settings0")
@@ -131,40 +118,25 @@ def test_after_an_overshoot_the_brake_and_the_boost_do_not_both_lower_the_gain()
     for _ in range(24):
         late.train(8)
         found.append((monitor.boost, monitor.factors[0]))
-    assert max(found)[0] > 2
-    # A gain of 1 is the factor 0.35. Both together would take it far below.
-    assert next(factor for boost, factor in found[found.index(max(found)) :] if boost == 1) > 0.35
+    assert max(found)[0] >= 2
+    # A gain of 1 is the factor 0.5. Both together would take it far below.
+    assert next(factor for boost, factor in found[found.index(max(found)) :] if boost == 1) > 0.5
 
 
-def factor_after(rates, now):
-    """Returns the factor for a decayed rate, after a round of 8 steps with each of these rates."""
-    workers = Workers(2)
-    for lr in rates:
-        for each in workers.workers:
-            each.param_groups[0]["lr"] = lr
-        workers.train(8)
-    return workers.workers[0].worker, workers.workers[0].worker.monitor.for_decay(now)
+def test_it_does_not_act_where_no_step_is_missing_even_if_a_stored_run_had_it() -> None:
+    worker = (workers := Workers(2).train(64)).workers[0].worker
+    raised = coefficients_of(worker, 100)[0].step_size
+    for each in workers.workers:
+        each.worker.set_step_ratio(1.0)
+    workers.train(8)
+    assert (raised, coefficients_of(worker, 100)[0].step_size) == pytest.approx((2, 2**0.5))
+    workers.train(24)
+    assert worker.monitor.boost == 1
 
 
-@pytest.mark.parametrize(
-    ("rates", "now", "factor"),
-    [
-        ([1e-4, 1e-3], 1e-3, 1),
-        ([1e-3, 1e-4], 1e-4, 10**0.35),
-        ([1e-3, 1e-9], 0.0, 50**0.35),
-        ([1e-3], 1e-5, 1),
-        ([1e-3, 1e-5], 1e-3, 1),
-        ([0.0], 0.0, 1),
-    ],
-    ids=["warm-up", "decay", "the limit", "a drop amid a round", "a restart", "no rate"],
-)
-def test_gains_grow_as_the_rate_decays(rates, now, factor) -> None:
-    assert factor_after(rates, now)[1] == pytest.approx(factor)
-
-
-def test_a_worker_that_was_away_learns_how_far_the_rate_has_decayed() -> None:
-    worker, factor = factor_after([1e-3, 1e-4], 1e-4)
-    monitor = worker.monitor
-    told = monitor.to_json()
-    Network([monitor.catch_up(told, worker.anchor, worker.site, worker.at_site)]).run()
-    assert monitor.for_decay(1e-4) == factor > 1
+def test_a_worker_that_was_away_gets_the_factor_of_the_others() -> None:
+    worker = Workers(2).train(24).workers[0].worker
+    away = Workers(2).workers[1].worker
+    told = worker.monitor.to_json()
+    Network([away.monitor.catch_up(told, worker.anchor, away.site, away.at_site)]).run()
+    assert away.monitor.boost == worker.monitor.boost > 1
