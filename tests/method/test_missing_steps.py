@@ -123,7 +123,7 @@ def test_after_an_overshoot_the_brake_and_the_boost_do_not_both_lower_the_gain()
     assert next(factor for boost, factor in found[found.index(max(found)) :] if boost == 1) > 0.5
 
 
-def test_it_does_not_act_where_no_step_is_missing_even_if_a_stored_run_had_it() -> None:
+def test_it_does_not_act_where_no_step_is_missing() -> None:
     worker = (workers := Workers(2).train(64)).workers[0].worker
     raised = coefficients_of(worker, 100)[0].step_size
     for each in workers.workers:
@@ -140,3 +140,14 @@ def test_a_worker_that_was_away_gets_the_factor_of_the_others() -> None:
     told = worker.monitor.to_json()
     Network([away.monitor.catch_up(told, worker.anchor, away.site, away.at_site)]).run()
     assert away.monitor.boost == worker.monitor.boost > 1
+
+
+def test_a_run_of_an_earlier_release_keeps_the_limit_that_it_began_with() -> None:
+    workers = Workers(2).train(24)
+    for each in workers.workers:
+        state = each.state_dict()
+        del state["monitor"]["always_boosts"]
+        state["monitor"]["boost"] |= {"factor": 3.0, "peak_lr": 2e-4}
+        each.load_state_dict(state)
+        each.worker.set_step_ratio(1.0)
+    assert workers.train(24).workers[0].worker.monitor.boost == 1.5 * 3**0.75

@@ -108,3 +108,8 @@ def limit_for(step_ratio: float, step_size: float) -> float:
         (2.0, 4.0, 1.0)
     """
     return max(1.0, min(step_ratio, MAX_STEP_SIZE) / step_size)
+
+
+def limit_of_earlier_releases(N: int) -> float:
+    """Returns the factor that they allowed any run, whose learning rate may rely on it."""
+    return float(min(1.5 * max(N, 3) ** 0.75, MAX_STEP_SIZE))

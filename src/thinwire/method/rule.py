@@ -22,7 +22,7 @@ import numpy as np
 
 from thinwire.method import drift_correction, lookahead, step_size
 from thinwire.method.damping import Damping
-from thinwire.method.missing_steps import Boost, limit_for
+from thinwire.method.missing_steps import Boost, limit_for, limit_of_earlier_releases
 from thinwire.method.non_iid import Comparison, Skew
 from thinwire.method.sample import PerTensor, Sample, Values
 from thinwire.method.update import Coefficients
@@ -49,6 +49,7 @@ class State(NamedTuple):
         skew: how far the workers' data differ.
         is_corrected: whether this worker shifts its gradients.
         diverged: the round in which the run was found to diverge; None if it never was.
+        always_boosts: whether it began in a release that took steps to be missing in every run.
     """
 
     damping: PerTensor
@@ -56,6 +57,7 @@ class State(NamedTuple):
     skew: Skew = Skew.NONE
     is_corrected: bool = False
     diverged: int | None = None
+    always_boosts: bool = False
 
 
 class Verdict(NamedTuple):
@@ -135,7 +137,7 @@ class Method:
         if self._has("damping"):
             undamped = self._for_workers(state, round) * self._for_missing_steps(state, round)
             new = old.after(values, sample, undamped)
-        limit = self._max_boost(round + 1)
+        limit = self._max_boost(state, round + 1)
         if limit == 1:
             return new, None
         before = state.boost or Boost.at(old.values)
@@ -167,8 +169,13 @@ class Method:
             return 1.0
         return state.boost.factor
 
-    def _max_boost(self, round: int) -> float:
-        if self.step_ratio == 1 or not self._has("missing_steps"):
+    def _max_boost(self, state: State, round: int) -> float:
+        # With fragments, a round may begin while another still changes the factor on all.
+        if self.fragments > 1 or not self._has("missing_steps"):
+            return 1.0
+        if state.always_boosts:
+            return limit_of_earlier_releases(self.N)
+        if self.step_ratio == 1:
             return 1.0
         # The steps of machines that are away are not in the mean.
         step_ratio = min(self.step_ratio, self.N)

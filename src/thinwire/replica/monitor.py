@@ -38,6 +38,8 @@ from thinwire.wire.frame import BUFFER_PART, HEADER, Address, Kind, seal, unseal
 
 MONITOR = "monitor"
 """The key of its state in a `state_dict`, and in what a worker that was away receives."""
+ALWAYS_BOOSTS = "always_boosts"
+"""The key of `State.always_boosts`. The releases for which that holds did not write it."""
 AGAIN = 20
 """Rounds until the second warning. Each further one comes after twice as long."""
 MOST_SENT = 2048
@@ -62,6 +64,7 @@ class Monitor:
         self._spans = Spans((), ())
         self.diverged: int | None = None
         self._quiet_until = 0
+        self._always_boosts = False
         self.skew = Skew.NONE
         self.forget()
 
@@ -163,7 +166,9 @@ class Monitor:
 
     def state(self, is_corrected: bool = False) -> State:
         """Returns what the method needs of it, for a worker that shifts its gradients or not."""
-        return State(self.factors, self._boost, self.skew, is_corrected, self.diverged)
+        return State(
+            self.factors, self._boost, self.skew, is_corrected, self.diverged, self._always_boosts
+        )
 
     def before_round(self, anchor: Tensor) -> None:
         """Keeps the sample from which the run starts, unless it has one."""
@@ -256,7 +261,7 @@ class Monitor:
             arrays = _tensors({"values": boost.values, "earlier": boost.earlier})
             state["boost"] = {**vars(boost), **arrays}
         state |= self._of_data()
-        return {MONITOR: state} if state else {}
+        return {MONITOR: state | {ALWAYS_BOOSTS: self._always_boosts}} if state else {}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Restores it from a worker's state; it starts anew if that has none for these tensors."""
@@ -264,6 +269,7 @@ class Monitor:
         self.forget()
         self.diverged, self._quiet_until = state.get("diverged"), 0
         self._take_data(state)
+        self._always_boosts = state.get(ALWAYS_BOOSTS, bool(state))
         start, trend, damping = (
             _arrays(state.get(part, {})) for part in ("start", "trend", "brake")
         )
@@ -286,7 +292,8 @@ class Monitor:
         own: dict[str, Any] = {"seen": seen, "aside": len(self._aside), "diverged": self.diverged}
         own |= {"boost": self._boost and [self._boost.factor, self._boost.moves]}
         own |= {"compared": crc32(repr(self._of_data()).encode()), "skew": self.skew.value}
-        infos = yield from all_in_site(own, site, at)
+        infos = yield from all_in_site(own | {ALWAYS_BOOSTS: self._always_boosts}, site, at)
+        self._always_boosts = any(info[ALWAYS_BOOSTS] for info in infos)
         if any(info != infos[0] for info in infos):
             self.forget()
             self.skew = max((Skew(info["skew"]) for info in infos), key=list(Skew).index)
@@ -294,9 +301,10 @@ class Monitor:
 
     def to_json(self) -> dict[str, Any]:
         """Returns what a worker that was away needs to continue with the others' step sizes."""
+        told: dict[str, Any] = {ALWAYS_BOOSTS: self._always_boosts}
         if self._damping is None or self._trend is None:
-            return {}
-        told: dict[str, Any] = {"diverged": self.diverged, **self._of_data()}
+            return {MONITOR: told}
+        told |= {"diverged": self.diverged, **self._of_data()}
         if len(self.factors) <= MOST_SENT:
             told |= {name: getattr(self._trend, name).tolist() for name in NUMBERS}
             told |= {"factors": self.factors.tolist(), "boost": self.boost}
@@ -312,14 +320,15 @@ class Monitor:
         self.forget()
         self.diverged = told.get("diverged", self.diverged)
         self._take_data(told)
+        self._always_boosts = told.get(ALWAYS_BOOSTS, True)
         if "factors" in told:
             values, _ = yield from self._whole(self._own(anchor)[None], site, at)
             self._trend = Trend(values, *(np.array(told[n]) for n in NUMBERS))
             self._damping = replace(
                 Damping.at(values, self._sample), factors=np.array(told["factors"])
             )
-            if "lr" in told:
-                self._boost = replace(Boost.at(values, told["boost"]), lr=told["lr"])
+            if "lr" in told or told.get("boost", 1.0) > 1:
+                self._boost = replace(Boost.at(values, told["boost"]), lr=told.get("lr", 0.0))
 
 
 def _in_runs(places: NDArray[Any], values: Values) -> bytes:
