@@ -20,7 +20,6 @@ from thinwire.algorithm.fragments import (
 )
 from thinwire.algorithm.one_round import RoundState
 from thinwire.algorithm.stats import Stats
-from thinwire.algorithm.unlike import Skew
 from thinwire.base import flat, host
 from thinwire.base.arguments import of_kind
 from thinwire.base.flat import ALL, Spans
@@ -31,6 +30,11 @@ from thinwire.base.warning import log_warning
 from thinwire.compress import ByTensor
 from thinwire.errors import ConfigError
 from thinwire.exchange import Auto, ExchangeState, Gather, RoundContext
+from thinwire.method.matrices import hidden_in
+from thinwire.method.non_iid import Skew
+from thinwire.method.rule import Method
+from thinwire.method.rule import Part as MethodPart
+from thinwire.method.sparse_momentum import advance_momentum
 from thinwire.outer import Evened
 from thinwire.replica.buffers import named_buffers
 from thinwire.replica.copies import AgreedCopies
@@ -55,7 +59,6 @@ from thinwire.replica.parameters import (
 from thinwire.replica.settings import OWNER, Settings, Source
 from thinwire.replica.shared_link import link_of
 from thinwire.replica.site import Named, Site, fail_together, local, real_shape
-from thinwire.replica.sparse_rows import advance_momentum
 from thinwire.replica.statistics import shared_buffers
 from thinwire.replica.summary import Summary, announce
 from thinwire.replica.unsent import Unsent
@@ -101,6 +104,7 @@ class Worker:
         lr: the learning rate when the last round began.
         refused: the number of rounds in a row that have failed because of a NaN or an infinity.
         present: the number of workers in the last round; before the first, the group's limit.
+        step_ratio: the script's steps on one machine, over those of this run.
         has_former_method: whether it uses the defaults of a stored run; see `resume_as`.
         stats: bytes so far, by kind of frame.
         unsent: counts the local steps that no round has sent, for a warning at the end.
@@ -118,6 +122,7 @@ class Worker:
         self.given, self.inner, self.settings = given, inner, settings
         self.stats, self.unsent = Stats(), Unsent()
         self.summary: Summary | None = None
+        self.step_ratio = 1.0
         self.lock = StreamLock()
         self.change: Change | None = None
         self.ahead, self.refused, self.reads_own = False, 0, False
@@ -206,6 +211,10 @@ class Worker:
     def count_workers(self, n: int) -> None:
         """Notes how many workers a round has."""
         self.present = n
+
+    def set_step_ratio(self, ratio: float) -> None:
+        """Notes that one machine would take so many times this run's steps."""
+        self.step_ratio = ratio
 
     def announce(self, workers: str) -> None:
         """Logs what the run will send, and at its end what it sent; `workers` is as "4 workers"."""
@@ -485,21 +494,49 @@ class Worker:
         """Whether a round may run in a second thread, which can abort a process that uses MPS."""
         return self.named[0][1].device.type != "mps"
 
-    # The correction of its gradients.
+    # The default method.
+
+    @property
+    def shapes_updates(self) -> bool:
+        """Whether the default method changes its updates; a single worker's go as they are."""
+        return isinstance(self.settings.outer, Evened) and self.present > 1
+
+    @property
+    def method(self) -> Method:
+        """The default method for its model, optimizer and group; only with `Evened`."""
+        outer = self.settings.outer
+        assert isinstance(outer, Evened)
+        inner = self.inner_watch.behaviour
+        return Method(
+            N=self.present,
+            hidden=hidden_in(self.whole_spans, outer.plain, self.convolutions),
+            gains=outer.gains,
+            is_adaptive=inner.adaptive,
+            takes_signs=inner.takes_signs,
+            needs_plain_mean=bool(inner.doubt),
+            fragments=len(self.parts),
+            without=outer.without,
+            step_ratio=self.step_ratio,
+        )
+
+    def uses(self, part: MethodPart) -> bool:
+        """Returns whether it runs the default method, with this part on."""
+        outer = self.settings.outer
+        return isinstance(outer, Evened) and part not in outer.without
 
     @property
     def may_correct(self) -> bool:
         """Whether its settings allow a correction for unlike data."""
         # A bound promises that no worker moves the others further than its update does.
         bounded = getattr(self.settings.exchange, "bound", None) is not None
-        return self.members.has_peers and isinstance(self.settings.outer, Evened) and not bounded
+        return self.members.has_peers and self.uses("drift_correction") and not bounded
 
     @property
     def compares_updates(self) -> bool:
         """Whether it looks for unlike data in the updates that a round brings."""
-        evens = self.members.has_peers and isinstance(self.settings.outer, Evened)
+        looks = self.members.has_peers and self.uses("drift_correction")
         in_step = self.is_synchronous or not self.members.fixed
-        return evens and in_step and not self.sends_gradients
+        return looks and in_step and not self.sends_gradients
 
     @property
     def gathers(self) -> bool:
@@ -542,7 +579,8 @@ class Worker:
 
     def _correct(self, scale: Tensor | None) -> None:
         self.drift.correct(scale)
-        advance_momentum(self.inner, self.present)
+        if self.uses("sparse_momentum"):
+            advance_momentum(self.inner, self.present)
 
     # The state of its rounds.
 

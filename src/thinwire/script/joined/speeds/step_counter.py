@@ -9,11 +9,11 @@ from dataclasses import replace
 from fractions import Fraction
 from threading import current_thread, main_thread
 
-from thinwire.algorithm.unlike import Skew
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
 from thinwire.bucket.metadata import RoundMetadata
+from thinwire.method.non_iid import Skew
 from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.loaders import MachineData, OpenPass
 from thinwire.script.joined.phases import open_driver
@@ -108,6 +108,10 @@ class StepCounter:
             self._batches[fetched - self._fetched] += 1 if is_same_pass else 0
             self._fetched = fetched
         self._follow_plan()
+        if latest is not None:
+            is_shortened = data.counts_epochs and latest.is_sharded
+            ratio = batch_factor(data.work().samples, self._steps) if is_shortened else 1.0
+            self._rounds.worker.set_step_ratio(ratio)
         runner = self._rounds.runner
         if self._may_advise and latest is not None and runner.pacer.last_step:
             self._advise_on_batch_size(latest, self.last_step or runner.pacer.last_step)
