@@ -99,6 +99,23 @@ def test_the_optimizer_after_a_failed_step_gets_rounds(tmp_path, mode, notices) 
     assert ("no round has counted its last 8 steps" in run.logs[0]) != notices
 
 
+def steps_bare_tensors(me):
+    begin(me, "join")
+    script = Script(me, "join")
+    lasting, attack = (torch.optim.SGD([torch.ones(n, requires_grad=True)], 0.1) for n in (1, 2))
+    for _ in range(70):
+        script.step()
+        lasting.step()
+    for _ in range(70):
+        attack.step()
+
+
+def test_bare_tensors_that_train_beside_the_model_are_named(tmp_path) -> None:
+    (run := Run("bucket", 2, tmp_path)).values(steps_bare_tensors)
+    assert "tensors of no module, the first of shape (1,)" in run.logs[0]
+    assert "shape (2,)" not in run.logs[0]
+
+
 def guesses_alone(me, mode):
     begin(me, mode)
     vote.MIN_TIMEOUT = 1000.0

@@ -82,6 +82,9 @@ class World(ABC):
     def scaler_steps(self, scaler: Any) -> None:  # noqa: B027
         """Runs before a `GradScaler` steps an optimizer or skips that step."""
 
+    def trains_alone(self, optimizer: Optimizer) -> None:  # noqa: B027
+        """Runs once for an optimizer that keeps stepping tensors which no workers share."""
+
     def ending(self) -> AbstractContextManager[None]:
         """Returns the context in which the follower ends all rounds."""
         return nullcontext()
@@ -141,6 +144,8 @@ class ScriptFollower:
             rounds.cycle.notice_exception(call)
         if not self.ignores_steps and self._without_rounds.loses_steps(optimizer, self.rounds):
             self._recover(optimizer)
+        elif self._without_rounds.trains_alone(optimizer, self.rounds):
+            self.world.trains_alone(optimizer)
         self.step_begins(optimizer)
 
     def _recover(self, optimizer: Optimizer) -> None:

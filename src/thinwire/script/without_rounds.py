@@ -18,6 +18,8 @@ from thinwire.script.rounds import ScriptRounds
 
 CHECK_INTERVAL = 8
 """The steps of such an optimizer between two checks. SAM steps its inner optimizer twice."""
+LASTING_STEPS = 64
+"""One that takes so many steps while the model trains is a part of the training."""
 
 
 class Reason(Enum):
@@ -45,8 +47,8 @@ def rounds_on(optimizer: Optimizer, running: Sequence[ScriptRounds]) -> list[Scr
     return [each for each in running if any(id(p) in held for _, p in each.worker.named)]
 
 
-def _counted(optimizer: Optimizer, running: Sequence[ScriptRounds]) -> list[tuple[int, int]]:
-    return [(id(each), each.cycle.completed) for each in rounds_on(optimizer, running)]
+def _counted(some: Sequence[ScriptRounds]) -> list[tuple[int, int]]:
+    return [(id(each), each.cycle.completed) for each in some]
 
 
 class WithoutRounds:
@@ -63,7 +65,7 @@ class WithoutRounds:
 
     def add(self, optimizer: Optimizer, reason: Reason, running: Sequence[ScriptRounds]) -> None:
         """Records the decision, which holds until the optimizer gets another parameter group."""
-        counted = _counted(optimizer, running)
+        counted = _counted(rounds_on(optimizer, running) if reason is Reason.DELEGATED else running)
         self._entries[optimizer] = _Entry(reason, len(optimizer.param_groups), counted)
 
     def discard(self, optimizer: Optimizer) -> None:
@@ -84,5 +86,14 @@ class WithoutRounds:
         if entry.steps % CHECK_INTERVAL:
             return False
         before = entry.counted
-        entry.counted = _counted(optimizer, running)
+        entry.counted = _counted(rounds_on(optimizer, running))
         return entry.counted == before
+
+    def trains_alone(self, optimizer: Optimizer, running: Sequence[ScriptRounds]) -> bool:
+        """Counts a step, and returns True once if unshared tensors keep training with the model."""
+        entry = self._entries.get(optimizer)
+        if entry is None or entry.reason is not Reason.NOT_SHARED:
+            return False
+        entry.steps += 1
+        # The optimizer of an adversarial attack takes all its steps between two of the model's.
+        return entry.steps == LASTING_STEPS and _counted(running) != entry.counted

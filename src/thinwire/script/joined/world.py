@@ -17,7 +17,7 @@ from thinwire.base.command import ON_ROUNDS
 from thinwire.base.ending import has_failed
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
-from thinwire.base.warning import log_warning, warn
+from thinwire.base.warning import log_warning, warn, warn_once
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.errors import OWN_ROUNDS, ConfigError
 from thinwire.replica.held import params_of, steps_taken
@@ -234,6 +234,16 @@ class JoinedWorld(World):
             )
             return []
         return models
+
+    def trains_alone(self, optimizer: Optimizer) -> None:
+        """Warns of tensors outside any module; `models_of` has named an unshared module."""
+        if self._data.machines > 1 and is_first_rank() and not models_of(optimizer):
+            warn_once(
+                "per-rank-tensors",
+                f"{type(optimizer).__name__} keeps stepping tensors of no module, the first of "
+                f"shape {tuple(params_of(optimizer)[0].shape)}, so each machine trains its own. "
+                "To share them, put them into an nn.Module, as nn.Parameter",
+            )
 
     def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
         """Gives an optimizer the rounds of its run's newest phase."""
