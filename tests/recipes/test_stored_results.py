@@ -103,7 +103,7 @@ def test_a_row_replaces_the_one_with_its_key_and_names_its_origin(tmp_path: Path
         stored.store("a", "python a.py", {"seed": seed}, {"loss": loss}, tmp_path)
     rows = stored.rows_of("a", tmp_path)
     assert [(row["seed"], row["loss"]) for row in rows] == [(0, 1.0), (1, 2.0)]
-    assert rows[0].keys() == {"seed", "loss", "command", "commit", "machine"}
+    assert rows[0].keys() == {"seed", "loss", "command", "commit", "machine", "rule"}
 
 
 @pytest.mark.exhaustive
