@@ -10,6 +10,7 @@ to be bit-identical between devices.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
@@ -20,11 +21,14 @@ import torch
 from torch import Tensor
 
 from thinwire.base import flat, host, piecewise
+from thinwire.internals.torch import copy_each, subtract_each
 from thinwire.method.lookahead import STABLE_STEP_SIZE
 from thinwire.method.orthogonalize import keep_only, orthogonalize
 
 BATCH = {"cpu": 1 << 20, "cuda": 1 << 25}
 """Entries that are computed together: a device needs few, large launches."""
+MOVED_TOGETHER = 1 << 20
+"""The same for the lookahead, which is taken while a step's gradients still need their memory."""
 
 
 class LocalSteps(NamedTuple):
@@ -134,6 +138,22 @@ def move_ahead(tensor: Tensor, pending: Tensor, share: float) -> None:
         own.sub_(part.to(own.device).float() * host.float_(share))
 
 
+def move_all_ahead(moves: Sequence[tuple[Tensor, Tensor, float]]) -> None:
+    """Like `move_ahead` with each of these arguments; small tensors of one kind move together."""
+    alike: dict[tuple[object, float, int], list[tuple[Tensor, Tensor]]] = defaultdict(list)
+    for tensor, pending, share in moves:
+        count = min(_at_once(pending.device), MOVED_TOGETHER) // max(1, tensor.numel())
+        if count > 1 and tensor.is_contiguous() and tensor.device == pending.device:
+            kind = (tensor.shape, tensor.device, pending.dtype)
+            alike[kind, share, count].append((tensor.detach(), pending))
+        else:
+            move_ahead(tensor, pending, share)
+    for (_, share, count), pairs in alike.items():
+        for first in range(0, len(pairs), count):
+            tensors, pendings = zip(*pairs[first : first + count], strict=True)
+            subtract_each(tensors, torch.stack(pendings).float().mul_(host.float_(share)).unbind())
+
+
 def shaped_update(
     tensors: Sequence[Trained], device: torch.device, leads: bool = False, team: Team = ALONE
 ) -> Tensor:
@@ -194,10 +214,26 @@ def _shape_matrices(
             start, learned, moved = own.pop() if owner == rank else _stacked(batch, device)
             if team.take_from:
                 team.take_from(owner, learned)
-            for n, t in enumerate(batch):
-                whole = _scaled(t, start[n], learned[n], moved[n], leads)
-                places[t].copy_(whole if t.rows is None else t.rows(whole))
-            del start, learned, moved, whole
+            _write_batch(batch, start, learned, moved, leads, places)
+            del start, learned, moved
+
+
+def _write_batch(
+    batch: list[Trained],
+    start: Tensor,
+    learned: Tensor,
+    moved: Tensor,
+    leads: bool,
+    places: dict[Trained, Tensor],
+) -> None:
+    """Scales the updates that `_stacked` has returned, and writes each to its place."""
+    first = batch[0]
+    if leads or any(t.coefficients.step_size != first.coefficients.step_size for t in batch):
+        wholes = [_scaled(t, start[n], learned[n], moved[n], leads) for n, t in enumerate(batch)]
+    else:
+        wholes = list(_with_decay(first, start, learned, moved).view(-1, *first.end.shape))
+    pairs = zip(batch, wholes, strict=True)
+    copy_each([places[t] for t in batch], [w if t.rows is None else t.rows(w) for t, w in pairs])
 
 
 def _stacked(
@@ -207,10 +243,19 @@ def _stacked(
     rows = len(batch[0].end)
 
     def stack(tensors: list[Tensor]) -> Tensor:
-        matrices = [t.reshape(rows, -1) for t in tensors]
+        matrices = [t if t.dim() == 2 else t.reshape(rows, -1) for t in tensors]
         return matrices[0][None] if len(batch) == 1 else torch.stack(matrices)
 
-    start = stack([t.start() for t in batch])
+    first = batch[0]
+    residuals = [t.residual for t in batch if t.residual is not None]
+    kinds = {(t.lead, t.end.dtype) for t in batch}
+    if len(residuals) == len(batch) > 1 and len(kinds) == 1 and first.lead:
+        # As in `Trained.start`.
+        start = stack([t.anchor for t in batch]).to(first.end.dtype)
+        move_ahead(start, stack(residuals), first.lead)
+        start = start.float()
+    else:
+        start = stack([t.start() for t in batch])
     learned, moved = _learned(start, stack([t.end.to(device) for t in batch]), batch[0].decay)
     # State on the host goes through the model's card, which needs room for one tile only.
     card = batch[0].end.device if batch[0].end.device.type == "cuda" else device
@@ -247,13 +292,19 @@ def _learned(start: Tensor, end: Tensor, decay: float) -> tuple[Tensor, Tensor]:
     return keep_only(learned.sub_(start, alpha=decay), moved) if decay else learned, moved
 
 
-def _scaled(t: Trained, start: Tensor, learned: Tensor, moved: Tensor, leads: bool) -> Tensor:
-    """Returns decay start + step size learned, in the tensor's shape; overwrites `learned`."""
+def _with_decay(t: Trained, start: Tensor, learned: Tensor, moved: Tensor) -> Tensor:
+    """Returns decay start + step size learned; overwrites `learned`."""
     update = learned.mul_(host.float_(t.coefficients.step_size))
     if t.decay:
         # A step size under 1 shortens the decay, too, which would else pull the optimum towards
         # zero.
         keep_only(update.add_(start, alpha=t.decay * min(1.0, t.coefficients.step_size)), moved)
+    return update
+
+
+def _scaled(t: Trained, start: Tensor, learned: Tensor, moved: Tensor, leads: bool) -> Tensor:
+    """Returns the update in the tensor's shape, and moves the tensor ahead if it `leads`."""
+    update = _with_decay(t, start, learned, moved)
     if leads and not t.written:
         ahead = start.sub(update, alpha=t.coefficients.lookahead).view(t.end.shape)
         flat.once_each(t.end).copy_(flat.once_each(ahead, like=t.end))

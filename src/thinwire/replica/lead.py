@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from thinwire.method.update import move_ahead
+from thinwire.method.update import move_all_ahead
 from thinwire.replica.site import Site, local
 from thinwire.transport import CommCoroutine
 from thinwire.wire.frame import Address
@@ -39,11 +39,14 @@ class Lead:
         """Returns the residual of all that this rank holds of a tensor, given that of its rows."""
         return self._wholes.get(id(p)) if self._has_copies(p) else rows
 
-    def take(self, p: Tensor, rows: Tensor | None, share: float) -> None:
-        """Moves a tensor by a share of its residual."""
-        if (residual := self.residual_of(p, rows)) is not None:
-            move_ahead(local(p), residual, share)
-        self.shares[id(p)] = 0.0 if residual is None else share
+    def take(self, leads: Sequence[tuple[Tensor, Tensor | None, float]]) -> None:
+        """Moves each tensor by a share of its residual, given the residual of this rank's rows."""
+        moves = []
+        for p, rows, share in leads:
+            if (residual := self.residual_of(p, rows)) is not None:
+                moves.append((local(p), residual, share))
+            self.shares[id(p)] = 0.0 if residual is None else share
+        move_all_ahead(moves)
 
     def move(self, device: torch.device) -> None:
         """Follows the residual to another device."""
@@ -62,9 +65,8 @@ class Lead:
 
     def give_up(self, tensors: Sequence[Tensor], residuals: Sequence[Tensor | None]) -> None:
         """Takes the lead out of these tensors again, before their residual is cleared."""
-        for p, rows in zip(tensors, residuals, strict=True):
-            if id(p) in self.shares:
-                self.take(p, rows, -self.shares[id(p)])
+        pairs = zip(tensors, residuals, strict=True)
+        self.take([(p, rows, -self.shares[id(p)]) for p, rows in pairs if id(p) in self.shares])
         self.leave_out(tensors)
 
     def release(self) -> None:

@@ -49,8 +49,7 @@ def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
     if due and (each := coefficients_of(worker, applied)):
         residuals = worker.residuals()
         with worker.moving([named[t] for t in due]):
-            for t in due:
-                lead.take(named[t][1], residuals[t], each[t].lookahead)
+            lead.take([(named[t][1], residuals[t], each[t].lookahead) for t in due])
         worker.tracked.written()
 
 
