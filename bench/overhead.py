@@ -45,8 +45,8 @@ def run_pair(job: str, joined: bool) -> dict[str, float]:
             folder.mkdir()
             prefix = [*THINWIRE, "run", option, *place, "--machine", f"{machine}/2"]
             # Through `runpy`, so that no module of this folder hides a library.
-            program = f"import runpy; runpy.run_path({str(SCRIPT)!r}, run_name='__main__')"
-            command = [*(prefix if joined else ()), sys.executable, "-c", program, job]
+            program = f"import runpy; runpy.run_path({str(SCRIPT)!r})['main']({job!r})"
+            command = [*(prefix if joined else ()), sys.executable, "-c", program]
             log = stack.enter_context((folder / "log").open("w"))
             running[folder] = subprocess.Popen(command, cwd=folder, env=env, stdout=log, stderr=log)
             stack.callback(running[folder].terminate)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 import time
 from itertools import pairwise, takewhile
 from pathlib import Path
@@ -94,7 +93,3 @@ def main(job: str) -> None:
         "loss": mean(losses[-steps // 4 :]),
     }
     Path("times.json").write_text(json.dumps(times))
-
-
-if __name__ == "__main__":
-    main(sys.argv[1])

@@ -21,6 +21,7 @@ import headline_page
 import in_time
 import jobs_page
 import optimizers
+import overhead
 import papers_page
 import peers_page
 import scoreboard_page
@@ -40,6 +41,7 @@ PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "in_time": in_time.page,
     "cifar_line": cifar_line.page,
     "optimizers": optimizers.page,
+    "overhead": overhead.page,
     "evening": evening.page,
     **{name: partial(stored_tables.page, name) for name in stored_tables.TEXTS},
 }

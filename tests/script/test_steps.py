@@ -86,7 +86,7 @@ def after_a_failed_trial(me, mode, notices):
     script.optimizer = torch.optim.AdamW(script.model.parameters(), 0.01)
     for _ in range(32):
         script.step()
-    return rounds_of(script.optimizer).cycle.completed, script.read()
+    return rounds_of(script.optimizer).cycle.steps, script.read()
 
 
 @both_modes

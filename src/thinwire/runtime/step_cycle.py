@@ -56,12 +56,12 @@ class StepCycle:
     """The state of one optimizer's step. Only its methods change it.
 
     Attributes:
-        completed: how often the inner optimizer has stepped.
+        steps: how often the inner optimizer has stepped.
         on_abandoned: callbacks that run once a step is known to have ended by an exception.
     """
 
     def __init__(self) -> None:
-        self.completed = 0
+        self.steps = 0
         self.on_abandoned: list[Callable[[], None]] = []
         self._state = StepState.BETWEEN
         self._has_wrapper = False
@@ -121,7 +121,7 @@ class StepCycle:
         self._return_to(StepState.AFTER_INNER if self._has_wrapper else StepState.BETWEEN)
         if self.weights is Weights.GLOBAL:
             raise ConfigError(STEPPED_GLOBAL_MODEL)
-        self.completed += 1
+        self.steps += 1
         return not self._has_wrapper
 
     # A wrapper around it, and steps that are only counted.

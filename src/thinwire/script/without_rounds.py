@@ -48,7 +48,7 @@ def rounds_on(optimizer: Optimizer, running: Sequence[ScriptRounds]) -> list[Scr
 
 
 def _counted(some: Sequence[ScriptRounds]) -> list[tuple[int, int]]:
-    return [(id(each), each.cycle.completed) for each in some]
+    return [(id(each), each.cycle.steps) for each in some]
 
 
 class WithoutRounds:
