@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from itertools import accumulate
 from types import SimpleNamespace
 
 import psutil
@@ -119,3 +120,13 @@ def test_a_network_volume_gets_a_large_cache_only_by_choice(
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path) if chosen else "")
     assert (cache_folder.open_cache(1, 0, 1000, 0.0) is not None) == kept
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_sweeps_next_training_is_no_rising_loss(caplog, is_new) -> None:
+    watch = precision.LossWatch()
+    for step, total in enumerate(accumulate([0.5] * 200 + [2.0] * 400), start=1):
+        watch.step_ends(total, step)
+        if is_new and step == 200:
+            watch.training_begins()
+    assert ("[rising-loss]" in caplog.text) != is_new

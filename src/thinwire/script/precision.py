@@ -71,11 +71,18 @@ class LossWatch:
     def __init__(self) -> None:
         self._fall = LossFall()
         self._rise = LossRise()
+        self._total = 0.0
+        self._steps = 0
 
     @property
     def is_over(self) -> bool:
         """Whether it needs no further losses."""
         return self._fall.is_over and self._rise.is_found
+
+    def training_begins(self) -> None:
+        """Forgets the first and the best loss, since a new optimizer may train another model."""
+        if not self._rise.is_found:
+            self._rise = LossRise(total=self._total, steps=self._steps)
 
     def look_at(self, losses: Any) -> None:
         """Takes the argument of a backward pass."""
@@ -83,6 +90,8 @@ class LossWatch:
 
     def step_ends(self, total: float, steps: int) -> None:
         """Takes the sum of the losses of so many steps."""
+        self._total = total
+        self._steps = steps
         self._fall.step_ends(total, steps)
         if self._rise.is_found:
             return

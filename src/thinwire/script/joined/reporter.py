@@ -67,6 +67,8 @@ class Reporter:
         self._channel.mark(f"trains.{os.getpid()}")
         self._wrap_signal_handlers()
         self._count(protocol.phase.optimizer, taken)
+        if self._fall is not None:
+            self._fall.training_begins()
         self._tracker.joins(protocol, taken)
 
     def has_joined(self, protocol: JoinProtocol, rounds: ScriptRounds) -> None:

@@ -280,7 +280,9 @@ class SharedWorld(World):
             rounds.runner.on_begin.append(guard.round_begins)
             if worker.site.rank == 0:
                 rounds.runner.on_wait.append(functools.partial(guard.post, optimizer_index))
-        if self._fall is None and worker.members.is_first and worker.has_others:
+        if self._fall is not None:
+            self._fall.training_begins()
+        elif worker.members.is_first and worker.has_others:
             self._fall = LossWatch()
         name = f"{first.peers.name}/{optimizer_index}"
         rounds.watch_wrapper(first.wrapper, name, worker.site.formed)
