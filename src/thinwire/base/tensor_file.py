@@ -29,7 +29,7 @@ from torch import Tensor, nn
 
 from thinwire.base import host, piecewise, torch_archive
 from thinwire.base.torch_archive import UnknownClass, named, read_into, sparse_tensor
-from thinwire.internals.torch import sparse_parts
+from thinwire.internals.torch import STATE_METADATA, sparse_parts
 
 __all__ = ["UnknownClass", "is_tensor_file", "load", "save"]
 
@@ -43,8 +43,6 @@ _OTHERS: dict[str, Callable[..., Any]] = {
     "dtype": lambda name: named(torch.dtype, name),
     "sparse": sparse_tensor,
 }
-_METADATA = "_metadata"
-"""The attribute in which a module's state has the versions of its layers."""
 _DAMAGE = (
     ArithmeticError, AttributeError, BadZipFile, EOFError, LookupError, MemoryError, RuntimeError,
     TypeError, pickle.UnpicklingError,
@@ -109,7 +107,7 @@ def _outline(value: Any, tensors: dict[Tensor, int]) -> Any:
         inside = value
     elif kind in _MAPPINGS.values():
         inside = [
-            getattr(value, _METADATA, None),
+            getattr(value, STATE_METADATA, None),
             *(each for item in value.items() for each in item),
         ]
     elif kind is bytes:
@@ -133,7 +131,7 @@ def _filled(outline: Any, tensors: list[Tensor]) -> Any:
         return _OTHERS[name](*inside)
     mapping = _MAPPINGS[name](dict(zip(inside[1::2], inside[2::2], strict=True)))
     if inside[0] is not None:
-        vars(mapping)[_METADATA] = inside[0]
+        vars(mapping)[STATE_METADATA] = inside[0]
     return mapping
 
 

@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base import host
+from thinwire.internals.torch import STATE_METADATA
 
 FIRST_SAFE_TORCH = "2.10"
 PIECE = 1 << 24
@@ -136,8 +137,8 @@ class _Builder:
             return named(torch.dtype, value.__name__)
         if kind in (dict, OrderedDict, Counter):
             made = kind({self.build(k): self.build(v) for k, v in kind.items(value)})
-            if hasattr(value, "_metadata"):
-                vars(made)["_metadata"] = self.build(vars(value)["_metadata"])
+            if hasattr(value, STATE_METADATA):
+                vars(made)[STATE_METADATA] = self.build(vars(value)[STATE_METADATA])
             return made
         if callable(value):
             raise UnknownClass("it holds a class")

@@ -754,6 +754,10 @@ def count_batches(new_count: Callable[[int], Any], fetch: Callable[..., Any]) ->
     iterator.__next__ = take_counted
 
 
+STATE_METADATA = "_metadata"
+"""The attribute in which a module's state has the versions of its layers."""
+
+
 def sparse_parts(tensor: Tensor) -> list[Tensor]:
     """Returns the indices and the values of a sparse tensor, without coalescing it."""
     if tensor.layout == torch.sparse_coo:
