@@ -93,6 +93,8 @@ def page(rows: list[stored.Row]) -> list[str]:
         "that. *Waiting* is time without the processor. *Start* is the first step, and *end* the "
         "last one with the save. *Launcher* is the share of a core that it and the listener take. "
         "The tokens are random, so the training loss shows only that no run diverges.",
+        "**These cores are shared with other hosts, so the figures are rough.** The same plain "
+        "step of `launches` has taken from 120 to 230 ms within one minute.",
         "\n".join(f"- `{job}`: {text}." for job, text in JOBS.items()),
         stored.source(rows),
     ]
