@@ -17,7 +17,7 @@ from thinwire.replica.held import params_of
 from thinwire.script.rounds import ScriptRounds
 
 CHECK_INTERVAL = 8
-"""The steps of such an optimizer between two checks. SAM steps its inner optimizer twice."""
+"""The steps of such an optimizer between two checks."""
 LASTING_STEPS = 64
 """One that takes so many steps while the model trains is a part of the training."""
 

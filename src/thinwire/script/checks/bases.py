@@ -36,7 +36,7 @@ _TRAINED_SHAPES: set[frozenset[str]] = set()
 
 
 def bases_beside(optimizer: Optimizer, models: Sequence[nn.Module], resumes: bool) -> Bases:
-    """Returns the fingerprints of the weights that neither train nor are frozen in these models.
+    """Returns the fingerprints of the untrained weights that the handshake does not compare.
 
     Args:
         optimizer: is about to take its first step in this process.

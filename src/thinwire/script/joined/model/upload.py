@@ -61,7 +61,7 @@ class Upload:
         is_justified: whether all of it is stored, however long that takes.
         requests: those that it serves; the round's thread may add more.
         is_dropped: whether a newer one replaces it.
-        is_base: whether nothing of it is stored that no request names.
+        is_base: whether only the tensors that a request names are stored.
         is_whole: False if it lacks frozen tensors, which are offloaded here or have another dtype.
         stored: the names of the objects that it has created.
     """
