@@ -45,6 +45,8 @@ class Recipe:
         loss: of a model on some rows.
         score: judges the trained model.
         clip: the longest gradient; None for no limit.
+        labels: the class of each row, if it has one.
+        shards: given the labels and N, returns each machine's rows; None deals each batch.
     """
 
     model: Callable[[], nn.Module]
@@ -55,6 +57,8 @@ class Recipe:
     loss: Callable[[nn.Module, Sequence[Any]], Tensor]
     score: Callable[[nn.Module], Scores]
     clip: float | None = 1.0
+    labels: Tensor | None = None
+    shards: Callable[[Tensor, int], list[Tensor]] | None = None
 
 
 def trained(model: nn.Module) -> list[nn.Parameter]:
@@ -229,7 +233,9 @@ def banking(text: Path) -> Recipe:
     def loss(model: nn.Module, at: Sequence[int]) -> Tensor:
         return answers(model, at)["loss"]
 
-    return Recipe(model, adamw(1e-3), range(len(train)), 32, 2, loss, score)
+    return Recipe(
+        model, adamw(1e-3), range(len(train)), 32, 2, loss, score, labels=labels[: len(train)]
+    )
 
 
 def photos(folder: Path, each: int) -> tuple[Tensor, Tensor]:
@@ -274,7 +280,7 @@ def resnet(cifar: Path) -> Recipe:
         logits = torch.cat([model(part) for part in held_images.split(100)])
         return classified(logits, held_labels) | {"forgot": forgot}
 
-    return Recipe(model, sgd, range(len(images)), 32, 1, loss, score, clip=None)
+    return Recipe(model, sgd, range(len(images)), 32, 1, loss, score, clip=None, labels=labels)
 
 
 class Muon(torch.optim.AdamW):

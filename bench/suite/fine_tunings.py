@@ -14,10 +14,11 @@ import argparse
 import copy
 import gc
 import sys
+from collections.abc import Iterator
 from functools import cache
 from itertools import product
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -29,6 +30,7 @@ from budgets import chosen
 from fine_tuning_jobs import Recipe, recipes, trained
 from fine_tunings_page import BUDGETS, JOBS, MACHINES, page
 from heuristics import logged_warnings
+from special_case_jobs import special_recipes
 
 import thinwire as tw
 from thinwire.method.rule import PARTS
@@ -36,6 +38,19 @@ from thinwire.method.rule import PARTS
 NAME = "fine_tunings"
 COMMAND = "python bench/suite/fine_tunings.py"
 WARM_UP = 0.05
+
+
+def batches_of(recipe: Recipe, N: int, seed: int) -> Iterator[torch.Tensor]:
+    """Yields the rows of each step; machine n takes the nth part of them."""
+    rng = torch.Generator().manual_seed(seed)
+    shards = [torch.arange(len(recipe.rows))]
+    if recipe.shards is not None and N > 1:
+        shards = recipe.shards(recipe.labels, N)
+    size = recipe.batch // len(shards)
+    for _ in range(recipe.epochs):
+        orders = [own[torch.randperm(len(own), generator=rng)] for own in shards]
+        for parts in zip(*(order.unfold(0, size, size) for order in orders), strict=False):
+            yield torch.cat(parts)
 
 
 def train(recipe: Recipe, seed: int, N: int, budget: float, **method: Any) -> dict[str, float]:
@@ -50,9 +65,7 @@ def train(recipe: Recipe, seed: int, N: int, budget: float, **method: Any) -> di
     """
     torch.manual_seed(seed)
     first = recipe.model().train()
-    rng = torch.Generator().manual_seed(seed)
-    orders = [torch.randperm(len(recipe.rows), generator=rng) for _ in range(recipe.epochs)]
-    batches = [each for order in orders for each in order.unfold(0, recipe.batch, recipe.batch)]
+    batches = list(batches_of(recipe, N, seed))
     steps = len(batches)
     models = [copy.deepcopy(first) for _ in range(N)]
     optimizers = [recipe.optimizer(model) for model in models]
@@ -89,6 +102,34 @@ def train(recipe: Recipe, seed: int, N: int, budget: float, **method: Any) -> di
     return {name: float(f"{score:.5g}") for name, score in scores.items()}
 
 
+class Run(NamedTuple):
+    """The key of a stored row. One machine has the budget 0."""
+
+    job: str
+    machines: int
+    budget: float
+    without: str
+    seed: int
+
+
+def runs_of(asked: argparse.Namespace, seed: int) -> Iterator[Run]:
+    without = ",".join(sorted(asked.without))
+    for job in asked.jobs:
+        yield Run(job, 1, 0.0, "", seed)
+        for N, budget in product(asked.machines, asked.budgets):
+            yield Run(job, N, budget, without, seed)
+
+
+def measure(key: Run, recipe: Recipe, out: Path) -> None:
+    """Trains, and stores the scores."""
+    outer = tw.Evened(without=tuple(filter(None, key.without.split(","))))
+    gc.collect()
+    gc.freeze()  # Each new optimizer searches all objects.
+    with logged_warnings() as warnings:
+        found = train(recipe, key.seed, key.machines, key.budget, outer=outer)
+    stored.store(NAME, COMMAND, key._asdict(), {**found, "warnings": sorted(warnings)}, out)
+
+
 def main() -> None:
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("--text", type=Path, default=Path("text"), help="see fine_tuning_jobs.py")
@@ -100,19 +141,12 @@ def main() -> None:
     asked = run.begin_measuring(p)
     # Else transformers takes bench/kernels.py for the library of that name.
     sys.path[:] = [folder for folder in sys.path if Path(folder) != Path(__file__).parent.parent]
-    known = {name: cache(make) for name, make in recipes(asked.text, asked.cifar).items()}
-    outer = tw.Evened(without=tuple(asked.without))
-    runs = [(1, 0.0, ""), *product(asked.machines, asked.budgets, [",".join(outer.without)])]
-    for seed, name, (N, budget, without) in product(asked.seeds, asked.jobs, runs):
-        key = {"job": name, "machines": N, "budget": budget, "without": without, "seed": seed}
-        if stored.find(stored.rows_of(NAME, asked.out), **key):
-            continue
-        recipe = known[name]()
-        gc.collect()
-        gc.freeze()  # Each new optimizer searches all objects.
-        with logged_warnings() as warnings:
-            found = train(recipe, seed, N, budget, outer=outer)
-        stored.store(NAME, COMMAND, key, {**found, "warnings": sorted(warnings)}, asked.out)
+    makers = recipes(asked.text, asked.cifar) | special_recipes(asked.text, asked.cifar)
+    known = {name: cache(make) for name, make in makers.items()}
+    for seed in asked.seeds:
+        for key in runs_of(asked, seed):
+            if not stored.find(stored.rows_of(NAME, asked.out), **key._asdict()):
+                measure(key, known[key.job](), asked.out)
     stored.write_page(NAME, page(stored.rows_of(NAME, asked.out)), asked.out)
 
 

@@ -68,13 +68,14 @@ class Damping:
         earlier = np.zeros((len(WEIGHTS), len(values)), np.float32)
         return Damping(np.ones(len(sample.counts)), values, earlier)
 
-    def after(self, values: Values, sample: Sample, full: PerTensor) -> Damping:
+    def after(self, values: Values, sample: Sample, full: PerTensor, slack: bool = True) -> Damping:
         """Returns the damping after a round; a tensor that has not moved keeps its state.
 
         Args:
             values: the sample of the new anchor.
             sample: its layout.
             full: each tensor's step size without the damping.
+            slack: whether small tensors are damped later.
         """
         move = values - self.values
         norms = np.sqrt(sample.dots(move, move))
@@ -84,7 +85,7 @@ class Damping:
         cosines = sample.dots(self.earlier, move) / (lengths + TINY)
         # The cosine of n entries is uncertain by 1 / sqrt(n).
         c = (cosines + np.array(MARGINS)[:, None]).min(0) + 0.5 / np.sqrt(sample.counts)
-        c += np.minimum(MAX_SLACK, 1 / np.sqrt(sample.counts))
+        c += slack * np.minimum(MAX_SLACK, 1 / np.sqrt(sample.counts))
         level = np.log(self.factors * full)
         c -= PULL * level.clip(max=0)
         step = np.where(c < 0, DOWN, UP) * c * moved

@@ -35,6 +35,14 @@ Part = Literal[
     "lookahead",
     "drift_correction",
     "sparse_momentum",
+    "step_size_cap",
+    "sgd_step_size",
+    "plain_mean",
+    "small_tensors",
+    "short_lookahead",
+    "mild_skew",
+    "sgd_correction",
+    "sign_correction",
 ]
 PARTS: tuple[Part, ...] = get_args(Part)
 """What `without=` can switch off."""
@@ -106,6 +114,7 @@ class Method:
 
         # Of two workers, each one's residual is half of the mean.
         residuals_cancel = state.is_corrected and state.skew is not Skew.MILD and self.N > 2
+        residuals_cancel &= self._has("short_lookahead")
         # What makes up for missing steps counts as steps, so it does not shorten the lookahead.
         lookaheads = lookahead.fractions(damped, residuals_cancel) * self._has("lookahead")
 
@@ -136,7 +145,7 @@ class Method:
         new = replace(old, values=values)
         if self._has("damping"):
             undamped = self._for_workers(state, round) * self._for_missing_steps(state, round)
-            new = old.after(values, sample, undamped)
+            new = old.after(values, sample, undamped, self._has("small_tensors"))
         limit = self._max_boost(state, round + 1)
         if limit == 1:
             return new, None
@@ -148,8 +157,12 @@ class Method:
 
     def verdict(self, comparison: Comparison) -> Verdict:
         """Returns what follows from a comparison that has found the workers' data to differ."""
-        skew, following = comparison.concluded(self.is_adaptive and not self.takes_signs)
-        if skew is Skew.STRONG and self.takes_signs and self.N > 2:
+        if not self._has("mild_skew"):
+            return Verdict(Skew.STRONG, Comparison())
+        signs = self.takes_signs and self._has("sign_correction")
+        adaptive = self.is_adaptive or not self._has("sgd_correction")
+        skew, following = comparison.concluded(adaptive and not signs)
+        if skew is Skew.STRONG and signs and self.N > 2:
             # Where a gradient is small, any error of its shift becomes a full step. Only those of
             # two workers are opposite, and cancel.
             return Verdict(Skew.MILD, following, is_limited=True)
@@ -157,12 +170,16 @@ class Method:
 
     def correction_rates(self, skew: Skew) -> list[float]:
         """Returns the rate at which each tensor's shift follows the updates."""
-        return drift_correction.rates_for(self.hidden, self.is_adaptive, skew is Skew.MILD)
+        adaptive = self.is_adaptive or not self._has("sgd_correction")
+        return drift_correction.rates_for(self.hidden, adaptive, skew is Skew.MILD)
 
     def _for_workers(self, state: State, round: int, turn: int = step_size.WARM_UP) -> PerTensor:
         if self._falls_back(state, round) or not self._has("step_size"):
             return np.ones(len(self.hidden))
-        return np.where(self.hidden, *self.gains(self.N, self.is_adaptive, turn))
+        if not self._has("step_size_cap"):
+            return np.full(len(self.hidden), step_size.warmed_up(self.N**0.5, turn))
+        adaptive = self.is_adaptive or not self._has("sgd_step_size")
+        return np.where(self.hidden, *self.gains(self.N, adaptive, turn))
 
     def _for_missing_steps(self, state: State, round: int) -> float:
         if state.boost is None or self._falls_back(state, round):
@@ -185,7 +202,7 @@ class Method:
         """Returns whether updates are neither lengthened nor orthogonalized."""
         # Not sooner, since overlapped rounds of the other fragments may have begun on some ranks.
         has_diverged = state.diverged is not None and round >= state.diverged + self.fragments
-        return self.needs_plain_mean or has_diverged
+        return (self.needs_plain_mean and self._has("plain_mean")) or has_diverged
 
     def _has(self, part: Part) -> bool:
         return part not in self.without
