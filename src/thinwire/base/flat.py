@@ -156,14 +156,17 @@ def read(
     """
     d = sum(t.numel() for t in tensors)
     vector = host.empty(d, device=device) if out is None else out
-    _copy(_parts(vector, tensors), tensors)
+    copy_all(_parts(vector, tensors), tensors)
     return vector
 
 
 def pieces(vector: Tensor, like: Sequence[Tensor]) -> list[Tensor]:
     """Returns views of a flat vector as tensors of these shapes, one after another."""
-    parts = torch.split(vector, [t.numel() for t in like])
-    return [part.view(t.shape) for part, t in zip(parts, like, strict=True)]
+    parts = vector.split_with_sizes([t.numel() for t in like])
+    # Torch parses plain numbers twice as fast as a `Size`.
+    return [
+        part.view(*t.shape) if t.shape else part[0] for part, t in zip(parts, like, strict=True)
+    ]
 
 
 def as_dtype(values: Tensor, dtype: torch.dtype) -> Tensor:
@@ -187,7 +190,7 @@ def write(vector: Tensor, tensors: Sequence[Tensor]) -> None:
     """
     parts = _parts(vector, tensors)
     values = [once_each(part, like=t) for part, t in zip(parts, tensors, strict=True)]
-    _copy([once_each(tensor) for tensor in tensors], values)
+    copy_all([once_each(tensor) for tensor in tensors], values)
 
 
 def _parts(vector: Tensor, tensors: Sequence[Tensor]) -> list[Tensor]:
@@ -196,7 +199,7 @@ def _parts(vector: Tensor, tensors: Sequence[Tensor]) -> list[Tensor]:
     return [vector[a:b].view(t.shape) for (a, b), t in zip(pairwise(ends), tensors, strict=True)]
 
 
-def _copy(to: Sequence[Tensor], given: Sequence[Tensor]) -> None:
+def copy_all(to: Sequence[Tensor], given: Sequence[Tensor]) -> None:
     """Copies each tensor to its place; on a CUDA device in one launch where that is possible."""
     with torch.no_grad():
         if to and all(t.device.type == "cuda" for t in (*to, *given)):
@@ -329,7 +332,7 @@ class Difference:
                 given.append(self.anchor[start + a : start + b])
             elif b == tensor.numel():
                 write(self.anchor[start : start + b], [tensor])
-        _copy(to, given)
+        copy_all(to, given)
 
     @cached_property
     def _starts(self) -> tuple[int, ...]:

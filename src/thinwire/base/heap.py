@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Sequence
+from itertools import compress, repeat
 from typing import TypeVar
 
 import torch.distributed as dist
@@ -58,11 +59,12 @@ def objects_of(kind: type[T], made_after: object) -> list[T]:
             objects that exist now, so that cycles among these are never freed.
     """
     everything = gc.get_objects()
-    if not any(held is made_after for held in everything) and gc.get_freeze_count():
+    if gc.get_freeze_count() and not any(held is made_after for held in everything):
         # Frozen objects cannot be listed, and only all objects together can be frozen again.
         gc.unfreeze()
         everything = gc.get_objects()
         gc.freeze()
     # Not isinstance: it asks lazy objects for their class, and some of them then import modules.
     # Not issubclass: for an abstract class it takes a second per million objects.
-    return [held for held in everything if kind in type(held).__mro__]
+    matches = map(type.__subclasscheck__, repeat(kind), map(type, everything))
+    return list(compress(everything, matches))

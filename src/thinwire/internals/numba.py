@@ -132,6 +132,15 @@ def serialized(compiled: Any) -> bytes | None:
         return None
 
 
+def prepare_to_load(context: Any) -> None:
+    """Starts Numba's runtime, which compiled code calls, in its target context."""
+    initialize = find("core.runtime:rtsys.initialize")
+    if initialize is None:
+        context.refresh()  # This also imports all that the compiler needs, for half a second.
+    else:
+        initialize(context)
+
+
 def rebuilt(parts: Any, module: str, context: Any) -> Any:
     """Returns compiled code from what its pickle holds, or None if it cannot be loaded.
 

@@ -106,8 +106,9 @@ def _for_each(method: str, *lists: Sequence[Tensor]) -> None:
         # One call for each combination of dtypes. Up to torch 2.10 the CUDA kernel takes all
         # tensors for the first one's dtype, and writes garbage; later it takes a launch a tensor.
         alike = defaultdict(list)
-        for row in zip(*lists, strict=True):
-            alike[tuple(t.dtype for t in row)].append(row)
+        dtypes = zip(*(map(attrgetter("dtype"), each) for each in lists), strict=True)
+        for kind, row in zip(dtypes, zip(*lists, strict=True), strict=True):
+            alike[kind].append(row)
         for rows in alike.values():
             together(*map(list, zip(*rows, strict=True)))
         return

@@ -81,8 +81,10 @@ class Damping:
         norms = np.sqrt(sample.dots(move, move))
         moved = norms > TINY
         move *= sample.spread(moved / (norms + TINY))
-        lengths = np.sqrt(sample.dots(self.earlier, self.earlier))
-        cosines = sample.dots(self.earlier, move) / (lengths + TINY)
+        lengths = np.sqrt([sample.unit_dots(each, each) for each in self.earlier])
+        cosines = np.array([sample.unit_dots(each, move) for each in self.earlier]) / (
+            lengths + TINY
+        )
         # The cosine of n entries is uncertain by 1 / sqrt(n).
         c = (cosines + np.array(MARGINS)[:, None]).min(0) + 0.5 / np.sqrt(sample.counts)
         c += slack * np.minimum(MAX_SLACK, 1 / np.sqrt(sample.counts))

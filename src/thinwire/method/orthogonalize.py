@@ -54,9 +54,7 @@ def orthogonalize(
     X = _orthogonal_bands(M, device)
     size = _norms(M)
     blends = (size / _norms(start)).div_(LARGE_MOVE).clamp_(MIN_BLEND, 1.0)
-    for n, weight in enumerate(weights):
-        if weight < 1:  # A tensor of these numbers would have to be copied to the device.
-            blends[n].mul_(weight)
+    blends.mul_(factors_of(weights, M.device))
     minus_rms = size.div_(-sqrt(M[0].numel()))
     ordinary = torch.abs(M, out=_like(M)).div_(minus_rms).add_(OUTLIER).clamp_(0.0, 1.0)
     X.mul_(ordinary)
@@ -95,6 +93,13 @@ def _bands(matrices: Tensor) -> Iterator[Tensor]:
         if cut := longer * (rows + 1):
             yield torch.unflatten(tile[:, :cut], 1, (longer, rows + 1))
         yield torch.unflatten(tile[:, cut:], 1, (count - longer, rows))
+
+
+def factors_of(numbers: list[float], device: torch.device) -> Tensor:
+    """Returns what multiplies each of b matrices by its number."""
+    if len(set(numbers)) == 1:
+        return host.float_(numbers[0])  # This needs no copy to the device.
+    return host.to_device(host.floats(numbers), device).view(-1, 1, 1)
 
 
 def keep_only(values: Tensor, mask: Tensor) -> Tensor:

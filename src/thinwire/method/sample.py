@@ -68,6 +68,11 @@ class Sample:
         starts = self.counts.cumsum() - self.counts
         return np.add.reduceat(np.multiply(a, b, dtype=np.float64), starts, axis=-1)
 
+    def unit_dots(self, a: Values, b: Values) -> PerTensor:
+        """Like `dots`, but faster; float32 suffices if each tensor has a norm of at most 1."""
+        starts = self.counts.cumsum() - self.counts
+        return np.add.reduceat(a * b, starts, axis=-1).astype(np.float64)
+
     def rms(self, values: Values) -> PerTensor:
         """Returns the root mean square of each tensor's values."""
         return np.sqrt(self.dots(values, values) / self.counts)

@@ -14,21 +14,20 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from itertools import groupby, product
+from itertools import product
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from thinwire.base import flat, host, piecewise
-from thinwire.internals.torch import copy_each, subtract_each
+from thinwire.base.batches import batches_of, change_each
+from thinwire.internals.torch import copy_each
 from thinwire.method.lookahead import STABLE_STEP_SIZE
-from thinwire.method.orthogonalize import keep_only, orthogonalize
+from thinwire.method.orthogonalize import factors_of, keep_only, orthogonalize
 
 BATCH = {"cpu": 1 << 20, "cuda": 1 << 25}
 """Entries that are computed together: a device needs few, large launches."""
-MOVED_TOGETHER = 1 << 20
-"""The same for the lookahead, which is taken while a step's gradients still need their memory."""
 
 
 class LocalSteps(NamedTuple):
@@ -116,7 +115,7 @@ class Trained:
         cut = partial(piecewise.pieces, most=_at_once(self.anchor.device))
         residuals = iter(()) if self.residual is None else cut(self.residual)
         for anchor, end in zip(cut(self.anchor), cut(self.end), strict=True):
-            yield replace(self, anchor=anchor, end=end, residual=next(residuals, None))
+            yield replace(self, anchor=anchor, end=end, residual=next(residuals, None), rows=None)
 
     def matrices(self, place: Tensor) -> Iterator[tuple[Trained, Tensor]]:
         """Yields each matrix of a stack, with its part of a tensor of this shape."""
@@ -126,6 +125,20 @@ class Trained:
                 self, anchor=self.anchor[at], end=self.end[at], residual=residual, rows=None
             )
             yield one, place[at]
+
+
+class _Stacks(NamedTuple):
+    """A batch of tensors, each field (b, r, c).
+
+    Args:
+        start: where their local steps began.
+        learned: start - end, without weight decay.
+        moved: a mask of the entries that steps have moved.
+    """
+
+    start: Tensor
+    learned: Tensor
+    moved: Tensor
 
 
 def move_ahead(tensor: Tensor, pending: Tensor, share: float) -> None:
@@ -140,18 +153,11 @@ def move_ahead(tensor: Tensor, pending: Tensor, share: float) -> None:
 
 def move_all_ahead(moves: Sequence[tuple[Tensor, Tensor, float]]) -> None:
     """Like `move_ahead` with each of these arguments; small tensors of one kind move together."""
-    alike: dict[tuple[object, float, int], list[tuple[Tensor, Tensor]]] = defaultdict(list)
+    by_share = defaultdict(list)
     for tensor, pending, share in moves:
-        count = min(_at_once(pending.device), MOVED_TOGETHER) // max(1, tensor.numel())
-        if count > 1 and tensor.is_contiguous() and tensor.device == pending.device:
-            kind = (tensor.shape, tensor.device, pending.dtype)
-            alike[kind, share, count].append((tensor.detach(), pending))
-        else:
-            move_ahead(tensor, pending, share)
-    for (_, share, count), pairs in alike.items():
-        for first in range(0, len(pairs), count):
-            tensors, pendings = zip(*pairs[first : first + count], strict=True)
-            subtract_each(tensors, torch.stack(pendings).float().mul_(host.float_(share)).unbind())
+        by_share[share, pending.dtype].append((tensor, pending))
+    for (share, _), pairs in by_share.items():
+        change_each(partial(move_ahead, share=share), *zip(*pairs, strict=True))
 
 
 def shaped_update(
@@ -176,28 +182,69 @@ def shaped_update(
         host.make_room()
     update = host.empty_bfloat16(d, device)
     places = dict(zip(tensors, flat.pieces(update, shapes), strict=True))
+    at_once = _at_once(device)
     matrices = {}
+    plain = []
     for t, own in places.items():
-        orthogonalizes = t.coefficients.orthogonal and t.end.numel()
-        if orthogonalizes and not t.stacked:
-            matrices[t] = own
+        if not t.end.numel():
             continue
-        whole = own if t.rows is None else torch.empty_like(t.anchor, dtype=update.dtype)
-        if orthogonalizes:
-            _shape_matrices(dict(t.matrices(whole)), device, leads, team)
+        if t.coefficients.orthogonal and not t.stacked:
+            matrices[t] = own
+        elif not t.coefficients.orthogonal and t.end.numel() <= at_once:
+            plain.append(t)
         else:
-            for piece, place in zip(
-                t.pieces(), piecewise.pieces(whole, _at_once(device)), strict=True
-            ):
-                start = piece.start()
-                learned, moved = _learned(start, piece.end.to(device), t.decay)
-                place.copy_(_scaled(piece, start, learned, moved, leads))
-        if t.rows is not None:
-            own.copy_(t.rows(whole))
+            _shape_in_parts(t, own, leads, team)
+    for indices in batches_of([t.end for t in plain], [t.decay for t in plain]):
+        batch = [plain[n] for n in indices]
+        _write_batch(batch, _stacked(batch, device), leads, places)
     _shape_matrices(matrices, device, leads, team)
     if is_large:
         host.make_room()
     return update
+
+
+def _shape_in_parts(t: Trained, own: Tensor, leads: bool, team: Team) -> None:
+    """Writes the shaped update of a stack of matrices, or of a large plain tensor, to `own`."""
+    device = own.device
+    whole = own if t.rows is None else torch.empty_like(t.anchor, dtype=own.dtype)
+    if t.coefficients.orthogonal:
+        _shape_matrices(dict(t.matrices(whole)), device, leads, team)
+    else:
+        for piece, place in zip(t.pieces(), piecewise.pieces(whole, _at_once(device)), strict=True):
+            _shape_piece(piece, place, leads)
+    if t.rows is not None:
+        own.copy_(t.rows(whole))
+
+
+def _shape_piece(t: Trained, place: Tensor, leads: bool) -> None:
+    used = _used_rows(t)
+    if used is None:
+        _write_batch([t], _stacked([t], place.device), leads, {t: place})
+        return
+    place.zero_()
+    if not len(used):
+        return
+    residual = None if t.residual is None else t.residual[used]
+    few = replace(t, anchor=t.anchor[used], end=t.end[used], residual=residual)
+    update = torch.empty_like(few.end, dtype=place.dtype)
+    _write_batch([few], _stacked([few], place.device), leads, {few: update})
+    place[used] = update
+    if leads:
+        t.end[used] = few.end
+
+
+def _used_rows(t: Trained) -> Tensor | None:
+    """Returns the rows of an embedding that have something to send; None if most may have."""
+    # To find them on a GPU would be a synchronization.
+    is_on_cpu = t.end.device == t.anchor.device == host.CPU
+    if t.decay or not (is_on_cpu and t.end.dim() == 2 and t.end.is_contiguous()):
+        return None
+    moved = torch.sub(t.anchor.to(t.end.dtype), t.end, out=host.shaped_like(t.end))
+    sizes = moved.abs_().sum(1)
+    if t.residual is not None and t.lead:
+        sizes += torch.linalg.vector_norm(t.residual, dim=1)
+    used = sizes.nonzero()[:, 0]
+    return used if 2 * len(used) < len(sizes) else None
 
 
 def _shape_matrices(
@@ -211,57 +258,65 @@ def _shape_matrices(
         turn = batches[first : first + size]
         own = [_stacked(batch, device, orthogonalizes=True) for batch in turn[rank : rank + 1]]
         for owner, batch in enumerate(turn):
-            start, learned, moved = own.pop() if owner == rank else _stacked(batch, device)
+            stacks = own.pop() if owner == rank else _stacked(batch, device)
             if team.take_from:
-                team.take_from(owner, learned)
-            _write_batch(batch, start, learned, moved, leads, places)
-            del start, learned, moved
+                team.take_from(owner, stacks.learned)
+            _write_batch(batch, stacks, leads, places)
+            del stacks
 
 
 def _write_batch(
-    batch: list[Trained],
-    start: Tensor,
-    learned: Tensor,
-    moved: Tensor,
-    leads: bool,
-    places: dict[Trained, Tensor],
+    batch: list[Trained], stacks: _Stacks, leads: bool, places: dict[Trained, Tensor]
 ) -> None:
-    """Scales the updates that `_stacked` has returned, and writes each to its place."""
+    """Scales the updates, and writes each to its place; with `leads` it moves each tensor ahead."""
+    start, learned, moved = stacks
+    step_sizes = [t.coefficients.step_size for t in batch]
+    update = learned.mul_(factors_of(step_sizes, start.device))
+    if decay := batch[0].decay:
+        # A step size under 1 shortens the decay, too, which would else pull the optimum towards
+        # zero.
+        decays = [decay * min(1.0, size) for size in step_sizes]
+        keep_only(update.add_(start * factors_of(decays, start.device)), moved)
+    shape = (len(batch), *batch[0].end.shape)
+    pairs = zip(batch, update.view(shape).unbind(), strict=True)
+    copy_each([places[t] for t in batch], [u if t.rows is None else t.rows(u) for t, u in pairs])
+    if leads:
+        lookaheads = factors_of([-t.coefficients.lookahead for t in batch], start.device)
+        ahead = update.mul_(lookaheads).add_(start).view(shape)
+        _write_ends(batch, ahead)
+
+
+def _write_ends(batch: list[Trained], values: Tensor) -> None:
+    pairs = [(t.end, own) for t, own in zip(batch, values.unbind(), strict=True) if not t.written]
+    ends = [flat.once_each(end) for end, _ in pairs]
+    flat.copy_all(ends, [flat.once_each(own, like=end) for end, own in pairs])
+
+
+def _stacked(batch: list[Trained], device: torch.device, orthogonalizes: bool = False) -> _Stacks:
     first = batch[0]
-    if leads or any(t.coefficients.step_size != first.coefficients.step_size for t in batch):
-        wholes = [_scaled(t, start[n], learned[n], moved[n], leads) for n, t in enumerate(batch)]
-    else:
-        wholes = list(_with_decay(first, start, learned, moved).view(-1, *first.end.shape))
-    pairs = zip(batch, wholes, strict=True)
-    copy_each([places[t] for t in batch], [w if t.rows is None else t.rows(w) for t, w in pairs])
-
-
-def _stacked(
-    batch: list[Trained], device: torch.device, orthogonalizes: bool = False
-) -> tuple[Tensor, Tensor, Tensor]:
-    """Returns the start of these matrices and what `_learned` does, each (b, r, c)."""
-    rows = len(batch[0].end)
+    rows = len(first.end) if first.end.dim() else 1
 
     def stack(tensors: list[Tensor]) -> Tensor:
-        matrices = [t if t.dim() == 2 else t.reshape(rows, -1) for t in tensors]
-        return matrices[0][None] if len(batch) == 1 else torch.stack(matrices)
+        whole = tensors[0] if len(batch) == 1 else torch.stack(tensors)
+        return whole.reshape(len(batch), rows, -1)
 
-    first = batch[0]
-    residuals = [t.residual for t in batch if t.residual is not None]
-    kinds = {(t.lead, t.end.dtype) for t in batch}
-    if len(residuals) == len(batch) > 1 and len(kinds) == 1 and first.lead:
+    leads = {0.0 if t.residual is None else t.lead for t in batch}
+    if len(batch) > 1 and len(leads) == 1:
         # As in `Trained.start`.
         start = stack([t.anchor for t in batch]).to(first.end.dtype)
-        move_ahead(start, stack(residuals), first.lead)
+        if lead := leads.pop():
+            move_ahead(start, stack([t.residual for t in batch if t.residual is not None]), lead)
         start = start.float()
     else:
         start = stack([t.start() for t in batch])
-    learned, moved = _learned(start, stack([t.end.to(device) for t in batch]), batch[0].decay)
     # State on the host goes through the model's card, which needs room for one tile only.
-    card = batch[0].end.device if batch[0].end.device.type == "cuda" else device
+    end = stack([first.end.to(device)] if len(batch) == 1 else [t.end for t in batch]).to(device)
+    learned, moved = _learned(start, end, first.decay)
+    del end
+    card = first.end.device if first.end.device.type == "cuda" else device
     if orthogonalizes:
         orthogonalize(learned, start, moved, [t.coefficients.orthogonal for t in batch], card)
-    return start, learned, moved
+    return _Stacks(start, learned, moved)
 
 
 def _at_once(device: torch.device) -> int:
@@ -269,11 +324,11 @@ def _at_once(device: torch.device) -> int:
 
 
 def _batches(matrices: list[Trained], device: torch.device, ranks: int) -> Iterator[list[Trained]]:
-    def kind(t: Trained) -> tuple[torch.Size, float]:
-        return t.end.shape, t.decay
-
-    for (shape, _), group in groupby(sorted(matrices, key=kind), kind):
-        same, count = list(group), max(1, _at_once(device) // shape.numel())
+    alike = defaultdict(list)
+    for t in matrices:
+        alike[t.end.shape, t.end.dtype, t.end.device, t.decay].append(t)
+    for same in alike.values():
+        count = max(1, _at_once(device) // same[0].end.numel())
         count = min(count, -(-len(same) // ranks))
         yield from (same[at : at + count] for at in range(0, len(same), count))
 
@@ -290,22 +345,3 @@ def _learned(start: Tensor, end: Tensor, decay: float) -> tuple[Tensor, Tensor]:
         learned = (start - end.float()).contiguous()  # Other ranks may receive it.
         moved = learned != 0
     return keep_only(learned.sub_(start, alpha=decay), moved) if decay else learned, moved
-
-
-def _with_decay(t: Trained, start: Tensor, learned: Tensor, moved: Tensor) -> Tensor:
-    """Returns decay start + step size learned; overwrites `learned`."""
-    update = learned.mul_(host.float_(t.coefficients.step_size))
-    if t.decay:
-        # A step size under 1 shortens the decay, too, which would else pull the optimum towards
-        # zero.
-        keep_only(update.add_(start, alpha=t.decay * min(1.0, t.coefficients.step_size)), moved)
-    return update
-
-
-def _scaled(t: Trained, start: Tensor, learned: Tensor, moved: Tensor, leads: bool) -> Tensor:
-    """Returns the update in the tensor's shape, and moves the tensor ahead if it `leads`."""
-    update = _with_decay(t, start, learned, moved)
-    if leads and not t.written:
-        ahead = start.sub(update, alpha=t.coefficients.lookahead).view(t.end.shape)
-        flat.once_each(t.end).copy_(flat.once_each(ahead, like=t.end))
-    return update.view(t.end.shape)

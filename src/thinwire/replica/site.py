@@ -167,6 +167,8 @@ class Site:
 
     def pieces(self, named: Named) -> list[Tensor]:
         """Returns `piece` of each of these tensors."""
+        if self.size == 1:
+            return [local(p) for _, p in named]
         return [self.piece(p) for _, p in named]
 
     def spans(self, named: Named) -> Spans:

@@ -11,12 +11,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 import torch
 from torch import Tensor
 
 from thinwire.algorithm import in_place
-from thinwire.base import flat
+from thinwire.base import flat, host
+from thinwire.base.batches import change_each, copies_of
 from thinwire.replica.news import broadcast_changes
 from thinwire.replica.site import Named, Site, local
 from thinwire.replica.worker import Worker
@@ -43,14 +45,14 @@ class LateCopies:
     @staticmethod
     def of_tensors(worker: Worker, tensors: Named, trained: Named) -> LateCopies:
         """Copies all that this rank holds of `tensors`, which begin with those of `trained`."""
-        begun = [local(t).detach().to(worker.device, copy=True) for _, t in tensors]
+        begun = copies_of([local(t) for _, t in tensors], worker.device)
         pairs = zip(trained, begun, strict=False)
         return LateCopies(begun, [worker.site.piece(p, own) for (_, p), own in pairs])
 
     @staticmethod
     def of_rows(worker: Worker) -> LateCopies:
         """Copies only the rows of the parameters that this rank exchanges."""
-        begun = [rows.to(worker.device, copy=True) for rows in worker.params]
+        begun = copies_of(worker.params, worker.device)
         return LateCopies(begun, list(begun), in_rows=True)
 
     # The round's result.
@@ -101,9 +103,13 @@ class LateCopies:
 
     def add_to_model(self, tensors: Named, site: Site, mend: bool) -> None:
         """Writes the result plus the local steps since into the model; see `flat.carry`."""
-        for (_, p), result, begun in zip(tensors, self.whole, self.begun, strict=True):
-            if result is not begun:
-                flat.carry(site.piece(p) if self.in_rows else local(p), result, begun, mend)
+        due = [
+            (site.piece(p) if self.in_rows else local(p), result, begun)
+            for (_, p), result, begun in zip(tensors, self.whole, self.begun, strict=True)
+            if result is not begun
+        ]
+        if due:
+            change_each(partial(flat.carry, mend=mend), *zip(*due, strict=True))
         self._views_anchor = False
 
     def apply_in_site(self, worker: Worker, apply: Callable[[], None]) -> CommCoroutine[None]:
@@ -125,7 +131,7 @@ class LateCopies:
 
     def free(self) -> None:
         """Frees the copies. `begun` keeps its length, which says that the round was late."""
-        self.begun[:] = [copy.new_empty(0) for copy in self.begun]
+        self.begun[:] = [host.empty(0)] * len(self.begun)
         self.params, self.whole = [], []
 
 

@@ -11,6 +11,7 @@ import hashlib
 import os
 import subprocess
 import sysconfig
+from collections import Counter
 from pathlib import Path
 from typing import NamedTuple, NoReturn
 
@@ -87,3 +88,14 @@ def copied() -> Copied:
     """Returns what all threads of this process have copied so far; collectives do not count."""
     counts = (ctypes.c_longlong.in_dll(library(), f"mock_bytes_{way}") for way in Copied._fields)
     return Copied(*(count.value for count in counts))
+
+
+launches: Counter[str] = Counter()
+"""The kernels and copies that this process has queued, by name."""
+waits: Counter[str] = Counter()
+"""The operations among them for whose result the host has waited."""
+
+
+def synchronizations() -> int:
+    """Returns how often this process has waited for a stream or a card; events do not count."""
+    return waits.total() + ctypes.c_longlong.in_dll(library(), "mock_synchronizations").value

@@ -21,7 +21,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_map
 from triton.runtime.interpreter import InterpretedFunction
 
-from tests.cuda.mock import library, refuse
+from tests.cuda.mock import launches, library, refuse
 from tests.cuda.mock.operations import on_host, wait_for_stream
 from thinwire import kernels
 from thinwire.kernels import cpu, fallback, selfcheck
@@ -44,6 +44,7 @@ def _launch(kernel: Any, interpret: Any, *given: Any, **named: Any) -> None:
     for value in (*given, *named.values()):
         if isinstance(value, Tensor):
             _check_address(value, card, kernel.fn.__name__)
+    launches[kernel.fn.__name__] += 1
     wait_for_stream(card)
     if _interprets():
         with _interpreting:

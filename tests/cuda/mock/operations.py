@@ -16,7 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from tests.cuda.mock import library, refuse
+from tests.cuda.mock import launches, library, refuse, waits
 
 CPU = torch.device("cpu")
 LEFT_TO_TORCH = {
@@ -29,6 +29,9 @@ LEFT_TO_TORCH = {
 }  # fmt: skip
 INDEXING = ("index", "index_put_", "_index_put_impl_", "_unsafe_index")
 """Operations that take indices on the host, which torch copies to the card."""
+READ_ON_HOST = ("equal", "nonzero", "masked_select", "_unique2")
+LIST_LENGTH = 64
+"""About so many tensors of a list fit into one launch."""
 
 _registered = torch.library.Library("aten", "IMPL")
 _drawing = threading.RLock()
@@ -123,6 +126,13 @@ def _count_copy(target: Tensor, source: Tensor, non_blocking: bool = False) -> N
         library().mock_count_copy(target.is_cuda, width * target.numel())
 
 
+def _count_launch(name: str, given: tuple[Any, ...]) -> None:
+    tensors = len(given[0]) if given and type(given[0]) is list else 1
+    launches[name] += -(-tensors // LIST_LENGTH)
+    blocks = name == "copy_" and given[0].is_cuda != given[1].is_cuda and not any(given[2:])
+    waits[name] += blocks or name in READ_ON_HOST
+
+
 def _check_and_count(name: str, given: tuple[Any, ...], arguments: Arguments) -> None:
     """Refuses tensors that the card's kernel could not read, and counts what torch would copy."""
     if name == "copy_":
@@ -153,6 +163,7 @@ def _compute(operation: Any, given: tuple[Any, ...], named: dict[str, Any]) -> A
     name, schema = operation.overloadpacket.__name__, operation._schema
     arguments = Arguments(given, named)
     _check_and_count(name, given, arguments)
+    _count_launch(name, given)
     for card in set(arguments.cards):
         wait_for_stream(card)
     if not torch._C._should_allow_numbers_as_tensors(name):

@@ -294,8 +294,11 @@ cudaError_t cudaStreamWaitEvent(cudaStream_t stream, cudaEvent_t event, unsigned
   return cudaSuccess;
 }
 
+atomic_llong mock_synchronizations;
+
 cudaError_t cudaStreamSynchronize(cudaStream_t stream) {
   NEEDS_CONTEXT;
+  mock_synchronizations++;
   mock_wait_for_stream(current, stream);
   return cudaSuccess;
 }
@@ -308,6 +311,7 @@ cudaError_t cudaStreamQuery(cudaStream_t stream) {
 
 cudaError_t cudaDeviceSynchronize(void) {
   NEEDS_CONTEXT;
+  mock_synchronizations++;
   wait_for_all_streams();
   return cudaSuccess;
 }

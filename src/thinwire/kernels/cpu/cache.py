@@ -35,6 +35,7 @@ from thinwire.internals.numba import (
     environment,
     function_behind,
     machine,
+    prepare_to_load,
     rebuilt,
     serialized,
     user_cache_folder,
@@ -67,7 +68,7 @@ class KernelCache(NullCache):  # type: ignore[misc, unused-ignore]
 
     def load_overload(self, sig: Any, target_context: Any) -> Any:
         """Returns the code compiled for these types, or None if no file holds it."""
-        target_context.refresh()
+        prepare_to_load(target_context)
         name = self._file(sig)
         for folder in folders(HOME):
             # Skip folders that are missing or may not be read, and code that refers to a type

@@ -7,7 +7,9 @@ each worker writes something else. `FrozenWatch` finds that from samples, withou
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
+from functools import lru_cache
 
 import torch
 from isal.isal_zlib import crc32
@@ -20,6 +22,8 @@ from thinwire.replica.site import Named, is_sharded, local
 
 SAMPLE = 256
 """The rough number of watched entries in each tensor. A merge or an average changes nearly all."""
+Stacks = dict[tuple[str, ...], Tensor]
+"""Samples of one kind, stacked, by the names of their tensors."""
 
 
 def is_quantized(t: Tensor) -> bool:
@@ -66,7 +70,7 @@ class FrozenWatch:
         self._inner, self._trained = inner, set[int]()
         self._first = {id(p) for group in inner.param_groups for p in group["params"]}
         self._beside: list[tuple[str, Tensor]] = []
-        self._seen = self.samples()
+        self._seen = self._stacks()
 
     def __len__(self) -> int:
         return len(self._frozen) + len(self._beside)
@@ -76,7 +80,7 @@ class FrozenWatch:
         known = {id(t) for _, t in self._frozen}
         plain = (n for n in module.named_parameters(name) if not is_quantized(n[1]))
         self._beside += [(n, t) for n, t in plain if id(t) not in known and not t.is_meta]
-        self._seen = self.samples()
+        self.accept()
 
     def note_trained(self) -> set[int]:
         """Returns the identities of the tensors that were trained, or added to be trained.
@@ -89,36 +93,60 @@ class FrozenWatch:
 
     def samples(self) -> dict[str, Tensor]:
         """Returns some entries of each watched tensor, always the same ones, on the host."""
+        rows = _by_name(self._stacks())
+        return {name: rows[name] for name, _ in (*self._frozen, *self._beside) if name in rows}
+
+    def _stacks(self) -> Stacks:
         trained = self.note_trained()
         own = [(name, t) for name, t in self._frozen if not t.requires_grad]
-        watched = [(name, t) for name, t in (*own, *self._beside) if id(t) not in trained]
-        taken = {name: _sample(local(t).detach()) for name, t in watched if not t.is_meta}
-        samples: dict[str, Tensor] = {}
-        for kind in {(t.device, t.dtype) for t in taken.values()}:
-            # One copy for all tensors of a kind: each copy from a device is a wait.
-            alike = {name: t for name, t in taken.items() if (t.device, t.dtype) == kind}
-            whole = torch.cat(list(alike.values())).to(host.CPU)
-            samples |= zip(alike, whole.split([len(t) for t in alike.values()]), strict=True)  # type: ignore[no-untyped-call]
-        return {name: samples[name] for name in taken}
+        alike: defaultdict[object, dict[str, Tensor]] = defaultdict(dict)
+        for name, t in (*own, *self._beside):
+            if id(t) not in trained and not t.is_meta:
+                sample = _sample(local(t).detach())
+                alike[sample.device, sample.dtype, sample.shape][name] = sample
+        stacks = host.together_to_cpu(*(torch.stack([*each.values()]) for each in alike.values()))
+        return dict(zip(map(tuple, alike.values()), stacks, strict=True))
 
     def written(self) -> str | None:
         """Returns the name of a tensor that has changed since `accept`, if there is one."""
+        stacks = self._stacks()
+        seen = self._seen
+        if all(names in seen and _is_same(seen[names], now) for names, now in stacks.items()):
+            return None
+        earlier = _by_name(seen)
         for name, now in self.samples().items():
-            before = self._seen.get(name)
+            before = earlier.pop(name, now)
             # A cast to another dtype, as trainers make it, is the same on all workers.
-            if before is None or (before.dtype, before.shape) != (now.dtype, now.shape):
-                self._seen[name] = now
-            elif not torch.equal(before.view(torch.uint8), now.view(torch.uint8)):
+            was_cast = (before.dtype, before.shape) != (now.dtype, now.shape)
+            if not (was_cast or _is_same(before, now)):
                 return name
+        self._seen = stacks | {(name,): absent[None] for name, absent in earlier.items()}
         return None
 
     def accept(self) -> None:
         """Takes the present values as the ones that all workers hold."""
-        self._seen = self.samples()
+        self._seen = self._stacks()
+
+
+def _by_name(stacks: Stacks) -> dict[str, Tensor]:
+    rows: dict[str, Tensor] = {}
+    for names, stack in stacks.items():
+        rows |= zip(names, stack.reshape(len(names), stack[0].numel()).unbind(), strict=True)
+    return rows
+
+
+def _is_same(a: Tensor, b: Tensor) -> bool:
+    # By their bytes, so that a NaN equals itself.
+    return a.dtype == b.dtype and torch.equal(*(t.flatten().view(torch.uint8) for t in (a, b)))
 
 
 def _sample(t: Tensor) -> Tensor:
     if t.element_size() == 1:
         t = t.view(torch.uint8)  # Older versions of torch cannot concatenate float8 on a GPU.
-    each = SAMPLE if t.dim() < 2 else int(SAMPLE**0.5)
-    return t[tuple(slice(None, None, max(1, n // each)) for n in t.shape)].reshape(-1)
+    return t[_slices(t.shape)]
+
+
+@lru_cache(maxsize=256)
+def _slices(shape: tuple[int, ...]) -> tuple[slice, ...]:
+    each = SAMPLE if len(shape) < 2 else int(SAMPLE**0.5)
+    return tuple(slice(None, None, max(1, n // each)) for n in shape)
