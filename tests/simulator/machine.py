@@ -134,9 +134,6 @@ class Command:
         if self.script is not None:
             self.script.process.kill()
 
-    def count_traffic(self) -> None:
-        """The links count by themselves."""
-
     def training_has_failed(self) -> bool:
         return bool(self._error)
 

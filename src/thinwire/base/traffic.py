@@ -66,11 +66,13 @@ class Traffic:
 
     Attributes:
         up, down: those who move bytes wait for these.
+        on_count: gets `on_link` whenever that has grown, from one thread at a time.
     """
 
     def __init__(self, limit: float | None = None) -> None:
         self.up = Throttle(limit)
         self.down = Throttle(limit)
+        self.on_count: Callable[[int, int], None] | None = None
         self._sent = 0
         self._received = 0
         self._lock = Lock()
@@ -80,6 +82,8 @@ class Traffic:
         with self._lock:
             self._sent += sent
             self._received += received
+            if (notify := self.on_count) is not None:
+                notify(*self.on_link())
 
     def send(self, nbytes: int) -> None:
         """Counts a message that is about to leave, and waits for the cap."""

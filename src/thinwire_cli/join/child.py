@@ -91,14 +91,25 @@ class Child:
                     env={**environment, **own},
                     close_fds=False,
                 )
-            # The waits are short, since a signal delivered to another thread does not end them.
-            while keeper_process.poll() is None and not select.select([self._own], [], [], 0.1)[0]:
-                pass
+            _wait_until_readable(self._own, keeper_process)
             # If the keeper is killed, the command dies with it.
             told = str(keeper_process.wait() or self._own.recv(1024).decode())
         if not told.lstrip("-").isdecimal():
             raise cannot_run(command, told)
         return int(told)
+
+
+def _wait_until_readable(own: socket.socket, keeper_process: subprocess.Popen[bytes]) -> None:
+    """Sleeps until the keeper has answered or died; signal handlers run meanwhile."""
+    woken, wake = socket.socketpair()
+    with woken, wake, ExitStack() as stack:
+        # A signal that is delivered to another thread would not end the wait.
+        wake.setblocking(False)
+        stack.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(wake.fileno()))
+        # The keeper's monitor holds the socket, too, so a killed keeper does not close it.
+        stack.callback(signal.signal, signal.SIGCHLD, signal.signal(signal.SIGCHLD, lambda *_: 0))
+        while keeper_process.poll() is None and own not in select.select([own, woken], [], [])[0]:
+            woken.recv(1024)
 
 
 def exit_like(code: int) -> NoReturn:

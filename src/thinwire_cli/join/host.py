@@ -48,9 +48,6 @@ class Command(Protocol):
     def kill(self) -> None:
         """Ends all its processes at once."""
 
-    def count_traffic(self) -> None:
-        """Tells it the bytes that the launcher has moved over the link."""
-
     def training_has_failed(self) -> bool:
         """Returns whether a process that trained has ended with an error."""
 

@@ -180,7 +180,6 @@ class _RealCommand:
         self.channel = channel
         self._host = host
         self._child = Child(channel)
-        self._counted = (0, 0)
 
     @property
     def stopped_by(self) -> int:
@@ -189,19 +188,19 @@ class _RealCommand:
     def run(self, admission: Admission) -> int:
         self._host.greet()
         environment = self._host.environment(admission, self.channel.folder)
-        return self._child.run(self._host.words, environment)
+        traffic = self._host.traffic
+        self.channel.publish_traffic(*traffic.on_link())
+        traffic.on_count = self.channel.publish_traffic
+        try:
+            return self._child.run(self._host.words, environment)
+        finally:
+            traffic.on_count = None
 
     def signal(self, number: int) -> None:
         self._child.signal(number)
 
     def kill(self) -> None:
         self._child.kill()
-
-    def count_traffic(self) -> None:
-        counted = self._host.traffic.on_link()
-        if counted != self._counted:
-            self._counted = counted
-            self.channel.publish_traffic(*counted)
 
     def training_has_failed(self) -> bool:
         return training_has_failed(self.channel.folder)

@@ -98,6 +98,7 @@ class Supervisor:
         self._sent_name = ""
         self._version = Version(heartbeat.start, beat=0, changes=0)
         self._sent_at = -math.inf
+        self._changed_at = self._began
         self._history_sent_at = -math.inf
         self._polled_at = -math.inf
         self._read_all_at = -math.inf
@@ -127,11 +128,10 @@ class Supervisor:
     def _run(self) -> None:
         has_failed = False
         while self._heartbeat.state not in ENDED or (self._may_write and self._has_urgent_news):
-            self._system.wait(self._wake, self._intervals.status)
+            self._system.wait(self._wake, self._sleep_seconds)
             self._wake.clear()
             now = self._system.monotonic()
             self._measure(now)
-            self._command.count_traffic()
             self.shutdown.kill_if_overdue(now)
             if self._final is None:
                 self.shutdown.obey_stop(self._heartbeat, self._status, now)
@@ -146,6 +146,14 @@ class Supervisor:
             except Exception:
                 has_failed = True  # The command uses the same store, and reports its failures.
                 self._registry.store.renew()
+
+    @property
+    def _sleep_seconds(self) -> float:
+        """The time until the next look: short while this machine's state is changing."""
+        is_settled = self._system.monotonic() - self._changed_at > timing.HEARTBEAT_INTERVAL
+        if is_settled and self._heartbeat.state == "training":
+            return max(self._intervals.status, timing.HEARTBEAT_INTERVAL / 4)
+        return self._intervals.status
 
     @property
     def _has_urgent_news(self) -> bool:
@@ -185,6 +193,8 @@ class Supervisor:
             command=self._checksum if status.taken else heartbeat.command,
             is_hung=self._hangs.is_hung and state == "training",
         )
+        if before.urgent != self._heartbeat.urgent:
+            self._changed_at = now
         if event := event_between(before, self._heartbeat):
             self._history.add_event(replace(heartbeat, time=round(self._system.time(), 1)), event)
 

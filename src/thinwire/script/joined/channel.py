@@ -276,8 +276,12 @@ class FolderChannel(Channel):
     def publish_traffic(self, sent: int, received: int) -> None:
         """Gives the command the bytes that the launcher has moved over this machine's link."""
         with suppress(OSError):
-            (self.folder / "traffic.part").write_text(f"{sent} {received}")
-            os.replace(self.folder / "traffic.part", self.folder / "traffic")
+            # One write in place, since each message calls this.
+            file = os.open(f"{self.folder}/traffic", os.O_WRONLY | os.O_CREAT, 0o600)
+            try:
+                os.write(file, b"%20d %20d" % (sent, received))
+            finally:
+                os.close(file)
 
     def traffic(self) -> tuple[int, int]:
         """Returns what `publish_traffic` was last given."""
