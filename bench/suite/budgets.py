@@ -37,7 +37,9 @@ NAME, COMMAND = "budgets", "python bench/suite/budgets.py"
 BESIDE_DDP = [name for name in TASKS if name not in (*run.COSTLY, *BESIDE_ONE)]
 
 
-def chosen(model: nn.Module, steps: int, bits: float) -> tuple[Stages, float]:
+def chosen(
+    model: nn.Module, steps: int, bits: float, coding: float = CODING
+) -> tuple[Stages, float]:
     """Returns the schedule that the product's rule gives a run, and its time in steps."""
     trained = [(name, p) for name, p in model.named_parameters() if p.requires_grad]
     spans = Spans.of_tensors(trained)
@@ -45,7 +47,7 @@ def chosen(model: nn.Module, steps: int, bits: float) -> tuple[Stages, float]:
     def size(round: int, sparsity: int) -> int:
         return expected_bytes(in_stage(SPARSE, round, sparsity), spans)
 
-    budget = pacing.Budget(CODING, [Wait(LATENCY, 8 * (1 + HEADERS) / (bits * spans.d))], size)
+    budget = pacing.Budget(coding, [Wait(LATENCY, 8 * (1 + HEADERS) / (bits * spans.d))], size)
     start = pacing.Run(FIRST_STAGE.H, steps)
     first = Stages().then(pacing.first_stages(budget, start))
     stages = first

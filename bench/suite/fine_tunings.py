@@ -27,8 +27,9 @@ sys.path.append(str(Path(__file__).parent.parent))
 import run
 import stored
 from budgets import chosen
+from budgets_page import CODING
 from fine_tuning_jobs import Recipe, recipes, trained
-from fine_tunings_page import BUDGETS, JOBS, MACHINES, page
+from fine_tunings_page import BUDGETS, JOBS, MACHINES, ON_CPUS, page
 from heuristics import logged_warnings
 from special_case_jobs import special_recipes
 
@@ -71,7 +72,8 @@ def train(recipe: Recipe, seed: int, N: int, budget: float, **method: Any) -> di
     optimizers = [recipe.optimizer(model) for model in models]
     stepped = optimizers[0]
     if N > 1:
-        schedule = tuple(map(tuple, chosen(first, steps, budget)[0].chosen))
+        coding = 2.0 if budget == ON_CPUS else CODING
+        schedule = tuple(map(tuple, chosen(first, steps, budget, coding)[0].chosen))
         optimizers = [
             tw.LocalSGD(model, inner, group=tw.Seat(rank, N), **tw.isoloco(schedule) | method)
             for rank, (model, inner) in enumerate(zip(models, optimizers, strict=True))

@@ -9,6 +9,8 @@ import stored
 
 MACHINES = (2, 4)
 BUDGETS = (1.0, 0.1)
+ON_CPUS = 100.0
+"""This budget stands for a fast link, and rounds that compute for as long as two steps."""
 JOBS = {
     "dpo": r"DPO of Pythia-14m\*",
     "grpo": "GRPO of Pythia-14m",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 from functools import cache
-from itertools import product
+from itertools import count, product
 
 import pytest
 import torch
@@ -26,6 +26,7 @@ from thinwire.base.flat import Spans
 from thinwire.base.schedules import Stage, Stages, staged
 from thinwire.compress import SPARSE
 from thinwire.compress.staged import in_stage
+from thinwire.exchange.beside import largest_of
 from thinwire.replica.summary import expected_bytes
 from thinwire.runtime.clock import Stopwatch
 from thinwire.runtime.pacer import Pacer, Times
@@ -206,6 +207,39 @@ def test_it_tells_compression_and_a_slower_rank_from_the_link(
         pacer.decide(list(times), round, round + 1)
     assert worker.settings.H.chosen[-1][1:3] == (16, late)
     assert caplog.text.count("[slow-rounds]") == caplog.text.count(f"goes to {blamed}") == 1
+
+
+@pytest.mark.parametrize(("coding", "H"), [(0.1, 4), (0.45, 8), (1, 16), (2.5, 16), (50, 16)])
+def test_costly_compression_lengthens_all_but_the_first_rounds(coding, H) -> None:
+    stages, _ = whole_run(latency(0.01, coding), 400)
+    assert max(stage.H for stage in stages[:6]) == 8
+    assert stages[-3][1:3] == (H, 0)
+
+
+def test_costly_compression_buys_no_longer_delay_than_overlap_does() -> None:
+    for needs, coding in product(NEEDS, NEEDS):
+        stage = next_stage(START, 99, latency(needs, coding), Run(800))
+        assert stage.H + stage.late <= 16
+
+
+@pytest.mark.parametrize("take_turns", [False, True])
+def test_rounds_overlap_if_the_workers_take_turns_in_coming_last(take_turns, monkeypatch) -> None:
+    workers = [each.worker for each in cluster_of(2, **tw.isoloco())[0]]
+    monkeypatch.setattr(type(workers[0].members), "is_simulated", False)
+    pacers = [Pacer(worker, now=count().__next__) for worker in workers]
+    for worker, pacer in zip(workers, pacers, strict=True):
+        worker.follow(Stages())
+        pacer.step_begins()
+        pacer.step_ends()
+    for round in range(40):
+        for rank, pacer in enumerate(pacers):
+            is_last = rank == (round % 2 if take_turns else 0)
+            pacer.round_ended(round, coding=0.01, waited=0.001 if is_last else 3.0)
+        noted = largest_of([pacer.note(round, 4 * round) for pacer in pacers])
+        for pacer in pacers:
+            pacer.decide(noted, round, round + 1)
+    assert workers[0].settings.H == workers[1].settings.H
+    assert bool(workers[0].settings.H.chosen[-1].late) == take_turns
 
 
 def test_a_stopwatch_stands_still_while_a_round_waits() -> None:

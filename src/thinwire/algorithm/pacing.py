@@ -1,7 +1,7 @@
 """What `H="auto"` and `late="auto"` choose, given how long rounds and local steps take.
 
-A round's time is compression, on the worker's own processor, and the wait for the link. There are
-three ways to spend less on it, and each costs loss:
+A round's time is compression, on the worker's own processor, and the wait for the link and for
+slower workers. There are three ways to spend less on it, and each costs loss:
 
 - Overlap hides the wait, but not the compression, which competes with the steps.
 - A larger H spreads both over more steps. A step of overlap costs about as much loss as a step of
@@ -17,7 +17,7 @@ wait. bench/results/budgets.md measures the result.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from statistics import fmean, median
 from typing import NamedTuple
 
@@ -32,6 +32,11 @@ USUAL_H = FIRST_STAGE.H
 """Any run may have rounds of so many steps. Only longer ones need a reason."""
 ROUNDS = 100
 """H may grow to the steps taken so far, divided by this."""
+USUAL_DELAY = 2 * USUAL_H
+"""That of a usual round with full overlap."""
+ROUNDS_IF_COSTLY = 4
+"""If compression is costly, H may grow to the steps taken so far over this, within `USUAL_DELAY`.
+The first rounds stay short, since the model moves fastest in them."""
 ROUNDS_ON_SLOW_LINK = 10
 """If the link cannot carry a dense update in `USUAL_H` steps, H may be so large that the whole run
 has only so many rounds."""
@@ -59,8 +64,9 @@ MAX_LAST_H = 1.75
 """The last round has up to so many times H steps, so that it begins with the run's last step."""
 NEAR = 1.05
 """Stages within this factor of the fastest count as equally fast."""
-NEAR_IF_UNEQUAL = 1.015
-"""The same for machines of unequal speed, where the slower ones may add only a few percent."""
+NEARER = 1.015
+"""The same for machines of unequal speed, where the slower ones may add only a few percent, and
+where compression takes the time."""
 MIN_STAY = 8
 MAX_STAY = 500
 """A stage that is fast enough stays for a quarter of the rounds so far, within these limits."""
@@ -126,6 +132,11 @@ class Budget(NamedTuple):
         transfer = usual.per_byte * self.size(0, 0)
         return self.knows_latency and transfer > max(FILL * USUAL_H, usual.latency)
 
+    @property
+    def is_costly(self) -> bool:
+        """Whether compression, and not bandwidth, makes rounds of `USUAL_H` steps slow."""
+        return 1 + self.coding / USUAL_H > NEAR and not self.is_tight
+
     def cost(self, round: int, sparsity: int) -> Cost:
         """Returns how long a round takes."""
         size = self.size(round, sparsity)
@@ -174,11 +185,6 @@ class Run(NamedTuple):
         """Its steps, known or assumed."""
         return self.total if self.has_end else max(ASSUMED_STEPS, 2 * self.position)
 
-    @property
-    def near(self) -> float:
-        """Stages within this factor of the fastest count as equally fast."""
-        return NEAR if self.multiple == 1 else NEAR_IF_UNEQUAL
-
     def whole(self, H: int) -> int:
         """Returns the nearest H with which a round ends with a step of every machine."""
         return self.multiple * max(1, round(H / self.multiple))
@@ -224,6 +230,17 @@ def ladder(run: Run, is_tight: bool = False) -> list[int]:
     return [H for H in LADDER if shortest <= H <= longest]
 
 
+def _lengths(run: Run, budget: Budget) -> dict[int, int]:
+    """Returns the values of H, each with the most steps that its rounds may overlap."""
+    lengths = {H: H for H in map(run.whole, ladder(run, budget.is_tight))}
+    if not budget.is_costly:
+        return lengths
+    # Overlap hides no compression, so the run may spend the same delay on a larger H instead.
+    longest = min(USUAL_DELAY, run.position // ROUNDS_IF_COSTLY)
+    longer = [H for H in map(run.whole, LADDER) if max(lengths) < H <= longest]
+    return lengths | {H: USUAL_DELAY - H for H in longer}
+
+
 def first_stages(budget: Budget, run: Run) -> list[Stage]:
     """Returns the stages of rounds 0 and 1, when the steps of round 0 have been taken.
 
@@ -253,19 +270,20 @@ def next_stage(now: Stage, first: int, budget: Budget, run: Run) -> Stage:
 
 def _usual_stage(now: Stage, first: int, budget: Budget, run: Run) -> Stage:
     fill = FILL if run.overlaps else BLOCKING_FILL
-    sparsities = {}
-    for H in ladder(run, budget.is_tight):
-        whole = run.whole(H)
-        sparsities[whole] = budget.sparsity_for(first, fill * whole, run.sparsest(whole))
+    limits = [
+        Stage(first, H, late, budget.sparsity_for(first, fill * H, run.sparsest(H)))
+        for H, late in _lengths(run, budget).items()
+    ]
     H = run.whole(now.H)
     kept = now._replace(H=H, late=min(now.late, H))
-    best, fastest = _best(first, sparsities, lambda n: budget.cost(first, n), run)
+    near = NEARER if budget.is_costly or run.multiple > 1 else NEAR
+    best, tolerated = _best(limits, lambda n: budget.cost(first, n), run.overlaps, near)
     is_starved = budget.size(first, kept.sparsity) < 0.75 * budget.size(first, best.sparsity)
-    is_too_short = min(sparsities) > H
+    is_too_short = limits[0].H > H
     # A sparse stage rests on estimates of bandwidth, which the first rounds improve quickly.
     is_recent = _is_recent(kept, first, 0 if kept.sparsity else MIN_STAY)
     is_good = is_recent or (_is_short(kept, best) and not is_starved)
-    stays = is_good and _is_fast(kept, budget.cost(first, kept.sparsity), fastest, run)
+    stays = is_good and _is_fast(kept, budget.cost(first, kept.sparsity), tolerated, run.overlaps)
     return kept if stays and not is_too_short else best
 
 
@@ -295,29 +313,28 @@ def next_lateness(now: Stage, first: int, cost: Cost, overlaps: bool = True) -> 
         >>> [next_lateness(Stage(0, 8, 0), 100, Cost(0.0, [n])).late for n in (0.1, 2.0, 50.0)]
         [0, 3, 8]
     """
-    run = Run(0, overlaps=overlaps)
-    best, fastest = _best(first, {now.H: 0}, lambda _: cost, run)
+    best, tolerated = _best([Stage(first, now.H, now.H)], lambda _: cost, overlaps, NEAR)
     is_good = _is_recent(now, first, MIN_STAY) or _is_short(now, best)
-    return now if is_good and _is_fast(now, cost, fastest, run) else best
+    return now if is_good and _is_fast(now, cost, tolerated, overlaps) else best
 
 
 def _best(
-    first: int, sparsities: Mapping[int, int], cost_at: Callable[[int], Cost], run: Run
+    limits: Sequence[Stage], cost_at: Callable[[int], Cost], overlaps: bool, near: float
 ) -> tuple[Stage, float]:
-    """Returns the best stage with one of these H and its sparsity, and the least slowdown."""
+    """Returns the best of these stages, perhaps with less overlap, and a tolerable slowdown."""
     slowdowns = {}
-    for H, sparsity in sparsities.items():
-        cost = cost_at(sparsity)
+    for limit in limits:
+        cost = cost_at(limit.sparsity)
         lates = [0]
-        if run.overlaps and not cost.link_is_fast:
-            lates.append(min(H, math.ceil(MARGIN * (cost.coding + cost.slow))))
+        if overlaps and not cost.link_is_fast:
+            lates.append(min(limit.late, math.ceil(MARGIN * (cost.coding + cost.slow))))
         for late in lates:
-            stage = Stage(first, H, late, sparsity)
+            stage = limit._replace(late=late)
             slowdowns[stage] = slowdown(stage, cost)
     fastest = min(slowdowns.values())
-    fast = (stage for stage, own in slowdowns.items() if own <= run.near * fastest)
+    fast = (stage for stage, own in slowdowns.items() if own <= near * fastest)
     # An overlapped round also takes memory, so a blocking one wins a tie.
-    return min(fast, key=lambda stage: (delay(stage), stage.late)), fastest
+    return min(fast, key=lambda stage: (delay(stage), stage.late)), near**2 * fastest
 
 
 def _is_recent(stage: Stage, round: int, min_rounds: int) -> bool:
@@ -329,6 +346,6 @@ def _is_short(stage: Stage, best: Stage) -> bool:
     return delay(stage) <= 1.25 * delay(best) and bool(stage.late) <= bool(best.late)
 
 
-def _is_fast(stage: Stage, cost: Cost, fastest: float, run: Run) -> bool:
-    can_run = run.overlaps or not stage.late
-    return can_run and slowdown(stage, cost) <= run.near**2 * fastest
+def _is_fast(stage: Stage, cost: Cost, tolerated: float, overlaps: bool) -> bool:
+    can_run = overlaps or not stage.late
+    return can_run and slowdown(stage, cost) <= tolerated

@@ -14,7 +14,7 @@ from __future__ import annotations
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from statistics import median_low
+from statistics import fmean, median_low
 from typing import Any, NamedTuple
 
 import torch
@@ -43,6 +43,8 @@ MAX_CODING_THREADS = 4
 """More threads hardly shorten it."""
 FORECAST_ROUND = 6
 """Without a probe, a forecast waits for this round; updates have shrunk enough to show latency."""
+JITTER_ROUNDS = 8
+"""So many rounds show how long workers wait for each other."""
 UNKNOWN = -(1 << 50)
 """In a negated field of `Times`, this gives way to any rank that knows the value."""
 
@@ -65,6 +67,7 @@ class Times(NamedTuple):
         minus_left: the steps that it has left, negated.
         minus_alone: the time in which this machine would train on one step's samples of all
             machines, negated.
+        minus_usual_wait: `_usual` of its last rounds' waits, negated; 0 if they are too few.
     """
 
     step: int = 0
@@ -78,6 +81,7 @@ class Times(NamedTuple):
     position: int = 0
     minus_left: int = UNKNOWN
     minus_alone: int = UNKNOWN
+    minus_usual_wait: int = 0
 
     @property
     def wire(self) -> float:
@@ -109,6 +113,15 @@ class _Measured(NamedTuple):
         waits = self.waits.after(Timing(times.size, times.wire / 1e6))
         codings = (*self.codings, times.coding / 1e6)[-KEPT_ROUNDS:]
         return self._replace(waits=waits, codings=codings)
+
+    def jitter(self, times: Times) -> float:
+        """Returns the seconds for which even the slowest worker waits for others in a round.
+
+        That happens if workers take turns in coming last. No schedule helps against one that is
+        always last, and `Times.step` has its time already.
+        """
+        on_link = _usual([each.seconds for each in self.waits.rounds])
+        return max(0.0, -times.minus_usual_wait / 1e6 - on_link) if on_link else 0.0
 
     def coding(self, count: int) -> float:
         # A process's first round also loads kernels.
@@ -146,6 +159,7 @@ class Pacer:
         self._has_room = True
         self._steps: deque[float] = deque(maxlen=32)
         self._last_round = Times()
+        self._waited: deque[float] = deque(maxlen=JITTER_ROUNDS)
         self._measured = _Measured()
         self._agreed = Times()
         self._bytes: dict[tuple[Compressor, Spans], int] = {}
@@ -258,12 +272,14 @@ class Pacer:
         """Notes the seconds for which a round has computed, has waited, and has moved updates."""
         settings = self._worker.settings
         turn = round // settings.fragments
+        self._waited.append(waited)
         self._last_round = Times(
             coding=_microseconds(coding),
             waited=_microseconds(waited),
             minus_waited=-_microseconds(waited),
             size=self._size(turn, sparsity_at(settings.H, turn)),
             transferred=int(1e6 * transferred),
+            minus_usual_wait=-int(1e6 * _usual([*self._waited])),
         )
         self._saw_first_round |= round == 0
 
@@ -420,9 +436,10 @@ class Pacer:
         if not (waits and times.step):
             return None
         step = times.step / 1e6
+        jitter = measured.jitter(times)
         return Budget(
             coding=measured.coding(count) / step,
-            waits=[wait.in_steps(step) for wait in waits],
+            waits=[Wait(wait.latency + jitter, wait.per_byte).in_steps(step) for wait in waits],
             size=self._size,
             knows_latency=measured.waits.knows_latency,
         )
@@ -510,6 +527,11 @@ def route_of(worker: Worker, kind: RouteKind) -> Route:
 def _if_changed(stage: Stage, now: Stage, first: int) -> Stage | None:
     """Returns a stage that begins with round `first`; None if it changes nothing."""
     return None if stage[1:] == now[1:] else stage._replace(first=first)
+
+
+def _usual(waits: list[float]) -> float:
+    """Returns the mean of the last waits without the longest, which may be an evaluation's."""
+    return fmean(sorted(waits[-JITTER_ROUNDS:])[:-1]) if len(waits) >= JITTER_ROUNDS else 0.0
 
 
 def _microseconds(seconds: float) -> int:
