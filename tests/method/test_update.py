@@ -112,6 +112,24 @@ def test_bands_come_out_as_with_plain_steps_also_at_a_low_rank(falls) -> None:
         assert (polar.orthogonalized(laid_out) - exact).norm() < 0.002 * exact.norm()
 
 
+@pytest.mark.parametrize("has_bfloat16", [False, True])
+def test_a_cpu_multiplies_in_bfloat16_only_by_its_own_instructions(has_bfloat16, monkeypatch):
+    monkeypatch.setattr(polar, "cpu_has_bfloat16", lambda: has_bfloat16)
+    X = nn.functional.normalize(matrix(96, 200)[None], dim=(1, 2))
+    found = polar.orthogonalized(X)
+    assert found.equal(found.bfloat16().float()) == has_bfloat16
+    assert torch.cosine_similarity(found.flatten(), plain_steps(X).flatten(), dim=0) > 0.99
+
+
+def test_products_of_a_lower_precision_do_not_take_the_gram_matrix(monkeypatch) -> None:
+    monkeypatch.delattr(polar, "_by_gram_matrix")
+    torch.set_float32_matmul_precision("medium")
+    try:
+        assert polar.orthogonalized(torch.full((1, 32, 512), 1 / 128)).isfinite().all()
+    finally:
+        torch.set_float32_matmul_precision("highest")
+
+
 def test_float16_has_the_range_for_the_longest_band() -> None:
     X = nn.functional.normalize(matrix(32, 4096)[None], dim=(1, 2))
     assert (plain_steps(X.half()) - (exact := plain_steps(X))).norm() < 0.02 * exact.norm()
@@ -122,13 +140,34 @@ def test_a_card_multiplies_in_the_dtype_of_its_tensor_cores(monkeypatch, card, d
     monkeypatch.setattr(torch.version, "cuda", "12.8")
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
     monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: card)
-    assert polar._fast_dtype(torch.device("cuda")) == dtype
+    assert polar._fast_dtype(torch.device("cuda"), rows=32) == dtype
 
 
 def test_vectors_embeddings_and_narrow_matrices_are_only_scaled() -> None:
     moved = {"bias": matrix(1, 40)[0], "table": matrix(64, 64), "adapter": matrix(8, 64)}
     for name, found in sent(moved, plain=("table",)).items():
         assert torch.equal(found, (2 * moved[name]).bfloat16().float()), name
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
+@pytest.mark.parametrize("decay", [0.0, 0.01])
+def test_batches_and_skipped_rows_change_no_bit_of_plain_tensors(dtype, decay, monkeypatch) -> None:
+    def trained(n):
+        anchor, residual, learned = (matrix(40, 8, 3 * n + seed) for seed in range(3))
+        residual[3:] = learned[:2] = learned[5:] = 0
+        numbers = Coefficients(0.5 + n, lookahead=1 / (2 + n))
+        end = (anchor - learned).to(dtype)
+        return Trained(anchor, end, numbers, decay, residual, lead=0.5, written=n == 2)
+
+    def shaped(*numbers):
+        each = list(map(trained, numbers))
+        update = shaped_update(each, torch.device("cpu"), leads=True)
+        return torch.cat([update.view(-1, 8), torch.cat([t.end for t in each])], 1)
+
+    alone = torch.cat([shaped(n) for n in range(3)])
+    assert shaped(0, 1, 2).equal(alone)
+    monkeypatch.setitem(BATCH, "cpu", 160)
+    assert shaped(0, 1, 2).equal(alone)
 
 
 def test_equal_matrices_in_one_batch_come_out_as_they_do_alone(monkeypatch) -> None:

@@ -93,10 +93,13 @@ def is_sliceable(C: Compressor) -> bool:
     return C.sparsifier.by_group and C.quantizer.by_block and scope != "global"
 
 
-def slice_bytes(d: int, device: torch.device) -> int:
+def slice_bytes(d: int, device: torch.device, vectors: bool = False) -> int:
     """Returns the bytes that the temporaries of a slice may take in a model of d parameters."""
     # The host waits for a device a few times in each slice, so a device has fewer.
-    return max(LEAST_BYTES, d // 3 if device == host.CPU else d)
+    if device == host.CPU:
+        return max(LEAST_BYTES, d // 3)
+    # An update that is read as `vectors` has taken more than this when it was computed.
+    return max(8 * LEAST_BYTES if vectors else LEAST_BYTES, d)
 
 
 @lru_cache(maxsize=4096)

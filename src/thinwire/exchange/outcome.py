@@ -230,7 +230,9 @@ class Outcome:
         ctx = self.ctx
         most = max(LEAST_TILE, ctx.spans.d // TILES)
         if ctx.device != host.CPU:
-            most = max(LEAST_TILE // 8, ctx.spans.d // TILES * 4)
+            # An update that takes memory has taken more than this when it was computed.
+            least = 4 * LEAST_TILE if self.u.takes_memory else LEAST_TILE // 8
+            most = max(least, ctx.spans.d // TILES * 4)
         for result in self.results:
             cuts = _cuts(result, ctx.spans, most, summed or not result.is_plain)
             decoding = [update.entries(cuts) for update in result.all]

@@ -45,7 +45,7 @@ class Codec:
     def slices(self, vectors: bool = False) -> tuple[tuple[Slice, ...], ...]:
         """Returns the slices of each run of tensors with one compressor; see `slices_of`."""
         ctx = self.ctx
-        most = slice_bytes(ctx.spans.d, ctx.device) if self.sliced else None
+        most = slice_bytes(ctx.spans.d, ctx.device, vectors) if self.sliced else None
         return slices_of(ctx.compressor, ctx.spans, most, self.held, vectors)
 
     def message(self, u: Pending) -> tuple[Bytes, Update | None]:

@@ -50,6 +50,14 @@ def versions_of(tensors: Sequence[Tensor]) -> list[int]:
         return list(map(version_of, tensors))
 
 
+def cpu_has_bfloat16() -> bool:
+    """Returns whether torch multiplies bfloat16 by this processor's own instructions."""
+    # Processors with AMX have these, too. If torch cannot tell, float32 is merely slower.
+    is_supported = getattr(torch.cpu, "_is_avx512_bf16_supported", lambda: False)
+    mkldnn: Any = torch.backends.mkldnn
+    return bool(is_supported() and mkldnn.is_available() and mkldnn.enabled)
+
+
 def copy_each(to: Sequence[Tensor], given: Sequence[Tensor]) -> None:
     """Copies each tensor to its place; on a CUDA device in a few launches."""
     _for_each("copy_", to, given)

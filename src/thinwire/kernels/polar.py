@@ -15,11 +15,14 @@ from torch import Tensor
 
 from thinwire import kernels
 from thinwire.base import host
+from thinwire.internals.torch import cpu_has_bfloat16
 
 TERMS = 1024
 """The most products in one exact sum: 128 * 128 * 1024 = 2^24."""
 STEPS = ((3.4445, -4.775, 2.0315),) * 5
 """The coefficients of each Newton-Schulz step, as Muon has them."""
+MIN_BFLOAT16_ROWS = 96
+"""With fewer rows, a CPU's products are too short to repay the conversion."""
 TINY = 2.0**-50
 """Rows of a smaller magnitude round to zero, so that no product is subnormal."""
 EXPONENT, ONE = 0x7F800000, 0x3F800000
@@ -29,8 +32,8 @@ EXPONENT, ONE = 0x7F800000, 0x3F800000
 def orthogonalized(X: Tensor) -> Tensor:
     """Returns matrices with the same singular vectors, and singular values near 1.
 
-    Cost: 15 batched products, in 16 bits on a device; 5 (4 r + 2 r^2 / c) operations an entry.
-    Long matrices on a CPU take 4 r, and the eigenvectors of an r by r matrix.
+    Cost: 15 batched products, in 16 bits where the hardware has instructions for them;
+    5 (4 r + 2 r^2 / c) operations an entry. Long matrices on a CPU take 4 r + 34 r^2 / c.
 
     Args:
         X: (b, r, c) float32, each of norm 1 at most; it is fastest for r <= c.
@@ -40,37 +43,54 @@ def orthogonalized(X: Tensor) -> Tensor:
         >>> bool(X[0].diagonal().min() > 0.6)
         True
     """
-    # Most processors would emulate bfloat16, ten times as slowly.
-    X = X if X.device.type == "cpu" else X.to(_fast_dtype(X.device))
+    rows, columns = X.shape[1:]
+    dtype = _fast_dtype(X.device, rows)
+    is_long = columns >= (2 if dtype == torch.float32 else 8) * rows
     with torch.autocast(X.device.type, enabled=False):
-        if X.device.type == "cpu" and X.shape[2] > max(512, 3 * X.shape[1]):
-            return _by_eigenvalues(X)
+        if X.device.type == "cpu" and is_long and _has_full_precision():
+            return _by_gram_matrix(X)
+        X = X.to(dtype)
         for a, b, c in STEPS:
             A = X @ X.mT
             X = torch.baddbmm(X, torch.baddbmm(A, A, A, beta=b, alpha=c), X, beta=a)
     return X.float()
 
 
-def _by_eigenvalues(X: Tensor) -> Tensor:
-    """Takes the same steps on the eigenvalues of X X^T, and multiplies X only once."""
-    # eigh would raise an error for a NaN, which reaches the result through X anyway.
-    # In float32 it would blur the small eigenvalues, which the steps magnify most.
-    squares, V = torch.linalg.eigh((X @ X.mT).nan_to_num_(0.0, 0.0, 0.0).double())
-    # A program may lower the precision of float32 products, and the steps diverge outside 0 to 1.
-    squares, total = squares.clamp_(0.0, 1.0), torch.ones_like(squares)
-    for a, b, c in STEPS:
-        factor = (squares * c).add_(b).mul_(squares).add_(a)
-        total.mul_(factor)
-        squares.mul_(factor.square_())
-    Q = ((V * total[:, None]) @ V.mT).float()
+def _by_gram_matrix(X: Tensor) -> Tensor:
+    """Takes the same steps on X X^T, and multiplies X only once."""
+
+    def factor(A: Tensor, a: float, b: float, c: float) -> Tensor:
+        P = torch.baddbmm(A, A, A, beta=b, alpha=c)
+        P.diagonal(dim1=1, dim2=2).add_(a)
+        return P
+
+    A = X @ X.mT
+    Q = P = factor(A, *STEPS[0])
+    for coefficients in STEPS[1:]:
+        A = P @ A @ P
+        P = factor(A, *coefficients)
+        Q = P @ Q
     # In the layout of X, since work on two layouts at once is slow.
     if X.stride(2) == 1:
         return torch.bmm(Q, X, out=host.shaped_like(X))
-    return torch.bmm(X.mT, Q, out=host.shaped_like(X.mT)).mT
+    return torch.bmm(X.mT, Q.mT, out=host.shaped_like(X.mT)).mT
 
 
-def _fast_dtype(device: torch.device) -> torch.dtype:
-    """Returns the 16-bit dtype of a device's tensor cores; before Ampere they lack bfloat16."""
+def _has_full_precision() -> bool:
+    """Returns whether the program has left the precision of a CPU's float32 products alone."""
+    # With less, X X^T gets negative eigenvalues, on which the steps diverge.
+    products = getattr(torch.backends.mkldnn, "matmul", None)
+    if products is None:
+        return torch.get_float32_matmul_precision() == "highest"
+    return products.fp32_precision in ("none", "ieee")
+
+
+def _fast_dtype(device: torch.device, rows: int) -> torch.dtype:
+    """Returns the dtype in which a device multiplies fastest; before Ampere it lacks bfloat16."""
+    if device.type == "cpu":
+        # Other processors would emulate it, ten times as slowly.
+        pays = rows >= MIN_BFLOAT16_ROWS and cpu_has_bfloat16()
+        return torch.bfloat16 if pays else torch.float32
     nvidia = device.type == "cuda" and torch.version.cuda is not None and torch.cuda.device_count()
     old = nvidia and torch.cuda.get_device_capability(device) < (8, 0)
     return torch.float16 if old else torch.bfloat16
