@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -53,7 +54,9 @@ def run_pair(job: str, joined: bool) -> dict[str, float]:
         for folder, process in running.items():
             if process.wait(TIMEOUT):
                 sys.exit((folder / "log").read_text())
-        return json.loads(Path(root, "0", "times.json").read_text())
+        times = json.loads(Path(root, "0", "times.json").read_text())
+        counts = re.findall(r"ended after (\d+) rounds", Path(root, "0", "log").read_text())
+        return times | {"count": sum(map(int, counts))}
 
 
 def measure(job: str, pairs: int) -> dict[str, float]:
@@ -65,6 +68,12 @@ def measure(job: str, pairs: int) -> dict[str, float]:
         row = {name: joined[name] / plain[name] for name in ("run", "step")}
         row |= {name: (joined[name] - plain[name]) / plain["run"] for name in PARTS}
         row |= {"launcher": joined["launcher"] / joined["run"], "seconds": plain["run"]}
+        # The host's speed drifts between two runs, but a forward pass is the same work in both.
+        row["steady"] = joined["step_in_forwards"] / plain["step_in_forwards"]
+        row["host"] = joined["forward"] / plain["forward"]
+        row["step_cost"] = (row["steady"] - 1) * plain["step"]
+        row["round_cost"] = (joined["rounds"] - plain["rounds"]) / joined["count"]
+        print(job, {name: round(value, 3) for name, value in row.items()}, flush=True)
         rows.append(row | {"loss": joined["loss"], "plain_loss": plain["loss"]})
     return {name: round(median(row[name] for row in rows), 4) for name in rows[0]}
 

@@ -6,6 +6,7 @@ import json
 import os
 import time
 from itertools import pairwise, takewhile
+from operator import truediv
 from pathlib import Path
 from statistics import mean, median
 
@@ -53,14 +54,19 @@ def main(job: str) -> None:
     clocks = []
     losses = []
     launcher = []
+    forwards = []
 
     def read_clocks(*_: object) -> None:
         if not clocks:
             launcher.append(launcher_seconds())
         clocks.append((time.monotonic(), time.process_time()))
 
+    def forward_ends(_: object, __: object, output: transformers.utils.ModelOutput) -> None:
+        forwards.append(time.monotonic() - clocks[-1][0])
+        losses.append(output.loss.item())
+
     model.register_forward_pre_hook(read_clocks)
-    model.register_forward_hook(lambda _, __, output: losses.append(output.loss.item()))
+    model.register_forward_hook(forward_ends)
     if job == "small":
         loader = torch.utils.data.DataLoader(data, batch, shuffle=True)
         for _, inputs in zip(range(steps), loader, strict=False):
@@ -84,6 +90,8 @@ def main(job: str) -> None:
     times = {
         "run": start + sum(walls) + end,
         "step": median(walls),
+        "forward": median(forwards),
+        "step_in_forwards": median(map(truediv, walls, forwards[1:])),
         "steps": in_steps,
         "rounds": sum(busy) - in_steps,
         "waiting": sum(walls) - sum(busy),

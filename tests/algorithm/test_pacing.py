@@ -209,7 +209,7 @@ def test_it_tells_compression_and_a_slower_rank_from_the_link(
     assert caplog.text.count("[slow-rounds]") == caplog.text.count(f"goes to {blamed}") == 1
 
 
-@pytest.mark.parametrize(("coding", "H"), [(0.1, 4), (0.45, 8), (1, 16), (2.5, 16), (50, 16)])
+@pytest.mark.parametrize(("coding", "H"), [(0.1, 4), (0.45, 8), (1, 12), (2.5, 16), (50, 16)])
 def test_costly_compression_lengthens_all_but_the_first_rounds(coding, H) -> None:
     stages, _ = whole_run(latency(0.01, coding), 400)
     assert max(stage.H for stage in stages[:6]) == 8

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.skipif(CARDS == "real", reason="only the mock counts")
 
 @pytest.mark.in_ci("float32")
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16"])
-def test_a_round_of_448_adapters_takes_fewer_launches_than_tensors(host: Host, dtype: str) -> None:
+def test_a_round_of_448_adapters_takes_few_launches(host: Host, dtype: str) -> None:
     options = ("--own-data", "--H", "((0, 4, 0, 20), (4, 4, 2, 20))")
     run = Run(host, "join", (1, 1), ["adapters.py", dtype], options)
     host.finish(*run.start_all())
@@ -25,4 +25,5 @@ def test_a_round_of_448_adapters_takes_fewer_launches_than_tensors(host: Host, d
         launches = after[first + 4] - after[first] - step - step - step - step
         synchronizations = launches.pop("synchronizations")
         print(f"{kind}: {launches.total()} launches, {synchronizations} synchronizations")
-        print(launches, step)
+        assert 0 < launches.total() < 600, launches
+        assert 0 < synchronizations <= 10

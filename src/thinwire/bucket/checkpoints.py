@@ -141,6 +141,7 @@ class Checkpoints:
             if not (self.has_base and isinstance(t, nn.Parameter))
         }
         self._changed: set[str] = set()
+        self._has_small = True
 
     def newest(self, after: int) -> StoreCoroutine[StoredCheckpoint | None]:
         """Returns the newest intact model checkpoint that is later than a round, or None."""
@@ -236,10 +237,13 @@ class Checkpoints:
         If they are large, they are stored only after 1, 2, 4, ... rounds, and when the worker
         leaves.
         """
-        untrained = self._untrained_tensors(worker)
-        small = {name: t for name, t in untrained.items() if not _is_frozen(t)}
         is_power_of_two = worker.round & (worker.round - 1) == 0
         includes_large = leaves or is_power_of_two
+        if not (includes_large or self._has_small or self._changed):
+            return  # Most models have no such tensor, and a search for new ones visits each module.
+        untrained = self._untrained_tensors(worker)
+        small = {name: t for name, t in untrained.items() if not _is_frozen(t)}
+        self._has_small = bool(small)
         self._track_changes(untrained if includes_large else small)
         size = sum(_nbytes(t) for n, t in untrained.items() if n in small or n in self._changed)
         if self._changed and (includes_large or size <= MAX_BUFFER_BYTES_EVERY_ROUND):

@@ -234,16 +234,19 @@ class Monitor:
         """Returns two samples of the whole replica, given this rank's entries of one or two."""
         n = len(self._sample)
         values = np.zeros(2 * n, np.float32)
-        places = np.concatenate([self._sample.own + n * row for row in range(len(own))])
-        values[places] = own.numpy().ravel()
+        for row, entries in zip(values.reshape(2, n), own.numpy(), strict=False):
+            row[self._sample.own] = entries
         if site.size > 1:
+            places = np.concatenate([self._sample.own + n * row for row in range(len(own))])
             at, most = replace(at, part=BUFFER_PART), HEADER + 4 + 12 * len(values)
             frame = seal(Kind.VECTOR, at, _in_runs(places, values))
             frames = yield from at_site(all_gather(frame, site.rank, site.size, most, far=True))
             for rank, each in enumerate(frames):
                 _write_runs(unseal(each, replace(at, rank=rank), Kind.VECTOR)[1], values)
         # Differences of larger values would overflow.
-        return np.nan_to_num(values).clip(-1e37, 1e37).reshape(2, n)
+        values.clip(-1e37, 1e37, out=values)
+        values[np.isnan(values)] = 0
+        return values.reshape(2, n)
 
     # Its state. It is the same on all ranks, so any rank's resumes any other.
 

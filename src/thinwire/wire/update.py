@@ -233,9 +233,19 @@ def _domains(at: Layout) -> tuple[_Domain, ...]:
         pairwise(at.domains.tolist()), pairwise(firsts), at.domain_counts.tolist(), strict=True
     )
     for (low, high), (a, b), kept in each:
+        if b == a + 1:
+            found.append(_Domain(low, high, kept, *_of_one_group(high - low, kept)))
+            continue
         cut = at.counts[a:b], at.groups[a : b + 1] - low, host.ints([0, high - low])
         found.append(_Domain(low, high, kept, cut, kernels.index_bytes_bound(*cut)))
     return tuple(found)
+
+
+@lru_cache(maxsize=512)
+def _of_one_group(length: int, kept: int) -> tuple[tuple[Tensor, Tensor, Tensor], int]:
+    """Returns `cut` and `most` of a `_Domain`, which a model's tensors of one size share."""
+    cut = host.ints([kept]), host.ints([0, length]), host.ints([0, length])
+    return cut, kernels.index_bytes_bound(*cut)
 
 
 def write_mask(mask: Tensor | None, at: Layout) -> bytes:
