@@ -79,9 +79,9 @@ def special_recipes(text: Path, cifar: Path) -> dict[str, Callable[[], Recipe]]:
         "prodigy": lambda: replace(sft(text, 1.0, 8), optimizer=prodigy, epochs=2),
         "experts": partial(experts, text),
         "word2vec": partial(word2vec, text),
-        "banking/class": lambda: replace(banking(text), shards=by_class),
-        "banking/dirichlet": lambda: replace(banking(text), shards=by_dirichlet),
-        "lion/class": lambda: replace(banking(text), optimizer=lion, shards=by_class),
+        "banking/class": lambda: replace(banking(text), epochs=1, shards=by_class),
+        "banking/dirichlet": lambda: replace(banking(text), epochs=1, shards=by_dirichlet),
+        "lion/class": lambda: replace(banking(text), epochs=1, optimizer=lion, shards=by_class),
         "resnet/class": lambda: replace(resnet(cifar), shards=by_class),
         "resnet/dirichlet": lambda: replace(resnet(cifar), shards=by_dirichlet),
     }

@@ -23,9 +23,6 @@ WEIGHTS = (1 / 4, 1 / 4, 1 / 8, 1 / 16)
 MARGINS = (0.035, 0.065, 0.085, 0.085)
 """Added to their cosines. Weight decay, and the noise of compression, undo old moves in a sound
 run, too."""
-MAX_SLACK = 0.1
-"""The most that is added for a small tensor. A round sends only a few of its entries, so opposite
-updates of two workers arrive in different rounds, and undo each other without any overshoot."""
 DOWN = 3.0
 UP = 0.3
 """The RATE for a negative and for a positive cosine."""
@@ -68,14 +65,13 @@ class Damping:
         earlier = np.zeros((len(WEIGHTS), len(values)), np.float32)
         return Damping(np.ones(len(sample.counts)), values, earlier)
 
-    def after(self, values: Values, sample: Sample, full: PerTensor, slack: bool = True) -> Damping:
+    def after(self, values: Values, sample: Sample, full: PerTensor) -> Damping:
         """Returns the damping after a round; a tensor that has not moved keeps its state.
 
         Args:
             values: the sample of the new anchor.
             sample: its layout.
             full: each tensor's step size without the damping.
-            slack: whether small tensors are damped later.
         """
         move = values - self.values
         norms = np.sqrt(sample.dots(move, move))
@@ -87,7 +83,6 @@ class Damping:
         )
         # The cosine of n entries is uncertain by 1 / sqrt(n).
         c = (cosines + np.array(MARGINS)[:, None]).min(0) + 0.5 / np.sqrt(sample.counts)
-        c += slack * np.minimum(MAX_SLACK, 1 / np.sqrt(sample.counts))
         level = np.log(self.factors * full)
         c -= PULL * level.clip(max=0)
         step = np.where(c < 0, DOWN, UP) * c * moved

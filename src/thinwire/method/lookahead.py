@@ -14,12 +14,9 @@ from thinwire.method.sample import PerTensor
 
 STABLE_STEP_SIZE = 2.0
 """Up to this step size, a lookahead of a half keeps any delay stable; see docs/algorithms.md."""
-NON_IID = 0.2
-"""With strongly non-IID data the lookahead is shorter by this factor: the others' residuals cancel
-most of this one's, so the global model never gets where that points."""
 
 
-def fractions(step_sizes: PerTensor, residuals_cancel: bool = False) -> PerTensor:
+def fractions(step_sizes: PerTensor) -> PerTensor:
     """Returns each tensor's lookahead.
 
     Example:
@@ -27,4 +24,4 @@ def fractions(step_sizes: PerTensor, residuals_cancel: bool = False) -> PerTenso
         [0.5, 0.5, 0.25]
     """
     # Never further than its own steps have gone: else workers would swing against each other.
-    return (NON_IID if residuals_cancel else 1.0) / np.maximum(STABLE_STEP_SIZE, step_sizes)
+    return 1.0 / np.maximum(STABLE_STEP_SIZE, step_sizes)

@@ -38,8 +38,6 @@ Part = Literal[
     "step_size_cap",
     "sgd_step_size",
     "plain_mean",
-    "small_tensors",
-    "short_lookahead",
     "mild_skew",
     "sgd_correction",
     "sign_correction",
@@ -54,16 +52,12 @@ class State(NamedTuple):
     Args:
         damping: the factor on each tensor's step size, at most 1.
         boost: the factor for missing steps; None if none are missing.
-        skew: how far the workers' data differ.
-        is_corrected: whether this worker shifts its gradients.
         diverged: the round in which the run was found to diverge; None if it never was.
         always_boosts: whether it began in a release that took steps to be missing in every run.
     """
 
     damping: PerTensor
     boost: Boost | None = None
-    skew: Skew = Skew.NONE
-    is_corrected: bool = False
     diverged: int | None = None
     always_boosts: bool = False
 
@@ -112,11 +106,8 @@ class Method:
         orthogonal = state.damping * self.hidden
         orthogonal *= self._has("orthogonalization") and not self._falls_back(state, round)
 
-        # Of two workers, each one's residual is half of the mean.
-        residuals_cancel = state.is_corrected and state.skew is not Skew.MILD and self.N > 2
-        residuals_cancel &= self._has("short_lookahead")
         # What makes up for missing steps counts as steps, so it does not shorten the lookahead.
-        lookaheads = lookahead.fractions(damped, residuals_cancel) * self._has("lookahead")
+        lookaheads = lookahead.fractions(damped) * self._has("lookahead")
 
         columns = step_sizes.tolist(), orthogonal.tolist(), lookaheads.tolist()
         return [Coefficients(*each) for each in zip(*columns, strict=True)]
@@ -145,7 +136,7 @@ class Method:
         new = replace(old, values=values)
         if self._has("damping"):
             undamped = self._for_workers(state, round) * self._for_missing_steps(state, round)
-            new = old.after(values, sample, undamped, self._has("small_tensors"))
+            new = old.after(values, sample, undamped)
         limit = self._max_boost(state, round + 1)
         if limit == 1:
             return new, None

@@ -164,11 +164,9 @@ class Monitor:
         """The factor on all step sizes; above 1 only where steps are missing."""
         return 1.0 if self._boost is None else self._boost.factor
 
-    def state(self, is_corrected: bool = False) -> State:
-        """Returns what the method needs of it, for a worker that shifts its gradients or not."""
-        return State(
-            self.factors, self._boost, self.skew, is_corrected, self.diverged, self._always_boosts
-        )
+    def state(self) -> State:
+        """Returns what the method needs of it."""
+        return State(self.factors, self._boost, self.diverged, self._always_boosts)
 
     def before_round(self, anchor: Tensor) -> None:
         """Keeps the sample from which the run starts, unless it has one."""

@@ -29,7 +29,7 @@ def coefficients_of(worker: Worker, round: int) -> list[Coefficients] | None:
     """Returns each tensor's coefficients in a round; None if updates go as they are."""
     if not worker.shapes_updates:
         return None
-    return worker.method.coefficients(worker.monitor.state(worker.drift.has_begun), round)
+    return worker.method.coefficients(worker.monitor.state(), round)
 
 
 def take_lead(worker: Worker, applied: int, on_way: Sequence[Fragment]) -> None:
