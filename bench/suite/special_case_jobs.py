@@ -1,4 +1,4 @@
-"""Recipes that meet the method's special cases: other optimizers, experts, and non-IID data."""
+"""Recipes that meet the method's special cases: other optimizers, and non-IID data."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-import transformers as hf
-from fine_tuning_jobs import Recipe, Scores, adamw, banking, resnet, scratch, sft, trained
+from fine_tuning_jobs import Recipe, Scores, banking, resnet, scratch, trained
 from non_iid_jobs import by_class, by_dirichlet
 from torch import Tensor, nn
 from torch.nn.functional import logsigmoid
@@ -19,27 +18,13 @@ from torch.nn.functional import logsigmoid
 def prodigy(model: nn.Module) -> torch.optim.Optimizer:
     from prodigyopt import Prodigy
 
-    return Prodigy(trained(model), safeguard_warmup=True, use_bias_correction=True)
+    return Prodigy(trained(model))
 
 
 def lion(model: nn.Module) -> torch.optim.Optimizer:
     from lion_pytorch import Lion
 
     return Lion(trained(model), 3e-4, weight_decay=0.03)
-
-
-def experts(text: Path) -> Recipe:
-    """A small Mixtral learns Shakespeare's letters."""
-    config = hf.MixtralConfig(
-        vocab_size=65,
-        hidden_size=64,
-        intermediate_size=64,
-        num_hidden_layers=2,
-        num_attention_heads=2,
-        num_key_value_heads=2,
-        num_local_experts=4,
-    )
-    return replace(scratch(text, adamw(3e-3)), model=partial(hf.MixtralForCausalLM, config))
 
 
 def word2vec(text: Path, held_out: int = 20_000, negatives: int = 5) -> Recipe:
@@ -76,11 +61,9 @@ def word2vec(text: Path, held_out: int = 20_000, negatives: int = 5) -> Recipe:
 def special_recipes(text: Path, cifar: Path) -> dict[str, Callable[[], Recipe]]:
     """Returns what makes each recipe, by name."""
     return {
-        "prodigy": lambda: replace(sft(text, 1.0, 8), optimizer=prodigy, epochs=2),
-        "experts": partial(experts, text),
+        "prodigy": partial(scratch, text, prodigy),
         "word2vec": partial(word2vec, text),
         "banking/class": lambda: replace(banking(text), epochs=1, shards=by_class),
-        "banking/dirichlet": lambda: replace(banking(text), epochs=1, shards=by_dirichlet),
         "lion/class": lambda: replace(banking(text), epochs=1, optimizer=lion, shards=by_class),
         "resnet/class": lambda: replace(resnet(cifar), shards=by_class),
         "resnet/dirichlet": lambda: replace(resnet(cifar), shards=by_dirichlet),

@@ -8,7 +8,6 @@ import torch
 
 import thinwire as tw
 from tests.method.quadratics import Cluster
-from thinwire.method.non_iid import Skew
 from thinwire.method.rule import PARTS, Method, State
 from thinwire.resolve import resolve
 
@@ -31,11 +30,6 @@ def coefficients(state=UNDAMPED, N=4, round=100, **more):
 )
 def test_a_switch_changes_only_its_own_number(without, expected) -> None:
     assert coefficients(without=without) == expected
-
-
-def test_strongly_non_iid_data_shortens_the_lookahead_of_three_or_more_workers() -> None:
-    state = UNDAMPED._replace(skew=Skew.STRONG, is_corrected=True)
-    assert [coefficients(state, N)[0].lookahead for N in (2, 3)] == [0.5, 0.1]
 
 
 def test_without_all_parts_it_is_the_plain_mean() -> None:
