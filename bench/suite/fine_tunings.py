@@ -101,6 +101,8 @@ def train(recipe: Recipe, seed: int, N: int, budget: float, **method: Any) -> di
         pairs = zip(params[0], trained(first), strict=True)
         moved = sum((p - start).square().sum() for p, start in pairs).sqrt()
         scores = recipe.score(models[0].eval()) | {"moved": moved}
+    if N > 1:
+        scores["bytes"] = optimizers[0].stats.link
     return {name: float(f"{score:.5g}") for name, score in scores.items()}
 
 

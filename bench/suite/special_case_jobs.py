@@ -62,6 +62,7 @@ def special_recipes(text: Path, cifar: Path) -> dict[str, Callable[[], Recipe]]:
     """Returns what makes each recipe, by name."""
     return {
         "prodigy": partial(scratch, text, prodigy),
+        "prodigy/sft": lambda: replace(sft(text, 1.0), optimizer=prodigy, epochs=2),
         "word2vec": partial(word2vec, text),
         "banking/class": lambda: replace(banking(text), epochs=1, shards=by_class),
         "lion/class": lambda: replace(banking(text), epochs=1, optimizer=lion, shards=by_class),

@@ -187,19 +187,17 @@ def test_one_segment_needs_more_evidence_than_whole_updates(cosine, is_whole, fo
 
 
 @pytest.mark.parametrize(
-    ("percents", "is_like_adam", "skew"),
+    ("percents", "skew"),
     [
-        ((10,), True, Skew.STRONG),
-        ((20, 25), True, Skew.STRONG),
-        ((20, 35), True, Skew.MILD),
-        ((5,), False, Skew.STRONG),
-        ((10, 20), False, Skew.MILD),
+        ((10,), Skew.STRONG),
+        ((20, 25), Skew.STRONG),
+        ((20, 35), Skew.MILD),
     ],
 )
-def test_only_a_clear_conflict_is_judged_by_one_comparison(percents, is_like_adam, skew) -> None:
+def test_only_a_clear_conflict_is_judged_by_one_comparison(percents, skew) -> None:
     state, verdicts = Comparison(), []
     for percent in percents:
-        verdict, state = replace(state, agreement=Agreement(percent, 100)).concluded(is_like_adam)
+        verdict, state = replace(state, agreement=Agreement(percent, 100)).concluded()
         verdicts.append(verdict)
     assert verdicts == [Skew.NONE] * (len(percents) - 1) + [skew]
 

@@ -32,6 +32,8 @@ from torch import Tensor
 KEPT = 0.99
 RATE = 0.25
 """A sparse message of gradients is noisy, so it takes several rounds to move a shift far."""
+HIDDEN_RATE = 0.06
+OTHER_RATE = 0.21
 LASTS = 0.998
 MILD = 0.07
 """The factor on the rates if the data differ only mildly. Shifts also add up the noise of the
@@ -42,18 +44,16 @@ MOMENTUM = 6
 """A shift needs about so many steps to show in an update, so shorter rounds get a lower rate."""
 
 
-def rates_for(hidden: Sequence[bool], is_adaptive: bool, is_mild: bool) -> list[float]:
+def rates_for(hidden: Sequence[bool], is_mild: bool) -> list[float]:
     """Returns each tensor's rate in the rule by updates, for four workers and `MOMENTUM` steps.
 
     Args:
-        hidden: whether each tensor is a hidden matrix. That has the larger outer step size, and so
+        hidden: whether each tensor is a hidden matrix. That is orthogonalized, and so
             answers a shift more strongly.
-        is_adaptive: whether the inner optimizer normalizes its steps, as Adam does.
         is_mild: whether the workers' updates largely agree.
     """
-    of_hidden, of_others = (0.06, 0.21) if is_adaptive else (0.015, 0.085)
     factor = MILD if is_mild else 1.0
-    return [factor * (of_hidden if is_hidden else of_others) for is_hidden in hidden]
+    return [factor * (HIDDEN_RATE if is_hidden else OTHER_RATE) for is_hidden in hidden]
 
 
 def corrected(grad: Tensor, shift: Tensor, scale: Tensor | None) -> Tensor:

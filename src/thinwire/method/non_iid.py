@@ -51,8 +51,6 @@ correction have up to 0.25, and those that it would make worse have 0.3 to 0.7."
 CLEAR_CONFLICT = 0.15
 """The same for the first comparison that finds a difference. An optimizer's first steps blur the
 gap, so above this a second comparison follows at once, and decides."""
-UNLIKE_ADAM = 0.5
-"""The factor on both with SGD or Lion, whose updates agree less on the same data than Adam's."""
 
 
 class Skew(Enum):
@@ -104,7 +102,7 @@ class Comparison:
         >>> signs, state = np.array([[1] * 64, [-1] * 64], np.int8), Comparison()
         >>> [(state := state.after(signs, 16, np.ones(64, int))).found for _ in range(3)]
         [False, False, True]
-        >>> state.concluded(is_like_adam=True)[0]
+        >>> state.concluded()[0]
         <Skew.STRONG: 'strong'>
     """
 
@@ -148,16 +146,13 @@ class Comparison:
             return Comparison(REST, found=found, is_repeat=self.is_repeat, agreement=agreement)
         return replace(self, phase=(self.phase + 1) % len(STEPS), steps=0, first=first)
 
-    def concluded(self, is_like_adam: bool) -> tuple[Skew, Comparison]:
+    def concluded(self) -> tuple[Skew, Comparison]:
         """Returns the verdict and the next comparison, once some worker has found a difference.
 
         Its `agreement` must be that of the whole updates.
-
-        Args:
-            is_like_adam: whether the inner optimizer normalizes its steps, but not to signs.
         """
         least = CONFLICT if self.is_repeat else CLEAR_CONFLICT
-        if not self.agreement.exceeds(least if is_like_adam else UNLIKE_ADAM * least):
+        if not self.agreement.exceeds(least):
             return Skew.STRONG, Comparison()
         if self.is_repeat:
             return Skew.MILD, Comparison()

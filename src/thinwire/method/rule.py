@@ -39,7 +39,6 @@ Part = Literal[
     "sgd_step_size",
     "plain_mean",
     "mild_skew",
-    "sgd_correction",
     "sign_correction",
 ]
 PARTS: tuple[Part, ...] = get_args(Part)
@@ -151,8 +150,7 @@ class Method:
         if not self._has("mild_skew"):
             return Verdict(Skew.STRONG, Comparison())
         signs = self.takes_signs and self._has("sign_correction")
-        adaptive = self.is_adaptive or not self._has("sgd_correction")
-        skew, following = comparison.concluded(adaptive and not signs)
+        skew, following = comparison.concluded()
         if skew is Skew.STRONG and signs and self.N > 2:
             # Where a gradient is small, any error of its shift becomes a full step. Only those of
             # two workers are opposite, and cancel.
@@ -161,8 +159,7 @@ class Method:
 
     def correction_rates(self, skew: Skew) -> list[float]:
         """Returns the rate at which each tensor's shift follows the updates."""
-        adaptive = self.is_adaptive or not self._has("sgd_correction")
-        return drift_correction.rates_for(self.hidden, adaptive, skew is Skew.MILD)
+        return drift_correction.rates_for(self.hidden, skew is Skew.MILD)
 
     def _for_workers(self, state: State, round: int, turn: int = step_size.WARM_UP) -> PerTensor:
         if self._falls_back(state, round) or not self._has("step_size"):
