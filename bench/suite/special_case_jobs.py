@@ -9,7 +9,7 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from fine_tuning_jobs import Recipe, Scores, banking, resnet, scratch, trained
+from fine_tuning_jobs import Recipe, Scores, banking, resnet, scratch, sft, trained
 from non_iid_jobs import by_class, by_dirichlet
 from torch import Tensor, nn
 from torch.nn.functional import logsigmoid
