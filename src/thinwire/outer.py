@@ -138,8 +138,8 @@ class Evened(Outer):
     Args:
         plain: patterns of further names that are not evened out, such as ("*head*",). `LocalSGD`
             adds the embeddings of a module; of bare parameters it cannot know them.
-        without: the parts to switch off, for an ablation: "step_size", "missing_steps", "damping",
-            "orthogonalization", "lookahead", "drift_correction" or "sparse_momentum".
+        without: the parts to switch off, for an ablation, such as ("lookahead", "damping");
+            docs/algorithms.md lists them.
 
     Example:
         >>> Evened().gains(N=16, adaptive=True, turn=100)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import logging
-from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -12,7 +11,7 @@ import torch
 
 import thinwire as tw
 from tests.optimizers import Signs, classifier, noise
-from thinwire.method.non_iid import FIRST, REST, Agreement, Comparison, Skew
+from thinwire.method.non_iid import FIRST, REST, Comparison, Skew
 from thinwire.replica.probe import probe
 
 
@@ -68,11 +67,6 @@ class Pair:
     @property
     def sent(self):
         return self.workers[0].stats.link
-
-
-def mildly_skewed(gathers) -> Pair:
-    """Six workers that learn slowly, so that the boost acts."""
-    return Pair(22, 6, lr=0.001, **{"exchange": tw.Gather()} if gathers else {})
 
 
 def never_compares(monkeypatch) -> None:
@@ -152,14 +146,13 @@ def test_noise_does_not_last_however_few_the_entries() -> None:
         state = Comparison()
         for _ in range(3):
             signs = draws.integers(-1, 2, (2, entries), dtype=np.int8)
-            state = state.after(signs, 16, np.ones(entries, int))
+            state = state.after(signs, 16)
         assert (state.phase, state.found) == (REST, False)
 
 
 def test_the_comparison_begins_anew_when_a_worker_comes() -> None:
     two, three = np.ones((2, 9), np.int8), np.ones((3, 9), np.int8)
-    ones = np.ones(9, int)
-    state = Comparison().after(two, 16, ones).after(None, 16, ones).after(three, 16, ones)
+    state = Comparison().after(two, 16).after(None, 16).after(three, 16)
     assert (state.phase, state.steps, state.first.size) == (FIRST, 0, 0)
 
 
@@ -180,49 +173,9 @@ def test_a_worker_that_was_away_gets_the_comparison_and_the_verdict() -> None:
 def test_one_segment_needs_more_evidence_than_whole_updates(cosine, is_whole, found) -> None:
     first = np.array([[1] * 4000, [-1] * 4000], np.int8)
     second = first * np.where(np.arange(4000) < 2000 * (1 + cosine), 1, -1).astype(np.int8)
-    ones = np.ones(4000, int)
-    state = Comparison().after(first, 16, ones).after(None, 16, ones)
-    state = state.after(second, 16, ones, is_whole)
+    state = Comparison().after(first, 16).after(None, 16)
+    state = state.after(second, 16, is_whole)
     assert state.found == found
-
-
-@pytest.mark.parametrize(
-    ("percents", "skew"),
-    [
-        ((10,), Skew.STRONG),
-        ((20, 25), Skew.STRONG),
-        ((20, 35), Skew.MILD),
-    ],
-)
-def test_only_a_clear_conflict_is_judged_by_one_comparison(percents, skew) -> None:
-    state, verdicts = Comparison(), []
-    for percent in percents:
-        verdict, state = replace(state, agreement=Agreement(percent, 100)).concluded()
-        verdicts.append(verdict)
-    assert verdicts == [Skew.NONE] * (len(percents) - 1) + [skew]
-
-
-def test_the_agreements_of_segments_add_up_to_that_of_the_whole() -> None:
-    first, second = np.random.default_rng(0).integers(-3, 4, (2, 5, 60), dtype=np.int8)
-    weights = np.repeat([1, 1000], 30)
-    segments = [slice(0, 25), slice(25, 60)]
-    each = [Agreement.of(first[:, s], second[:, s], weights[s]) for s in segments]
-    assert tuple(np.sum(each, 0)) == Agreement.of(first, second, weights)
-    equal = Agreement.of(first[[0] * 5], first[[0] * 5], weights)
-    assert equal.shared == equal.own
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("gathers", [True, False])
-def test_a_mild_skew_costs_no_loss_and_no_second_update(gathers, monkeypatch, caplog) -> None:
-    with caplog.at_level(logging.INFO, "thinwire"):
-        compared = mildly_skewed(gathers).train(160)
-    assert compared.skews == {Skew.MILD}
-    assert caplog.text.count("data differs mildly") == 1
-    assert compared.corrects == [gathers] * 6
-    assert not compared.workers[0].worker.sends_gradients
-    never_compares(monkeypatch)
-    assert compared.loss() <= mildly_skewed(gathers).train(160).loss()
 
 
 @pytest.mark.slow
@@ -231,18 +184,6 @@ def test_a_second_update_lowers_the_loss_at_a_low_learning_rate(monkeypatch) -> 
     assert corrected.workers[0].worker.sends_gradients
     never_compares(monkeypatch)
     assert corrected.loss() < 0.8 * Pair(N=6, lr=0.001).train(160).loss()
-
-
-@pytest.mark.in_ci("True-93", "False-40")
-@pytest.mark.slow
-@pytest.mark.parametrize("stop", [40, 61, 93])
-@pytest.mark.parametrize("gathers", [True, False])
-def test_a_resume_is_bit_identical_while_the_comparison_is_repeated(gathers, stop) -> None:
-    first = mildly_skewed(gathers).train(stop)
-    second = mildly_skewed(gathers).load(first)
-    for each in (first, second):
-        assert each.train(112 - stop).skews == {Skew.MILD}
-    assert torch.equal(first.workers[0].worker.anchor, second.workers[-1].worker.anchor)
 
 
 @pytest.mark.slow
@@ -272,9 +213,11 @@ def test_only_steps_by_signs_are_taken_for_such(kind) -> None:
 
 @pytest.mark.slow
 def test_a_worker_that_has_lost_its_comparison_comes_to_the_verdict_of_all() -> None:
-    workers = mildly_skewed(gathers=False).train(64)
-    monitor = workers.workers[2].worker.monitor
-    assert monitor.comparison.is_repeat
-    monitor.comparison = Comparison()
-    assert len(workers.train(32).skews) == 1
-    assert Skew.NONE not in workers.skews
+    workers = Pair(N=6).train(24)
+    workers.workers[2].worker.monitor.comparison = Comparison()
+    assert workers.train(32).skews == {Skew.STRONG}
+
+
+def test_a_stored_comparison_with_further_keys_opens() -> None:
+    stored = Comparison(REST, 5).to_json() | {"is_repeat": True, "agreement": [1, 4]}
+    assert Comparison.from_json(stored).steps == 5

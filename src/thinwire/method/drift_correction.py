@@ -15,7 +15,7 @@ The first rule sends no byte, and so works over a bucket. It acts only once comp
 update through, which is too slow for many workers. The second sends a second update to all other
 workers. A process group takes it if it does not gather.
 
-Neither begins before non_iid.py has found that the data differ. If the skew is mild, the
+Neither begins before non_iid.py has found that the data differ. With Lion, the
 first rule gets a low rate, and the second does not begin.
 
 Source: SCAFFOLD (arXiv 1910.06378). Differs: the shifts move by compressed differences, and fade.
@@ -36,8 +36,7 @@ HIDDEN_RATE = 0.06
 OTHER_RATE = 0.21
 LASTS = 0.998
 MILD = 0.07
-"""The factor on the rates if the data differ only mildly. Shifts also add up the noise of the
-updates, and at the full rate that costs such a run more than its drift does."""
+"""The factor on the rates for an optimizer that takes signs, and so magnifies a shift's noise."""
 NORM_RATE = 0.01
 """The rate at which the average norms follow those of each round."""
 MOMENTUM = 6
@@ -50,7 +49,7 @@ def rates_for(hidden: Sequence[bool], is_mild: bool) -> list[float]:
     Args:
         hidden: whether each tensor is a hidden matrix. That is orthogonalized, and so
             answers a shift more strongly.
-        is_mild: whether the workers' updates largely agree.
+        is_mild: whether the correction is to be slight.
     """
     factor = MILD if is_mild else 1.0
     return [factor * (HIDDEN_RATE if is_hidden else OTHER_RATE) for is_hidden in hidden]

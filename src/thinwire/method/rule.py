@@ -23,7 +23,7 @@ import numpy as np
 from thinwire.method import drift_correction, lookahead, step_size
 from thinwire.method.damping import Damping
 from thinwire.method.missing_steps import Boost, limit_for, limit_of_earlier_releases
-from thinwire.method.non_iid import Comparison, Skew
+from thinwire.method.non_iid import Skew
 from thinwire.method.sample import PerTensor, Sample, Values
 from thinwire.method.update import Coefficients
 
@@ -38,7 +38,6 @@ Part = Literal[
     "step_size_cap",
     "sgd_step_size",
     "plain_mean",
-    "mild_skew",
     "sign_correction",
 ]
 PARTS: tuple[Part, ...] = get_args(Part)
@@ -59,14 +58,6 @@ class State(NamedTuple):
     boost: Boost | None = None
     diverged: int | None = None
     always_boosts: bool = False
-
-
-class Verdict(NamedTuple):
-    """The skew to correct for, the next comparison, and whether the true skew is stronger."""
-
-    skew: Skew
-    comparison: Comparison
-    is_limited: bool = False
 
 
 @dataclass(frozen=True)
@@ -145,17 +136,13 @@ class Method:
         fell = max(1.0, before.factor / boost.factor)
         return replace(new, factors=(new.factors * fell).clip(max=1)), boost
 
-    def verdict(self, comparison: Comparison) -> Verdict:
-        """Returns what follows from a comparison that has found the workers' data to differ."""
-        if not self._has("mild_skew"):
-            return Verdict(Skew.STRONG, Comparison())
-        signs = self.takes_signs and self._has("sign_correction")
-        skew, following = comparison.concluded()
-        if skew is Skew.STRONG and signs and self.N > 2:
-            # Where a gradient is small, any error of its shift becomes a full step. Only those of
-            # two workers are opposite, and cancel.
-            return Verdict(Skew.MILD, following, is_limited=True)
-        return Verdict(skew, following)
+    @property
+    def skew(self) -> Skew:
+        """What to correct for, once the workers' data are known to differ."""
+        # Where a gradient is small, Lion turns any error of its shift into a full step. Only those
+        # of two workers are opposite, and cancel.
+        is_limited = self.takes_signs and self.N > 2 and self._has("sign_correction")
+        return Skew.MILD if is_limited else Skew.STRONG
 
     def correction_rates(self, skew: Skew) -> list[float]:
         """Returns the rate at which each tensor's shift follows the updates."""
@@ -164,9 +151,9 @@ class Method:
     def _for_workers(self, state: State, round: int, turn: int = step_size.WARM_UP) -> PerTensor:
         if self._falls_back(state, round) or not self._has("step_size"):
             return np.ones(len(self.hidden))
-        if not self._has("step_size_cap"):
-            return np.full(len(self.hidden), step_size.warmed_up(self.N**0.5, turn))
         adaptive = self.is_adaptive or not self._has("sgd_step_size")
+        if adaptive and not self._has("step_size_cap"):
+            return np.full(len(self.hidden), step_size.warmed_up(self.N**0.5, turn))
         return np.where(self.hidden, *self.gains(self.N, adaptive, turn))
 
     def _for_missing_steps(self, state: State, round: int) -> float:

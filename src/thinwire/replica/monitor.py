@@ -27,7 +27,7 @@ from thinwire.exchange.all_gather import all_gather
 from thinwire.method.damping import Damping
 from thinwire.method.divergence import EVERY, Trend
 from thinwire.method.missing_steps import Boost
-from thinwire.method.non_iid import Comparison, Signs, Skew, weights_of
+from thinwire.method.non_iid import Comparison, Signs, Skew
 from thinwire.method.rule import Method, State
 from thinwire.method.sample import PerTensor, Sample, Values
 from thinwire.outer import Adopt, Average, Evened
@@ -94,7 +94,7 @@ class Monitor:
 
     def compare(self, signs: Signs | None, steps: int, is_whole: bool) -> None:
         """Continues the `comparison` with a round's updates."""
-        self.comparison = self.comparison.after(signs, steps, weights_of(self._sample), is_whole)
+        self.comparison = self.comparison.after(signs, steps, is_whole)
 
     def set_skew(self, skew: Skew) -> None:
         """Sets the `skew`, and begins any further comparison anew."""
@@ -105,7 +105,7 @@ class Monitor:
         """Returns what it knows of the workers' data, as plain data; nothing before it compares."""
         if self.skew is not Skew.NONE:
             return {"data_differs": True, "skew": self.skew.value}
-        began = self.comparison.phase or self.comparison.steps or self.comparison.is_repeat
+        began = self.comparison.phase or self.comparison.steps
         return {"comparison": self.comparison.to_json()} if began else {}
 
     def _take_data(self, saved: Mapping[str, Any]) -> None:

@@ -31,7 +31,6 @@ from thinwire.exchange.consensus import (
     digests,
 )
 from thinwire.kernels import usable
-from thinwire.method.non_iid import Agreement, Comparison
 from thinwire.replica.membership import RankInGroup
 from thinwire.replica.parameters import Part
 from thinwire.replica.site import Named, all_in_site, fail_together
@@ -228,10 +227,6 @@ def follow_changes(
     numbers = [t for t, (_, p) in enumerate(old) if id(p) in large]
     verdict = yield from worker.fail_together(_compare_changes(worker, change, numbers))
     if verdict.get("unlike"):
-        # A worker without a segment has compared nothing, and must come to the same verdict.
-        worker.monitor.comparison = Comparison(
-            is_repeat=verdict["is_repeat"], agreement=Agreement(*verdict["agreement"])
-        )
         conclude_comparison(worker, worker.round)
         if verdict["unchanged"]:
             return False, set()  # The monitor keeps what it knows of the anchor's moves.
@@ -266,8 +261,6 @@ def _compare_changes(worker: Worker, change: Change, large: list[int]) -> CommCo
     own |= {"large": large} if large else {}
     own |= {"unlike": True} if worker.announces_unlike_data else {}
     own |= {"unchanged": worker.change is None and not large}
-    comparison = worker.monitor.comparison
-    own |= {"agreement": list(comparison.agreement), "is_repeat": comparison.is_repeat}
     verdict = yield from decide(own, compare_changes, at, N, HELLO_BOUND)
     if verdict["error"] is not None:
         raise ConfigError(verdict["error"])

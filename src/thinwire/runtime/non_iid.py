@@ -2,9 +2,8 @@
 
 It compares the updates that it has received. If each worker has received all, they all come to the
 same verdict, and correct their gradients by these updates. Else a worker knows only a segment, and
-tells the others what it has found in its next round; if the skew is strong, they then send their
-gradients. With a bound, or among many workers that come and go, the log only says what they have
-found.
+tells the others what it has found in its next round; they then send their gradients.
+With a bound, or among many workers that come and go, the log only says what they have found.
 """
 
 from __future__ import annotations
@@ -68,30 +67,20 @@ def follow_updates(
 
 
 def conclude_comparison(worker: Worker, round: int) -> None:
-    """Acts on a difference that some worker has found; all call it with the same comparison."""
-    monitor = worker.monitor
-    verdict = worker.method.verdict(monitor.comparison)
-    monitor.set_skew(verdict.skew)
-    monitor.comparison = verdict.comparison
-    if verdict.is_limited:
+    """Acts on a difference that some worker has found; all workers call it."""
+    worker.monitor.set_skew(worker.method.skew)
+    if worker.monitor.skew is Skew.MILD:
         _warn_of_unlike_data(worker, round, f"fully with {type(worker.inner).__name__}")
         return
-    if monitor.skew is Skew.STRONG and not worker.gathers:
+    if not worker.gathers:
         worker.drift.begin()
-    if monitor.skew is not Skew.NONE and worker.members.is_first:
-        LOG.info("round %d: the workers' data differs%s", round, _consequence(worker))
-
-
-def _consequence(worker: Worker) -> str:
-    """Returns the rest of the sentence that tells of the skew."""
-    if worker.monitor.skew is Skew.MILD:
-        action = "each corrects its gradients slightly" if worker.gathers else "none is corrected"
-        return f" mildly: their updates largely agree, so {action}"
-    traffic = "" if worker.gathers else ", and sends a second update to all others"
-    return (
-        f", so from now on each corrects its gradients{traffic}. The loss may still stay behind "
-        "that of mixed data: if you can, shuffle the data across workers, or lower H"
-    )
+    if worker.members.is_first:
+        LOG.info(
+            "round %d: the workers' data differs, so from now on each corrects its gradients%s. "
+            "The loss may still stay behind that of mixed data: if you can, shuffle the data "
+            "across workers, or lower H",
+            round, "" if worker.gathers else ", and sends a second update to all others",
+        )  # fmt: skip
 
 
 def _warn_of_unlike_data(worker: Worker, round: int, limit: str) -> None:

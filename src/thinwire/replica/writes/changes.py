@@ -248,9 +248,7 @@ def compare_changes(infos: list[Info]) -> Info:
     large = sorted({t for info in infos for t in info.get("large", ())})
     more: Info = {"large": large} if large else {}
     if any(info.get("unlike") for info in infos):
-        segments = [info.get("agreement", (0, 0)) for info in infos]
-        more |= {"unlike": True, "agreement": [sum(each) for each in zip(*segments, strict=True)]}
-        more |= {"is_repeat": any(info.get("is_repeat") for info in infos)}
+        more |= {"unlike": True}
         more |= {"unchanged": all(info.get("unchanged") for info in infos)}
     if error is not None and same_tensors and all(info.get("lenient") for info in infos):
         return {"error": None, "apart": False, "differ": True, **more}
