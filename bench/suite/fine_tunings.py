@@ -3,7 +3,7 @@
     python bench/suite/fine_tunings.py --text FOLDER --cifar FOLDER --seeds 0 1 2
     python bench/suite/fine_tunings.py --text FOLDER --jobs dpo --without orthogonalization
 
-A seed takes about 40 minutes of one core. The models come from Hugging Face's hub. Results go
+A seed takes about an hour of one core. The models come from Hugging Face's hub. Results go
 to bench/results/fine_tunings.json, and fine_tunings.md is generated from them. Runs that are stored
 already are left out.
 """
@@ -29,7 +29,7 @@ import stored
 from budgets import chosen
 from budgets_page import CODING
 from fine_tuning_jobs import Recipe, recipes, trained
-from fine_tunings_page import BUDGETS, JOBS, MACHINES, ON_CPUS, page
+from fine_tunings_page import BUDGETS, JOBS, MACHINES, ON_CPUS, SPECIAL_CASES, page
 from heuristics import logged_warnings
 from special_case_jobs import special_recipes
 
@@ -101,8 +101,6 @@ def train(recipe: Recipe, seed: int, N: int, budget: float, **method: Any) -> di
         pairs = zip(params[0], trained(first), strict=True)
         moved = sum((p - start).square().sum() for p, start in pairs).sqrt()
         scores = recipe.score(models[0].eval()) | {"moved": moved}
-    if N > 1:
-        scores["bytes"] = optimizers[0].stats.link
     return {name: float(f"{score:.5g}") for name, score in scores.items()}
 
 
@@ -122,6 +120,9 @@ def runs_of(asked: argparse.Namespace, seed: int) -> Iterator[Run]:
         yield Run(job, 1, 0.0, "", seed)
         for N, budget in product(asked.machines, asked.budgets):
             yield Run(job, N, budget, without, seed)
+    for case in SPECIAL_CASES if asked.special_cases else ():
+        for part in ("", case.part):
+            yield Run(case.job, case.machines, case.budget, part, seed)
 
 
 def measure(key: Run, recipe: Recipe, out: Path) -> None:
@@ -140,8 +141,9 @@ def main() -> None:
     p.add_argument("--cifar", type=Path, default=Path("cifar10"), help="see recipes/cifar10")
     p.add_argument("--jobs", nargs="*", choices=JOBS, default=JOBS)
     p.add_argument("--machines", nargs="+", type=int, choices=MACHINES, default=MACHINES)
-    p.add_argument("--budgets", nargs="+", type=float, default=BUDGETS)
+    p.add_argument("--budgets", nargs="+", type=float, default=(*BUDGETS, ON_CPUS))
     p.add_argument("--without", nargs="+", choices=PARTS, default=(), help="for an ablation")
+    p.add_argument("--special-cases", action="store_true", help="needs prodigyopt, lion-pytorch")
     asked = run.begin_measuring(p)
     # Else transformers takes bench/kernels.py for the library of that name.
     sys.path[:] = [folder for folder in sys.path if Path(folder) != Path(__file__).parent.parent]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from statistics import fmean
+from typing import NamedTuple
 
 import stored
 
@@ -31,6 +32,40 @@ SCORES = {
 Rows = Sequence[stored.Row]
 
 
+class SpecialCase(NamedTuple):
+    """A part of the method, and a run that meets it."""
+
+    part: str
+    job: str
+    machines: int
+    budget: float
+    title: str
+
+
+SPECIAL_CASES = (
+    SpecialCase("step_size", "scratch", 4, 0.1, "a GPT from scratch, AdamW"),
+    SpecialCase("step_size_cap", "scratch", 8, 1.0, "a GPT from scratch, AdamW"),
+    SpecialCase("sgd_step_size", "resnet", 4, 1.0, "the ResNet"),
+    SpecialCase("plain_mean", "prodigy/sft", 2, 1.0, "all weights of Pythia-14m, Prodigy"),
+    SpecialCase("plain_mean", "prodigy", 2, 1.0, "a GPT from scratch, Prodigy"),
+    SpecialCase("sparse_momentum", "word2vec", 4, 1.0, "word2vec on WikiText-2, `SparseAdam`"),
+    SpecialCase("sign_correction", "lion/class", 4, 1.0, "Banking77 dealt by class, Lion"),
+    SpecialCase("drift_correction", "resnet/class", 8, 0.1, "the ResNet, dealt by class"),
+    SpecialCase("drift_correction", "banking/class", 8, 0.1, "Banking77 dealt by class"),
+)
+
+
+def _special_line(case: SpecialCase, rows: Rows) -> list[str]:
+    own = stored.find(rows, job=case.job, machines=case.machines, budget=case.budget)
+    off = stored.find(own, without=case.part)
+    on = [row for row in stored.find(own, without="") if stored.find(off, seed=row["seed"])]
+    cells = [f"`{case.part}`", case.title, f"{case.machines} at {case.budget:g}", f"{len(on)}"]
+    for score in SCORES:
+        both = (on, off) if on and score in on[0] else ()
+        cells.append("; ".join(f"{fmean(row[score] for row in each):.4g}" for each in both))
+    return cells
+
+
 def _compared(rows: Rows, alone: Rows, score: str) -> str:
     if score not in rows[0]:
         return ""
@@ -50,7 +85,9 @@ def _lines(title: str, rows: Rows) -> list[list[str]]:
     runs = {(row["without"], row["machines"], row["budget"]) for row in rows if row not in alone}
     for without, N, budget in sorted(runs):
         own = stored.find(rows, without=without, machines=N, budget=budget)
-        run = f"{N} at {budget:g}, without {without}" if without else f"{N} at {budget:g}"
+        run = f"{N} on CPUs" if budget == ON_CPUS else f"{N} at {budget:g}"
+        if without:
+            run += f", without `{without}`"
         lines.append(["", run, f"{len(own)}", *(_compared(own, alone, s) for s in SCORES)])
     return lines
 
@@ -72,8 +109,22 @@ def page(rows: Rows) -> list[str]:
         "- **The distance** is the norm of the trained weights' change. It includes what "
         "orthogonalization adds beside the optimizer's own direction.\n"
         "- **GRPO's loss** is 1 minus its mean reward.\n"
+        "- **On CPUs** means a fast link, and rounds that compute for as long as two steps, so "
+        "that H rises to 16.\n"
         "- **Jobs with a star** ran with seed 0 while the method was chosen.\n"
         f"- **Warnings** in these runs: {', '.join(warned) or 'none'}.",
+        "## Special cases",
+        "A rule for some optimizers, or for some numbers of workers, stays in the method only if "
+        "three seeds show its gain on [a real job](../suite/special_case_jobs.py). Each cell has "
+        "the mean with the part, and then "
+        "[without it](../../docs/algorithms.md#switch-a-part-off). `--special-cases` runs these.",
+        stored.table(
+            ["part", "job", "machines and budget", "seeds", *SCORES.values()],
+            [_special_line(case, rows) for case in SPECIAL_CASES],
+        ),
+        "With Adam's outer step size, SGD reaches a lower loss, as it would at a higher learning "
+        "rate. But it then moves further than the recipe asks, and forgets more. With eight "
+        "workers, the drift correction takes its second rule, which sends gradients.",
         "Banking77 is by Casanueva and others, GSM8K by Cobbe and others, WikiText-2 by Merity and "
         "others, and CIFAR-10 by Krizhevsky, Nair and Hinton. The preference pairs are "
         "model-written, from Sebastian Raschka's LLMs-from-scratch.",

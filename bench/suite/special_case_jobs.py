@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 import torch
 from fine_tuning_jobs import Recipe, Scores, banking, resnet, scratch, sft, trained
-from non_iid_jobs import by_class, by_dirichlet
+from non_iid_jobs import by_class
 from torch import Tensor, nn
 from torch.nn.functional import logsigmoid
 
@@ -67,5 +67,4 @@ def special_recipes(text: Path, cifar: Path) -> dict[str, Callable[[], Recipe]]:
         "banking/class": lambda: replace(banking(text), epochs=1, shards=by_class),
         "lion/class": lambda: replace(banking(text), epochs=1, optimizer=lion, shards=by_class),
         "resnet/class": lambda: replace(resnet(cifar), shards=by_class),
-        "resnet/dirichlet": lambda: replace(resnet(cifar), shards=by_dirichlet),
     }
