@@ -99,7 +99,7 @@ PRIVATE: dict[str, str] = {
     "machines.prefix": "script.joined.data.generators",
     "machines.rounds": "script.joined.state",
     "machines.script": "script.follower",
-    "machines.share": "script.joined.data.split",
+    "machines.share": "script.joined.data.shards",
     "machines.stand_in": "script.libraries.deepspeed.stand_in",
     "machines.trainers": "script.libraries.transformers",
     "machines.zero": "script.libraries.deepspeed.engine",

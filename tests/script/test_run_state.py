@@ -5,7 +5,7 @@ from dataclasses import fields
 
 from thinwire.algorithm.waits import Wait
 from thinwire.bucket.metadata import RoundMetadata, largest_times, read_metadata
-from thinwire.script.joined.data.split import StepRatioPlan
+from thinwire.script.joined.data.shards import StepRatioPlan
 from thinwire.script.joined.phases import Phase
 from thinwire.script.joined.run_state import MostAdvanced, RunState
 from thinwire_cli.join.heartbeat import Heartbeat

@@ -15,7 +15,7 @@ from tests.groups.ways import Job, Run
 from tests.script import speed_jobs as jobs
 from tests.script.join_jobs import BATCH, ROWS
 from thinwire.bucket.metadata import RoundMetadata
-from thinwire.script.joined.data.split import (
+from thinwire.script.joined.data.shards import (
     Shard,
     ShardingSampler,
     StepRatioPlan,

@@ -20,7 +20,7 @@ from thinwire.errors import ConfigError
 from thinwire.port.address import SCHEME
 from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.joined.data.loaders import MachineData, MachineShape
-from thinwire.script.joined.data.split import StepRatioPlan
+from thinwire.script.joined.data.shards import StepRatioPlan
 from thinwire.script.joined.environment import Environment, MachineId
 from thinwire.script.joined.phases import TRAFFIC, Phase, open_driver, own_training
 from thinwire.script.joined.protocol import JoinProtocol

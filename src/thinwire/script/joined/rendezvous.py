@@ -74,5 +74,5 @@ def exchange_shapes(
                 identity.machine, missing, START_TIMEOUT - waited,
             )  # fmt: skip
     return [
-        MachineShape(*map(int, data.split())) if _SHAPE.fullmatch(data) else own for data in stored
+        MachineShape(*map(int, data.shards())) if _SHAPE.fullmatch(data) else own for data in stored
     ]

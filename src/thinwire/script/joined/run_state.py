@@ -15,7 +15,7 @@ from thinwire.algorithm.waits import Wait
 from thinwire.base.schedules import Stages
 from thinwire.bucket.layout import RoundManifest
 from thinwire.bucket.metadata import RoundMetadata
-from thinwire.script.joined.data.split import StepRatioPlan
+from thinwire.script.joined.data.shards import StepRatioPlan
 from thinwire.script.joined.phases import Phase
 
 Metadata = Mapping[int, RoundMetadata]

@@ -1,6 +1,6 @@
 """Shards a script's data and manages its RNG state in join mode; docs/join.md has the rules.
 
-    split.py       which batches belong to which machine, and the sampler that yields them
+    shards.py      which batches belong to which machine, and the sampler that yields them
     generators.py  the global RNGs, whose state is either shared by all machines or per machine
     activity.py    whether the script is training or evaluating, and the RNG state for each
     roles.py       the heuristics that decide whether a loader feeds training, and their check

@@ -28,7 +28,7 @@ from thinwire.script.joined.data.content import Probe, differing_samples
 from thinwire.script.joined.data.loaders import DataPosition, MachineData
 from thinwire.script.joined.data.overlap import MAX_SKETCH_BITS, SKETCH_SAMPLES_PER_STEP, Overlap
 from thinwire.script.joined.data.roles import OWN_DATA_HINT, is_first_rank
-from thinwire.script.joined.data.split import Shard
+from thinwire.script.joined.data.shards import Shard
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.hooked import innermost
 

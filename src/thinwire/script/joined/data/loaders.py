@@ -25,7 +25,7 @@ from thinwire.script.joined.data.roles import (
     purpose_of_length,
     sampler_chain,
 )
-from thinwire.script.joined.data.split import (
+from thinwire.script.joined.data.shards import (
     Shard,
     StepRatioPlan,
     groups_fit,

@@ -32,8 +32,8 @@ from thinwire.script.joined.data.roles import (
     is_first_rank,
     stack_of_script,
 )
+from thinwire.script.joined.data.shards import Shard, ShardingSampler, shard_lengths
 from thinwire.script.joined.data.source import SAVED_HEAD_BATCHES, SourceReader
-from thinwire.script.joined.data.split import Shard, ShardingSampler, shard_lengths
 
 MAX_INTERLEAVED_BATCHES = 4
 """If other loaders yield more batches between two of this one's, the steps count as theirs."""

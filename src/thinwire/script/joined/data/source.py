@@ -11,7 +11,7 @@ from typing import Any
 from thinwire.internals.torch import cloned
 from thinwire.script.joined.data.content import digest_of
 from thinwire.script.joined.data.generators import HOST_RNGS, IsolatedRNGState, Seeds
-from thinwire.script.joined.data.split import rotated
+from thinwire.script.joined.data.shards import rotated
 
 SAVED_HEAD_BATCHES = 4
 """A saved pass stores this many of its first batches. The sampler's own state continues there."""

@@ -31,7 +31,7 @@ from thinwire.resolve import resolve
 from thinwire.runs.machine import processor
 from thinwire.script.joined.data.loaders import MachineShape
 from thinwire.script.joined.data.roles import is_first_rank
-from thinwire.script.joined.data.split import StepRatioPlan, groups_fit
+from thinwire.script.joined.data.shards import StepRatioPlan, groups_fit
 from thinwire.script.joined.speeds import probe
 from thinwire.script.joined.speeds.ratio import (
     EQUAL_IF_ESTIMATED,

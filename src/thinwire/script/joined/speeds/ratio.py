@@ -6,7 +6,7 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from thinwire.script.joined.data.split import groups_fit
+from thinwire.script.joined.data.shards import groups_fit
 
 MAX_SLOWDOWN = 16
 """A machine that is slower by a larger factor would make rounds too long for what it adds."""

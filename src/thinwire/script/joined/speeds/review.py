@@ -15,7 +15,7 @@ from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import StoreCoroutine
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.data.split import StepRatioPlan, group_size
+from thinwire.script.joined.data.shards import StepRatioPlan, group_size
 from thinwire.script.joined.speeds.first import cache_step_time, store_plans
 from thinwire.script.joined.speeds.ratio import (
     Workload,
