@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import deque
+from statistics import median_low
 from typing import NamedTuple
 
 from thinwire.algorithm.forecast import (
@@ -15,6 +17,7 @@ from thinwire.algorithm.forecast import (
 from thinwire.algorithm.pacing import Budget, Run
 from thinwire.algorithm.routes import Route
 from thinwire.base.log import LOG
+from thinwire.base.own_time import OWN_TIME
 from thinwire.base.schedules import Stages
 from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
@@ -26,6 +29,42 @@ TOLERANCE = 1.1
 FIRST_GAP = 4
 """The rounds until a forecast is checked; each later gap is twice as long. The first rounds also
 connect, load kernels and wait for machines that start later, so one alone says little."""
+MIN_TIMED_ROUNDS = 3
+"""So many rounds must have shown a cost of the host, since one alone may have had a checkpoint."""
+MAX_DELAY = 30.0
+"""Seconds for which a run with split steps holds back its forecast for those rounds."""
+KEPT_TIMES = 16
+
+
+class Baseline:
+    """What the script would need on this machine alone, without thinwire.
+
+    Attributes:
+        whole_seconds: of a step of the user's own command; 0 while that is being measured. With
+            None, one machine takes the steps of all, one after another.
+        paused: the seconds so far of evaluations and checkpoints, which no second machine shortens.
+    """
+
+    def __init__(self) -> None:
+        self.whole_seconds: float | None = None
+        self.paused = 0.0
+        self._own_times = deque([0.0], KEPT_TIMES)
+        self._own_total = OWN_TIME.seconds
+
+    def step_ends(self) -> None:
+        """Notes how long thinwire's hooks have taken since the last step."""
+        self._own_times.append(OWN_TIME.seconds - self._own_total)
+        self._own_total = OWN_TIME.seconds
+
+    def of_script(self, step_seconds: float) -> float:
+        """Returns the seconds of a step without thinwire's own work in it."""
+        return max(step_seconds - median_low(self._own_times), step_seconds / 2)
+
+    def alone_seconds(self, step_seconds: float, share: float) -> float:
+        """Returns those for a step of all machines, given this one's time and share; or 0."""
+        if self.whole_seconds is not None:
+            return self.whole_seconds
+        return self.of_script(step_seconds) / share if share else 0.0
 
 
 class Situation(NamedTuple):
@@ -51,9 +90,10 @@ class Forecaster:
     Args:
         route: how updates travel.
         rival: what the speed-up is over, in words.
+        baseline: this machine's.
     """
 
-    def __init__(self, route: Route, rival: str) -> None:
+    def __init__(self, route: Route, rival: str, baseline: Baseline | None = None) -> None:
         self._route = route
         self._rival = rival
         self._first: Situation | None = None
@@ -61,10 +101,39 @@ class Forecaster:
         self._has_warned = False
         self._next_round = 0
         self._gap = FIRST_GAP
+        self._baseline = baseline or Baseline()
+        # The last round, the step at which it was applied, and the seconds of training until then.
+        self._last: tuple[int, int, float] | None = None
+        self._host_costs: deque[float] = deque(maxlen=KEPT_TIMES)
+
+    def _time_round(self, now: Situation, seconds_so_far: float) -> None:
+        """Notes the seconds since the last round that steps, compression and the link leave open.
+
+        They are the host's: to apply the round, to serve the store, and to wait for other machines.
+        """
+        stage = now.stages.at(now.round)
+        position = now.run.position + stage.late
+        seconds = seconds_so_far - self._baseline.paused
+        if self._last is not None and self._last[0] == now.round - 1:
+            _, last_position, last_seconds = self._last
+            waits = now.budget.cost(now.round, stage.sparsity).waits(stage.late)
+            explained = position - last_position + now.budget.coding + waits
+            self._host_costs.append(seconds - last_seconds - explained * now.step_seconds)
+        self._last = (now.round, position, seconds)
+
+    def _with_host_cost(self, rest: Forecast, step_seconds: float) -> Forecast:
+        if len(self._host_costs) < MIN_TIMED_ROUNDS:
+            return rest
+        # It is negative where compression runs beside the steps, on a core of its own.
+        cost = rest.rounds * median_low(self._host_costs) / step_seconds
+        return rest._replace(coding=max(0.0, rest.coding + cost))
 
     def review(self, now: Situation, seconds_so_far: float) -> None:
         """Logs a forecast if there is none yet, or the last one was wrong."""
-        if now.round < self._next_round:
+        self._time_round(now, seconds_so_far)
+        is_split = self._baseline.whole_seconds is not None
+        is_early = len(self._host_costs) < MIN_TIMED_ROUNDS and seconds_so_far < MAX_DELAY
+        if now.round < self._next_round or (is_split and is_early):
             return
         # A later forecast covers the same steps, so the slow last round weighs the same in it.
         first = self._first or now
@@ -76,12 +145,14 @@ class Forecaster:
         rest = forecast(now.stages, first.round, now.budget, first.run)
         # The steps before the first round have waited for nothing.
         taken = first.run.position if first.round == 0 else 0
-        rest = rest._replace(steps=rest.steps + taken)
-        seconds = rest.time * now.step_seconds
-        if not rest.steps or (has_end and seconds < MIN_SECONDS):
+        rest = self._with_host_cost(rest._replace(steps=rest.steps + taken), now.step_seconds)
+        pauses = rest.steps * self._baseline.paused / max(1, now.run.position)
+        seconds = rest.time * now.step_seconds + pauses
+        earlier = seconds_so_far if is_split else 0.0
+        if not rest.steps or (has_end and earlier + seconds < MIN_SECONDS):
             return
         self._first = first
-        speedup = rest.steps * now.alone_seconds / seconds
+        speedup = (rest.steps * now.alone_seconds + pauses) / seconds
         if speedup < MIN_SPEEDUP and not self._has_warned:
             self._has_warned = True
             self._warn(speedup, rest, seconds)

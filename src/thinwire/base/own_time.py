@@ -1,0 +1,31 @@
+"""Adds up the time that thinwire's hooks take in a script's steps, for the forecast."""
+
+from __future__ import annotations
+
+from time import perf_counter
+
+
+class OwnTime:
+    """A stopwatch for `with` blocks, which may be nested. It adds no frame to their calls.
+
+    Attributes:
+        seconds: of all blocks that have ended.
+    """
+
+    def __init__(self) -> None:
+        self.seconds = 0.0
+        self._depth = 0
+        self._began = 0.0
+
+    def __enter__(self) -> None:
+        if not self._depth:
+            self._began = perf_counter()
+        self._depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._depth -= 1
+        if not self._depth:
+            self.seconds += perf_counter() - self._began
+
+
+OWN_TIME = OwnTime()
