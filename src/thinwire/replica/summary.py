@@ -198,6 +198,7 @@ class Summary:
     Attributes:
         stages: what `H="auto"` has chosen, if anything.
         what: what its last line says has ended.
+        speed_up: a sentence on what the run has gained; "" if that is not known.
         lost_after: the number of rounds after which the worker has last lost the others.
     """
 
@@ -206,6 +207,7 @@ class Summary:
         self._problem: str | None = None
         self.stages: Stages | None = None
         self.what = "training"
+        self.speed_up = ""
         self.lost_after: int | None = None
 
     def forget_start(self) -> None:
@@ -234,6 +236,8 @@ class Summary:
             ddp = 2 * (machines - 1) / machines * stats.fewer * stats.uplink
             saving = f". DDP among the machines would have sent {format_size(round(ddp))} each way"
             text = stats.traffic + saving * (ddp > 0 and not stats.unknown)
+        if self.speed_up and error is None:
+            text = f"{text}. {self.speed_up}"
         LOG.info("%s %s after %s", self.what, "ended" if error is None else "was cut short", text)
         if self.stages is not None:
             detail("to repeat this run bit for bit, give this as H: %s", self.stages.text)

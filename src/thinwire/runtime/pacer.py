@@ -33,7 +33,7 @@ from thinwire.exchange import Auto, Sharded
 from thinwire.replica.site import local
 from thinwire.replica.summary import expected_bytes
 from thinwire.replica.worker import Worker
-from thinwire.runtime.forecaster import Forecaster, Situation
+from thinwire.runtime.forecaster import Baseline, Forecaster, Situation
 
 CODING_ON_CPU = 6e-8
 CODING_ON_GPU = 5e-10
@@ -140,6 +140,7 @@ class Pacer:
         overlaps: False once the program is known to wait for late rounds by itself.
         speed: this worker's steps for each of the fastest, whose steps H counts.
         last_step: the run's position at which the program ends; 0 if that is not known.
+        baseline: what the forecast compares the run with.
     """
 
     def __init__(
@@ -148,6 +149,7 @@ class Pacer:
         self.overlaps = True
         self.speed = 1.0
         self.last_step = 0
+        self.baseline = Baseline()
         self._worker = worker
         self._now = now
         self._route_kind = route
@@ -305,9 +307,12 @@ class Pacer:
             far=int(getattr(worker.members.transport, "far", False)),
             position=position,
             minus_left=position - self.last_step if knows_end else UNKNOWN,
-            minus_alone=-int(step / share) if share else UNKNOWN,
+            minus_alone=self._minus_alone(step, share),
         )
         return list(times)
+
+    def _minus_alone(self, step: int, share: float) -> int:
+        return -round(1e6 * self.baseline.alone_seconds(step / 1e6, share)) or UNKNOWN
 
     # Choosing.
 
@@ -334,7 +339,7 @@ class Pacer:
         times = times._replace(coding=_microseconds(each * self._worker.spans.d))
         if times.step and self._largest_share is not None:
             # Joined machines have not compared their times yet; each takes its share in this time.
-            times = times._replace(minus_alone=-int(times.step / self._largest_share))
+            times = times._replace(minus_alone=self._minus_alone(times.step, self._largest_share))
         return list(times._replace(minus_left=0) if is_last else times)
 
     def take_probe(self, probed: Wait | None, noted: list[int]) -> None:
@@ -508,7 +513,7 @@ class Pacer:
         if self._forecaster is None:
             shares_machine = len(set(members.machines)) < len(members.machines)
             rival = "one worker alone" if shares_machine else "the fastest machine alone"
-            self._forecaster = Forecaster(self._route, rival)
+            self._forecaster = Forecaster(self._route, rival, self.baseline)
         run = self._run(times, times.position)
         now = Situation(stages, round, budget, run, times.step / 1e6, -times.minus_alone / 1e6)
         self._forecaster.review(now, self._now() - self._created)

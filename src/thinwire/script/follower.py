@@ -22,6 +22,7 @@ from torch.optim import Optimizer
 
 from thinwire.base.ending import forget_exit, has_failed
 from thinwire.base.heap import objects_of
+from thinwire.base.own_time import OWN_TIME
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.internals.python import when_main_thread_ends
@@ -146,7 +147,8 @@ class ScriptFollower:
             self._recover(optimizer)
         elif self._without_rounds.trains_alone(optimizer, self.rounds):
             self.world.trains_alone(optimizer)
-        self.step_begins(optimizer)
+        with OWN_TIME:
+            self.step_begins(optimizer)
 
     def _recover(self, optimizer: Optimizer) -> None:
         """Gives rounds to an optimizer whose steps no others count, against the first guess."""
@@ -299,8 +301,9 @@ class ScriptFollower:
             ConfigError: the script's optimizer steps copies of the weights.
         """
         self.passes += 1
-        self._backward_at = current_place()
-        self.world.backward_begins(losses)
+        with OWN_TIME:
+            self._backward_at = current_place()
+            self.world.backward_begins(losses)
         # Once rounds are running, search only if no step has followed the previous backward pass,
         # as happens when another model trains.
         if not all(rounds.is_stepping and rounds.inner in self._manual for rounds in self.rounds):

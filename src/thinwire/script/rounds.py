@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire.base.own_time import OWN_TIME
 from thinwire.base.warning import log_warning
 from thinwire.internals.torch import is_capturing, unseen_by_autograd
 from thinwire.replica.parameters import Part
@@ -22,6 +23,7 @@ from thinwire.script.site_steps import SiteSteps
 from thinwire.trainers.evaluation import Evaluation
 from thinwire.trainers.hooked import HookedRounds
 from thinwire.trainers.site_join import block_of
+from thinwire.trainers.stepping import StepCall
 
 
 class StateKeeper(ABC):
@@ -178,6 +180,10 @@ class ScriptRounds(HookedRounds):
 
     # Local steps.
 
+    def _optimizer_begins(self, call: StepCall | None, args: Any, kwargs: Any) -> Any:
+        with OWN_TIME:
+            return super()._optimizer_begins(call, args, kwargs)
+
     def _begin_step(self, call: str) -> None:
         self.state_keeper.step_begins()
         with self.state_keeper.trainable():
@@ -191,8 +197,10 @@ class ScriptRounds(HookedRounds):
     def _step_done(self) -> None:
         keeper = self.state_keeper
         self._idle_rounds = 0
-        self._count_step()
-        keeper.step_ends()
+        with OWN_TIME:
+            self._count_step()
+            keeper.step_ends()
+        self.runner.pacer.baseline.step_ends()
         if not keeper.run_has_ended:
             skipped = self.skips.stepped()
             if keeper.counts_skips:
