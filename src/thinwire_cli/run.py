@@ -114,6 +114,14 @@ def run(
             help="This is machine I, counted from 0, of N that join. By default Slurm's numbers.",
         ),
     ] = None,
+    batch: Annotated[
+        str | None,
+        typer.Option(
+            metavar="split|keep",
+            help="With split, joined machines take the script's own steps, and divide the samples "
+            "of each. With keep, the default, each takes whole batches of its shard of the data.",
+        ),
+    ] = None,
     own_data: Annotated[
         bool,
         typer.Option(
@@ -174,11 +182,13 @@ def run(
     if limit is not None:
         chosen["max_bandwidth"] = limit
     joining = None
-    if own_data or restart or (join, listen, machine, speed) != (None,) * 4:
+    if own_data or restart or (join, listen, machine, speed, batch) != (None,) * 5:
         from thinwire_cli.join.options import check, parse_join_options
 
         joining = parse_join_options(join, listen, machine, own_data, command, key is not None)
         joining = replace(joining, speed=speed, restarts=restart)
+        if batch is not None:
+            joining = replace(joining, batch=batch)
         check(joining, command, chosen)
     elif file:
         read_key_file(file)
@@ -197,6 +207,7 @@ def run(
 
     typed = [
         ("--key", key),
+        ("--batch", batch),
         ("--preset", preset),
         ("--H", H),
         *(("--set", v) for v in values or ()),

@@ -54,6 +54,7 @@ WarningName = Literal[
     "slow-rounds",
     "state-dict-reads",
     "stopped",
+    "summed-loss",
     "too-few-workers",
     "uneven-end",
     "unlike-data",
@@ -62,6 +63,7 @@ WarningName = Literal[
     "unusual-optimizer",
     "waiting",
     "weights-written",
+    "whole-steps",
     "worker-layout",
 ]
 

@@ -48,6 +48,7 @@ class RoundMetadata:
         saved: the position of the last epoch's end after which its script has read its model.
         probe: a `Probe` of its dataset, in the first round after that has begun to train.
         digests: those of its first training batches that no earlier round has carried.
+        split: its `StepTime`, if its command has `--batch split`.
     """
 
     samples: int = 0
@@ -72,6 +73,7 @@ class RoundMetadata:
     saved: int = 0
     probe: list[list[float] | None] = field(default_factory=list)
     digests: list[int] = field(default_factory=list)
+    split: list[float] = field(default_factory=list)
 
     def seal(self, run: int, round: int, rank: int) -> bytes:
         """Returns its frame."""

@@ -28,6 +28,13 @@ def loops_of(module: Any) -> tuple[Any, Any]:
     return fit, evaluation
 
 
+def zero_grad_of(trainer: Any) -> Callable[[int, Any], Callable[[], None] | None]:
+    """Returns what makes the function that clears gradients, for a batch's index and optimizer."""
+    loop = trainer.fit_loop.epoch_loop.automatic_optimization
+    make: Callable[[int, Any], Any] = _library().need(loop, "_make_zero_grad_fn", "split steps")
+    return make
+
+
 def backend_and_timeout(strategy: Any) -> tuple[str, Any]:
     """Returns the settings with which a `DDPStrategy` would make its process group."""
     need, purpose = _library().need, "make the process group under torchrun"

@@ -683,6 +683,53 @@ class _RawBatches(Iterator[Any]):
         return self._take(self._iterator())
 
 
+class _Selected(list[Any]):
+    """The indices of a stream's batch, with a function that selects the samples to collate."""
+
+    select: Callable[[int], list[int]]
+
+
+def cut_streams() -> None:
+    """Lets each pass of `watch_loaders` over a stream select samples, by its `selection`."""
+    loaders: Any = torch.utils.data.dataloader
+    iterator = TORCH.need(loaders, "_BaseDataLoaderIter", "split a stream")
+    next_index = TORCH.need(iterator, "_next_index", "split a stream")
+    fetcher = TORCH.need(loaders._utils.fetch, "_IterableDatasetFetcher", "split a stream")
+    fetch = fetcher.fetch
+
+    # The indices are all that a worker gets for each batch.
+    def next_selected(self: Any) -> Any:
+        indices = next_index(self)
+        begun = getattr(self, "_thinwire_stream", None)
+        if begun is not None and indices and (select := begun.selection(len(indices))):
+            indices = _Selected(indices)
+            indices.select = select
+        return indices
+
+    def fetch_selected(self: Any, indices: Any) -> Any:
+        if not isinstance(indices, _Selected):
+            return fetch(self, indices)
+        collate = self.collate_fn
+        self.collate_fn = lambda rows: collate([rows[n] for n in indices.select(len(rows))])
+        try:
+            return fetch(self, indices)
+        finally:
+            self.collate_fn = collate
+
+    iterator._next_index = next_selected
+    fetcher.fetch = fetch_selected
+
+
+def reduces_by_sum(node: Any) -> bool:
+    """Returns whether a node of an autograd graph is a loss with `reduction="sum"`."""
+    return getattr(node, "_saved_reduction", None) == 2
+
+
+def has_compiled() -> bool:
+    """Returns whether `torch.compile` has loaded its default backend in this process."""
+    return "torch._inductor.compile_fx" in sys.modules
+
+
 def watch_loaders(length: Callable[..., int], begin_pass: Callable[..., Any]) -> None:
     """Comes between each `DataLoader` and its data, also in subclasses with their own iterators.
 

@@ -196,6 +196,11 @@ def _has_line(loop: Loop, line: int | None) -> bool:
     return loop.lineno <= (line or 0) <= (loop.end_lineno or 0)
 
 
+def loops_of_file(file: str) -> list[Loop]:
+    """Returns a file's `for` and `while` statements, the outer ones first."""
+    return [loop for loop, _ in _loops_in(file) if loop.body]
+
+
 @functools.cache
 def _loops_in(file: str) -> list[tuple[Loop, bool]]:
     """Returns a file's loops, the outer ones first, and whether each runs in a frame of its own."""

@@ -122,6 +122,7 @@ class _RealHost:
             "machine": options.machine,
             "machines": options.machines,
             "own_data": options.own_data,
+            "batch": options.batch,
             "listens": options.listen is not None,
             "speed": options.speed,
             "command": digest(self.words, options.machine).hex()[:16],

@@ -40,6 +40,7 @@ class JoinOptions:
         speed: this machine's steps per second, in any unit that all machines share; None if the
             user did not set it.
         restarts: whether the launcher starts a command again that has failed, or hangs.
+        batch: "split" if the machines divide each step, or "keep" if they shard the data.
     """
 
     where: str
@@ -50,6 +51,7 @@ class JoinOptions:
     may_be_host: bool = False
     speed: float | None = None
     restarts: bool = False
+    batch: str = "keep"
 
     @property
     def by_port(self) -> bool:
@@ -116,6 +118,13 @@ def check(joining: JoinOptions, command: list[str], options: Mapping[str, Any]) 
     if joining.by_port and not options["key"]:
         raise ConfigError(
             "a port needs --key FILE. `thinwire key run.key` makes one; copy it to each machine"
+        )
+    if joining.batch not in ("split", "keep"):
+        raise ConfigError(f"--batch {brief(joining.batch)}: give --batch split, or --batch keep")
+    if joining.batch == "split" and joining.own_data:
+        raise ConfigError(
+            "--batch split needs the same data on all machines, so it does not go with --own-data; "
+            "leave out one of them"
         )
     if joining.speed is not None and not 1e-6 <= joining.speed <= 1e6:
         raise ConfigError(

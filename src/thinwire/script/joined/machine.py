@@ -112,10 +112,10 @@ def own_ranks() -> tuple[int, int]:
     return int(os.environ.get("RANK", "0")), size
 
 
-def shapes_of_machines(batch: int, accumulates: int) -> list[MachineShape]:
+def shapes_of_machines(batch: int, accumulates: int, cut: str) -> list[MachineShape]:
     """Returns the shape with which each machine has begun, given this one's; waits for all."""
     rank, size = own_ranks()
-    own = MachineShape(size, batch, accumulates)
+    own = MachineShape(size, batch, accumulates, cut)
     shapes = exchange_shapes(
         own_identity(), own, SpeedInfo.own(), launcher_channel(), logs=rank == 0
     )
@@ -129,5 +129,5 @@ def plans_of_run(
     if data.machines == 1:
         return [StepRatioPlan((1,))]
     data.H = fixed_H()
-    plans = plans_at_start(data.machine, shapes, data.work(shapes), has_loader)
+    plans = plans_at_start(data.machine, shapes, data.work(shapes), has_loader, data.splitter.cut)
     return open_driver().drive(plans)

@@ -8,6 +8,7 @@ Each object is created once, so a machine that returns finds the shapes with whi
 from __future__ import annotations
 
 import re
+from typing import Any
 
 from thinwire.base.backoff import doubling
 from thinwire.base.log import LOG
@@ -29,7 +30,7 @@ from thinwire.script.joined.waits import FIRST_REMINDER
 
 START_TIMEOUT = 600.0
 """Seconds for which a new run waits for all its machines."""
-_SHAPE = re.compile(rb"[1-9]\d{0,5}( \d{1,9} [1-9]\d{0,5})?")
+_SHAPE = re.compile(rb"[1-9]\d{0,5}( \d{1,9} [1-9]\d{0,5}( [a-z]+(:\d{1,9}){3})?)?")
 """Up to format 5, an object holds the number of ranks alone."""
 
 
@@ -46,7 +47,7 @@ def exchange_shapes(
         logs: whether this process says what it waits for.
     """
     names = tuple(f"machines/ranks/{machine}" for machine in range(identity.machines))
-    text = " ".join(map(str, own)).encode()
+    text = " ".join(map(str, own)).strip().encode()
 
     def store_own() -> StoreCoroutine[None]:
         if identity.machines > 1:
@@ -73,6 +74,9 @@ def exchange_shapes(
                 "machine %d waits for machines %s to start; in %.0f s it begins without them",
                 identity.machine, missing, START_TIMEOUT - waited,
             )  # fmt: skip
-    return [
-        MachineShape(*map(int, data.shards())) if _SHAPE.fullmatch(data) else own for data in stored
-    ]
+    return [_parsed(data) if _SHAPE.fullmatch(data) else own for data in stored]
+
+
+def _parsed(data: bytes) -> MachineShape:
+    fields: list[Any] = [int(word) if word.isdigit() else word for word in data.decode().split()]
+    return MachineShape(*fields)

@@ -90,7 +90,10 @@ class RunState:
             state.probed = Wait(*state.probed)
         if state.next_phase is not None:
             state.next_phase = Phase(*state.next_phase)
-        state.plans = [StepRatioPlan(tuple(steps), *rest) for steps, *rest in data["plans"]]
+        state.plans = [
+            StepRatioPlan(tuple(steps), how, epoch, at, tuple(shares))
+            for steps, how, epoch, at, shares in data["plans"]
+        ]
         state.finished_earlier = {int(m): step for m, step in state.finished_earlier.items()}
         return state
 

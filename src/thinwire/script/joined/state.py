@@ -459,7 +459,7 @@ class StateInStore(StateKeeper):
 
     def step_ends(self) -> None:
         self._restore_rates()
-        for call in (*self.on_step, self.checks.step_ends):
+        for call in (*self.on_step, self.checks.step_ends, self.step_counter.step_ends):
             call()
         rounds = self._rounds
         H = H_at(rounds.H, rounds.round)

@@ -58,9 +58,13 @@ CHECKPOINT_OF_DDP_MODE = (
 )
 CHECKPOINT_OF_ONE = (
     "the trainer resumes at step %d from a checkpoint that was not saved while machines trained "
-    "together. If one machine has saved it, divide the batch size by %d. Otherwise each of those "
-    "steps now counts for more samples than it had: data is left out, and training ends early or "
-    "takes no step at all"
+    "together. If one machine has saved it, give --batch split, or divide the batch size by %d. "
+    "Otherwise each of those steps now counts for more samples than it had: data is left out, and "
+    "training ends early or takes no step at all"
+)
+FAILED_ON_CUT_BATCH = (
+    "the script has failed at its first batches, which were cut to this machine's part. If it "
+    "needs batches of exactly %d samples, start a new run with --batch keep"
 )
 MAX_WATCHED_OPTIMIZERS = 8
 """The most optimizers whose models are watched before the first step. Each one costs a search."""
@@ -98,6 +102,7 @@ class JoinedWorld(World):
         self._without_model: set[object] = set()
         ON_ROUNDS.append(_refuse_others)
         atexit.register(self._warn_if_untrained, 1)
+        atexit.register(self._explain_early_failure)
 
     def optimizer_made(self, optimizer: Optimizer) -> None:
         """Watches its models, since a policy's first rollout comes before its first step."""
@@ -127,7 +132,8 @@ class JoinedWorld(World):
         """Warns if a trainer's count of steps comes from a checkpoint of unsharded data."""
         loaded = [each for each in self._new if each in WAS_LOADED]
         is_ours = any(SCRIPT_STEPS_KEY in state for state in LOADED_STATES.values())
-        if step and loaded and not is_ours and self._data.sharding_enabled and is_first_rank():
+        has_shards = self._data.sharding_enabled and not self._data.splits_steps
+        if step and loaded and not is_ours and has_shards and is_first_rank():
             log_warning("partial-resume", CHECKPOINT_OF_ONE, step, self._data.machines)
 
     def _loaded(self) -> SavedPosition | None:
@@ -189,10 +195,18 @@ class JoinedWorld(World):
     def backward_begins(self, losses: Any) -> None:
         """Records the loss, and warns if a script computes gradients but never steps a model."""
         self._activity.on_backward()
+        if self._data.splits_steps:
+            self._data.splitter.look_at(losses)
         if self.reporter is not None and not self._activity.is_evaluating:
             self.reporter.backward_begins(losses)
         if self.follower.passes == MAX_PASSES_WITHOUT_STEP:
             self._warn_if_untrained(MAX_PASSES_WITHOUT_STEP)
+
+    def _explain_early_failure(self) -> None:
+        splitter = self._data.splitter
+        cut_parts = sum(1 for part in splitter.parts if part.fraction < 1)
+        if has_failed() and splitter.cut.unit == "batch" and 0 < cut_parts <= 2:
+            LOG.info(FAILED_ON_CUT_BATCH, splitter.cut.items)
 
     def _warn_if_untrained(self, least: int) -> None:
         # Gradients may also come from `torch.func`, without a backward pass.
@@ -352,6 +366,7 @@ class JoinedWorld(World):
             _keeper(rounds).checks.training_ends(is_last=not self.follower.rounds)
             if not self.follower.rounds:  # A trainer's fit has ended.
                 self._data.roles.forget_declared()
+                self._data.splitter.training_begins()
                 self._data.counts_epochs = None
                 self._activity.on_evaluation_begin(ends_visibly=False)
                 if self.reporter is not None:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
+from importlib import import_module
 from typing import Any
 
 from torch.utils.data import DataLoader
 
-from thinwire.script.libraries.torch import Call, machine_data, patch
+from thinwire.script.libraries.torch import Call, after_init, machine_data, newest_rounds, patch
 
 
 def install(module: Any) -> None:
@@ -24,3 +26,28 @@ def install(module: Any) -> None:
             elif type(loader).__name__ == "DataLoaderDispatcher":
                 role.read_mode = "dispatched"
         return loader
+
+    _split_windows(module.Accelerator)
+
+
+def _split_windows(cls: Any) -> None:
+    from thinwire.script.libraries.windows.accelerate import LoopWindows
+
+    data = machine_data()
+    windows = LoopWindows(data, lambda: getattr(newest_rounds(), "script_steps", 0))
+    after_init(cls, windows.follow)
+    data.splitter.accelerated = windows.loop  # A run with shards needs it for its advice.
+    if not data.wants_split:
+        return
+    loaders = import_module("accelerate.data_loader")
+    for each in (loaders.DataLoaderShard, loaders.DataLoaderDispatcher):
+        patch(each, "__iter__")(lambda batches, loader: windows.batches(loader, batches(loader)))
+
+    @patch(cls, "accumulate")
+    def accumulate(original: Call, accelerator: Any, *models: Any) -> Any:
+        windows.accumulate_begins(accelerator)
+        return original(accelerator, *models)
+
+    @patch(cls, "backward")
+    def backward(original: Call, accelerator: Any, loss: Any, **kwargs: Any) -> Any:
+        return windows.backward(partial(original, accelerator), loss, **kwargs)

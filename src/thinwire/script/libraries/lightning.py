@@ -24,6 +24,8 @@ from thinwire.script.libraries.torch import (
 )
 
 if TYPE_CHECKING:
+    from thinwire.script.joined.data.roles import LoaderRole
+    from thinwire.script.libraries.windows.lightning import FitWindows
     from thinwire.trainers.lightning.pace import Pace
 
 
@@ -54,6 +56,13 @@ def _patch_loops(fit_loop: Any, evaluation_loop: Any) -> None:
     # The loaders whose length or iterator Lightning takes here are the training loaders.
     @patch(fit_loop, "setup_data")
     def setup_data(original: Call, loop: Any) -> None:
+        from thinwire.script.joined.split.splitter import Loop
+        from thinwire.script.libraries.windows.lightning import owns_window
+
+        window = loop.trainer.accumulate_grad_batches if owns_window(loop.trainer) else 1
+        # A schedule may change the accumulation, but not what the fit splits.
+        if not machine_data().has_trainer:
+            machine_data().splitter.trainer = Loop(window)
         roles = machine_data().roles
         roles.declared_accumulation = loop.trainer.accumulate_grad_batches
         try:
@@ -83,6 +92,7 @@ class JoinedCallback:
 
     def __init__(self) -> None:
         self._pace: Pace | None = None
+        self._windows: FitWindows | None = None
         self._follow_averages: Call = lambda: None
         self._undo = ExitStack()
 
@@ -93,9 +103,11 @@ class JoinedCallback:
 
         self._undo.close()
         self._pace = None
+        role = machine_data().roles.newest_declared
         _end_trials(module)
         machine_data().has_trainer = True
         machine_data().counts_epochs = trainer.max_steps == -1
+        self._split_steps(trainer, role)
         if trainer.ckpt_path:
             joined_world().trainer_resumes(trainer.global_step)
         averages = Averages()
@@ -107,6 +119,18 @@ class JoinedCallback:
         strategy = trainer.strategy
         step = partial(step_unless_only_looking, trainer, strategy.optimizer_step)
         self._undo.enter_context(replaced(strategy, "optimizer_step", step))
+
+    def _split_steps(self, trainer: Any, role: LoaderRole | None) -> None:
+        from thinwire.script.libraries.windows.lightning import FitWindows, owns_window
+
+        data = machine_data()
+        self._windows = None
+        if role is not None and data.wants_split:
+            # The end of a tuner's trials has cleared the declaration.
+            data.roles.declare(role, role.accumulates)
+            data.splits_steps = data.is_split(role)
+            if data.splits_steps and owns_window(trainer):
+                self._windows = FitWindows(trainer, data, role, self._undo)
 
     def on_train_batch_start(self, trainer: Any, _module: Any, _batch: Any, index: int) -> None:
         """Starts to compare the trainer's step with the run's, once the optimizer has rounds."""
@@ -162,6 +186,8 @@ class JoinedCallback:
         step_before = trainer.global_step
         self._pace.skip()
         rounds.script_steps += trainer.global_step - step_before
+        if self._windows is not None:
+            self._windows.skipped += trainer.global_step - step_before
         scale = pace.scale or 1
         if scale != 1:
             rounds.script_steps = ceil(trainer.global_step * scale)
@@ -183,6 +209,7 @@ class JoinedCallback:
         if self._pace is not None:
             self._pace.end()
         self._pace = None
+        self._windows = None
         self._follow_averages = lambda: None
         self._undo.close()
 

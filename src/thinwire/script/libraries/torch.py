@@ -22,6 +22,7 @@ from thinwire.internals.torch import (
     around_ddp_forward,
     before_destroy,
     count_batches,
+    cut_streams,
     in_backward,
     is_compiled_whole,
     never_compiled,
@@ -216,16 +217,17 @@ def machine_data() -> MachineData:
 
         return plans_of_run(*args)
 
-    def shapes(batch: int, accumulates: int) -> Any:
+    def shapes(batch: int, accumulates: int, cut: str) -> Any:
         from thinwire.script.joined.machine import shapes_of_machines
         from thinwire.script.lost import install_excepthook
 
         install_excepthook()  # A script may call `len(loader)` before it has an optimizer.
-        return shapes_of_machines(batch, accumulates)
+        return shapes_of_machines(batch, accumulates, cut)
 
     options = command_options()["join"]
     shards_data = not options["own_data"]
-    return MachineData(options["machine"], options["machines"], shards_data, shapes, plans)
+    splits = options.get("batch") == "split"
+    return MachineData(options["machine"], options["machines"], shards_data, shapes, plans, splits)
 
 
 def install_join_mode() -> None:
@@ -260,6 +262,8 @@ def _shard_loaders(data: MachineData) -> None:
     from thinwire.script.joined.data.subclasses import counted, length_of
 
     watch_loaders(data.length, functools.partial(begin_pass, data))
+    if data.wants_split:
+        cut_streams()
     seen_classes: set[type] = set()
 
     # Only an `IterableDataset` needs this. Any other loader takes its length from its sampler.

@@ -20,6 +20,7 @@ from thinwire.script.libraries.torch import (
 )
 
 if TYPE_CHECKING:
+    from thinwire.script.libraries.windows.transformers import TrainerWindows
     from thinwire.trainers.huggingface.pace import Pace
 
 
@@ -50,6 +51,10 @@ def _get_dataloader(trainer: Any, name: str, *args: Any, **kwargs: Any) -> Any:
         batches_per_step = trainer.args.gradient_accumulation_steps if is_training else 0
         roles.declare(roles.of(base_loader), batches_per_step)
         roles.of(base_loader).group_size = getattr(trainer, "num_generations", None) or 1
+        if is_training:
+            from thinwire.script.libraries.windows.transformers import loop_of
+
+            machine_data().splitter.trainer = loop_of(trainer)
     return loader
 
 
@@ -60,6 +65,7 @@ class JoinedCallback:
         self._trainer = trainer
         self._undo = ExitStack()
         self._pace: Pace | None = None
+        self._windows: TrainerWindows | None = None
 
     def __getattr__(self, name: str) -> Any:
         # The trainer calls every event on every callback, and this is no `TrainerCallback`.
@@ -67,7 +73,7 @@ class JoinedCallback:
             return lambda *_, **__: None
         raise AttributeError(name)
 
-    def on_train_begin(self, args: Any, state: Any, *_: Any, **__: Any) -> None:
+    def on_train_begin(self, args: Any, state: Any, *_: Any, **given: Any) -> None:
         """Claims the checkpoint folder, and wraps the trainer's `training_step` and `log`."""
         from thinwire.trainers.huggingface.callback import logged_figures
         from thinwire.trainers.patch import replaced
@@ -76,8 +82,6 @@ class JoinedCallback:
         self._undo.close()
         machine_data().has_trainer = True
         machine_data().counts_epochs = args.max_steps <= 0
-        if not self._trainer.is_deepspeed_enabled:  # Its checkpoints keep our state elsewhere.
-            joined_world().trainer_resumes(state.global_step)
         self._pace = None
         original_step = self._trainer.training_step
         original_log = self._trainer.log
@@ -103,6 +107,26 @@ class JoinedCallback:
 
         self._undo.enter_context(replaced(self._trainer, "training_step", patched_step))
         self._undo.enter_context(replaced(self._trainer, "log", patched_log))
+        self._split_steps(given.get("train_dataloader"))
+        if not self._trainer.is_deepspeed_enabled:  # Its checkpoints keep our state elsewhere.
+            joined_world().trainer_resumes(state.global_step)
+
+    def _split_steps(self, loader: Any) -> None:
+        from thinwire.script.libraries.windows.transformers import TrainerWindows
+
+        data = machine_data()
+        self._windows = None
+        loader = getattr(loader, "base_dataloader", loader)
+        if isinstance(loader, DataLoader):
+            role = data.roles.of(loader)
+            data.splits_steps = data.is_split(role)
+            if data.splits_steps and hasattr(self._trainer, "get_batch_samples"):
+                self._windows = TrainerWindows(self._trainer, data, role, self._undo)
+
+    def on_epoch_begin(self, *_: Any, **__: Any) -> None:
+        """Tells the windows of a split run."""
+        if self._windows is not None:
+            self._windows.epoch_begins()
 
     def on_optimizer_step(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Advances the trainer's step counter to the run's step."""
@@ -115,8 +139,11 @@ class JoinedCallback:
         if self._pace is None or self._pace.skipper.rounds is not rounds:
             self._pace = Pace(self._trainer, StepSkipper(rounds, 0, resumed=False, anew=False))
         step_counter_of(rounds).lead(self._pace.skipper, state.max_steps)
+        step_before = state.global_step
         # The trainer has not yet counted the step that it has just taken.
         self._pace.skip(control, taken=1)
+        if self._windows is not None:
+            self._windows.skipped += state.global_step - step_before
         rounds.script_steps = ceil((state.global_step + 1) * (step_counter_of(rounds).scale or 1))
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -130,4 +157,5 @@ class JoinedCallback:
         """Ends training with the same model on all machines."""
         follower().finish()
         machine_data().has_trainer = False
+        self._windows = None
         self._undo.close()

@@ -1,5 +1,6 @@
 """Shards a script's data and manages its RNG state in join mode; docs/join.md has the rules.
 
+    deal.py        the rule by which machines divide batches, or the samples of a split step
     shards.py      which batches belong to which machine, and the sampler that yields them
     generators.py  the global RNGs, whose state is either shared by all machines or per machine
     activity.py    whether the script is training or evaluating, and the RNG state for each

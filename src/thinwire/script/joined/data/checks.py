@@ -43,6 +43,7 @@ SAME_BATCHES = (
     "DataLoader, or let the script choose its part, or its seed, by the variables "
     "THINWIRE_MACHINE and THINWIRE_MACHINES"
 )
+TAKEN_LATER = ". The other machines take those samples in later epochs, in place of their own"
 TOTAL_STEPS_ATTRIBUTES = ("T_max", "total_steps", "total_iters")
 """The attributes in which torch's schedulers keep their total number of steps."""
 
@@ -246,8 +247,8 @@ class DataChecks:
         if all_present and all(each.trained or each.slower for each in metadata.values()):
             # This machine's fraction is not used here, since it may have changed within the round.
             self._tally.expected += sum(each.trained for each in metadata.values())
-        elif self._data.sharded_loaders:
-            self._tally.expected += own.trained / self._newest_shard().fraction
+        elif self._data.sharded_loaders and (fraction := self._data.fractions[self._data.machine]):
+            self._tally.expected += own.trained / fraction
 
     def _update_streak(self, kind: str, rank: int, holds: bool) -> bool:
         """Records whether a condition holds, and returns whether it has held twice in a row."""
@@ -387,21 +388,22 @@ class DataChecks:
         data = self._data
         # A machine that takes no part in the plan has no shard that could be missed.
         absent = [machine for machine in absent if data.plan.steps[machine]]
+        absent = [machine for machine in absent if data.fractions[machine]]
         newly_absent = set(absent) - set(data.absent_machines)
         data.absent_machines = absent
         if newly_absent and data.sharded_loaders and is_first_rank():
             self._tally.had_absence = True
-            fractions = self._newest_shard().fractions
+            fractions = data.fractions
             is_plural = len(absent) > 1
             log_warning(
                 "machine-away",
-                "step %d: while machine%s %s %s away, %.0f %% of each epoch's data is left out. "
-                "The other machines take those samples in later epochs, in place of their own",
+                "step %d: while machine%s %s %s away, %.0f %% of each epoch's data is left out%s",
                 self._rounds.script_steps,
                 "s" if is_plural else "",
                 ", ".join(map(str, absent)),
                 "are" if is_plural else "is",
                 100 * sum(fractions[machine] for machine in absent),
+                "" if data.splits_steps else TAKEN_LATER,
             )
 
     # Checks that need no other machine.
@@ -447,6 +449,8 @@ class DataChecks:
         # A slower machine follows the run's learning rate, and not its own schedule.
         is_slower = data.plan.steps[data.machine] < max(data.plan.steps)
         if not data.sharded_loaders or self._rounds.state_keeper.run_has_ended or is_slower:
+            return
+        if data.splits_steps:
             return
         shard = self._newest_shard()
         fraction = shard.fraction

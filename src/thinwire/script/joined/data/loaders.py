@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -9,11 +10,11 @@ from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 import torch
-import torch.distributed as dist
 from torch.utils.data import get_worker_info
 
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
+from thinwire.errors import ConfigError
 from thinwire.script.joined.data.activity import Activity, SavedPosition
 from thinwire.script.joined.data.content import Probe
 from thinwire.script.joined.data.generators import RNGSwitcher
@@ -22,10 +23,14 @@ from thinwire.script.joined.data.roles import (
     LoaderRole,
     LoaderRoles,
     is_first_rank,
+    local_ranks,
+    only_shows_length,
     purpose_of_length,
     sampler_chain,
+    stack_of_script,
 )
 from thinwire.script.joined.data.shards import (
+    ALL_BATCHES,
     Shard,
     StepRatioPlan,
     groups_fit,
@@ -34,14 +39,23 @@ from thinwire.script.joined.data.shards import (
 )
 from thinwire.script.joined.speeds.batch_size import batch_factor
 from thinwire.script.joined.speeds.ratio import MAX_SLOWDOWN, Workload
+from thinwire.script.joined.split.choice import TOO_SLOW, log_fallback, log_shares, why_not_split
+from thinwire.script.joined.split.cuts import Cut
+from thinwire.script.joined.split.splitter import StepSplitter
+
+LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
 
 
 class MachineShape(NamedTuple):
-    """A machine's number of ranks, batch size per rank (0 if unknown), and batches per step."""
+    """A machine's number of ranks, batch size per rank (0 if unknown), and batches per step.
+
+    With `--batch split`, `cut` is the `word` of the `Cut` that it proposes.
+    """
 
     ranks: int
     batch: int = 0
     accumulates: int = 1
+    cut: str = ""
 
     @property
     def samples(self) -> int:
@@ -106,15 +120,18 @@ class MachineData:
         machine: this machine's index.
         machines: the number of machines in the run.
         sharding_enabled: if False, each machine reads all its data, in an order of its own.
-        shapes: takes this machine's batch size and batches per step, and returns the shapes with
-            which all machines have started. Its first call waits for the other machines.
+        shapes: takes this machine's batch size, batches per step and cut, and returns the shapes
+            with which all machines have started. Its first call waits for the other machines.
         plans: takes this object, those shapes and whether there is a loader, and returns the run's
             plans so far.
+        wants_split: whether the command has `--batch split`.
 
     Attributes:
+        splitter: deals the steps of loaders that are split, and not sharded.
+        splits_steps: whether the loader that has trained last is one of those.
         samples_trained: the samples that this machine has trained on since the count was reset.
         completed_epochs: the number of training passes that have run to their end.
-        sharded_loaders: the newest role of each sharded loader, by the source line that created it.
+        sharded_loaders: the newest role of each sharded or split loader, by its source line.
         latest_training_pass: a weak reference to the pass that yielded the last training batch.
         last_passes: for each loader's role, a weak reference to its most recent pass.
         compares_batches: whether the machines might train on identical batches, since nothing is
@@ -140,8 +157,9 @@ class MachineData:
         machine: int,
         machines: int,
         sharding_enabled: bool,
-        shapes: Callable[[int, int], Sequence[MachineShape]],
+        shapes: Callable[[int, int, str], Sequence[MachineShape]],
         plans: Callable[[MachineData, Sequence[MachineShape], bool], list[StepRatioPlan]],
+        wants_split: bool = False,
     ) -> None:
         self.machine = machine
         self.machines = machines
@@ -160,6 +178,9 @@ class MachineData:
         self.sharding_enabled = sharding_enabled and machines > 1
         self.activity = Activity(RNGSwitcher(machine) if machines > 1 else None)
         self.roles = LoaderRoles(self.activity)
+        self.wants_split = wants_split and self.sharding_enabled
+        self.splitter = StepSplitter(machine, machines, self.plans, self.activity)
+        self.splits_steps = False
         self.samples_trained = 0
         self.completed_epochs = 0
         self.compares_batches = self.sharding_enabled
@@ -183,10 +204,7 @@ class MachineData:
             role = None
         elif role is None:
             role = self.roles.likeliest_training_loader()
-        if role is None:
-            shapes = self._gather_shapes(0, 1)
-        else:
-            shapes = self._gather_shapes(role.batch_size, role.accumulates)
+        shapes, why_sharded = self._meet(role)
         # If a batch size is unknown, or the groups would be too large, only the ranks count.
         if not (all(s.batch for s in shapes) and groups_fit([s.samples for s in shapes])):
             shapes = [MachineShape(s.ranks) for s in shapes]
@@ -194,6 +212,7 @@ class MachineData:
         has_loader = self.roles.likeliest_training_loader() is not None
         for plan in self._initial_plans(self, shapes, has_loader):
             self.add_plan(plan)
+        self._take_choice(why_sharded)
         # Equal accumulation can be ignored, but only at equal speeds. Machines of unequal speed end
         # an epoch together only if each one's shard consists of whole steps.
         has_equal_accumulation = len({s.accumulates for s in shapes}) == 1
@@ -201,6 +220,68 @@ class MachineData:
             shapes = [s._replace(accumulates=1) for s in shapes]
         self._shapes = shapes
         return shapes
+
+    def _meet(self, role: LoaderRole | None) -> tuple[Sequence[MachineShape], str]:
+        """Returns all machines' shapes, and why they cannot split steps; "" if they can."""
+        splitter = self.splitter
+        if self.wants_split:
+            splitter.cut = splitter.cut_for(role)
+        word = splitter.cut.word if self.wants_split else ""
+        if role is None:
+            shapes = self._gather_shapes(0, 1, word)
+        else:
+            shapes = self._gather_shapes(role.batch_size, role.accumulates, word)
+        why = why_not_split(splitter.cut, shapes)
+        if why:
+            splitter.cut = Cut("nothing", why=why)
+        return shapes, why
+
+    def _take_choice(self, why_sharded: str) -> None:
+        """Follows the run's first plan, which says whether its steps are split."""
+        self.splits_steps = bool(self.plans[0].shares)
+        self.splitter.training_begins()
+        if self.splits_steps and not self.wants_split:
+            raise ConfigError(
+                f"this run splits its steps, but the command of machine {self.machine} does not "
+                "say so. Add --batch split, or start a new run"
+            )
+        if self.wants_split and not self.splits_steps:
+            log_fallback(why_sharded or TOO_SLOW, self.machines)
+
+    def is_split(self, role: LoaderRole) -> bool:
+        """Returns whether a training loader is split, and not sharded; may wait for others."""
+        if not self.wants_split:
+            return False
+        if role.is_split is None:
+            self.shapes(role)
+            role.is_split = bool(self.plans[0].shares) and self._may_split(role)
+        if role.is_split:
+            role.unverified_lengths.clear()  # Its length is the same, whether it trains or not.
+        return role.is_split
+
+    def _may_split(self, role: LoaderRole) -> bool:
+        if not role.declared:
+            # Inside a trainer's split window, a further loader serves only this machine's part.
+            return not (self.has_trainer and self.splitter.cut.unit == "window")
+        cut = self.splitter.cut_for(role)
+        if cut.unit == "nothing":  # It belongs to a later training of the script.
+            log_fallback(cut.why, self.machines)
+        return cut.unit != "nothing"
+
+    @property
+    def fractions(self) -> list[float]:
+        """For each machine, the fraction of all samples that it trains on."""
+        if self.splits_steps:
+            shares = self.plans[-1].shares
+            return [share / sum(shares) for share in shares]
+        if self.sharded_loaders:
+            return self.current_shard(list(self.sharded_loaders.values())[-1]).fractions
+        return Shard(self.machine, self.work().samples, steps=self.plan.steps).fractions
+
+    @property
+    def shards(self) -> int:
+        """Among how many machines an epoch's batches are divided."""
+        return 1 if self.splits_steps else self.machines
 
     def work(self, shapes: Sequence[MachineShape] = ()) -> Workload:
         """Returns what a plan must fit: the samples per step, the dataset's size, and H."""
@@ -222,6 +303,8 @@ class MachineData:
         self.plans.append(plan)
         if not is_first_rank():
             return
+        if plan.shares:
+            log_shares(self.plans)
         is_unequal = {steps for steps in plan.steps if steps} != {1}
         if is_unequal or max(previous_steps) > 1:
             LOG.info(
@@ -244,10 +327,14 @@ class MachineData:
 
     def current_shard(self, role: LoaderRole) -> Shard:
         """Returns this machine's shard of a loader under the current plan."""
+        if self.is_split(role):
+            return ALL_BATCHES
         return self._equal_speed_shard(role, 0).with_plan(self.plan)
 
     def shards_in_epoch(self, role: LoaderRole, epoch: int, rotation: int = 0) -> dict[int, Shard]:
         """Returns this machine's shards in an epoch, keyed by the batch at which each starts."""
+        if self.is_split(role):
+            return {0: ALL_BATCHES}
         return shards_by_start(self._equal_speed_shard(role, rotation), tuple(self.plans), epoch)
 
     def sharded_length(self, role: LoaderRole, epoch: int, batches: int, drop_last: bool) -> int:
@@ -301,7 +388,11 @@ class MachineData:
             role = self.roles.of(loader)
             open_pass = self.last_passes[role]() if role in self.last_passes else None
             trains = None if open_pass is None else open_pass.is_training_pass()
-            if self.roles.should_shard_length(role, trains):
+            may_train = self.roles.should_shard_length(role, trains)
+            if may_train and self._keeps_length(role):
+                if role.dealt_batches and purpose_of_length(role) == "mean":
+                    batches = role.dealt_batches
+            elif may_train:
                 purpose = "count" if self.roles.declared_accumulation else purpose_of_length(role)
                 if purpose == "count":
                     self.has_promised_length = True
@@ -317,6 +408,18 @@ class MachineData:
                     role.told_length = batches
         return max(0, batches - skips)
 
+    def _keeps_length(self, role: LoaderRole) -> bool:
+        """Returns whether the script gets the full length of a loader that may train."""
+        if self.wants_split and not self.plans and not role.declared:
+            # The choice waits if it can: the model, or the trainer with its window, may come later.
+            if only_shows_length():
+                return True
+            has_lightning = not sys.modules.keys().isdisjoint(LIGHTNING)
+            if has_lightning and role.batch_size < self.machines:
+                role.unverified_lengths[stack_of_script()] = False, self.activity.counts.steps
+                return True
+        return self.is_split(role)
+
     def open_passes(self) -> list[OpenPass]:
         """Returns the most recent pass of each loader, if the script still holds its iterator."""
         passes = (reference() for reference in self.last_passes.values())
@@ -328,14 +431,15 @@ class MachineData:
         position = min(positions, default=SavedPosition(self.activity.epochs))
         rng = self.activity.rng
         is_per_machine = rng is not None and rng.is_per_machine
-        position = position._replace(machines=self.machines if self.sharded_loaders else 0)
+        position = position._replace(machines=self.shards if self.sharded_loaders else 0)
         return position._replace(seed=torch.initial_seed() if is_per_machine else 0)
 
     def record_sharded_loader(self, role: LoaderRole, full_length: int, drop_last: bool) -> None:
         """Records that a loader is sharded, and logs that once for each source line."""
         is_new = role.source_line not in self.sharded_loaders
         self.sharded_loaders[role.source_line] = role
-        if not (is_new and is_first_rank()):
+        self.splits_steps = self.is_split(role)
+        if self.splits_steps or not (is_new and is_first_rank()):
             return
         shard = self.current_shard(role)
         if full_length:
@@ -347,12 +451,12 @@ class MachineData:
             global_batch_size = round(role.batch_size * reading_ranks(role) / shard.fraction)
             text += f"; a batch of all machines together has {global_batch_size:,} samples"
         LOG.info("the loader of %s trains, so it is sharded: %s", role.source_line, text)
-        if len(self.sharded_loaders) == 1:
+        if len(self.sharded_loaders) == 1 and not self.wants_split:
             factor = batch_factor(self.work().samples, self.plan.steps)
             LOG.info(
                 "a step covers %.3g times the data, and so do a warm-up, a schedule or an EMA that "
-                "counts steps. To train as one machine does, divide its batch size by %.3g, if you "
-                "have not yet; a run of many thousand steps can keep it", factor, factor,
+                "counts steps. To train as one machine does, give --batch split on all machines, "
+                "with that machine's batch size", factor,
             )  # fmt: skip
         if 0 < full_length * shard.fraction < 1 and self.plan.steps[self.machine]:
             text = f"has %d batches, too few to shard. Use a smaller batch size. {OWN_DATA_HINT}"
@@ -361,9 +465,7 @@ class MachineData:
 
 def reading_ranks(role: LoaderRole) -> int:
     """Returns how many ranks of this machine each read their own batches from the loader."""
-    if role.read_mode == "own" and dist.is_available() and dist.is_initialized():
-        return dist.get_world_size()
-    return 1
+    return local_ranks() if role.read_mode == "own" else 1
 
 
 def drops_last(loader: Any) -> bool:

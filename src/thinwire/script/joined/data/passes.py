@@ -1,4 +1,4 @@
-"""Follows one pass over a loader: guesses whether it trains, confirms that, and shards it."""
+"""Follows one pass over a loader: guesses whether it trains, confirms that, and divides it."""
 
 from __future__ import annotations
 
@@ -30,10 +30,14 @@ from thinwire.script.joined.data.roles import (
     OWN_DATA_HINT,
     LoaderRole,
     is_first_rank,
+    is_read_by_trainer,
     stack_of_script,
 )
 from thinwire.script.joined.data.shards import Shard, ShardingSampler, shard_lengths
 from thinwire.script.joined.data.source import SAVED_HEAD_BATCHES, SourceReader
+from thinwire.script.joined.split.batches import BatchCutter
+from thinwire.script.joined.split.cuts import Cut
+from thinwire.script.joined.split.splitter import Slot
 
 MAX_INTERLEAVED_BATCHES = 4
 """If other loaders yield more batches between two of this one's, the steps count as theirs."""
@@ -102,6 +106,11 @@ class LoaderPass(Iterator[Any]):
         self._rotation = 0
         if data.absent_machines:
             self._rotation = data.shard_rotations.get(self.role.source_line, 0) + 1
+        # If steps are split: how, and what cuts the batches unless a trainer deals whole ones.
+        self._cut: Cut | None = None
+        self._cutter: BatchCutter | None = None
+        self._stream_indices = 0
+        self._counts_at_start = self._activity.counts
         self._guess_if_training()
         if not self._is_certain:
             self._activity.on_evaluation_begin(ends_visibly=True)
@@ -121,7 +130,7 @@ class LoaderPass(Iterator[Any]):
 
     @property
     def is_sharded(self) -> bool:
-        """Whether this pass is sharded if it trains."""
+        """Whether this pass is sharded or split if it trains."""
         return self._data.sharding_enabled and not self.role.stays_unsharded
 
     def is_training_pass(self) -> bool | None:
@@ -182,9 +191,14 @@ class LoaderPass(Iterator[Any]):
         reader = self._reader
         role = self.role
         reader.rng_state = IsolatedRNGState(self._seeds) if self._is_expected else None
+        # A stateful loader starts its pass when it is asked for its state, perhaps before the loop.
+        is_likely = self._is_stateful and role is self._data.roles.likeliest_training_loader()
+        if self._is_expected or is_likely:
+            self._choose_cut()
+        is_split = self._cut is not None
         if not role.is_stream and (self._is_expected or self._is_stateful):
-            reader.start(self._seeds if self._is_expected else None, iterator_state)
-        is_guess = self._is_expected and not self._is_certain
+            reader.start(self._seeds if self._is_expected else None, iterator_state, is_split)
+        is_guess = self._is_expected and not self._is_certain and not is_split
         if is_guess and role.shuffles and _is_ascending(reader.start_state["head"]):
             # An unknown sampler was assumed to shuffle, but does not. Predictions need its order.
             self._sampler = self._new_sampler(expected=False)
@@ -193,6 +207,27 @@ class LoaderPass(Iterator[Any]):
             is_resuming = self._resumed_from is not None and self._is_certain
             self._shard_or_rotate(confirm=is_resuming or self._skips > 0)
         self._skip_batches(self._skips)
+
+    def _choose_cut(self) -> None:
+        """Finds out whether this pass is split if it trains, and how."""
+        data = self._data
+        if self._cut is not None or not (self.is_sharded and data.is_split(self.role)):
+            return
+        self._cut = data.splitter.cut_for(self.role, is_final=True)
+        if self._cut.unit == "batch":
+            first = Slot(self.epoch, 0, self._full_length)
+            self._cutter = BatchCutter(data.splitter, self._cut, self.role, first)
+            self._cutter.is_cutting = self._may_cut_at_once()
+
+    def _may_cut_at_once(self) -> bool:
+        """Returns whether to cut before training is seen. A whole batch costs only time."""
+        if not (self._is_expected and self._is_certain and torch.is_grad_enabled()):
+            return False
+        if self.role.declared:
+            return is_read_by_trainer()
+        # What is cut off a stream cannot be made up for, so its loop must have trained before.
+        has_trained = self.role.pass_trained.get(self._stack, False)
+        return not self._activity.is_evaluating and (has_trained or not self.role.is_stream)
 
     def _shard_or_rotate(self, confirm: bool) -> None:
         """Confirms the sharding if asked to. An unsharded pass gets a per-machine order instead."""
@@ -213,13 +248,56 @@ class LoaderPass(Iterator[Any]):
         self._start()
         if self.role.is_stream and not self._sampler.batches_read:
             self._find_repeats()
-        batch = next(self._sampler)
+        cutter = None if self.role.is_stream else self._cutter
+        try:
+            batch = next(self._sampler)
+        except StopIteration:
+            if cutter is None or not cutter.rests or not self._is_owed_rests():
+                raise
+            return cutter.rests.popleft()
         self._issued += 1
-        return batch
+        return batch if cutter is None else cutter.own_indices(self._issued - 1, batch)
+
+    def _is_owed_rests(self) -> bool:
+        """Returns whether a pass that was cut has come to its end without any training."""
+        # A trainer fetches a whole window before it trains, and a resuming script skips batches.
+        if self.role.declared or self._sampler.trains or not self._fetches:
+            return False
+        if self._fetches == 1 and self.role.prefetches_last_batch:
+            return False
+        self._data.roles.warn(
+            self.role,
+            "was expected to train, and has yielded its samples in smaller batches and another "
+            "order. To evaluate, read it under torch.no_grad()",
+        )
+        return True
+
+    def selection(self, samples: int) -> Callable[[int], list[int]] | None:
+        """Returns what selects this machine's samples of a stream's next batch; None for all."""
+        if self._is_expected:
+            self._choose_cut()  # Workers get their first indices before the pass starts.
+        self._stream_indices += 1
+        if self._cutter is None:
+            return None
+        return self._cutter.selection(self._stream_indices - 1, samples)
+
+    def _check_cut_batches_train(self, least: int) -> None:
+        """Stops cutting if the script skips batches that are smaller than its batch size."""
+        cutter = self._cutter
+        if cutter is None or cutter.cut_batches < least or self.role.declared:
+            return
+        now = self._activity.counts
+        before = self._counts_at_start
+        passes = max(now.backward - before.backward, now.steps - before.steps)
+        if passes <= self._fetches - cutter.cut_batches and self._resumed_from is None:
+            self._data.splitter.keep_batches(
+                f"the script has not trained on {cutter.cut_batches} batches that were cut, as if "
+                "it skipped short ones"
+            )
 
     def _find_repeats(self) -> None:
         """Keeps the copies of a batch on one machine, if a stream repeats each, as in GRPO."""
-        if not (self._is_expected and self.is_sharded):
+        if not (self._is_expected and self.is_sharded) or self._cut is not None:
             return
         # A group has at least one batch more than is repeated, so this reads no further.
         repeats = self._reader.count_repeats()
@@ -246,6 +324,7 @@ class LoaderPass(Iterator[Any]):
                 return load_next()
         if data.is_nested:  # The script created the iterator, but another loader's dataset uses it.
             self._sampler.stop_sharding()
+            self._cutter = None
         elif not self.trains and self._trained_on_last_batch():
             self._confirm_training()
         elif not (self.trains or self._is_certain) and self._looks_like_evaluation():
@@ -279,6 +358,8 @@ class LoaderPass(Iterator[Any]):
             except Exception:
                 # The script may catch one batch's error, and continue.
                 self._sampler.delivers_next()
+                if self._cutter is not None:
+                    self._cutter.arrives(None)
                 raise
             if self._sampler.delivers_next():
                 return batch
@@ -320,7 +401,9 @@ class LoaderPass(Iterator[Any]):
         data = self._data
         role = self.role
         was_read_without_training = role.pass_trained.get(self._stack) is False
-        if was_read_without_training and self._resumed_from is not None and self.is_sharded:
+        self._choose_cut()
+        has_shard = self.is_sharded and self._cut is None
+        if was_read_without_training and self._resumed_from is not None and has_shard:
             data.roles.warn(
                 role,
                 "has yielded all its batches to a pass that did not train. If that was to skip "
@@ -341,6 +424,10 @@ class LoaderPass(Iterator[Any]):
             data.record_sharded_loader(role, self._full_length, self._drop_last)
             data.samples_trained += self._unconfirmed_samples
             self._probe_dataset()
+        if self._cut is not None:
+            data.splitter.announce(self._cut)
+        if self._cutter is not None:
+            self._cutter.confirm()
         if self.is_sharded and role.is_stream and not self._is_in_order:
             data.roles.warn(
                 role,
@@ -371,13 +458,16 @@ class LoaderPass(Iterator[Any]):
         if len(data.plans) > 1 and last.is_own and last.number >= 0:
             position = int(last.number / data.current_shard(role).batches_per_unit)
             data.plan_position = (self.epoch, position)
+        if self._fetches == MAX_BATCHES_WITHOUT_STEP:
+            self._check_cut_batches_train(MAX_BATCHES_WITHOUT_STEP // 2)
         if not self.trains:
             return
         data.latest_training_pass = ref(self)
         if self.is_sharded:
             data.samples_trained += samples
             self._warn_if_stream_repeats()
-            if self.epoch == 0 and self._fetches <= DIGESTED_BATCHES and self._is_compared:
+            is_early = self.epoch == 0 and self._fetches <= DIGESTED_BATCHES
+            if is_early and self._is_compared and self._cut is None:
                 data.digests.append(digest_of(batch))
         if self._fetches + self._skips == self._length:
             activity.on_epoch_end(immediately=False)
@@ -385,6 +475,10 @@ class LoaderPass(Iterator[Any]):
     def _samples_in(self, batch: Any) -> int:
         """Returns the samples in the batch that has just arrived; an epoch's last may be short."""
         role = self.role
+        if self._cutter is not None:
+            return self._cutter.arrives(batch)
+        if self._cut is not None and self._cut.unit == "window":
+            return 0  # They are counted when the window is dealt.
         if role.is_stream:
             return samples_in(batch, role.batch_size)
         return min(role.batch_size, self._sampler.last_arrived.size or role.batch_size)
@@ -436,6 +530,9 @@ class LoaderPass(Iterator[Any]):
         if self._is_certain and not (self.trains or is_complete) and self._trained_on_last_batch():
             self._confirm_training()  # A trainer has fetched all batches of the epoch for one step.
         self._has_ended = True
+        if self._cutter is not None and is_complete:
+            self._cutter.pass_ends()
+            self._check_cut_batches_train(MAX_INTERLEAVED_BATCHES)
         if self.trains:
             if is_complete:
                 data.completed_epochs += 1
@@ -478,6 +575,8 @@ class LoaderPass(Iterator[Any]):
         else:
             steps = -1
         head_checksum = checksum_of(last.group_head, 64 if role.is_stream else 1)
+        if role.is_stream and self._cutter is not None:
+            head_checksum = 0  # No two machines have collated the same samples.
         return DataPosition(
             size=role.size if is_comparable else 0,
             classes=self._classes_checksum,
@@ -523,6 +622,8 @@ class LoaderPass(Iterator[Any]):
     def state_dict(self) -> dict[str, Any]:
         """Returns the position in this pass, for a `StatefulDataLoader`."""
         self._start()
+        if (iterator := self._reader.stateful_iterator) is not None:
+            return dict(iterator.state_dict())
         state: dict[str, Any] = {
             "began": self._reader.start_state,
             "yielded": self._issued,
@@ -536,6 +637,12 @@ class LoaderPass(Iterator[Any]):
         """Continues from a saved position, even from one that was saved without thinwire."""
         if "began" not in state:
             self._start(state)
+            if self._cut is not None:
+                self._skips = math.ceil(
+                    state.get("samples_yielded", 0) / (self.role.batch_size or 1)
+                )
+                self._issued = self._skips
+                self._sampler.continue_at(self._skips)
             return
         self._is_expected = self._is_certain = state["trains"]
         self._has_started = True
@@ -544,6 +651,7 @@ class LoaderPass(Iterator[Any]):
             self._reader.replay(state["began"])
         self._sampler = self._new_sampler(self._is_expected)
         if self._is_expected:
+            self._choose_cut()
             self._data.roles.record_training_pass(self.role, self._stack)
             self._shard_or_rotate(confirm=True)
         self._skips = state["yielded"]

@@ -44,6 +44,7 @@ rank. With "split", one batch is split among the ranks.
 """
 PROGRESS_BAR_PACKAGES = ("tqdm", "rich", "fastprogress", "alive_progress", "progressbar")
 """Packages that ask for a length only to draw a progress bar."""
+TRAINER_PACKAGES = ("transformers", "lightning", "pytorch_lightning")
 PRINT_STATEMENT = re.compile(r"""\s*(f["']|([\w.]+\.)?(print|info|debug|write)\()""")
 """Matches the start of a source line that only prints or logs a length."""
 OWN_DATA_HINT = (
@@ -84,6 +85,8 @@ class LoaderRole:
         told_length: the same, if the script may rely on it and no pass has confirmed it yet.
         has_own_length: whether its class computes that length without torch.
         group_size: how many samples of a batch belong together, as the answers to a prompt do.
+        is_split: whether all machines read all its batches, and split each step; None if undecided.
+        dealt_batches: how many its last pass has yielded, if Accelerate's windows were split; or 0.
     """
 
     source_line: str
@@ -109,6 +112,8 @@ class LoaderRole:
     told_length: int = 0
     has_own_length: bool = False
     group_size: int = 1
+    is_split: bool | None = None
+    dealt_batches: int = 0
 
 
 class LoaderRoles:
@@ -117,6 +122,7 @@ class LoaderRoles:
     Attributes:
         declared_accumulation: while a trainer sets up its training loader, its batches per step;
             otherwise 0.
+        newest_declared: the last training loader that a trainer has declared, until that ends.
         length_was_used: whether the script got a sharded length early enough to build a learning
             rate schedule from it.
     """
@@ -124,6 +130,7 @@ class LoaderRoles:
     def __init__(self, activity: Activity) -> None:
         self._activity = activity
         self.declared_accumulation = 0
+        self.newest_declared: LoaderRole | None = None
         self.length_was_used = False
         self._roles: WeakKeyDictionary[Any, LoaderRole] = WeakKeyDictionary()
         # The last few loaders from each call stack, for scripts that recreate theirs in each epoch.
@@ -189,11 +196,14 @@ class LoaderRoles:
         """Records a loader's batches per step as a trainer declares them; 0 for an evaluation."""
         role.declared = role.trains = accumulates > 0
         role.accumulates = max(1, accumulates)
+        if role.declared:
+            self.newest_declared = role
 
     def forget_declared(self) -> None:
         """Clears the declarations when a trainer ends, since the script may reuse its loaders."""
         for role in self._roles.values():
             role.declared = None
+        self.newest_declared = None
 
     def likeliest_training_loader(self) -> LoaderRole | None:
         """Returns the role of the loader that is most likely to feed training, if there is one."""
@@ -401,6 +411,19 @@ def is_first_rank() -> bool:
     return True
 
 
+def local_ranks() -> int:
+    """Returns the number of ranks in this machine."""
+    return dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
+
+
+def is_read_by_trainer() -> bool:
+    """Returns False if the script reads a trainer's loader itself, as to compute its mean."""
+    frames = _script_frames()
+    if any(frame.f_code.co_name == "get_batch_samples" for frame in frames):
+        return True
+    return any(_package_of(frame) in TRAINER_PACKAGES for frame in frames[:1])
+
+
 def _script_frames() -> list[FrameType]:
     """Returns the calling frames outside the packages in `LIBRARY_PACKAGES`, innermost first."""
     frame: FrameType | None = sys._getframe(1)
@@ -453,6 +476,12 @@ def _uses_length(frame: FrameType) -> bool:
     if not calls_len or _package_of(frame) in PROGRESS_BAR_PACKAGES:
         return False
     return not PRINT_STATEMENT.match(source)
+
+
+def only_shows_length() -> bool:
+    """Returns whether the script asks for a length to print it, or for a progress bar."""
+    frame = frame_of_script()
+    return frame is not None and not _uses_length(frame)
 
 
 def purpose_of_length(role: LoaderRole) -> Literal["bar", "mean", "count"]:

@@ -15,6 +15,8 @@ from functools import cached_property, lru_cache
 from itertools import count, islice
 from typing import Any, NamedTuple
 
+from thinwire.script.joined.data.deal import dealt
+
 MAX_BATCHES_PER_GROUP = 1024
 """The limit on a group's size, since a machine holds a whole group of a stream in memory."""
 MAX_ROTATION_WINDOW = 1 << 16
@@ -31,12 +33,15 @@ class StepRatioPlan(NamedTuple):
         how: the source of the speeds, for the log.
         epoch: the epoch in which the plan takes effect, counted from 0.
         at: the position in that epoch at which it does, in the units of `group_size`.
+        shares: if steps are split, each machine's share of a step. All machines then take equally
+            many steps, and `epoch` and `at` are those of a `Slot`.
     """
 
     steps: tuple[int, ...]
     how: str = ""
     epoch: int = 0
     at: int = 0
+    shares: tuple[int, ...] = ()
 
 
 def group_size(samples: Sequence[int], steps: Sequence[int]) -> int:
@@ -121,6 +126,10 @@ class Shard:
         weights = self._weights
         # Machines count batches of different sizes, so they agree on the end only in whole blocks.
         block = math.lcm(*weights)
+        if batches == self.batches_per_group and self._steps[self.machine]:
+            shares = [weight * steps for weight, steps in zip(weights, self._steps, strict=True)]
+            shift = self.turn * self.batches * block // weights[self.machine]
+            return dealt(batches, shares, self.machine, shift=shift)
         blocks = batches * weights[self.machine] / (self.batches * block)
         samples = block * (math.floor(blocks) if may_drop else math.ceil(blocks))
         # Lay the shards end to end, and repeat the step ratio until they cover the samples.
@@ -134,8 +143,6 @@ class Shard:
             if may_drop or covered >= samples:
                 break
         first = starts[self.machine] * self.batches
-        if batches == self.batches_per_group:
-            first += self.turn * self.batches * block // weights[self.machine]
         shard_length = repeats * self._steps[self.machine] * self.batches
         return [(first + n) % batches for n in range(shard_length)]
 
@@ -178,6 +185,10 @@ class Shard:
             if groups_fit(self.samples, steps):
                 break
         return replace(self, steps=steps)
+
+
+ALL_BATCHES = Shard(0, (1,), steps=(1,))
+"""What each machine reads of a loader whose steps are split."""
 
 
 def groups_fit(samples: Sequence[int], steps: Sequence[int] = ()) -> bool:
@@ -284,6 +295,11 @@ class ShardingSampler(Iterator[Any]):
     def batches_read(self) -> int:
         """The number of batches that were read from the source."""
         return self._batches_read
+
+    def continue_at(self, batches: int) -> None:
+        """Counts the batches that the source has skipped by its own state."""
+        self._batches_read = batches
+        self._batches_delivered = batches
 
     def __next__(self) -> Any:
         while not self._ready:

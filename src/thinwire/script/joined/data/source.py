@@ -29,6 +29,7 @@ class SourceReader:
     Attributes:
         rng_state: that RNG state; None leaves the global RNGs as they are.
         start_state: how the source started, so that a `StatefulDataLoader` can replay it.
+        stateful_iterator: the source's iterator, if its own state serves in place of that.
     """
 
     def __init__(self, source: Any, clones_batches: bool) -> None:
@@ -36,6 +37,7 @@ class SourceReader:
         self._clones_batches = clones_batches
         self.rng_state: IsolatedRNGState | None = None
         self.start_state: dict[str, Any] = {}
+        self.stateful_iterator: Any = None
         self._batches: Iterator[Any] | None = None
 
     def rng_context(self) -> AbstractContextManager[None]:
@@ -51,12 +53,20 @@ class SourceReader:
             read = islice(self._batches, batches)
             return list(map(cloned, read) if self._clones_batches and batches > 1 else read)
 
-    def start(self, seeds: Seeds | None, iterator_state: Any = None) -> None:
-        """Starts a sampler, loads its iterator's state if one is given, and sets `start_state`."""
+    def start(self, seeds: Seeds | None, iterator_state: Any, is_split: bool) -> None:
+        """Starts a sampler, loads its iterator's state if one is given, and sets `start_state`.
+
+        With split steps each batch is read when the loader asks for it, as without thinwire. So an
+        iterator's own state is right, and holds for any number of machines.
+        """
         with self.rng_context():
             batches = iter(self._source)
             if iterator_state is not None:
                 batches.load_state_dict(iterator_state)
+            if is_split and hasattr(batches, "state_dict"):
+                self.stateful_iterator = batches
+                self._batches = chain(batches)
+                return
             head = list(islice(batches, SAVED_HEAD_BATCHES))
         # The states are read only now: until its first batch, a sampler may hold the last epoch's.
         states = [getattr(each, "state_dict", lambda: None)() for each in (self._source, batches)]

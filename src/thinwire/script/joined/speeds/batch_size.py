@@ -1,4 +1,4 @@
-"""Tells a short run which batch size keeps the steps that one machine would take."""
+"""Tells a short run of sharded data how to keep the steps that one machine would take."""
 
 from __future__ import annotations
 
@@ -27,48 +27,31 @@ def batch_factor(samples: Sequence[int], ratio: Sequence[int]) -> float:
     return sum(work) / max(work)
 
 
-def advice_for(
-    steps: int, factor: float, batch_size: int, accumulates: int, group_size: int = 1
-) -> str:
-    """Returns the advice for a run that counts epochs; "" if it needs none.
+def advice_for(steps: int, factor: float) -> str:
+    """Returns the advice for a run that counts epochs, and could be split; "" if it needs none.
 
     Args:
         steps: of the whole run.
         factor: see `batch_factor`.
-        batch_size: of this machine's loader.
-        accumulates: its batches in a step.
-        group_size: of the samples that must stay together. If there are groups, as in GRPO, the
-            loader's batch holds the samples of a whole step.
     """
     if steps >= SHORT_RUN or factor < MIN_FACTOR:
         return ""
-    fewer = round(accumulates / factor)
-    smaller = max(1, round(batch_size / factor))
-    if smaller % group_size:
-        return ""
-    # Less accumulation comes first: it keeps the GPU as busy, and BatchNorm's batches as large.
-    if abs(fewer * factor / accumulates - 1) < 0.15:
-        change = f"accumulate gradients over {fewer} in place of {accumulates} batches"
-    elif smaller < batch_size and 1 in (group_size, accumulates):
-        change = f"use a batch size of {smaller} in place of {batch_size}"
-    else:
-        return ""
     return (
         f"this run has only {steps:,} steps, where one machine alone would take about "
-        f"{round(steps * factor):,}, and so short a run learns less in fewer steps. Unless you "
-        f"have divided the batch already, {change}, likewise on all machines, and keep the "
-        "learning rate. With a divided batch, add --set without=missing_steps"
+        f"{round(steps * factor):,}, and so short a run learns less in fewer steps. To keep them, "
+        "give --batch split on all machines, with one machine's batch size and learning rate"
     )
 
 
-def note_on_fixed_steps(steps: int, factor: float) -> str:
+def note_on_fixed_steps(steps: int, factor: float, can_split: bool) -> str:
     """Returns what a run must know that counts steps, and not epochs; "" if nothing."""
     if factor < MIN_FACTOR:
         return ""
+    way = "with --batch split, or " if can_split else ""
     return (
         f"this run has a fixed number of steps, as by max_steps, and each machine takes all "
-        f"{steps:,}. It ends sooner than on one machine only if you have divided the batch size "
-        f"or the steps by {factor:.3g}. A forecast compares the times for the same samples"
+        f"{steps:,}. It ends sooner than on one machine only {way}if you have divided the batch "
+        f"size or the steps by {factor:.3g}. A forecast compares the times for the same samples"
     )
 
 

@@ -40,6 +40,8 @@ from thinwire.script.joined.speeds.ratio import (
     speeds_of,
     step_ratio_for,
 )
+from thinwire.script.joined.split.cuts import Cut
+from thinwire.script.joined.split.shares import shares_for
 
 
 class SpeedInfo(NamedTuple):
@@ -114,7 +116,7 @@ def fixed_H() -> int:
 
 
 def plans_at_start(
-    machine: int, shapes: Sequence[MachineShape], work: Workload, has_loader: bool
+    machine: int, shapes: Sequence[MachineShape], work: Workload, has_loader: bool, cut: Cut
 ) -> StoreCoroutine[list[StepRatioPlan]]:
     """Returns the run's plans, after creating the initial one if there is none.
 
@@ -123,6 +125,7 @@ def plans_at_start(
         shapes: the ranks, batch size and gradient accumulation of each machine.
         work: the workload that the plan must fit.
         has_loader: whether a loader may be sharded, which needs the speeds before the first step.
+        cut: how all machines can split a step.
     """
     known = yield from _read_all("speeds", len(shapes))
     options = command_options()["join"]
@@ -136,6 +139,14 @@ def plans_at_start(
     plans = yield from _read_plans([], work)
     if plans:
         return plans
+
+    if cut.unit != "nothing":
+        # Shares can change in any round, so no estimate of the speeds is needed.
+        shares = shares_for([each.user_speed or 1.0 for each in known], cut)
+        how = "typed" if any(each.user_speed for each in known) else ""
+        if max(shares) < sum(shares):
+            plan = StepRatioPlan((1,) * len(shares), how, shares=shares)
+            return (yield from store_plans([plan], work))
 
     step_times = [1.0] * len(shapes)
     source = ""
@@ -196,7 +207,9 @@ def store_plans(
     plans: Sequence[StepRatioPlan], work: Workload
 ) -> StoreCoroutine[list[StepRatioPlan]]:
     """Stores the last of these plans unless another machine was first; returns the run's plans."""
-    yield Create(f"machines/plans/{len(plans) - 1}", json.dumps(plans[-1]).encode())
+    # Earlier releases read a plan without shares, and refuse one that has some.
+    fields = plans[-1] if plans[-1].shares else plans[-1][:-1]
+    yield Create(f"machines/plans/{len(plans) - 1}", json.dumps(fields).encode())
     return (yield from _read_plans(plans[:-1], work))
 
 
@@ -225,13 +238,15 @@ def _read_plans(
 
 def parse_plan(fields: Any, work: Workload) -> StepRatioPlan:
     """Builds a plan from decoded JSON; raises a ValueError or a TypeError if that is invalid."""
-    steps, source, epoch, position = fields
-    if not all(type(n) is int and n >= 0 for n in (*steps, epoch, position)):
+    steps, source, epoch, position, shares = fields if len(fields) == 5 else (*fields, ())
+    if shares and (len(shares) != len(steps) or not any(shares)):
+        raise ValueError(fields)
+    if not all(type(n) is int and n >= 0 for n in (*steps, *shares, epoch, position)):
         raise ValueError(fields)
     if len(steps) != len(work.samples) or not 0 < max(steps) <= MAX_STEPS_IN_RATIO:
         raise ValueError(fields)
-    if source not in ("", "typed", "remembered", "estimated", "measured"):
+    if source not in ("", "typed", "remembered", "estimated", "measured", "timing"):
         raise ValueError(fields)
     if max(steps) > 1 and not groups_fit(work.samples, steps):
         raise ValueError(fields)
-    return StepRatioPlan(tuple(steps), source, epoch, position)
+    return StepRatioPlan(tuple(steps), source, epoch, position, tuple(shares))

@@ -24,30 +24,14 @@ from thinwire.script.joined.speeds.ratio import (
     speeds_of,
     step_ratio_for,
 )
+from thinwire.script.joined.speeds.streak import MIN_ROUNDS, MIN_SPEEDUP, ImbalanceStreak, streak_in
 
-MIN_SPEEDUP = 1.1
-"""Another step ratio is considered only if it is faster by at least this factor."""
-MIN_ROUNDS = 4
-"""The consecutive rounds in which it must have been faster."""
-MIN_SAVED_MS = 2000
-"""The milliseconds that it must have been able to save in these rounds."""
-LARGE_SPEEDUP = 1.8
-"""From this speedup on, one round is enough evidence."""
-MIN_SAVED_MS_IF_LARGE = 300
-"""Replaces `MIN_SAVED_MS` if the speedup is large."""
 LARGE_SPEEDUP_IN_LOCKSTEP = 3.0
 MIN_SAVED_MS_IN_LOCKSTEP = 20_000
 """Replace the usual limits while scripts without a sharded loader take equally many steps. Another
 ratio makes their step counts diverge for good, so that they evaluate and save different models."""
 MIN_SPEEDUP_TO_WARN = 1.25
 """If the plan cannot change, a warning is logged from this speedup on."""
-
-
-class ImbalanceStreak(NamedTuple):
-    """The consecutive rounds in which another ratio would have been faster, and the time saved."""
-
-    rounds: int = 0
-    saved_ms: int = 0
 
 
 class Verdict(NamedTuple):
@@ -83,9 +67,7 @@ def verdict_of(
     ]
     if not min(step_times) > 0:
         return Verdict()  # A machine is absent, or has not measured its steps yet.
-    previous = max(ImbalanceStreak(*each.strain) for each in metadata.values())
     speeds = speeds_of(step_times)
-    is_persistent = previous.rounds + 1 >= MIN_ROUNDS
 
     best_steps = step_ratio_for(speeds, work)
     current_time = max(relative_times(steps, speeds))
@@ -96,15 +78,12 @@ def verdict_of(
     if speedup < MIN_SPEEDUP:
         return Verdict(speeds=speeds)
 
-    saved_ms = 1e3 * min(step_times) * current_time * H * (1 - 1 / speedup)
-    streak = ImbalanceStreak(previous.rounds + 1, previous.saved_ms + int(saved_ms))
+    streak = streak_in(metadata).after(min(step_times) * current_time * H, speedup)
     is_lockstep = max(steps) == 1 and all(each.unread == [0, 0] for each in metadata.values())
     if is_lockstep and speedup < LARGE_SPEEDUP_IN_LOCKSTEP:
-        has_evidence = is_persistent and streak.saved_ms >= MIN_SAVED_MS_IN_LOCKSTEP
-    elif speedup >= LARGE_SPEEDUP:
-        has_evidence = streak.saved_ms >= MIN_SAVED_MS_IF_LARGE
+        has_evidence = streak.rounds >= MIN_ROUNDS and streak.saved_ms >= MIN_SAVED_MS_IN_LOCKSTEP
     else:
-        has_evidence = is_persistent and streak.saved_ms >= MIN_SAVED_MS
+        has_evidence = streak.is_enough_for(speedup)
     if has_evidence and best_steps != tuple(steps):
         return Verdict(streak, speeds, speedup, best_steps)
     return Verdict(streak, speeds, speedup)

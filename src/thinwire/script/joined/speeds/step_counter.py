@@ -24,8 +24,10 @@ from thinwire.script.joined.speeds.batch_size import (
     note_on_fixed_steps,
     warning_for,
 )
+from thinwire.script.joined.speeds.first import store_plans
 from thinwire.script.joined.speeds.review import Rebalancer
 from thinwire.script.joined.speeds.stragglers import Stragglers
+from thinwire.script.joined.split.steps import SplitSteps
 from thinwire.script.loops import counts_epochs
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.follow import StepSkipper
@@ -70,6 +72,12 @@ class StepCounter:
         self._why_fixed = ""
         self._last_of_fastest = 0
         self._run_step = 0
+        self._is_shortened = False
+        self._split: SplitSteps | None = None
+        if data.wants_split:
+            self._split = SplitSteps(
+                data, rounds, lambda plans: open_driver().drive(store_plans(plans, data.work()))
+            )
         protocol.on_metadata.append(self._on_metadata)
         data.on_epoch_end.append(self._epoch_ends)
         rounds.on_detach.callback(data.on_epoch_end.remove, self._epoch_ends)
@@ -109,9 +117,10 @@ class StepCounter:
             self._fetched = fetched
         self._follow_plan()
         if latest is not None:
-            is_shortened = data.counts_epochs and latest.is_sharded
-            ratio = batch_factor(data.work().samples, self._steps) if is_shortened else 1.0
-            self._rounds.worker.set_step_ratio(ratio)
+            is_shortened = data.counts_epochs and latest.is_sharded and not data.splits_steps
+            if is_shortened != self._is_shortened:
+                self._is_shortened = is_shortened
+                self._tell_missing_steps()
         runner = self._rounds.runner
         if self._may_advise and latest is not None and runner.pacer.last_step:
             self._advise_on_batch_size(latest, self.last_step or runner.pacer.last_step)
@@ -133,24 +142,35 @@ class StepCounter:
             self._unread = self._first_unread(latest)
         return step_weight, progress
 
+    def step_ends(self) -> None:
+        """Runs after each step that the optimizer has really taken, before any round."""
+        if self._split is not None:
+            self._split.step_ends()
+
+    def _tell_missing_steps(self) -> None:
+        """Tells the method how many times this run's steps one machine would take."""
+        factor = batch_factor(self._data.work().samples, self._steps)
+        self._rounds.worker.set_step_ratio(factor if self._is_shortened else 1.0)
+
     def _advise_on_batch_size(self, latest: OpenPass, steps: int) -> None:
-        """Logs the batch size for a short run, once its length is known."""
+        """Logs what sharding means for this run, once its length is known."""
         self._may_advise = False
         data = self._data
-        role = latest.role
-        accumulates = max(role.accumulates, self._batches_per_step)
-        if not latest.is_sharded or self.speed != 1:
+        if not latest.is_sharded or self.speed != 1 or data.splits_steps:
             return
         factor = batch_factor(data.work().samples, self._steps)
+        may_split = not data.wants_split and len(set(data.shapes())) == 1
+        can_split = may_split and data.splitter.cut_for(latest.role).unit != "nothing"
         if data.counts_epochs:
-            if advice := advice_for(steps, factor, role.batch_size, accumulates, role.group_size):
+            if can_split and (advice := advice_for(steps, factor)):
                 LOG.info("%s", advice)
             if warning := warning_for(steps, factor):
                 log_warning("short-run", "%s", warning)
             return
         # A plain loop may have computed its steps from the loader's length.
         is_fixed = data.has_trainer or not data.roles.length_was_used
-        if is_fixed and (note := note_on_fixed_steps(steps, factor)):
+        note = note_on_fixed_steps(steps, factor, can_split)
+        if note and is_fixed and not data.wants_split:
             LOG.info("%s", note)
 
     def _follow_plan(self) -> None:
@@ -162,6 +182,8 @@ class StepCounter:
         # Rounded up: a machine that is ahead in its count cannot end before the others.
         self._remainder = max(0, steps[data.machine] - 1)
         self._rounds.runner.pacer.follow_ratio(steps, data.work().samples, data.machine)
+        if self._is_shortened:
+            self._tell_missing_steps()
 
     def _epoch_ends(self, ended: OpenPass) -> None:
         """Corrects for machines that round an epoch's steps differently, with accumulation."""
@@ -193,6 +215,8 @@ class StepCounter:
         data = self._data
         if data.plans[0].how == "typed":
             return "The speeds were set by --speed"
+        if data.plans[0].shares:
+            return "The run has begun with split steps"
         if data.H:
             return "With a fixed H all machines take equally many steps, unless --speed is given"
         if self.in_block or (data.counts_epochs and not data.shards_all_loaders):
@@ -237,7 +261,7 @@ class StepCounter:
         is_slower = self.speed < 1
         self._why_fixed = self._why_plan_is_fixed()
         is_fastest_of_unequal = not is_slower and len(set(self._steps)) > 1
-        return replace(
+        metadata = replace(
             metadata,
             samples=self._weight(metadata.samples),
             plan=len(self._data.plans) - 1,
@@ -246,14 +270,31 @@ class StepCounter:
             strain=[*streak] if streak.rounds else [],
             unread=[] if self._why_fixed or self._data.machines == 1 else unread,
         )
+        if self._split is None:
+            return metadata
+        self._split.steps_alone = self._steps_alone()
+        return self._split.fill_metadata(metadata)
+
+    def _steps_alone(self) -> float:
+        """Returns how many steps this machine's command takes alone for each step of the run."""
+        data = self._data
+        is_fixed = not data.sharded_loaders or (data.has_trainer and not data.counts_epochs)
+        if data.splits_steps or is_fixed or not self.speed:
+            return 1.0
+        return float(self.speed) / data.fractions[data.machine]
 
     def _on_metadata(self, metadata: Mapping[int, RoundMetadata]) -> None:
         rounds = self._rounds
         state = self._protocol.state
         H = H_at(rounds.H, rounds.worker.round - 1)
-        plans = self._rebalancer.after_round(metadata, H, self._why_fixed)
-        self._stragglers.after_round(metadata, plans[-1].steps)
-        self._protocol.stragglers = set(self._stragglers.machines)
+        if self._split is not None:
+            self._split.compare_times(metadata)
+        if self._split is not None and self._data.splits_steps:
+            plans = self._split.plans_after(metadata)
+        else:
+            plans = self._rebalancer.after_round(metadata, H, self._why_fixed)
+            self._stragglers.after_round(metadata, plans[-1].steps)
+            self._protocol.stragglers = set(self._stragglers.machines)
         if len(plans) > 1:
             state.plans = list(plans)
         if last := max((each.last for each in metadata.values()), default=0):
@@ -269,6 +310,10 @@ class StepCounter:
         self._run_step = state.most_advanced.step if state.most_advanced else 0
         # At once, since machines may come to the plan's first batch in different rounds.
         self._protocol.left_out = {m for m, own in enumerate(data.plans[-1].steps) if not own}
+        if data.splits_steps:
+            self._protocol.stragglers = {m for m, own in enumerate(data.fractions) if not own}
+        if self._split is not None:
+            self._split.round_is_applied()
 
     def check_checkpoint(self, saved: list[int]) -> None:
         """Warns if a checkpoint counted its steps at another speed, `Fraction(*saved)`."""
@@ -285,7 +330,7 @@ class StepCounter:
 
     def check_machines(self, saved: SavedPosition) -> None:
         """Warns if a checkpoint counted its batches among another number of machines."""
-        N = self._data.machines
+        N = self._data.shards
         if saved.machines in (0, N) or self._rounds.worker.site.rank:
             return
         batches = saved.fetches * abs(N - saved.machines)
@@ -296,10 +341,14 @@ class StepCounter:
                 f" If the script skips the {saved.fetches:,} batches that it has had in this "
                 f"epoch, up to {batches:,} batches {verb}."
             )
+        way_out = ""
+        if saved.machines == 1 or self._data.splits_steps:
+            batch = "split" if saved.machines == 1 else "keep"
+            way_out = f". Split steps count as one machine's: start a new run with --batch {batch}"
         log_warning(
             "partial-resume",
             "%s has loaded a checkpoint from %d machines, and the run now has %d, so an epoch has "
             "%.2g times as many steps.%s A script that derives its epoch and its schedule from its "
-            "step is off by that factor, too",
-            self._protocol.name, saved.machines, N, saved.machines / N, effect,
+            "step is off by that factor, too%s",
+            self._protocol.name, saved.machines, N, saved.machines / N, effect, way_out,
         )  # fmt: skip

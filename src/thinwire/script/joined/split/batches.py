@@ -1,0 +1,106 @@
+"""Cuts the batches of one pass over a loader down to this machine's samples."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from numpy import ndarray
+from torch import Tensor
+
+from thinwire.script.joined.data.roles import LoaderRole, local_ranks
+from thinwire.script.joined.split.cuts import Cut
+from thinwire.script.joined.split.splitter import Part, Slot, StepSplitter
+
+IGNORED_LABEL = -100
+"""The default `ignore_index` of torch's cross-entropy."""
+
+
+class BatchCutter:
+    """Cuts one pass. A loader's workers read ahead, so a batch is cut long before it arrives.
+
+    Args:
+        splitter: this process's.
+        cut: how the loader is split.
+        role: the loader's.
+        first: the first slot of the pass, whose length counts the loader's batches.
+
+    Attributes:
+        is_cutting: False while batches must stay whole, since the pass may be an evaluation.
+        rests: what was cut off before the pass was seen to train. If it never does, it gets them
+            as further batches, so an evaluation loses no sample.
+        cut_batches: how many cut batches have arrived.
+    """
+
+    def __init__(self, splitter: StepSplitter, cut: Cut, role: LoaderRole, first: Slot) -> None:
+        self._splitter = splitter
+        self._cut = cut
+        # A rank that reads for all others must give each of them a batch of the same size.
+        self._per_slot = local_ranks() if role.read_mode == "dispatched" else 1
+        self._first = first._replace(length=first.length // self._per_slot)
+        self._read_ahead = self._per_slot if role.prefetches_last_batch else 0
+        self.is_cutting = False
+        self.rests: deque[Any] = deque()
+        self.cut_batches = 0
+        self._trains = False
+        self._loading: deque[Part] = deque()
+        self._arrived: deque[Part] = deque()
+
+    def confirm(self) -> None:
+        """Marks the pass as training."""
+        self._trains = True
+        self.is_cutting = True
+        self.rests.clear()
+
+    def selection(self, index: int, samples: int) -> Callable[[int], list[int]] | None:
+        """Returns what selects this machine's samples of the batch that is loaded next, or None."""
+        if not (self.is_cutting and samples and self._splitter.applies(self._cut)):
+            self._loading.append(Part(weight=samples))
+            return None
+        slot = self._first._replace(at=index // self._per_slot)
+        select, plan = self._splitter.deal(self._cut, slot)
+        own = len(select(samples))
+        self._loading.append(Part(own / samples, own, plan))
+        return select
+
+    def own_indices(self, index: int, batch: Any) -> Any:
+        """Returns this machine's part of what a batch sampler has yielded."""
+        samples = len(batch) if isinstance(batch, list | tuple | Tensor | ndarray) else 0
+        select = self.selection(index, samples)
+        if select is None:
+            return batch
+        own = select(samples)
+        if not self._trains and len(own) < samples:
+            self.rests.append(_picked(batch, sorted(set(range(samples)) - set(own))))
+        return _picked(batch, own)
+
+    def arrives(self, batch: Any) -> int:
+        """Records a loaded batch, or None for one that has failed, and returns its samples."""
+        part = self._loading.popleft() if self._loading else Part(weight=self._cut.items)
+        if part.fraction < 1:
+            self.cut_batches += 1
+        if self.is_cutting:
+            self._arrived.append(part._replace(weight=_tokens_in(batch) or part.weight))
+        if len(self._arrived) > self._read_ahead:
+            self._splitter.record(self._arrived.popleft())
+        return int(part.weight)
+
+    def pass_ends(self) -> None:
+        """Records the batches that Accelerate has read ahead, and the script gets only now."""
+        while self._arrived:
+            self._splitter.record(self._arrived.popleft())
+
+
+def _picked(batch: Any, positions: list[int]) -> Any:
+    if isinstance(batch, Tensor | ndarray):
+        return batch[positions]
+    return [batch[position] for position in positions]
+
+
+def _tokens_in(batch: Any) -> int:
+    """Returns the labelled tokens in a batch of sequences on the host; 0 for any other batch."""
+    labels = batch.get("labels") if isinstance(batch, Mapping) else None
+    if not isinstance(labels, Tensor) or labels.is_floating_point() or labels.dim() != 2:
+        return 0
+    return int((labels != IGNORED_LABEL).sum()) if labels.is_cpu else 0

@@ -1,0 +1,141 @@
+"""Computes the shares of a step that fit the machines' speeds, without a clock or the store.
+
+The verdict depends only on the metadata of one round, so all machines reach the same one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from thinwire.bucket.metadata import RoundMetadata
+from thinwire.script.joined.speeds.ratio import TOLERANCE, speeds_of
+from thinwire.script.joined.speeds.streak import MIN_SPEEDUP, ImbalanceStreak, streak_in
+from thinwire.script.joined.split.cuts import Cut
+
+CYCLES = (1, 2, 4, 8)
+"""Shares are whole items in so many steps. With 1, a machine's batches keep their shape."""
+TIMING_DIVISOR = 4
+"""While one machine times a nearly whole step, the others' shares are so many times smaller."""
+
+
+class StepTime(NamedTuple):
+    """What a machine has measured. It is sent as a list, so the order of the fields must stay.
+
+    Args:
+        seconds: of a quick step under the newest plan; 0 if that is not known yet.
+        fraction: of a step that it has computed in this time.
+        whole: the seconds that its script would need for a step alone; 0 if unknown.
+        is_measured: 0 if `whole` only assumes that time is proportional to samples.
+        run_seconds: how long its run will take, if that is still to time a whole step; else 0.
+    """
+
+    seconds: float = 0.0
+    fraction: float = 1.0
+    whole: float = 0.0
+    is_measured: float = 0
+    run_seconds: float = 0
+
+
+def shares_for(speeds: Sequence[float], cut: Cut) -> tuple[int, ...]:
+    """Returns the shares with which steps are quickest; 0 for a machine that would slow them.
+
+    Example:
+        >>> shares_for([1, 1 / 3], Cut("window", 8)), shares_for([1, 1 / 3], Cut("window", 2))
+        ((3, 1), (1, 0))
+    """
+    if len(set(speeds)) == 1:
+        return (1,) * len(speeds)
+    bundles = cut.items // cut.multiple
+    least = cut.least // cut.multiple
+    # In this order, more machines come before fewer, and steady shapes before rotating ones.
+    candidates = [
+        _filled([s if s >= slowest else 0 for s in speeds], cycle * bundles, cycle * least)
+        for slowest in sorted(set(speeds) - {0})
+        for cycle in CYCLES
+    ]
+    shortest = min(step_time(each, speeds) for each in candidates)
+    best = next(each for each in candidates if step_time(each, speeds) <= TOLERANCE * shortest)
+    return tuple(share // math.gcd(*best) for share in best)
+
+
+def _filled(speeds: Sequence[float], items: int, least: int) -> list[int]:
+    """Returns the number of items for each machine with which the last one is done soonest."""
+    takers = [machine for machine, speed in enumerate(speeds) if speed]
+    spare = (items - least * len(takers)) / sum(speeds)
+    counts = [max(least, int(spare * speed)) if speed else 0 for speed in speeds]
+    for _ in range(items - sum(counts)):
+        counts[min(takers, key=lambda machine: (counts[machine] + 1) / speeds[machine])] += 1
+    return counts
+
+
+def step_time(shares: Sequence[int], speeds: Sequence[float]) -> float:
+    """Returns the time of a split step, in whole steps of a machine of speed 1."""
+    return max(n / speed for n, speed in zip(shares, speeds, strict=True) if n) / sum(shares)
+
+
+class Verdict(NamedTuple):
+    """What one round shows about the shares.
+
+    Args:
+        streak: the streak of imbalanced rounds, including this one.
+        shares: better ones; empty unless there is enough evidence for them.
+        is_balanced: whether all machines were measured, and no other shares are much quicker.
+    """
+
+    streak: ImbalanceStreak = ImbalanceStreak()
+    shares: tuple[int, ...] = ()
+    is_balanced: bool = False
+
+
+def verdict_of(
+    metadata: Mapping[int, RoundMetadata], shares: Sequence[int], cut: Cut, H: int
+) -> Verdict:
+    """Judges the shares by each machine's metadata from a round of H steps.
+
+    Example:
+        >>> metadata = {0: RoundMetadata(split=[0.1, 0.5]), 1: RoundMetadata(split=[0.3, 0.5])}
+        >>> verdict_of(metadata, (1, 1), Cut("window", 8), H=8).shares
+        (3, 1)
+    """
+    front = max(each.step for each in metadata.values())
+    whole_steps = []
+    for machine, share in enumerate(shares):
+        own = metadata.get(machine, RoundMetadata())
+        time = StepTime(*own.split)
+        if share and not time.seconds:
+            return Verdict()  # It is absent, or has not measured its steps yet.
+        # A machine that has fallen behind would get samples of steps that it does not reach.
+        may_take = time.seconds and (share or front - own.step <= 2 * H)
+        whole_steps.append(time.seconds / time.fraction if may_take else math.inf)
+    speeds = speeds_of(whole_steps)
+    best = shares_for(speeds, cut)
+    speedup = step_time(shares, speeds) / step_time(best, speeds)
+    if speedup < MIN_SPEEDUP:
+        return Verdict(is_balanced=True)
+    seconds = H * min(whole_steps) * step_time(shares, speeds)
+    streak = streak_in(metadata).after(seconds, speedup)
+    return Verdict(streak, best if streak.is_enough_for(speedup) else ())
+
+
+def shares_for_timing(shares: Sequence[int], cut: Cut, may_repeat: bool) -> tuple[int, ...]:
+    """Returns shares that give the fastest machine nearly a whole batch; () if there are none.
+
+    Args:
+        shares: the present ones.
+        cut: how batches are split.
+        may_repeat: whether it may take the whole batch, if the others' parts can be no smaller.
+            They then repeat some of its samples.
+
+    Example:
+        >>> shares_for_timing((1, 1), Cut("batch", 32), may_repeat=False)
+        (28, 4)
+    """
+    fastest = shares.index(max(shares))
+    quotas = [cut.items * share / sum(shares) for share in shares]
+    counts = [max(cut.least, int(quota / TIMING_DIVISOR)) if quota else 0 for quota in quotas]
+    counts[fastest] += cut.items - sum(counts)
+    if 2 * counts[fastest] >= cut.items + quotas[fastest]:
+        return tuple(counts)
+    return tuple(int(machine == fastest) for machine in range(len(shares))) if may_repeat else ()

@@ -1,0 +1,163 @@
+"""Times this machine's steps, and derives how long the script would need for a whole one.
+
+Half of a step takes more than half of the time: the optimizer's work stays, and a small batch may
+not fill a GPU. In a window the micro-batches are timed by themselves. For a batch, the run lets one
+machine take nearly all of a few steps, and a line goes through both times.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from statistics import fmean, median
+from typing import Any, NamedTuple
+
+import torch
+
+from thinwire.base.streams import has_streams, mark
+
+KEPT_STEPS = 32
+MIN_STEPS = 3
+"""Fewer steps say too little."""
+PAUSE_FACTOR = 2.5
+"""A step that takes so many times as long as usual has had a pause, as for a checkpoint."""
+NEARLY_WHOLE = 0.9
+MIN_FIXED_SHARE = -0.3
+"""It can be negative, since a larger batch is padded to a longer sequence."""
+
+
+class Step(NamedTuple):
+    """One step, without the round that may follow it.
+
+    Args:
+        fraction: of the whole step that this machine has computed.
+        plan: the number of its plan.
+        is_for_timing: whether that plan only serves to time a whole step.
+        has_evaluated: whether the script has evaluated since the step before.
+        is_beside_round: whether an overlapped round may have slowed it.
+        seconds: what it has taken.
+        in_micro_batches: the seconds of its passes, if it has a window.
+    """
+
+    fraction: float
+    plan: int = 0
+    is_for_timing: bool = False
+    has_evaluated: bool = False
+    is_beside_round: bool = False
+    seconds: float = 0.0
+    in_micro_batches: float = 0.0
+
+
+class StepTimes:
+    """The times of the latest steps.
+
+    Attributes:
+        steps: those under the latest plan.
+        paused: the seconds of all evaluations and other pauses, which one machine has, too.
+    """
+
+    def __init__(self) -> None:
+        self.steps: deque[Step] = deque(maxlen=KEPT_STEPS)
+        self.paused = 0.0
+        self._timed: list[Step] = []
+        # Of a whole step's time, the share that does not depend on its samples.
+        self._fixed_share: float | None = None
+        self._usual = 0.0
+        self._pauses_in_a_row = 0
+
+    def add(self, step: Step) -> None:
+        """Takes a step whose times are known."""
+        if step.is_for_timing:
+            self._timed.append(step)
+            return
+        if self.steps and self.steps[-1].plan != step.plan:
+            self._fit_line()
+            self.steps.clear()
+        usual = self._usual * step.fraction
+        is_long = step.seconds > PAUSE_FACTOR * usual and not step.is_beside_round
+        is_pause = len(self.steps) >= MIN_STEPS and (step.has_evaluated or is_long)
+        self._pauses_in_a_row = self._pauses_in_a_row + 1 if is_pause else 0
+        if self._pauses_in_a_row == 1:  # More of them mean that the machine has become slower.
+            self.paused += max(0.0, step.seconds - usual)
+            return
+        self.steps.append(step)
+        self._usual = median([each.seconds / each.fraction for each in self.steps])
+
+    def _fit_line(self) -> None:
+        timed = self._timed
+        self._timed = []
+        if not timed:
+            return
+        small, short = _means(self.steps)
+        large, long = _means(timed)
+        # On the other machines, those steps were smaller than usual.
+        if large - small > (1 - small) / 3:
+            slope = max(0.0, long - short) / (large - small)
+            self._fixed_share = max(MIN_FIXED_SHARE, 1 - slope / (long + slope * (1 - large)))
+
+    def quick(self) -> tuple[float, float]:
+        """Returns the seconds of a step that no other program holds up, and its fraction."""
+        fraction = fmean(each.fraction for each in self.steps)
+        rates = sorted(each.seconds / each.fraction for each in self.steps)
+        return rates[len(rates) // 4] * fraction, fraction
+
+    def whole(self) -> tuple[float, bool]:
+        """Returns the seconds of a whole step, and False if those are only an upper bound."""
+        steps = _typical(self.steps)
+        fraction, seconds = _means(steps)
+        if in_micro_batches := fmean(each.in_micro_batches for each in steps):
+            return seconds + in_micro_batches * (1 / fraction - 1), True
+        if self._fixed_share is None:
+            return seconds / fraction, fraction >= NEARLY_WHOLE
+        share = self._fixed_share + (1 - self._fixed_share) * fraction
+        return seconds / max(share, fraction**2), True
+
+
+def _typical(steps: Iterable[Step]) -> list[Step]:
+    """Returns the steps that one machine alone might have had, without the outliers."""
+    quiet = [each for each in steps if not each.is_beside_round] or list(steps)
+    usual = median(each.seconds / each.fraction for each in quiet)
+    return [each for each in quiet if each.seconds <= 2 * usual * each.fraction]
+
+
+def _means(steps: Iterable[Step]) -> tuple[float, float]:
+    typical = _typical(steps)
+    return fmean(each.fraction for each in typical), fmean(each.seconds for each in typical)
+
+
+class StepTimer:
+    """Times steps on a device, and gives each to `take`. It never waits for a GPU."""
+
+    def __init__(self, device: torch.device, take: Callable[[Step], None]) -> None:
+        self._device = device
+        self._take = take
+        self._has_events = has_streams(device)
+        # The start of the present step, and the points between its micro-batches.
+        self._marks: list[Any] = []
+        self._queued: deque[tuple[Step, list[Any]]] = deque(maxlen=KEPT_STEPS)
+
+    def step_begins(self) -> None:
+        """Notes that the script has control again."""
+        self._marks = [self._now()]
+
+    def mark_micro_batch(self) -> None:
+        """Notes the start of a window's first micro-batch, or the end of any."""
+        if self._marks:
+            self._marks[2:] = [self._now()]
+
+    def step_ends(self, step: Step) -> None:
+        """Notes the end of a step, before its round."""
+        if self._marks:
+            self._queued.append((step, [*self._marks, self._now()]))
+            self._marks = []
+        while self._queued and (not self._has_events or self._queued[0][1][-1].query()):
+            step, (began, *passes, ended) = self._queued.popleft()
+            inner = self._between(passes[0], passes[-1]) if passes else 0.0
+            self._take(step._replace(seconds=self._between(began, ended), in_micro_batches=inner))
+
+    def _now(self) -> Any:
+        return mark(self._device, timed=True) if self._has_events else time.monotonic()
+
+    def _between(self, began: Any, ended: Any) -> float:
+        return float(began.elapsed_time(ended) / 1e3 if self._has_events else ended - began)

@@ -1,0 +1,172 @@
+"""Splits the windows of a script's own loop around `accelerator.accumulate`.
+
+The body of that loop cannot be skipped. So the loader yields only this machine's micro-batches, and
+the accelerator counts the others without them. The loader's length stays that of one machine.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import linecache
+import re
+from collections.abc import Callable, Generator, Iterator
+from functools import cache
+from itertools import islice
+from typing import Any
+from weakref import ref
+
+import torch
+from torch import Tensor
+
+from thinwire.internals.python import loop_calls
+from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.data.roles import LoaderRole, stack_of_script
+from thinwire.script.joined.split.splitter import Loop
+from thinwire.script.libraries.windows.window import Window, window_cut
+from thinwire.script.loops import loops_of_file
+
+ACCUMULATES = re.compile(r"with .*\.accumulate\(")
+COUNTS_WINDOW = re.compile(r"(% |// |range\()[\w.\[\]']*acc", re.IGNORECASE)
+DIVIDES_BY_WINDOW = re.compile(r"/=? [\w.\[\]']*acc", re.IGNORECASE)
+
+
+@cache
+def loop_in(file: str, window: int) -> Loop | None:
+    """Returns what a file's loop around `accumulate` allows; None if it has no such loop."""
+    if not ACCUMULATES.search("".join(linecache.getlines(file))):
+        return None
+    loops = [each for each in loops_of_file(file) if ACCUMULATES.search(ast.unparse(each))]
+    if not loops:
+        return None
+    source = ast.unparse(loops[-1])
+    # A loop that counts micro-batches itself must get them all.
+    if COUNTS_WINDOW.search(source) or not _counts_only_steps(loops[-1]):
+        return Loop()
+    return Loop(window, prefers_batch=bool(DIVIDES_BY_WINDOW.search(source)))
+
+
+def _counts_only_steps(loop: ast.For | ast.While) -> bool:
+    """Returns False if a loop's end, or an interval in it, depends on a count of its iterations."""
+    if isinstance(loop, ast.For) and "range(" in ast.unparse(loop.iter):
+        return False
+    blocks = [loop.body, *(each.body for each in loop.body if isinstance(each, ast.With))]
+    statements = (ast.unparse(each) for block in blocks for each in block)
+    counters = {each.removesuffix(" += 1") for each in statements if each.endswith(" += 1")}
+    if isinstance(loop, ast.For) and "enumerate(" in ast.unparse(loop.iter):
+        counters.add(ast.unparse(getattr(loop.target, "elts", [loop.target])[0]))
+    tests = [loop.test] if isinstance(loop, ast.While) else []
+    tests += (each.test for each in ast.walk(loop) if isinstance(each, ast.If) and _acts(each))
+    return counters.isdisjoint(ast.unparse(node) for test in tests for node in ast.walk(test))
+
+
+def _acts(branch: ast.If) -> bool:
+    """Returns whether a branch may end the training, step, evaluate or save."""
+    source = "\n".join(map(ast.unparse, branch.body))
+    return bool(re.search(r"\b(break|return)\b|(step|eval|valid|save)\w*\(", source))
+
+
+class LoopWindows:
+    """Deals the windows of all loaders that Accelerate has prepared in this process.
+
+    Args:
+        data: this process's.
+        steps: returns how many steps the script has taken.
+    """
+
+    def __init__(self, data: MachineData, steps: Callable[[], int]) -> None:
+        self._data = data
+        self._steps = steps
+        self._accelerator: Callable[[], Any] = lambda: None
+        self._window: Window | None = None
+        self._role: LoaderRole | None = None
+        # The calls of `accumulate`: all so far, and those before the present window.
+        self._calls = 0
+        self._calls_before = 0
+
+    def follow(self, accelerator: Any) -> None:
+        """Takes the accelerator that the script has made last."""
+        self._accelerator = ref(accelerator)
+        self._window = None
+
+    def loop(self) -> Loop:
+        """Returns what the script's loop allows."""
+        window = getattr(self._accelerator(), "gradient_accumulation_steps", 1)
+        # These engines count micro-batches themselves.
+        if window == 1 or self._accelerator().distributed_type in ("DEEPSPEED", "MEGATRON_LM"):
+            return Loop()
+        loops = (loop_in(file, window) for file, _ in stack_of_script())
+        return next(filter(None, loops), Loop())
+
+    def batches(self, loader: Any, source: Iterator[Any]) -> Iterator[Any]:
+        """Yields a loader's batches. It leaves out some only while the script accumulates them."""
+        data = self._data
+        role = data.roles.of(getattr(loader, "base_dataloader", loader))
+        if role.declared is not None or self.loop().window == 1:
+            yield from source
+            return
+        find_cut = cache(lambda: window_cut(data, role))
+        accumulates = torch.is_grad_enabled() and loop_calls(inspect.currentframe(), "accumulate")
+        first_call = self._calls
+        role.dealt_batches = 0
+        for batch in source:
+            if accumulates and (cut := find_cut()) is not None:
+                window = Window(data, cut, self._steps(), self._filled([batch], loader, source))
+                accumulates = yield from self._own_batches(window, loader, role)
+            else:
+                calls = self._calls
+                yield batch
+                accumulates = self._calls == calls + 1 and self._accelerator().sync_gradients
+        self._window = None
+        role.dealt_batches = self._calls - first_call
+
+    def _filled(self, batches: list[Any], loader: Any, source: Iterator[Any]) -> list[Any]:
+        """Adds the other micro-batches of the step, and does not read beyond the epoch's last."""
+        accelerator = self._accelerator()
+        size = accelerator.gradient_accumulation_steps
+        for _ in range(accelerator.step % size + 1, size):
+            if not loader.end_of_dataloader:
+                batches.extend(islice(source, 1))
+        return batches
+
+    def _own_batches(
+        self, window: Window, loader: Any, role: LoaderRole
+    ) -> Generator[Any, None, bool]:
+        """Yields the own part, and returns True if it was accumulated; else the rest, too."""
+        # Loaders side by side deal alike, so the window of any one serves for all.
+        self._window = window
+        self._role = role
+        self._calls_before = first_call = self._calls
+        is_last = loader.end_of_dataloader
+        batches = [*window.own, *window.others]
+        count = len(window.own)
+        accumulates = True
+        for number, batch in enumerate(batches, 1):
+            if number > count:
+                break
+            loader.end_of_dataloader = is_last and number == count
+            yield batch
+            if self._calls != first_call + number:
+                accumulates = False
+                count = len(batches)
+                self._window = None
+        return accumulates
+
+    def accumulate_begins(self, accelerator: Any) -> None:
+        """Makes this machine's last micro-batch the last of the accelerator's window."""
+        self._calls += 1
+        window = self._window
+        number = self._calls - self._calls_before
+        if window is None or self._role is None or number > len(window.own):
+            self._window = None
+            return
+        if number == 1:
+            window.begin(self._role)
+        if number == len(window.own):
+            accelerator.step += len(window.others)
+
+    def backward(self, run: Callable[..., Any], loss: Tensor, **kwargs: Any) -> Any:
+        """Runs the accelerator's backward pass."""
+        if self._window is None:
+            return run(loss, **kwargs)
+        return self._window.backward(run, loss, **kwargs)

@@ -1,0 +1,111 @@
+"""Splits the windows of Hugging Face's `Trainer`, and keeps its data at the run's step."""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial, wraps
+from itertools import islice
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.data.roles import LoaderRole
+from thinwire.script.joined.split.splitter import Loop
+from thinwire.script.libraries.windows.window import Window, window_cut
+from thinwire.trainers.patch import replaced
+
+COUPLED_TRAINERS = re.compile(r"(KTO|BCO)Trainer")
+"""Their losses have a baseline that is a mean over the batch."""
+
+
+def loop_of(trainer: Any) -> Loop:
+    """Returns what a trainer's steps allow."""
+    # DeepSpeed counts micro-batches itself.
+    owns_window = hasattr(trainer, "get_batch_samples") and not trainer.is_deepspeed_enabled
+    names = (each.__name__ for each in type(trainer).__mro__)
+    coupled_by = next(filter(COUPLED_TRAINERS.search, names), "")
+    return Loop(trainer.args.gradient_accumulation_steps if owns_window else 1, coupled_by)
+
+
+class TrainerWindows:
+    """Comes between a trainer with a split loader and its batches, until `undo` closes.
+
+    Attributes:
+        skipped: the steps that the trainer has skipped, and whose batches are still to be dropped.
+    """
+
+    def __init__(self, trainer: Any, data: MachineData, role: LoaderRole, undo: ExitStack) -> None:
+        self._trainer = trainer
+        self._data = data
+        self._role = role
+        self.skipped = 0
+        self._cut = window_cut(data, role)
+        self._window: Window | None = None
+        self._is_own: deque[bool] = deque()
+        self._is_new_epoch = True
+        self._get_batches = trainer.get_batch_samples
+        self._step = trainer.training_step
+        self._backward = trainer.accelerator.backward
+        undo.enter_context(replaced(trainer, "get_batch_samples", self._next_window))
+        if self._cut is not None:
+            step = wraps(self._step)(partial(self._step_if_own))
+            undo.enter_context(replaced(trainer, "training_step", step))
+            undo.enter_context(replaced(trainer.accelerator, "backward", self._scaled_backward))
+
+    def epoch_begins(self) -> None:
+        """Notes that the next window is the first of an epoch."""
+        self._is_new_epoch = True
+
+    def _next_window(self, source: Iterator[Any], count: int, *args: Any, **kwargs: Any) -> Any:
+        # An epoch without any batch would end the training.
+        if not self._is_new_epoch:
+            self._drop_skipped(source)
+        self._is_new_epoch = False
+        if self._cut is None:
+            batches, tokens = self._get_batches(source, count, *args, **kwargs)
+            return batches, _at_least_one(tokens)
+        batches = list(islice(source, count))
+        if not batches:
+            return batches, None
+        trainer = self._trainer
+        window = self._window = Window(self._data, self._cut, trainer.state.global_step, batches)
+        window.own, tokens = self._get_batches(iter(window.own), len(window.own), *args, **kwargs)
+        if tokens is None or getattr(trainer, "loss_is_scaled_for_ga", None) is False:
+            window.begin(self._role)
+        else:
+            window.begin(self._role, tokens.sum().long() if isinstance(tokens, Tensor) else tokens)
+        # A shorter list would confuse the trainer's own count of micro-batches.
+        batches, is_own = map(list, zip(*window.in_order(), strict=True))
+        self._is_own = deque(is_own)
+        # So `scale` is right whether the loss divides by tokens or by micro-batches.
+        return batches, None if tokens is None else _at_least_one(tokens) * window.scale
+
+    def _drop_skipped(self, source: Iterator[Any]) -> None:
+        trained = self._data.samples_trained
+        count = self._trainer.args.gradient_accumulation_steps
+        while self.skipped and list(islice(source, count)):
+            self.skipped -= 1
+        self._data.samples_trained = trained
+
+    def _step_if_own(self, *args: Any, **kwargs: Any) -> Any:
+        if self._window is None or not self._is_own:  # A subclass has a loop of its own.
+            self._window = None
+            return self._step(*args, **kwargs)
+        if self._is_own.popleft():
+            return self._step(*args, **kwargs) * self._window.scale
+        return torch.zeros((), device=self._trainer.args.device)
+
+    def _scaled_backward(self, loss: Tensor, **kwargs: Any) -> Any:
+        if self._window is None:
+            return self._backward(loss, **kwargs)
+        return self._window.backward(self._backward, loss, **kwargs)
+
+
+def _at_least_one(tokens: Any) -> Any:
+    """Keeps the loss finite if all labelled tokens of a step are on other machines."""
+    return None if tokens is None else tokens + (tokens == 0)

@@ -1,0 +1,59 @@
+"""This machine's part of one step's micro-batches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from torch import Tensor
+
+from thinwire.script.joined.data.content import samples_in
+from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.data.roles import LoaderRole, local_ranks
+from thinwire.script.joined.split.cuts import Cut
+from thinwire.script.joined.split.splitter import Part, Slot
+
+
+def window_cut(data: MachineData, role: LoaderRole | None) -> Cut | None:
+    """Returns the cut of a training loader whose windows are split; None for any other."""
+    if role is None or not data.is_split(role):
+        return None
+    cut = data.splitter.cut_for(role, is_final=True)
+    return cut if cut.unit == "window" else None
+
+
+class Window:
+    """Deals the micro-batches of a step, of which there is at least one.
+
+    Attributes:
+        own, others: the micro-batches of this machine, and the rest.
+        scale: turns a loss that was divided by all micro-batches into a mean over its own.
+    """
+
+    def __init__(self, data: MachineData, cut: Cut, step: int, batches: Sequence[Any]) -> None:
+        self._data = data
+        select, self._plan = data.splitter.deal(cut, Slot(0, step))
+        taken = set(select(len(batches)))
+        self.own = [batch for n, batch in enumerate(batches) if n in taken]
+        self.others = [batch for n, batch in enumerate(batches) if n not in taken]
+        self.scale = len(batches) / len(self.own)
+
+    def in_order(self) -> list[tuple[Any, bool]]:
+        """Returns all micro-batches as a trainer is to get them, each with whether it is run."""
+        own = [(batch, True) for batch in self.own]
+        return [*own[:-1], *((batch, False) for batch in self.others), *own[-1:]]
+
+    def begin(self, role: LoaderRole, tokens: int | Tensor | None = None) -> None:
+        """Records that training begins; `tokens` are its own, if the loss is a mean over them."""
+        data = self._data
+        samples = sum(samples_in(batch, role.batch_size) for batch in self.own)
+        data.samples_trained += samples * local_ranks()
+        weight = len(self.own) if tokens is None else tokens
+        data.splitter.record(Part(1 / self.scale, weight, self._plan))
+        data.splitter.mark_micro_batch()
+
+    def backward(self, run: Callable[..., Any], loss: Tensor, *args: Any, **kwargs: Any) -> Any:
+        """Runs a library's backward pass for one of this machine's micro-batches."""
+        result = run(loss * self.scale, *args, **kwargs)
+        self._data.splitter.mark_micro_batch()
+        return result
