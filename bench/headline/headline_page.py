@@ -25,7 +25,7 @@ FLOPS = 100e12
 """Of the simulation: a machine's steps, the tokens of each, and its GPU's operations a second."""
 
 ABOUT = f"""\
-The first two tables are whole runs of the README's commands with default settings. A machine is a
+The measured tables are whole runs of the README's commands with default settings. A machine is a
 network namespace with one CPU thread, and no step sleeps. The link has {RATE / 1e6:g} Mbit/s and a
 round trip of {1e3 * TRIP:g} ms. Two machines take half of the batch each.
 
@@ -41,6 +41,14 @@ listener, and copy the frozen base into its folder.
 
 DDP does not send the model at its start either. AdamW has the script's learning rate in all three
 rows. Muon has the better of that rate and three times as much, so only it was tuned."""
+BANKING = """\
+A `Trainer` fine-tunes all of MiniLM, 23 M parameters, for one epoch of Banking77 in batches of 32.
+Both rows have the same command."""
+BANKING_NOTES = "Banking77 is by Casanueva and others."
+UNEQUAL = """\
+The same script trains the layers of BERT-Tiny, with 8 micro-batches in a step. Here steps do sleep:
+a micro-batch takes 40 ms on the first machine, and 120 ms on the second. No `--speed` is given."""
+UNEQUAL_NOTES = "The limit is a speed-up of 1.33."
 NANOGPT = """\
 The README of [nanoGPT](https://github.com/karpathy/nanoGPT), at commit 3adf61e1, gives a command
 for a CPU, and its loss after 2,000 steps: **1.88**. Its model has 0.80 M parameters, and learns
@@ -107,9 +115,22 @@ def _lora(rows: Sequence[Row]) -> str:
     return (
         f"{table(HEAD, [each.cells(results[0]) for each in results])}\n\n"
         f"Each run has another seed, and its time is within {math.ceil(100 * spread)} % of the "
-        f"mean. The log's first forecast, a speed-up of {forecast:.2f}, is too high: it assumes "
+        f"mean. The log's first forecast was a speed-up of {forecast:.2f}. It assumes "
         "that a step is as fast as on a machine alone."
     )
+
+
+def _banking(rows: Sequence[Row]) -> str:
+    job = rows[0]["job"]
+    alone = Result.of(rows, job, ALONE)
+    lines = []
+    for method in (ALONE, THINWIRE):
+        own = find(rows, method=method)
+        forecasts = [row["forecast"] for row in own if "forecast" in row]
+        accuracy = f"{100 * fmean(row['accuracy'] for row in own):.1f} %"
+        forecast = f"{fmean(forecasts):.2f}" if forecasts else ""
+        lines.append([*Result.of(rows, job, method).cells(alone), accuracy, forecast])
+    return table([*HEAD, "accuracy", "first forecast"], lines)
 
 
 def _nanogpt(rows: Sequence[Row]) -> str:
@@ -145,9 +166,11 @@ def page(rows: Sequence[Row]) -> list[str]:
     parts = ["# What a second machine gains", ABOUT]
     for job, title, before, make_table, after in (
         ("lora", "LoRA on SmolLM2-135M", LORA, _lora, LORA_NOTES),
+        ("banking", "MiniLM on Banking77", BANKING, _banking, BANKING_NOTES),
+        ("unequal", "A slower second machine", UNEQUAL, _banking, UNEQUAL_NOTES),
         ("nanogpt", "A published recipe", NANOGPT, _nanogpt, NANOGPT_NOTES),
         ("scale", "To scale", SCALE, _scale, SCALE_NOTES),
     ):
-        own = find(rows, job=job)
-        parts += [f"## {title}", before, make_table(own), source(own), after]
+        if own := find(rows, job=job):
+            parts += [f"## {title}", before, make_table(own), source(own), after]
     return parts

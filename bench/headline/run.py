@@ -1,10 +1,13 @@
 """The README's two commands from the first step to the saved file, beside one machine and DDP.
 
     sudo python bench/headline/run.py lora --seeds 0 1 2
+    sudo python bench/headline/run.py banking --data BANKING77
+    sudo python bench/headline/run.py unequal --data BANKING77
     sudo python bench/headline/run.py nanogpt --clone DIR
 
-DIR is a clone of karpathy/nanoGPT in which data/shakespeare_char/prepare.py has run. Stored runs
-are left out. Run nothing beside this. Needs root on Linux.
+DIR is a clone of karpathy/nanoGPT in which data/shakespeare_char/prepare.py has run. BANKING77
+holds that dataset's train.csv and test.csv. Stored runs are left out, unless --again is given.
+Run nothing beside this. Needs root on Linux.
 """
 
 from __future__ import annotations
@@ -27,15 +30,23 @@ from lab import PORT, Lab
 from thinwire_cli.signals import run_program
 
 HERE = Path(__file__).resolve().parent
-MODEL = "HuggingFaceTB/SmolLM2-135M"
+MODELS = {
+    "lora": "HuggingFaceTB/SmolLM2-135M",
+    "banking": "sentence-transformers/all-MiniLM-L6-v2",
+    "unequal": "google/bert_uncased_L-2_H-128_A-2",
+}
+UNEQUAL = ["--lr=2e-3", "--accumulation=8", "--frozen-embeddings", "--pace", "0.04", "0.12"]
 LORA = {
-    THINWIRE: ["--accumulation=1"],
+    THINWIRE: [],
     ALONE: [],
     MUON: ["--muon"],
     DDP: ["--accumulation=1", "--ddp"],
 }
 NANOGPT = {THINWIRE: ["--batch_size=6"], ALONE: ["--batch_size=12"]}
+UNCHANGED = {THINWIRE: [], ALONE: []}
+METHODS = {"lora": LORA, "banking": UNCHANGED, "unequal": UNCHANGED, "nanogpt": NANOGPT}
 """What each method adds to its script's arguments."""
+SCORES = ("loss", "printed", "accuracy")
 NANOGPT_ON_CPU = {
     "device": "cpu", "compile": False, "eval_iters": 20, "log_interval": 1, "block_size": 64,
     "n_layer": 4, "n_head": 4, "n_embd": 128, "max_iters": 2000, "lr_decay_iters": 2000,
@@ -51,7 +62,7 @@ def readme_commands(address: str) -> list[list[str]]:
     return [[*program, *line.replace("192.168.1.10", address).split()] for line in lines]
 
 
-def measure(method: str, script: list[str], files: Path | None) -> stored.Row:
+def measure(method: str, script: list[str], files: Path | None, batch: str) -> stored.Row:
     """Runs a script on one host or on two, each in its own folder with a copy of some files."""
     hosts = range(2 if method in (THINWIRE, DDP) else 1)
     with tempfile.TemporaryDirectory() as top, Lab(2, RATE, trip=TRIP) as lab:
@@ -68,7 +79,7 @@ def measure(method: str, script: list[str], files: Path | None) -> stored.Row:
                 command = ["ip", "netns", "exec", lab.names[host], "env", f"--chdir={folder}"]
                 environment = {"XDG_CACHE_HOME": str(folder), "GLOO_SOCKET_IFNAME": "eth0"}
                 if method == THINWIRE:
-                    command += launchers[host]
+                    command += [batch if word == "split" else word for word in launchers[host]]
                 if method == DDP:
                     environment |= jobs.variables(host, 2, lab.address(0), PORT)
                 running.append(jobs.start([*command, sys.executable, *script], environment, log))
@@ -80,42 +91,58 @@ def measure(method: str, script: list[str], files: Path | None) -> stored.Row:
         assert len({each["model"] for each in found if "model" in each}) == 1, "the models differ"
         seconds = max(each["saved"] for each in found) - min(each["began"] for each in found)
         forecasts = jobs.forecasts_in(log.read_text())
+        told = re.findall(r"and was ([\d.]+) times as fast", log.read_text())
         return {
+            **({"told": float(told[0])} if told else {}),
             **({"forecast": float(forecasts[0])} if forecasts else {}),
-            **{name: round(found[0][name], 4) for name in ("loss", "printed") if name in found[0]},
+            **{name: round(found[0][name], 4) for name in SCORES if name in found[0]},
             "seconds": round(seconds, 1),
             "bytes": sum(lab.counters(lab.names[0])),
             "warnings": jobs.warnings_in(log.read_text()),
         }
 
 
-def script_of(job: str, seed: int) -> list[str]:
+def script_of(asked: argparse.Namespace, seed: int) -> list[str]:
+    job = asked.job
     if job == "nanogpt":
         options = [f"--{name}={value}" for name, value in NANOGPT_ON_CPU.items()]
         return [str(HERE / "timed_nanogpt.py"), "config/train_shakespeare_char.py", *options]
     from huggingface_hub import snapshot_download
 
     # The hosts have no way to the hub.
-    model = snapshot_download(MODEL, allow_patterns=["*.json", "*.txt", "model.safetensors"])
-    return [str(HERE / "timed_finetune.py"), f"--model={model}", f"--seed={seed}"]
+    model = snapshot_download(MODELS[job], allow_patterns=["*.json", "*.txt", "model.safetensors"])
+    options = [f"--model={model}", f"--seed={seed}"]
+    if asked.samples:
+        options.append(f"--samples={asked.samples}")
+    if job == "lora":
+        return [str(HERE / "timed_finetune.py"), *options]
+    if job == "unequal":
+        options += UNEQUAL
+    return [str(HERE / "timed_banking.py"), f"--data={asked.data.resolve()}", *options]
 
 
 def measure_all(asked: argparse.Namespace) -> None:
     jobs.compile_kernels()
     stored.origin()
     command = f"python bench/headline/run.py {asked.job}"
+    # nanoGPT has no DataLoader, so its batch is divided by hand.
+    batch = "keep" if asked.job == "nanogpt" else "split"
     for seed in asked.seeds:
-        for method, arguments in (LORA if asked.job == "lora" else NANOGPT).items():
+        for method, arguments in METHODS[asked.job].items():
             key = {"job": asked.job, "method": method, "seed": seed}
-            if method in asked.methods and not stored.find(stored.rows_of(NAME, asked.out), **key):
-                found = measure(method, [*script_of(asked.job, seed), *arguments], asked.clone)
+            is_stored = stored.find(stored.rows_of(NAME, asked.out), **key)
+            if method in asked.methods and (asked.again or not is_stored):
+                found = measure(method, [*script_of(asked, seed), *arguments], asked.clone, batch)
                 stored.store(NAME, command, key, found, asked.out)
     print("`python bench/pages.py` writes the page, and the README's picture")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("job", choices=("lora", "nanogpt"))
+    parser.add_argument("job", choices=METHODS)
+    parser.add_argument("--data", type=Path, help="the folder of Banking77")
+    parser.add_argument("--again", action="store_true", help="replace stored runs")
+    parser.add_argument("--samples", type=int, help="shortens the job, for a trial with --out")
     parser.add_argument("--clone", type=Path, help="of nanoGPT")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
     parser.add_argument("--methods", nargs="+", choices=LORA, default=list(LORA))
@@ -123,6 +150,10 @@ def main() -> int:
     asked = parser.parse_args()
     if asked.job == "nanogpt" and (asked.clone is None or asked.seeds != [0]):
         parser.error("nanogpt needs --clone DIR, and takes no --seeds: its script sets its own")
+    if asked.job in ("banking", "unequal") and asked.data is None:
+        parser.error(f"{asked.job} needs --data DIR")
+    if asked.samples and asked.out == stored.FOLDER:
+        parser.error("a run with --samples is only a trial; give it another folder with --out")
     return run_program(NAME, lambda: measure_all(asked), "the same command continues")
 
 

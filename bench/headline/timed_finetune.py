@@ -33,6 +33,7 @@ if given.ddp:
         DistributedDataParallel.__init__, init_sync=False, forward_sync_buffers=False
     )
 trainer = make_trainer(given)
+trainer.args.max_steps = given.samples // (given.accumulation * trainer.args.world_size)
 if given.muon:
     adapters = {"params": [p for p in trainer.model.parameters() if p.requires_grad], "muon": True}
     trainer.optimizer = MuonAndAdamW([adapters], lr=3e-3, weight_decay=0.0)

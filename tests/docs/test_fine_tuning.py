@@ -71,6 +71,7 @@ def test_the_guide_leads_through_a_preemption_to_one_adapter(machines) -> None: 
 
     results = [ended(home), ended(returned)]
     assert [result.code for result in results] == [0, 0], results
+    assert "the machines split the 2 micro-batches of each step" in results[0].text
     assert "by SIGTERM. The same command brings it back" in results[0].text
     assert any("all 2 machines have saved the same model" in each.text for each in results), results
     files = [disk / "out/adapter/adapter_model.safetensors" for disk in disks.values()]

@@ -24,7 +24,7 @@ from tests.released.programs import (
     key_for,
     net,
 )
-from tests.script import join_jobs
+from tests.script import join_jobs, split_jobs
 from thinwire.base.store import open_store
 from thinwire.bucket import layout
 from thinwire.bucket.reader import newest_model
@@ -121,6 +121,13 @@ def test_a_machine_gets_the_model_and_the_schedule_of_its_run(sample: Path, rank
     *_, found = ways.Run("bucket", 3, sample).values(join_jobs.comes_after_the_end, ranks=ranks)
     assert found["end"][::40] == near(read(sample)["model"])
     assert found["stages"] == read(sample)["stages"]
+
+
+@pytest.mark.network
+@samples("shares")
+def test_a_machine_gets_its_share_of_a_run_with_split_steps(sample: Path) -> None:
+    (seen,) = ways.Run("bucket", 2, sample).values(split_jobs.looks_like_training, ranks=[1])
+    assert seen[:4] == read(sample)
 
 
 @samples("records")

@@ -4,8 +4,6 @@ import os
 import shutil
 import zlib
 
-import pytest
-
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.script.joined.channel import ClusterView, FolderChannel, Status
 from thinwire.script.joined.data import lineage
@@ -43,20 +41,10 @@ def test_a_straggler_is_waited_for_again_once_it_is_quick() -> None:
     assert found == [False, False, True, True, False]
 
 
-@pytest.mark.parametrize(
-    ("run", "change"),
-    [
-        ((200, 4.0, 64, 1), "a batch size of 16 in place of 64"),
-        ((200, 2.0, 4, 8), "over 4 in place of 8 batches"),
-        ((200, 1.25, 20, 2), "a batch size of 16 in place of 20"),
-        ((200, 4.0, 1, 1), ""),
-        ((7000, 4.0, 64, 1), ""),
-    ],
-)
-def test_a_short_run_is_told_its_batch_size(run, change) -> None:
-    advice = advice_for(*run)
-    assert change in advice
-    assert bool(advice) == bool(change)
+def test_only_a_run_that_lacks_steps_is_advised_to_split_them() -> None:
+    assert "--batch split" in advice_for(200, 4.0)
+    assert not advice_for(7000, 4.0)
+    assert not advice_for(200, 1.1)
 
 
 def test_the_channel_outlives_its_folder(tmp_path) -> None:

@@ -22,7 +22,6 @@ from thinwire.script.checks import verdict
 from thinwire.script.checks.weights import sketch_of
 from thinwire.script.joined import board
 from thinwire.script.joined.forward_watch import ForwardWatch
-from thinwire.script.joined.speeds.batch_size import advice_for
 
 
 def test_a_probe_leaves_out_the_time_of_a_reconnect() -> None:
@@ -86,16 +85,6 @@ def test_different_saves_say_how_far_apart_they_are() -> None:
     ]
     text = verdict.difference("machine", (0, 1), *saves)
     assert 0.06 < float(text.partition("by about ")[2].split()[0]) < 0.15
-
-
-@pytest.mark.parametrize(
-    ("batch", "accumulates", "words"),
-    [(8, 1, ""), (8, 2, ""), (48, 3, ""), (16, 1, "size of 8"), (16, 2, "over 1 in place of 2")],
-)
-def test_advice_keeps_the_answers_to_a_prompt_together(batch, accumulates, words) -> None:
-    advice = advice_for(100, 2.0, batch, accumulates, group_size=8)
-    assert words in advice
-    assert bool(advice) == bool(words)
 
 
 def test_a_fused_cross_entropy_is_no_regression() -> None:

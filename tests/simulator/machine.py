@@ -298,11 +298,11 @@ class Machine:
 
     # The script's work.
 
-    def compute_step(self, process: Process) -> None:
-        """Takes the time of a forward and a backward pass."""
+    def compute_step(self, process: Process, fraction: float) -> None:
+        """Takes the time of a fraction of a step's forward and backward passes."""
         is_slow = self._scheduler.now < self._slow_until
         slowdown = SLOWDOWN_OF_STRAGGLER if self.scenario.straggler == self.number else SLOWDOWN
-        self.step_seconds = self.hardware.step_seconds * (slowdown if is_slow else 1)
+        self.step_seconds = fraction * self.hardware.step_seconds * (slowdown if is_slow else 1)
         process.sleep(self.step_seconds)
         while (left := self._hangs_until - self._scheduler.now) > 1e-9:
             process.sleep(left)

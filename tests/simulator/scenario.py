@@ -85,6 +85,7 @@ class Scenario:
         status_interval: seconds between two looks of a launcher. The real 0.1 is slow to simulate.
         restarts: whether the launchers have `--restart`.
         straggler: a machine with the smallest share of the steps, whose slow spells are extreme.
+        window: the micro-batches of a step, if the machines split them; else 0.
         seed: of the random numbers that processes draw.
     """
 
@@ -103,6 +104,7 @@ class Scenario:
     status_interval: float = 2.0
     restarts: bool = False
     straggler: int | None = None
+    window: int = 0
     seed: int = 0
 
     def crossing_seconds(self) -> float:

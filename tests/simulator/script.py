@@ -12,6 +12,7 @@ from torch import nn
 import thinwire as tw
 from tests.simulator.network import Link
 from tests.simulator.scheduler import Process
+from tests.simulator.split import SplitWindows
 from thinwire.base.schedules import H_at
 from thinwire.bucket.cache import DiskCache
 from thinwire.bucket.driver import Driver, followed
@@ -89,6 +90,7 @@ class Script:
         self.link_at_first_step: Link | None = None
         self.saved: dict[str, torch.Tensor] | None = None
         self.optimizer: tw.LocalSGD | None = None
+        self.windows: SplitWindows | None = None
         self._machine = machine
         self._scenario = scenario = machine.scenario
         self._channel = channel
@@ -114,8 +116,11 @@ class Script:
         self._driver().drive(
             exchange_shapes(self._identity, shape, SpeedInfo(), self._channel, True)
         )
+        if self._scenario.window:
+            self.windows = SplitWindows(self._identity, self._scenario.window, self._driver())
         while self.step < self._scenario.steps and not self.got_sigterm:
-            self._machine.compute_step(self.process)
+            fraction = self.windows.fraction_of(self.step) if self.windows else 1.0
+            self._machine.compute_step(self.process, fraction)
             if self.optimizer is None:
                 self._warm_up()
                 self._join()
@@ -199,6 +204,8 @@ class Script:
         runner.on_begin.append(self._round_begins)
         runner.on_applied.append(lambda _: self._take_run_state())
         self._watch_residual()
+        if self.windows is not None:
+            self.windows.follow(protocol, runner)
         if self._scenario.straggler is not None:
             self._watch_stragglers(self._scenario.straggler)
         self._take_run_state()
@@ -241,6 +248,13 @@ class Script:
             rates=[LEARNING_RATE],
             seconds=0.0 if self._scenario.straggler is None else self._machine.step_seconds,
         )
+        if self.windows is not None:
+            runner = self.optimizer.runner
+            self.protocol.metadata = self.windows.filled(
+                self.protocol.metadata,
+                self._machine.step_seconds,
+                runner.pacer.late_at(runner.begun),
+            )
         self._step_of_last_round = self.step
         self.attempts.append(Attempt(self.step))
         if self._machine.hardware.coding_seconds:

@@ -23,6 +23,7 @@ The format of a new run depends on the features that it needs:
   running statistics of round 0. `replaced/` names the frozen tensors with which machines have
   started in place of the run's. A large update has pieces, such as `rounds/123/2.5e0c1d2f-0`.
   `links/` holds the machines' probes of their links, and the stages of the first rounds.
+  If steps are split, each machine's shape names its cut, and each plan has shares.
 - Format 5 is used if the run's first worker has several ranks. From this format on, an update may
   consist of one part for each rank, and large objects may be stored in pieces.
 - Any other run uses format 3 if its model has running statistics, such as BatchNorm's, and

@@ -108,6 +108,16 @@ PATCHES = {
             "script.libraries.lightning:_patch_loops",
         ),
         Patch(
+            "a stream's `_next_index` and `fetch`; the trainer's `get_batch_samples`; Accelerate's "
+            "`__init__`, `accumulate`, `backward` and loaders; Lightning's `advance`, `run` and "
+            "`backward`",
+            "split each step",
+            "internals.torch:cut_streams script.libraries.accelerate:_split_windows "
+            "script.libraries.windows.accelerate:_own_batches "
+            "script.libraries.windows.transformers:__init__ "
+            "script.libraries.windows.lightning:__init__",
+        ),
+        Patch(
             "`optimizer_step` and `on_train_end` of Lightning's strategy",
             "end with one average of the weights",
             "script.libraries.lightning:on_train_start script.libraries.lightning:on_train_end",

@@ -438,8 +438,9 @@ class MachineData:
         """Records that a loader is sharded, and logs that once for each source line."""
         is_new = role.source_line not in self.sharded_loaders
         self.sharded_loaders[role.source_line] = role
-        self.splits_steps = self.is_split(role)
-        if self.splits_steps or not (is_new and is_first_rank()):
+        if role.declared or not self.has_trainer:
+            self.splits_steps = self.is_split(role)
+        if self.is_split(role) or not (is_new and is_first_rank()):
             return
         shard = self.current_shard(role)
         if full_length:

@@ -225,6 +225,9 @@ class LoaderPass(Iterator[Any]):
             return False
         if self.role.declared:
             return is_read_by_trainer()
+        # A new loader amid training may be for validation, in a function that serves for both.
+        if not (self.role.trains or self._activity.has_new_optimizer):
+            return False
         # What is cut off a stream cannot be made up for, so its loop must have trained before.
         has_trained = self.role.pass_trained.get(self._stack, False)
         return not self._activity.is_evaluating and (has_trained or not self.role.is_stream)

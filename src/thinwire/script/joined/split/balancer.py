@@ -45,7 +45,7 @@ class Balancer:
             return self._store(plans)  # This also reads those that are missing here.
         if not metadata or cut.unit == "nothing":
             return plans
-        self.verdict = verdict_of(metadata, newest.shares, cut, H)
+        self.verdict = verdict_of(metadata, newest.shares, cut, H, len(plans))
         if plans[0].how == "typed" or not all(each.unread for each in metadata.values()):
             self.verdict = Verdict(is_balanced=self.verdict != Verdict())
         unread = max(each.unread for each in metadata.values())

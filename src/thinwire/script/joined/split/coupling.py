@@ -61,7 +61,8 @@ def _couples_samples(module: nn.Module) -> bool:
     package = type(module).__module__
     if package.startswith("sentence_transformers") and LOSSES_OF_SINGLE_SAMPLES.fullmatch(name):
         return False
-    is_known = COUPLED_PACKAGES.match(package) or COUPLED_CLASSES.search(name)
+    is_loss_of_package = name.endswith("Loss") and COUPLED_PACKAGES.match(package)
+    is_known = is_loss_of_package or COUPLED_CLASSES.search(name)
     return bool(is_known) and _may_train(module)
 
 

@@ -11,11 +11,14 @@ from typing import NamedTuple
 
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.script.joined.speeds.ratio import TOLERANCE, speeds_of
-from thinwire.script.joined.speeds.streak import MIN_SPEEDUP, ImbalanceStreak, streak_in
+from thinwire.script.joined.speeds.streak import MIN_ROUNDS, MIN_SPEEDUP, ImbalanceStreak, streak_in
 from thinwire.script.joined.split.cuts import Cut
 
 CYCLES = (1, 2, 4, 8)
 """Shares are whole items in so many steps. With 1, a machine's batches keep their shape."""
+MIN_REFINEMENT = 1.04
+"""Unequal shares change even for this speedup. A step's fixed cost hides a part of the difference
+between machines, so the first change falls short."""
 TIMING_DIVISOR = 4
 """While one machine times a nearly whole step, the others' shares are so many times smaller."""
 
@@ -90,9 +93,11 @@ class Verdict(NamedTuple):
 
 
 def verdict_of(
-    metadata: Mapping[int, RoundMetadata], shares: Sequence[int], cut: Cut, H: int
+    metadata: Mapping[int, RoundMetadata], shares: Sequence[int], cut: Cut, H: int, plans: int = 1
 ) -> Verdict:
     """Judges the shares by each machine's metadata from a round of H steps.
+
+    The more `plans` a run has had, the longer a small gain must last, so shapes change rarely.
 
     Example:
         >>> metadata = {0: RoundMetadata(split=[0.1, 0.5]), 1: RoundMetadata(split=[0.3, 0.5])}
@@ -112,10 +117,14 @@ def verdict_of(
     speeds = speeds_of(whole_steps)
     best = shares_for(speeds, cut)
     speedup = step_time(shares, speeds) / step_time(best, speeds)
-    if speedup < MIN_SPEEDUP:
+    if speedup < (MIN_SPEEDUP if len(set(shares)) == 1 else MIN_REFINEMENT):
         return Verdict(is_balanced=True)
     seconds = H * min(whole_steps) * step_time(shares, speeds)
     streak = streak_in(metadata).after(seconds, speedup)
+    if speedup < MIN_SPEEDUP:
+        return Verdict(
+            streak, best if streak.rounds >= MIN_ROUNDS * plans else (), is_balanced=True
+        )
     return Verdict(streak, best if streak.is_enough_for(speedup) else ())
 
 

@@ -123,7 +123,9 @@ class SplitSteps:
         splitter = self._splitter
         shares = self._data.plans[step.plan].shares
         is_whole = step.fraction > 0.999 and max(shares) < sum(shares)
-        self._whole_steps = self._whole_steps + 1 if is_whole else 0
+        # Lightning's tuner runs its trials without callbacks, so their windows stay whole.
+        is_trial = self._data.roles.newest_declared is not None and not self._data.has_trainer
+        self._whole_steps = self._whole_steps + 1 if is_whole and not is_trial else 0
         if self._whole_steps == MAX_WHOLE_STEPS:
             splitter.warn_of_whole_steps(f"the last {MAX_WHOLE_STEPS} steps could not be split")
         # Adaptive optimizers do not depend on the scale of the loss.

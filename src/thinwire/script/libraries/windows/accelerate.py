@@ -112,12 +112,15 @@ class LoopWindows:
         for batch in source:
             if accumulates and (cut := find_cut()) is not None:
                 window = Window(data, cut, self._steps(), self._filled([batch], loader, source))
-                accumulates = yield from self._own_batches(window, loader, role)
+                try:
+                    accumulates = yield from self._own_batches(window, loader, role)
+                finally:
+                    if self._window is window:
+                        self._window = None
             else:
                 calls = self._calls
                 yield batch
                 accumulates = self._calls == calls + 1 and self._accelerator().sync_gradients
-        self._window = None
         role.dealt_batches = self._calls - first_call
 
     def _filled(self, batches: list[Any], loader: Any, source: Iterator[Any]) -> list[Any]:

@@ -15,7 +15,7 @@ from typing import Any
 
 from torch import Tensor
 
-from thinwire.internals.lightning import zero_grad_of
+from thinwire.internals.lightning import skips_backward, zero_grad_of
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.data.roles import LoaderRole
 from thinwire.script.libraries.windows.window import Window, window_cut
@@ -79,7 +79,8 @@ class FitWindows(Iterator[Any]):
         self._window = None
         # A pass without any training would not count as an epoch.
         is_skipped = self.skipped and ready >= trainer.accumulate_grad_batches
-        if self._cut is None and not is_skipped:
+        # The last epoch of SWA is one window, in which nothing trains.
+        if skips_backward(trainer) or (self._cut is None and not is_skipped):
             return [(next(self._fetcher), True)]
         count = trainer.accumulate_grad_batches - ready % trainer.accumulate_grad_batches
         count = min(count, trainer.num_training_batches - ready)

@@ -1,0 +1,85 @@
+"""Fine-tunes an encoder for an epoch of Banking77, and writes its times and its scores."""
+
+import argparse
+import csv
+import hashlib
+import json
+import os
+import time
+from pathlib import Path
+
+import transformers as hf
+
+BATCH = 32
+parser = argparse.ArgumentParser()
+parser.add_argument("--model", required=True)
+parser.add_argument("--data", type=Path, required=True, help="holds train.csv and test.csv")
+parser.add_argument("--seed", type=int, default=0)
+parser.add_argument("--samples", type=int, help="of each file; by default all")
+parser.add_argument("--lr", type=float, default=2e-4)
+parser.add_argument("--accumulation", type=int, default=1)
+parser.add_argument("--frozen-embeddings", action="store_true")
+parser.add_argument(
+    "--pace", type=float, nargs=2, default=(0, 0), help="a micro-batch's least seconds, by machine"
+)
+given = parser.parse_args()
+
+
+class TimedTrainer(hf.Trainer):
+    """Notes when the first step begins, and lets each micro-batch sleep up to its pace."""
+
+    began = 0.0
+
+    def training_step(self, *arguments):
+        now = time.time()
+        self.began = self.began or now
+        loss = super().training_step(*arguments)
+        pace = given.pace[int(os.environ.get("THINWIRE_MACHINE", "0"))]
+        time.sleep(max(0, now + pace - time.time()))
+        return loss
+
+
+def rows_of(name: str) -> list[list[str]]:
+    with (given.data / name).open(newline="", encoding="utf-8") as file:
+        return list(csv.reader(file))[1:][: given.samples]
+
+
+def accuracy(found: hf.EvalPrediction) -> dict[str, float]:
+    return {"accuracy": float((found.predictions.argmax(1) == found.label_ids).mean())}
+
+
+hf.set_seed(given.seed)
+parts = [rows_of("train.csv"), rows_of("test.csv")]
+classes = sorted({name for rows in parts for _, name in rows})
+tokenizer = hf.AutoTokenizer.from_pretrained(given.model)
+train, test = (
+    [
+        {**tokenizer(text, truncation=True, max_length=64), "labels": classes.index(name)}
+        for text, name in rows
+    ]
+    for rows in parts
+)
+model = hf.AutoModelForSequenceClassification.from_pretrained(given.model, num_labels=len(classes))
+model.get_input_embeddings().requires_grad_(not given.frozen_embeddings)
+arguments = hf.TrainingArguments(
+    output_dir="out",
+    num_train_epochs=1,
+    per_device_train_batch_size=BATCH // given.accumulation,
+    gradient_accumulation_steps=given.accumulation,
+    learning_rate=given.lr,
+    warmup_steps=20,
+    save_strategy="no",
+    seed=given.seed,
+    use_cpu=True,
+    disable_tqdm=True,
+    report_to=[],
+)
+collator = hf.DataCollatorWithPadding(tokenizer)
+trainer = TimedTrainer(model, arguments, collator, train, test, compute_metrics=accuracy)
+trainer.train()
+trainer.save_model("model")
+found = {"began": trainer.began, "saved": time.time()}
+scores = trainer.evaluate()
+found |= {"loss": scores["eval_loss"], "accuracy": scores["eval_accuracy"]}
+found["model"] = hashlib.sha256(Path("model/model.safetensors").read_bytes()).hexdigest()
+Path("found.json").write_text(json.dumps(found))

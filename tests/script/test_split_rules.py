@@ -1,0 +1,148 @@
+"""The rules of split steps: who takes which samples, what is split, and what a whole step takes."""
+
+from __future__ import annotations
+
+import random
+from itertools import chain
+
+import pytest
+import torch
+from torch import nn
+
+from tests.script.split_jobs import X, entropy, in_batch_negatives, made
+from thinwire.errors import ConfigError
+from thinwire.script.joined.data.deal import dealt
+from thinwire.script.joined.split.coupling import compares_samples, is_summed
+from thinwire.script.joined.split.cuts import Cut, Recipe, choose_cut
+from thinwire.script.joined.split.shares import shares_for
+from thinwire.script.joined.split.splitter import Loop
+from thinwire.script.joined.split.timer import Step, StepTimes
+from thinwire.script.libraries.windows.accelerate import loop_in
+from thinwire_cli.join.options import JoinOptions, check
+
+
+def test_each_item_goes_to_one_machine_and_each_machine_gets_enough() -> None:
+    draw = random.Random(0)
+    for step in range(2000):
+        shares = [draw.randint(1, 20) for _ in range(draw.randint(1, 6))]
+        multiple = draw.choice((1, 2))
+        least = multiple * draw.randint(1, 4)
+        items = least * len(shares) + draw.randrange(40)
+        cut = Cut("batch", items, least, multiple)
+        parts = [cut.taken(shares, machine, step, items) for machine in range(len(shares))]
+        assert sorted(chain(*parts)) == list(range(items))
+        assert min(map(len, parts)) >= least
+        assert items % multiple or not any(len(part) % multiple for part in parts)
+
+
+@pytest.mark.parametrize("shares", [(1, 1), (1, 1, 1), (5, 3), (7, 4, 2)])
+def test_the_remainder_rotates_with_two_sizes_for_each_machine(shares) -> None:
+    for machine, share in enumerate(shares):
+        sizes = [len(dealt(11, shares, machine, step)) for step in range(5, 5 + sum(shares))]
+        assert sum(sizes) == 11 * share
+        assert max(sizes) - min(sizes) == 1
+
+
+def test_no_machine_steps_on_nothing() -> None:
+    assert [dealt(2, (1, 1, 1), machine) for machine in range(3)] == [[0, 1]] * 3
+    assert [dealt(4, (1, 0, 1), machine) for machine in range(3)] == [[0, 1], [0], [2, 3]]
+
+
+def test_no_machine_keeps_one_end_of_a_sorted_batch() -> None:
+    taken = (Cut("batch", 6).taken((1, 1, 1), 0, step, 6) for step in range(3))
+    assert sorted(chain(*taken)) == list(range(6))
+
+
+@pytest.mark.parametrize(
+    ("recipe", "unit"),
+    [
+        (Recipe(1, 8), "window"),
+        (Recipe(4, 2, coupled_by="a loss", has_batch_norm=True), "window"),
+        (Recipe(1, 4, prefers_batch=True), "window"),
+        (Recipe(4, 4, prefers_batch=True), "batch"),
+        (Recipe(16, has_batch_norm=True), "batch"),
+        (Recipe(15, has_batch_norm=True), "nothing"),
+        (Recipe(64, coupled_by="a loss"), "nothing"),
+        (Recipe(16, 2, has_groups=True), "nothing"),
+        (Recipe(1), "nothing"),
+        (Recipe(0), "nothing"),
+    ],
+)
+def test_two_machines_split_only_what_keeps_the_loss(recipe, unit) -> None:
+    cut = choose_cut(recipe, 2)
+    assert (cut.unit, bool(cut.why)) == (unit, unit == "nothing")
+
+
+def test_shares_keep_shapes_steady_unless_that_costs_time() -> None:
+    assert 64 % sum(shares_for([1, 0.43], Cut("batch", 64))) == 0
+    assert shares_for([1, 0.6], Cut("window", 4)) == (5, 3)
+    assert shares_for([1, 0.1, 1], Cut("batch", 32, least=8)) == (1, 0, 1)
+
+
+def against_prototypes(model, rows):
+    weights = nn.functional.normalize(model[-1].weight)
+    return (nn.functional.normalize(model[0](X[rows])) @ weights.T).logsumexp(1).mean()
+
+
+@pytest.mark.parametrize(
+    ("loss", "found"),
+    [
+        (entropy, ""),
+        (against_prototypes, ""),
+        (lambda model, rows: entropy(model, rows) + model[0].weight.square().sum(), ""),
+        (lambda model, rows: entropy(model, rows, reduction="sum") / len(rows), ""),
+        (lambda model, rows: entropy(model, rows, reduction="sum"), "sum"),
+        (lambda model, rows: model(X[rows]).square().sum(), "sum"),
+        (in_batch_negatives, "pairs"),
+        (lambda model, rows: torch.cdist(model(X[rows]), model(-X[rows])).mean(), "pairs"),
+    ],
+)
+def test_the_graph_shows_a_loss_that_depends_on_its_batch(loss, found) -> None:
+    value = loss(made()[0], torch.arange(5))
+    assert (compares_samples(value), is_summed(value)) == (found == "pairs", found == "sum")
+
+
+@pytest.mark.parametrize(
+    ("line", "loop"),
+    [
+        ("if n % 10 == 0: print(loss)", Loop(4)),
+        ("if accelerator.sync_gradients: done += 1", Loop(4)),
+        ("total += loss / args.gradient_accumulation_steps", Loop(4, prefers_batch=True)),
+        ("if n % args.gradient_accumulation_steps == 0: done += 1", Loop()),
+        ("if n % 100 == 0: evaluate()", Loop()),
+        ("done += 1", Loop()),
+    ],
+)
+def test_a_loop_that_counts_micro_batches_keeps_them_all(tmp_path, line, loop) -> None:
+    file = tmp_path / "train.py"
+    file.write_text(
+        "for n, batch in enumerate(loader):\n    with accelerator.accumulate(model): train()\n"
+        f"    {line}\n    if done == 99: break\n"
+    )
+    assert loop_in(str(file), 4) == loop
+
+
+def test_a_whole_window_has_more_micro_batches_and_the_same_rest() -> None:
+    times = StepTimes()
+    for seconds in (3.0, 3.0, 3.0, 20.0, 3.0):
+        times.add(Step(0.25, seconds=seconds, in_micro_batches=2.0))
+    assert (times.whole(), times.paused) == ((9.0, True), 17.0)
+
+
+def test_a_whole_batch_is_only_bounded_until_larger_ones_were_timed() -> None:
+    times = StepTimes()
+    times.add(Step(0.5, seconds=6.0))
+    assert times.whole() == (12.0, False)
+    times.add(Step(0.875, plan=1, is_for_timing=True, seconds=9.0))
+    times.add(Step(0.5, plan=2, seconds=6.0))
+    assert times.whole() == (pytest.approx(10.0), True)
+
+
+@pytest.mark.parametrize(
+    ("batch", "own_data", "words"),
+    [("32", False, "give --batch split"), ("split", True, "--own-data")],
+)
+def test_an_option_that_cannot_work_is_refused(batch, own_data, words) -> None:
+    options = JoinOptions("run", None, 0, 2, own_data, batch=batch)
+    with pytest.raises(ConfigError, match=words):
+        check(options, ["python"], {"settings": {}})

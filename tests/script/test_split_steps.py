@@ -1,0 +1,161 @@
+"""With `--batch split`, machines together take the very steps of the script on one machine."""
+
+from __future__ import annotations
+
+import re
+from itertools import chain
+
+import pytest
+
+from tests.groups.ways import Job, Run
+from tests.script import split_jobs
+
+pytestmark = pytest.mark.network
+slow = pytest.mark.slow
+exhaustive = pytest.mark.exhaustive
+
+
+def of_trainers(name: str) -> Job:
+    return Job("tests.script.split_trainer_jobs", name)
+
+
+def together(ranks) -> list[list[int]]:
+    """Returns the rows that these ranks have had in each step."""
+    return [sorted(chain(*step)) for step in zip(*(each["seen"] for each in ranks), strict=True)]
+
+
+def assert_one_training(ranks, alone) -> None:
+    assert together(ranks) == together([alone])
+    assert all(each["end"] == ranks[0]["end"] for each in ranks)
+    assert ranks[0]["end"] == pytest.approx(alone["end"], abs=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("speeds", "workers"), [((1, 1), 0), pytest.param((1, 0.5, 0.25), 2, marks=slow)]
+)
+def test_a_plain_loop_trains_and_evaluates_as_alone(tmp_path, speeds, workers) -> None:
+    run = Run("bucket", len(speeds) + 1, tmp_path)
+    sizes = (1,) * len(speeds)
+    *machines, alone = run.values(split_jobs.plain, sizes=sizes, workers=workers, speeds=speeds)
+    assert_one_training(machines, alone)
+    for machine, speed in zip(machines, speeds, strict=True):
+        assert (machine["length"], machine["scored"]) == (alone["length"], alone["scored"])
+        assert machine["ratio"] == 1
+        share = sum(map(len, machine["seen"])) / (2 * split_jobs.SIZE)
+        assert share == pytest.approx(speed / sum(speeds), abs=0.02)
+    assert run.logs[0].count("the machines split the 7 samples of each batch") == 1
+
+
+@pytest.mark.parametrize(
+    ("kind", "ranks", "batch", "window"),
+    [
+        pytest.param("tokens", 1, 4, 3, marks=slow),
+        pytest.param("a stream of tokens, by a worker", 1, 9, 1, marks=slow),
+        pytest.param("Lightning", 1, 1, 3, marks=slow),
+        pytest.param("Accelerate", 1, 1, 3, marks=slow),
+        pytest.param("stream", 2, 4, 3, marks=slow),
+        pytest.param("Trainer", 1, 1, 5, marks=exhaustive),
+        pytest.param("Trainer", 1, 7, 1, marks=exhaustive),
+        pytest.param("tokens", 2, 4, 3, marks=exhaustive),
+        pytest.param("stream", 2, 8, 1, marks=exhaustive),
+        pytest.param("Lightning", 2, 4, 3, marks=exhaustive),
+        pytest.param("Lightning", 1, 7, 1, marks=exhaustive),
+        pytest.param("Accelerate", 2, 4, 3, marks=exhaustive),
+        pytest.param("Accelerate", 1, 7, 1, marks=exhaustive),
+    ],
+)
+def test_a_trainer_ends_with_the_weights_of_one_machine(
+    tmp_path, kind, ranks, batch, window
+) -> None:
+    run = Run("bucket", 2 * ranks + 1, tmp_path)
+    job = of_trainers("trained")
+    *joined, alone = run.values(job, size=ranks, kind=kind, batch=batch, window=window)
+    assert_one_training(joined, alone)
+    assert joined[0]["loss"] == pytest.approx(alone["loss"], rel=0.2)
+    assert ("micro-batches of each step" in run.logs[0]) == (window > 1)
+    assert not re.search(r"\[(loader-guess|machines-differ|whole-steps)\]", run.logs[0])
+
+
+@slow
+def test_a_checkpoint_passes_between_any_numbers_of_machines(tmp_path) -> None:
+    ends = []
+    for machines, source in (
+        (0, None),
+        (2, "0-0/checkpoint-5"),
+        (3, "2-1/checkpoint-10"),
+        (0, "3-2/checkpoint-15"),
+    ):
+        (folder := tmp_path / f"run-{len(ends)}").mkdir()
+        run = Run("bucket", max(1, machines), folder)
+        path = source and str(tmp_path / source)
+        ends += run.values(of_trainers("resumed"), machines=machines, top=tmp_path, source=path)
+        assert "partial-resume" not in run.logs[0]
+    assert all(end == pytest.approx(ends[0], abs=1e-5) for end in ends)
+
+
+@pytest.mark.parametrize(
+    ("kind", "sizes", "words"),
+    [
+        ("one sample", [1] * 24, "not split, since a batch of 1 is too small"),
+        pytest.param("BatchNorm", [8] * 3, "not split, since BatchNorm", marks=slow),
+        pytest.param("a known loss", [8] * 3, "not split, since InfoNCELoss", marks=slow),
+        pytest.param("one flag", [8] * 3, "machine 1 has begun this run without", marks=slow),
+        pytest.param("other sizes", [8] * 2, "1 x 16 x 1 on machine 1", marks=exhaustive),
+        pytest.param("negatives", [8] * 6, "the loss compares the samples", marks=slow),
+        pytest.param("skips", [8] * 6, "as if it skipped short ones", marks=slow),
+        pytest.param("sum", [4] * 6, "seems to be a sum over the batch", marks=exhaustive),
+        pytest.param("stream", [4] * 14, "split the 8 samples", marks=exhaustive),
+    ],
+)
+def test_the_log_says_what_was_chosen_and_why(tmp_path, kind, sizes, words) -> None:
+    run = Run("bucket", 2, tmp_path)
+    assert run.values(split_jobs.unusual, kind=kind)[0] == sizes
+    assert run.logs[0].count(words) == 1
+
+
+def test_a_pass_that_only_looks_like_training_loses_no_sample(tmp_path) -> None:
+    run = Run("bucket", 2, tmp_path)
+    for seen in run.values(split_jobs.looks_like_training):
+        assert sorted(chain(*seen)) == list(range(split_jobs.SIZE))
+    assert "was expected to train" in run.logs[0]
+
+
+@slow
+def test_a_machine_cannot_return_to_a_split_run_without_the_option(tmp_path) -> None:
+    run = Run("bucket", 2, tmp_path)
+    run.values(split_jobs.looks_like_training)
+    (ended,) = run.start(split_jobs.unusual, [1], kind="one flag")
+    assert "Add --batch split" in ended.error
+
+
+@slow
+def test_shares_follow_the_speeds_and_each_sample_trains_once(tmp_path) -> None:
+    run = Run("bucket", 2, tmp_path)
+    machines = run.values(split_jobs.paced, fixed=0.0, each=(0.004, 0.016), steps=80)
+    assert together(machines) == [sorted(rows.tolist()) for rows in split_jobs.shuffled(16, 1280)]
+    assert len(machines[1]["seen"][-1]) <= 4
+    assert machines[0]["end"] == machines[1]["end"]
+
+
+@exhaustive
+def test_the_forecast_and_the_last_line_know_a_step_s_fixed_cost(tmp_path) -> None:
+    run = Run("bucket", 2, tmp_path)
+    first, _ = run.values(split_jobs.paced, fixed=0.06, each=(0.01, 0.01), steps=150)
+    reached = 149 * 0.22 / (first["times"][-1] - first["times"][0])
+    told = (
+        re.findall(r"forecast: ([\d.]+)", run.logs[0])[0],
+        re.findall(r"was ([\d.]+)", first["last"])[0],
+    )
+    assert list(map(float, told)) == pytest.approx([reached, reached], rel=0.15)
+
+
+@exhaustive
+@pytest.mark.parametrize("kind", ["Trainer", "Lightning"])
+def test_a_machine_that_was_too_slow_returns_at_the_data_of_its_step(tmp_path, kind) -> None:
+    run = Run("bucket", 3, tmp_path)
+    fast, late, alone = run.values(of_trainers("slow_for_a_while"), kind=kind)
+    assert "rounds do not wait for it" in run.logs[0]
+    assert len(late["seen"]) < len(fast["seen"]) == 208
+    for step in range(180, 200):
+        assert sorted(fast["seen"][step] + late["seen"][step]) == sorted(alone["seen"][step])
+    assert fast["end"] == late["end"]
