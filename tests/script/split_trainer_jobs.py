@@ -127,7 +127,9 @@ def trained(me, size, kind, batch, window):
     model = TokenModel() if "tokens" in kind else Model()
     loss = 1.0
     if kind == "Lightning":
-        fit_of(ranks, window).fit(model, DataLoader(DATA[me.rank % ranks :: ranks], batch))
+        loader = DataLoader(DATA[me.rank % ranks :: ranks], batch)
+        assert len(loader) * batch * ranks >= len(DATA)  # As for a schedule, before any trainer.
+        fit_of(ranks, window).fit(model, loader)
     elif kind == "Accelerate":
         loss = accelerated(model, batch, window)
     else:

@@ -43,7 +43,7 @@ from thinwire.script.joined.split.choice import TOO_SLOW, log_fallback, log_shar
 from thinwire.script.joined.split.cuts import Cut
 from thinwire.script.joined.split.splitter import StepSplitter
 
-LIGHTNING = ("lightning.pytorch", "pytorch_lightning")
+TRAINER_MODULES = ("lightning.pytorch", "pytorch_lightning", "transformers.trainer")
 
 
 class MachineShape(NamedTuple):
@@ -414,8 +414,8 @@ class MachineData:
             # The choice waits if it can: the model, or the trainer with its window, may come later.
             if only_shows_length():
                 return True
-            has_lightning = not sys.modules.keys().isdisjoint(LIGHTNING)
-            if has_lightning and role.batch_size < self.machines:
+            may_get_trainer = not sys.modules.keys().isdisjoint(TRAINER_MODULES)
+            if may_get_trainer and role.batch_size < self.machines:
                 role.unverified_lengths[stack_of_script()] = False, self.activity.counts.steps
                 return True
         return self.is_split(role)

@@ -238,7 +238,8 @@ def _read_plans(
 
 def parse_plan(fields: Any, work: Workload) -> StepRatioPlan:
     """Builds a plan from decoded JSON; raises a ValueError or a TypeError if that is invalid."""
-    steps, source, epoch, position, shares = fields if len(fields) == 5 else (*fields, ())
+    steps, source, epoch, position, *optional = fields
+    (shares,) = optional or [()]
     if shares and (len(shares) != len(steps) or not any(shares)):
         raise ValueError(fields)
     if not all(type(n) is int and n >= 0 for n in (*steps, *shares, epoch, position)):

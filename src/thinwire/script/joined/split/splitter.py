@@ -237,4 +237,6 @@ class StepSplitter:
         self._furthest = None
         self._has_seen_loss = False
         self._keeps_batches = False
+        self._modules = None
+        self.parts.append(Part(plan=self._first_plan))
         self.began_at = 0.0
