@@ -31,6 +31,7 @@ from thinwire.script.joined.data.roles import (
     LoaderRole,
     is_first_rank,
     is_read_by_trainer,
+    sampler_chain,
     stack_of_script,
 )
 from thinwire.script.joined.data.shards import Shard, ShardingSampler, shard_lengths
@@ -76,6 +77,9 @@ class LoaderPass(Iterator[Any]):
         self._drop_last = drops_last(loader)
         self._is_in_order = loader.num_workers < 2 or getattr(loader, "in_order", True)
         self._is_stateful = hasattr(loader, "state_dict")
+        has_own_rng = getattr(sampler_chain(loader)[-1], "generator", None) is not None
+        if data.wants_split and self._is_stateful and has_own_rng:
+            self._reader.open()  # torchdata shuffles before it draws its workers' seed.
         self._classes_checksum = checksum_of(repr(getattr(loader.dataset, "classes", "")))
         self._full_length = 0  # It stays 0 if the source has no length.
         with data.inside_loader(), suppress(TypeError, NotImplementedError):

@@ -38,6 +38,7 @@ class SourceReader:
         self.rng_state: IsolatedRNGState | None = None
         self.start_state: dict[str, Any] = {}
         self.stateful_iterator: Any = None
+        self._opened: Any = None
         self._batches: Iterator[Any] | None = None
 
     def rng_context(self) -> AbstractContextManager[None]:
@@ -53,6 +54,10 @@ class SourceReader:
             read = islice(self._batches, batches)
             return list(map(cloned, read) if self._clones_batches and batches > 1 else read)
 
+    def open(self) -> None:
+        """Makes the iterator for `start` now, as the loader would without thinwire."""
+        self._opened = iter(self._source)
+
     def start(self, seeds: Seeds | None, iterator_state: Any, is_split: bool) -> None:
         """Starts a sampler, loads its iterator's state if one is given, and sets `start_state`.
 
@@ -60,7 +65,7 @@ class SourceReader:
         iterator's own state is right, and holds for any number of machines.
         """
         with self.rng_context():
-            batches = iter(self._source)
+            batches = iter(self._source) if self._opened is None else self._opened
             if iterator_state is not None:
                 batches.load_state_dict(iterator_state)
             if is_split and hasattr(batches, "state_dict"):

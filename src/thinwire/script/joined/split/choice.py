@@ -27,7 +27,8 @@ def why_not_split(own: Cut, shapes: Sequence[tuple[int, int, int, str]]) -> str:
                 f"ranks x batch size x accumulation is {first} on machine 0, and {other} on "
                 f"machine {machine}"
             )
-        if shape[3] != own.word:
+    for machine, (*_, word) in enumerate(shapes):
+        if word != own.word:
             return f"machine {machine} has begun this run with another accumulation or model"
     return ""
 
