@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from time import perf_counter
+from thinwire.base.system import REAL
 
 
 class OwnTime:
@@ -19,13 +19,13 @@ class OwnTime:
 
     def __enter__(self) -> None:
         if not self._depth:
-            self._began = perf_counter()
+            self._began = REAL.monotonic()
         self._depth += 1
 
     def __exit__(self, *_: object) -> None:
         self._depth -= 1
         if not self._depth:
-            self.seconds += perf_counter() - self._began
+            self.seconds += REAL.monotonic() - self._began
 
 
 OWN_TIME = OwnTime()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -12,6 +11,7 @@ from typing import Any, NamedTuple
 from torch import Tensor
 
 from thinwire.base.log import LOG
+from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning
 from thinwire.script.joined.data.activity import Activity
 from thinwire.script.joined.data.roles import LoaderRole, is_first_rank, local_ranks
@@ -216,7 +216,7 @@ class StepSplitter:
 
     def record(self, part: Part) -> None:
         """Records a part that the script is about to train on."""
-        self.began_at = self.began_at or time.monotonic()
+        self.began_at = self.began_at or REAL.monotonic()
         self.parts.append(part)
         self.count += 1
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import time
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from itertools import islice
@@ -12,6 +11,7 @@ from torch import Tensor
 from torch.optim import SGD
 
 from thinwire.base.schedules import H_at
+from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.internals.torch import has_compiled
@@ -62,7 +62,7 @@ class SplitSteps:
         self._speed_up = SpeedUp()
         self._baseline = rounds.runner.pacer.baseline
         self._baseline.whole_seconds = 0.0
-        self._began_at = splitter.began_at or time.monotonic()
+        self._began_at = splitter.began_at or REAL.monotonic()
         self._ended_at = self._began_at
         self._first_plan = len(data.plans) - 1
         self._counts = data.activity.counts._replace(backward=0)
@@ -86,7 +86,7 @@ class SplitSteps:
 
     def _step_begins(self) -> None:
         self._timer.step_begins()
-        self._ended_at = time.monotonic()
+        self._ended_at = REAL.monotonic()
 
     def step_ends(self) -> None:
         """Adds a step's weight to the next update, and times the step."""
@@ -208,7 +208,7 @@ class SplitSteps:
         baseline.whole_seconds = speed_up.whole if is_settled or not data.splits_steps else 0.0
         baseline.paused = times.paused
         if data.activity.counts.eval_forwards == self._counts.eval_forwards:
-            self._ended_at = time.monotonic()  # A last round may come long after the last step.
+            self._ended_at = REAL.monotonic()  # A last round may come long after the last step.
         # Any other machine has not taken the run's steps.
         keeps_pace = self._rounds.runner.pacer.speed == 1 and data.fractions[data.machine]
         if (summary := self._rounds.worker.summary) is not None:

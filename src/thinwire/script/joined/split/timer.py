@@ -7,7 +7,6 @@ machine take nearly all of a few steps, and a line goes through both times.
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from statistics import fmean, median
@@ -16,6 +15,7 @@ from typing import Any, NamedTuple
 import torch
 
 from thinwire.base.streams import has_streams, mark
+from thinwire.base.system import REAL
 
 KEPT_STEPS = 32
 MIN_STEPS = 3
@@ -157,7 +157,7 @@ class StepTimer:
             self._take(step._replace(seconds=self._between(began, ended), in_micro_batches=inner))
 
     def _now(self) -> Any:
-        return mark(self._device, timed=True) if self._has_events else time.monotonic()
+        return mark(self._device, timed=True) if self._has_events else REAL.monotonic()
 
     def _between(self, began: Any, ended: Any) -> float:
         return float(began.elapsed_time(ended) / 1e3 if self._has_events else ended - began)
