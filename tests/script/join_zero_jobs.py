@@ -197,8 +197,8 @@ def pipeline(me):
     engine.train_batch(iter([(X[:BATCH], Y[:BATCH])]))
 
 
-def in_trainer(me, sizes, stages, late=False, stop=None, resume=None):
-    machine, _ = enter(me, sizes)
+def in_trainer(me, sizes, stages, late=False, stop=None, resume=None, **options):
+    machine, _ = enter(me, sizes, **options)
     # Without a GPU, Accelerate takes each rank of DeepSpeed for the only one.
     PartialState._prepare_backend = lambda *_: ("gloo", DistributedType.MULTI_CPU)
     prefix.in_transformers(transformers.trainer)

@@ -129,6 +129,15 @@ def test_the_trainer_resumes_and_ends_with_one_model(machines) -> None:
     assert b"LlamaForCausalLM" in next(run.folder.glob("run/rest/*")).read_bytes()
 
 
+@pytest.mark.exhaustive
+def test_the_batches_of_an_engine_are_split_and_its_window_stays(machines) -> None:
+    run = machines((1, 1))
+    first, second = run.values(job("in_trainer"), sizes=(1, 1), stages=(3, 2), batch="split")
+    assert first == second
+    assert first["scores"][-1] < 0.9 * first["scores"][0]
+    assert "the machines split the 8 samples of each batch" in run.logs[0]
+
+
 def test_a_trainer_that_returns_moves_the_scheduler_of_the_engine(machines) -> None:
     first, late = machines((1, 1)).values(job("in_trainer"), sizes=(1, 1), stages=(3, 3), late=True)
     assert (late["end"], late["rate"]) == (first["end"], first["rate"])
