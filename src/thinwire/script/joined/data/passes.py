@@ -328,7 +328,10 @@ class LoaderPass(Iterator[Any]):
             self._start()
             # torchdata fast-forwards to its saved position, which is the end of a group.
             with self._reader.rng_context():
-                return load_next()
+                skipped = load_next()
+            if self._cutter is not None:
+                self._cutter.arrives(None)
+            return skipped
         if data.is_nested:  # The script created the iterator, but another loader's dataset uses it.
             self._sampler.stop_sharding()
             self._cutter = None

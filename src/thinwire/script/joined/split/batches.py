@@ -76,7 +76,7 @@ class BatchCutter:
         return _picked(batch, own)
 
     def arrives(self, batch: Any) -> int:
-        """Records a loaded batch, or None for one that has failed, and returns its samples."""
+        """Records a loaded batch, or None for one that is lost, and returns its samples."""
         part = self._loading.popleft() if self._loading else Part(weight=self._cut.items)
         if part.fraction < 1:
             self.cut_batches += 1
