@@ -8,6 +8,7 @@ from tests.simulator.cluster import Cluster, play
 from tests.simulator.invariants import check
 from tests.simulator.scenario import Fault, Hardware, Scenario, from_seed
 
+pytestmark = pytest.mark.slow
 STEPS = 400
 
 
