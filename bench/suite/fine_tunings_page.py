@@ -43,7 +43,6 @@ class SpecialCase(NamedTuple):
 
 
 SPECIAL_CASES = (
-    SpecialCase("step_size", "scratch", 4, 0.1, "a GPT from scratch, AdamW"),
     SpecialCase("step_size_cap", "scratch", 8, 1.0, "a GPT from scratch, AdamW"),
     SpecialCase("sgd_step_size", "resnet", 4, 1.0, "the ResNet"),
     SpecialCase("plain_mean", "prodigy/sft", 2, 1.0, "all weights of Pythia-14m, Prodigy"),

@@ -50,6 +50,7 @@ def test_a_hidden_matrix_gets_even_singular_values_and_goes_as_far_along_its_upd
 @pytest.mark.parametrize("turn", [torch.clone, torch.t])
 def test_a_large_matrix_is_evened_out_in_bands_along_its_short_side(turn, monkeypatch) -> None:
     monkeypatch.setattr("thinwire.method.orthogonalize.OUTLIER", torch.inf)
+    monkeypatch.setattr(polar, "cpu_has_bfloat16", lambda: False)  # It would round by as much.
     M = matrix(301, 400) * torch.linspace(1, 9, 301)[:, None]
     found = turn(sent({"w": turn(M).contiguous()})["w"])
     for band, given in zip(found.tensor_split(3), M.tensor_split(3), strict=True):
