@@ -92,6 +92,16 @@ def page(rows: list[stored.Row]) -> list[str]:
         cells += [f"{100 * row[name]:+.0f} %" for name in PARTS]
         cells += [f"{100 * row['launcher']:.1f} %", f"{row['loss']:.2f}; {row['plain_loss']:.2f}"]
         lines.append(cells)
+    costs = [
+        [
+            f"`{row['job']}`",
+            f"{row['host']:.2f}",
+            f"{row['steady']:.2f}",
+            f"{1e3 * row['step_cost']:.1f} ms",
+            f"{1e3 * row['round_cost']:.0f} ms",
+        ]
+        for row in rows
+    ]
     return [
         "# What thinwire's own work costs",
         "Two copies of a script run side by side, plainly and then joined over loopback, with the "
@@ -103,7 +113,12 @@ def page(rows: list[stored.Row]) -> list[str]:
         "last one with the save. *Launcher* is the share of a core that it and the listener take. "
         "The tokens are random, so the training loss shows only that no run diverges.",
         "**These cores are shared with other hosts, so the figures are rough.** The same plain "
-        "step of `launches` has taken from 120 to 230 ms within one minute.",
+        "step of `launches` has taken from 120 to 230 ms within one minute. A forward pass is the "
+        "same work in both runs, so the next table corrects each step by its own forward pass. It "
+        "leaves out anything by which thinwire slows that pass.",
+        stored.table(
+            ["job", "forward pass", "corrected step", "a step adds", "a round adds"], costs
+        ),
         "\n".join(f"- `{job}`: {text}." for job, text in JOBS.items()),
         stored.source(rows),
     ]

@@ -36,8 +36,8 @@ LORA = """\
 [The guide's script](../../docs/fine-tuning.md) trains adapters of 2.44 M parameters for Hugging
 Face's pretrained SmolLM2-135M, in 96 steps of 128 tokens."""
 LORA_NOTES = """\
-The limit is a speed-up of 2. Here the two cores that train also compress the updates, run the
-listener, and copy the frozen base into its folder.
+The limit is a speed-up of 2. Here the two cores that train also compress the updates, and run the
+listener.
 
 DDP does not send the model at its start either. AdamW has the script's learning rate in all three
 rows. Muon has the better of that rate and three times as much, so only it was tuned."""
@@ -65,7 +65,9 @@ SCALE = f"""\
 **Every cell is simulated.** Join mode's own protocol runs in virtual time, through a listener, with
 a round trip of {1e3 * TRIP:g} ms. Each of two machines takes {STEPS} steps of {TOKENS:,} tokens on
 a GPU that sustains {FLOPS / 1e12:g} TFLOP/s. A cell has the speed-up over one such machine on the
-same data, and the traffic of a link in both directions together."""
+same data, and the traffic of a link in both directions together. Each step and each round also
+takes [the host's measured time](overhead.md) for 448 tensors on 32 layers. We assume that the GPU
+hides none of it."""
 SCALE_NOTES = """\
 A star marks a run that warns that it will not pay. More tokens in a step help as much as a faster
 link does. At 1,000 Mbit/s a run chooses shorter rounds, which cost more compression and less loss.
