@@ -108,7 +108,7 @@ def page(rows: list[stored.Row]) -> list[str]:
         "default settings. Ratios are joined over plain, from the first step to the saved file.",
         stored.table(head, lines),
         "The signed columns say where the added time goes, as a share of the plain run. *Steps* is "
-        "the median step's processor time, for all steps, and *rounds* the processor time beyond "
+        "the processor time of steps without a round, and *rounds* the processor time beyond "
         "that. *Waiting* is time without the processor. *Start* is the first step, and *end* the "
         "last one with the save. *Launcher* is the share of a core that it and the listener take. "
         "The tokens are random, so the training loss shows only that no run diverges.",
@@ -129,6 +129,7 @@ def main() -> None:
     parser.add_argument("jobs", nargs="+", choices=JOBS)
     parser.add_argument("--pairs", type=int, default=3, help="of runs, whose median counts")
     options = parser.parse_args()
+    stored.origin()
     for job in options.jobs:
         command = f"python bench/overhead.py {job} --pairs {options.pairs}"
         stored.store("overhead", command, {"job": job}, measure(job, options.pairs))

@@ -86,12 +86,14 @@ def main(job: str) -> None:
 
     start, *walls, end = (b[0] - a[0] for a, b in pairwise(clocks))
     _, *busy, _ = (b[1] - a[1] for a, b in pairwise(clocks))
-    in_steps = len(busy) * median(busy)
+    # The host's speed varies within a run, so each step is judged by its own forward pass.
+    passes = forwards[1:-1]
+    in_steps = sum(passes) * median(map(truediv, busy, passes))
     times = {
         "run": start + sum(walls) + end,
         "step": median(walls),
         "forward": median(forwards),
-        "step_in_forwards": median(map(truediv, walls, forwards[1:])),
+        "step_in_forwards": median(map(truediv, walls, passes)),
         "steps": in_steps,
         "rounds": sum(busy) - in_steps,
         "waiting": sum(walls) - sum(busy),
