@@ -11,7 +11,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -54,9 +53,7 @@ def run_pair(job: str, joined: bool) -> dict[str, float]:
         for folder, process in running.items():
             if process.wait(TIMEOUT):
                 sys.exit((folder / "log").read_text())
-        times = json.loads(Path(root, "0", "times.json").read_text())
-        counts = re.findall(r"ended after (\d+) rounds", Path(root, "0", "log").read_text())
-        return times | {"count": sum(map(int, counts))}
+        return json.loads(Path(root, "0", "times.json").read_text())
 
 
 def measure(job: str, pairs: int) -> dict[str, float]:
@@ -72,7 +69,6 @@ def measure(job: str, pairs: int) -> dict[str, float]:
         row["steady"] = joined["step_in_forwards"] / plain["step_in_forwards"]
         row["host"] = joined["forward"] / plain["forward"]
         row["step_cost"] = (row["steady"] - 1) * plain["step"]
-        row["round_cost"] = (joined["rounds"] - plain["rounds"]) / joined["count"]
         print(job, {name: round(value, 3) for name, value in row.items()}, flush=True)
         rows.append(row | {"loss": joined["loss"], "plain_loss": plain["loss"]})
     return {name: round(median(row[name] for row in rows), 4) for name in rows[0]}
@@ -98,7 +94,6 @@ def page(rows: list[stored.Row]) -> list[str]:
             f"{row['host']:.2f}",
             f"{row['steady']:.2f}",
             f"{1e3 * row['step_cost']:.1f} ms",
-            f"{1e3 * row['round_cost']:.0f} ms",
         ]
         for row in rows
     ]
@@ -112,13 +107,13 @@ def page(rows: list[stored.Row]) -> list[str]:
         "that. *Waiting* is time without the processor. *Start* is the first step, and *end* the "
         "last one with the save. *Launcher* is the share of a core that it and the listener take. "
         "The tokens are random, so the training loss shows only that no run diverges.",
-        "**These cores are shared with other hosts, so the figures are rough.** The same plain "
-        "step of `launches` has taken from 120 to 230 ms within one minute. A forward pass is the "
-        "same work in both runs, so the next table corrects each step by its own forward pass. It "
-        "leaves out anything by which thinwire slows that pass.",
-        stored.table(
-            ["job", "forward pass", "corrected step", "a step adds", "a round adds"], costs
-        ),
+        "**These cores are shared with other hosts, so the figures are rough.** A bare Python "
+        "loop takes either 25 or 47 ms on them, for seconds on end, and four pairs of `launches` "
+        "gave whole runs of 1.23 to 1.76. Joined runs had slow steps more often.",
+        "A forward pass is the same work in both runs, so the next table corrects each step by its "
+        "own forward pass. It leaves out anything by which thinwire slows that pass, such as an "
+        "overlapped round.",
+        stored.table(["job", "forward pass", "corrected step", "a step adds"], costs),
         "\n".join(f"- `{job}`: {text}." for job, text in JOBS.items()),
         stored.source(rows),
     ]

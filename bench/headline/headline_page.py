@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 from statistics import fmean
 from typing import NamedTuple
 
-from stored import Row, find, source, table
+from stored import RULE, Row, find, source, table
 
 from thinwire.base.units import format_size
 
@@ -37,7 +36,8 @@ LORA = """\
 Face's pretrained SmolLM2-135M, in 96 steps of 128 tokens."""
 LORA_NOTES = """\
 The limit is a speed-up of 2. Here the two cores that train also compress the updates, and run the
-listener.
+listener. [Their speed varies](overhead.md): beside the runs with Muon and DDP, which were timed on
+another occasion, one machine took 162 s.
 
 DDP does not send the model at its start either. AdamW has the script's learning rate in all three
 rows. Muon has the better of that rate and three times as much, so only it was tuned."""
@@ -65,9 +65,7 @@ SCALE = f"""\
 **Every cell is simulated.** Join mode's own protocol runs in virtual time, through a listener, with
 a round trip of {1e3 * TRIP:g} ms. Each of two machines takes {STEPS} steps of {TOKENS:,} tokens on
 a GPU that sustains {FLOPS / 1e12:g} TFLOP/s. A cell has the speed-up over one such machine on the
-same data, and the traffic of a link in both directions together. Each step and each round also
-takes [the host's measured time](overhead.md) for 448 tensors on 32 layers. We assume that the GPU
-hides none of it."""
+same data, and the traffic of a link in both directions together."""
 SCALE_NOTES = """\
 A star marks a run that warns that it will not pay. More tokens in a step help as much as a faster
 link does. At 1,000 Mbit/s a run chooses shorter rounds, which cost more compression and less loss.
@@ -108,17 +106,12 @@ def lora_results(rows: Sequence[Row]) -> list[Result]:
 
 def _lora(rows: Sequence[Row]) -> str:
     results = lora_results(rows)
-    spread = max(
-        abs(row["seconds"] / each.seconds - 1)
-        for each in results
-        for row in find(rows, method=each.method)
-    )
+    told = fmean(row["told"] for row in find(rows, method=THINWIRE))
     forecast = fmean(row["forecast"] for row in find(rows, method=THINWIRE))
     return (
         f"{table(HEAD, [each.cells(results[0]) for each in results])}\n\n"
-        f"Each run has another seed, and its time is within {math.ceil(100 * spread)} % of the "
-        f"mean. The log's first forecast was a speed-up of {forecast:.2f}. It assumes "
-        "that a step is as fast as on a machine alone."
+        f"The log's first forecast was a speed-up of {forecast:.2f}, and at the end it reported "
+        f"{told:.2f}. Both assume that a step is as fast as on a machine alone."
     )
 
 
@@ -174,5 +167,7 @@ def page(rows: Sequence[Row]) -> list[str]:
         ("scale", "To scale", SCALE, _scale, SCALE_NOTES),
     ):
         if own := find(rows, job=job):
+            # Only thinwire's rows depend on the rule of its method.
+            own = [r if r.get("method", THINWIRE) == THINWIRE else r | {"rule": RULE} for r in own]
             parts += [f"## {title}", before, make_table(own), source(own), after]
     return parts

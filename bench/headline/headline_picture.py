@@ -26,6 +26,8 @@ def draw(rows: Sequence[Row], file: Path) -> None:
     axes.tick_params(axis="y", length=0)
     title = f"LoRA on SmolLM2-135M at {RATE / 1e6:g} Mbit/s: first step to saved adapter"
     figure.suptitle(title, weight="bold")
-    note = f"Means of {results[0].runs} whole runs, with one CPU core for each machine."
+    runs = results[0].runs
+    what = f"Means of {runs} whole runs" if runs > 1 else "One whole run each"
+    note = f"{what}, with one CPU core for each machine."
     figure.supxlabel(note, size="small")
     figure.savefig(file, metadata={"Software": None})
