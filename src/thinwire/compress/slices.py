@@ -98,7 +98,7 @@ def slice_bytes(d: int, device: torch.device, vectors: bool = False) -> int:
     # The host waits for a device a few times in each slice, so a device has fewer.
     if device == host.CPU:
         return max(LEAST_BYTES, d // 3)
-    # An update that is read as `vectors` has taken more than this when it was computed.
+    # As vectors, a small model would need many slices, and a few megabytes spare their launches.
     return max(8 * LEAST_BYTES if vectors else LEAST_BYTES, d)
 
 

@@ -230,7 +230,7 @@ class Outcome:
         ctx = self.ctx
         most = max(LEAST_TILE, ctx.spans.d // TILES)
         if ctx.device != host.CPU:
-            # An update that takes memory has taken more than this when it was computed.
+            # Without a fused kernel each tile takes many launches, which a few megabytes spare.
             least = 4 * LEAST_TILE if self.u.takes_memory else LEAST_TILE // 8
             most = max(least, ctx.spans.d // TILES * 4)
         for result in self.results:
