@@ -25,6 +25,7 @@ from thinwire_cli.bucket import bucket_status
 from thinwire_cli.demos import demo
 from thinwire_cli.dev import bench, chaos
 from thinwire_cli.export import export
+from thinwire_cli.invite import invite
 from thinwire_cli.key import key
 from thinwire_cli.research import simulate, topology, train
 from thinwire_cli.run import PARSING, run
@@ -70,6 +71,7 @@ def _whole_app() -> typer.Typer:
     from thinwire_cli.demos.hub import demo_hub
 
     app = _app_with_run()
+    app.command()(invite)
     app.command()(status)
     app.command()(stop)
     app.command()(demo.demo)

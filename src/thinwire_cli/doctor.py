@@ -14,13 +14,14 @@ from thinwire.errors import ConfigError, ThinwireError
 from thinwire.port.address import SCHEME
 from thinwire.runs import machine
 from thinwire_cli.bucket import examine_bucket
+from thinwire_cli.invitation import VARIABLE, looks_like_one
 from thinwire_cli.line import examined_lines
 from thinwire_cli.line_report import check_options, show_lines
 from thinwire_cli.local_group import LocalGroup
 from thinwire_cli.meeting import Meeting
 from thinwire_cli.mesh import examined_mesh, launched
 from thinwire_cli.output import bars, document, echo, size, write_json
-from thinwire_cli.place import place_of
+from thinwire_cli.place import place_and_key, place_of
 
 if TYPE_CHECKING:
     from thinwire_cli.local_group import Emit
@@ -90,9 +91,9 @@ def doctor(
     write, read, list and delete there, whether the store has conditional
     writes, and how fast it is. A run that is there notices nothing.
 
-    With a listener's HOST:PORT and its --key, it measures the round trip and
-    the speed in each direction, for `thinwire plan --join listener`. That moves
-    up to 22 MB each way, beside the rounds of a run that is there.
+    With an invitation in THINWIRE_JOIN, or a listener's HOST:PORT and --key,
+    it measures the round trip and the speed in each direction, for `thinwire
+    plan --join listener`. That moves up to 22 MB each way, beside any rounds.
 
     With --gpu it writes thinwire-gpu.json, or --json FILE, and a Markdown file
     beside it: what to send with a report on a GPU.
@@ -100,17 +101,22 @@ def doctor(
     Exits with 1 if a test fails, or if --warm leaves kernels uncompiled.
     """
     check_writable(json)
-    is_listener = bucket is not None and place_of(bucket).startswith(SCHEME)
+    has_options = warm or gpu or master_addr is not None or node_rank is not None
+    if bucket is None:
+        is_listener = VARIABLE in os.environ and not has_options
+    else:
+        is_listener = looks_like_one(bucket) or place_of(bucket).startswith(SCHEME)
     if key is not None and not is_listener:
         raise ConfigError("--key is for a listener: give its HOST:PORT, or leave out --key")
-    if bucket is not None:
-        if warm or gpu or master_addr is not None or node_rank is not None:
-            raise ConfigError("a bucket is tested by itself: leave out all options but --json")
-        if is_listener:
-            from thinwire_cli.listener_link import examine_listener
+    if bucket is not None and has_options:
+        raise ConfigError("a bucket is tested by itself: leave out all options but --json")
+    if is_listener:
+        from thinwire_cli.listener_link import examine_listener
 
-            examine_listener(place_of(bucket), key, json)
-            return
+        with place_and_key(bucket, key) as (place, key_file):
+            examine_listener(place_of(place), key_file, json)
+        return
+    if bucket is not None:
         raise typer.Exit(examine_bucket(bucket, json))
     check_options(master_addr, node_rank, launched())
     if master_addr is not None and node_rank is not None:

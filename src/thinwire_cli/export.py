@@ -10,7 +10,7 @@ import typer
 
 from thinwire.base.location import locate
 from thinwire.errors import ConfigError
-from thinwire_cli.place import place_of
+from thinwire_cli.place import place_and_key, place_of
 
 KINDS = ("safetensors", "dcp")
 
@@ -44,6 +44,11 @@ def export(
     the folder; if it has adapters, PeftModel.from_pretrained does. A bucket or
     a hub can be read at any time, also while workers train.
     """
+    with place_and_key(snapshots, key) as (place, key_file):
+        _export(place, folder, step, kind, key_file)
+
+
+def _export(snapshots: str, folder: Path, step: int | None, kind: str, key: Path | None) -> None:
     from thinwire_cli.output import echo
 
     if kind not in KINDS:
@@ -72,13 +77,18 @@ def export(
         write_model(folder, trained, kind, {"updates": updates})  # type: ignore[arg-type]
         echo(f"{folder}: the trained parameters of the hub {snapshots} after {updates} updates")
         return
+    from thinwire_cli.join.model_request import request_base, request_model, request_own_models
+    from thinwire_cli.status import open_run
+
+    registry = None
+    with suppress(ConfigError):  # It need not be a run of joined machines.
+        registry = open_run(snapshots, key)
+    if registry is not None:
+        request_own_models(registry)
     store = latest_phase(lambda inside: open_place(inside, key=key), where)
     if where.startswith(SCHEME) or settings_in(store) is not None:
         if step is not None:
             raise ConfigError(f"--step {step}: a bucket holds the newest model alone; leave it out")
-        from thinwire_cli.join.model_request import request_base, request_model
-        from thinwire_cli.status import open_run
-
         if lacks_base(store):
             # The folder of a later optimizer has no heartbeats. The export then warns.
             with suppress(ConfigError):

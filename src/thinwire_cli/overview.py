@@ -41,6 +41,7 @@ class Overview:
         ages: for each of these, the seconds since its last heartbeat.
         is_done: whether a machine has finished it.
         store_error: why its store takes no writes; "" if nothing says so.
+        is_elastic: whether it needs no more than one machine; `machines` were in it so far.
     """
 
     place: str
@@ -49,6 +50,23 @@ class Overview:
     ages: dict[int, float]
     is_done: bool
     store_error: str = ""
+    is_elastic: bool = False
+
+    @property
+    def heads(self) -> tuple[str, ...]:
+        """The titles of its table's columns. With split steps, a share says more than a yes."""
+        return tuple("share" if each == "counts" and self._is_split else each for each in HEADS)
+
+    @property
+    def _is_split(self) -> bool:
+        return any(heartbeat.shares for heartbeat in self.heartbeats.values())
+
+    def share_of(self, machine: int) -> float | None:
+        """Returns the fraction of each step that a machine computes; None unless they are split."""
+        if not self._is_split:
+            return None
+        is_in_run = self.counts(machine) or self.state_of(machine) == "finished"
+        return (self.heartbeats[machine].share or 0.0) if is_in_run else 0.0
 
     def state_of(self, machine: int) -> str:
         """Returns what a machine is doing."""
@@ -58,9 +76,11 @@ class Overview:
 
     def counts(self, machine: int) -> bool:
         """Returns whether a machine's updates are in the run's latest rounds."""
-        if self.state_of(machine) != "training" or not self.heartbeats[machine].has_rounds:
+        if self.state_of(machine) != "training":
             return False
         own = self.heartbeats[machine]
+        if own.alone or not own.has_rounds:
+            return bool(own.alone)
         ahead = (each for each in self.heartbeats.values() if each.round > own.round + 1)
         return all(own.since_round <= each.since_round + ROUND_LAG for each in ahead)
 
@@ -80,6 +100,8 @@ class Overview:
         if not any(heartbeat.has_rounds for heartbeat in self.heartbeats.values()):
             at_work.add("not started")
         obeyed = {m for m, heartbeat in self.heartbeats.items() if heartbeat.reason == BY_REQUEST}
+        if self.is_elastic:
+            return self.is_done or bool(obeyed) or self.state in at_work
         others = (machine for machine in range(self.machines) if machine not in obeyed)
         return self.is_done or all(self.state_of(machine) in at_work for machine in others)
 
@@ -139,19 +161,21 @@ class Overview:
         return text
 
     def rows(self) -> list[tuple[str, ...]]:
-        """Returns the cells of `HEADS` for each machine."""
+        """Returns the cells of `heads` for each machine."""
         rows = []
         for machine in range(self.machines):
             if (heartbeat := self.heartbeats.get(machine)) is None:
                 rows.append((str(machine), "not started", *[NOTHING] * (len(HEADS) - 2)))
                 continue
             trains = heartbeat.state == "training" and heartbeat.step > 0
+            counts = "yes" if self.counts(machine) else NOTHING if self.is_done else "no"
+            share = self.share_of(machine)
             cells = (
                 f"{heartbeat.step:,}",
                 f"{heartbeat.losses[-1]:.4g}" if heartbeat.losses else NOTHING,
                 f"{heartbeat.speed:.3g}" if trains else NOTHING,
                 f"{heartbeat.waiting:.0%}" if trains else NOTHING,
-                "yes" if self.counts(machine) else NOTHING if self.is_done else "no",
+                counts if share is None else f"{share:.0%}",
                 _ago(self.since_step(machine)),
                 _ago(self.ages[machine]),
             )
@@ -172,6 +196,9 @@ class Overview:
             elif state == "training" and heartbeat.idle_at:
                 said.append("takes no steps now, as in an evaluation")
             said += [str(transfer) for transfer in _transfers(heartbeat)]
+            if len(heartbeat.shares) > 1:
+                changes = (f"{share:.0%} from step {step:,}" for step, share in heartbeat.shares)
+                said.append(f"its share: {', '.join(changes)}")
             if heartbeat.start > 1:
                 said.append(f"started {heartbeat.start} times")
             if heartbeat.error:
@@ -184,7 +211,7 @@ class Overview:
     def lines(self) -> Iterator[str]:
         """Yields the status as text."""
         yield f"{self.place}: {self.headline()}"
-        rows = [HEADS, *self.rows()]
+        rows = [self.heads, *self.rows()]
         widths = [max(len(row[n]) for row in rows) for n in range(len(HEADS))]
         for row in rows:
             cells = zip(row, widths, strict=True)
@@ -203,6 +230,8 @@ class Overview:
                 "machine": machine,
                 "state": self.state_of(machine),
                 "counts": self.counts(machine),
+                "share": self.share_of(machine),
+                "shares": [{"step": step, "share": share} for step, share in heartbeat.shares],
                 "reason": heartbeat.reason or None,
                 "step": heartbeat.step,
                 "loss": heartbeat.losses[-1] if heartbeat.losses else None,
@@ -289,4 +318,7 @@ def overview(registry: Registry, is_first: bool = True) -> Overview:
     # If all machines are silent, the store may refuse their heartbeats, as a full disk does.
     running = {heartbeat.state for heartbeat in heartbeats.values()} - {*ENDED}
     error = registry.why_writes_fail() if running == {"silent"} and not is_done else ""
-    return Overview(str(registry.store), registry.N, heartbeats, ages, is_done, error)
+    machines = 1 + max(heartbeats, default=0) if registry.is_elastic else registry.N
+    return Overview(
+        str(registry.store), machines, heartbeats, ages, is_done, error, registry.is_elastic
+    )

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import re
 import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
@@ -14,12 +16,15 @@ from thinwire.base.location import locate, shown
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
 from thinwire.port.address import HOST_AND_PORT, SCHEME, Address
+from thinwire_cli.invitation import VARIABLE, Invitation, looks_like_one, take_from_environment
+from thinwire_cli.invite import ADDRESS_FILE, KEY_FILE, run_folder_here
 
 Place = Annotated[
-    str,
+    str | None,
     typer.Argument(
         metavar="PLACE",
-        help="What the machines give to --join: a folder, a URL, or a listener's HOST:PORT.",
+        help="What the machines give to --join: a folder, a URL, or a listener's HOST:PORT. By "
+        "default the invitation in THINWIRE_JOIN, or the folder thinwire-run-PORT here.",
     ),
 ]
 Key = Annotated[Path | None, typer.Option(help="The run's key file, if it has one.")]
@@ -48,6 +53,10 @@ def place_of(text: str) -> str:
     first = re.split(r"[/\\]", text)[0]
     if not text:
         raise ConfigError("the place is empty: give a folder, a URL, or a listener's HOST:PORT")
+    if looks_like_one(text):
+        raise ConfigError(
+            f"other users can read a command's arguments: put the invitation in {VARIABLE}"
+        )
     if os.path.isdir(text) or re.fullmatch("[a-zA-Z]:", first):
         return str(locate(text))
     if HOST_AND_PORT.fullmatch(first) or text.startswith(SCHEME):
@@ -68,3 +77,26 @@ def place_of(text: str) -> str:
 def may_be_host(text: str) -> bool:
     """Returns whether a place that was read as a folder could be a host without its port."""
     return bool(re.fullmatch(r"\w[\w.-]*", text)) and not os.path.exists(text)
+
+
+@contextmanager
+def place_and_key(text: str | None, key: Path | None) -> Iterator[tuple[str, Path | None]]:
+    """Completes what the user has given by an invitation, or by the key in a listener's folder."""
+    if text is not None and looks_like_one(text):
+        invitation: Invitation | None = Invitation.read(text)
+        text = None
+    else:
+        is_listener = text is None or place_of(text).startswith(SCHEME)
+        invitation = take_from_environment() if is_listener and key is None else None
+    if invitation is not None:
+        with invitation.key_file() as file:
+            yield text or invitation.address.target, file
+        return
+    text = text or str(run_folder_here(f"give the run's PLACE, or its invitation in {VARIABLE}"))
+    where = place_of(text)
+    folder = Path(f"thinwire-run-{Address.of(where).port}" if where.startswith(SCHEME) else where)
+    if key is None and "://" not in where.removeprefix(SCHEME):
+        # The folder of a later optimizer or training lies inside the run's.
+        files = (each / KEY_FILE for each in (folder, *folder.parents[:2]))
+        key = next((f for f in files if os.path.isfile(f.with_name(ADDRESS_FILE))), None)
+    yield text, key

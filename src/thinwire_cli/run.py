@@ -8,6 +8,7 @@ import os
 import re
 import signal
 import sys
+from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, NoReturn
@@ -22,6 +23,8 @@ from thinwire.base.units import format_rate, rate_or_volume
 from thinwire.base.warning import WarningName, with_name
 from thinwire.errors import ConfigError
 from thinwire.script import prefix
+from thinwire_cli.invitation import take_from_environment
+from thinwire_cli.invite import key_of_listener
 from thinwire_cli.join.child import cannot_run, exit_like
 
 PARSING = {"allow_interspersed_args": False}
@@ -96,22 +99,25 @@ def run(
         typer.Option(
             metavar="PLACE",
             help="Join machines that each run their own command. They meet in a folder, at a URL "
-            "such as s3://team/run, or at a listener's HOST:PORT.",
+            "such as s3://team/run, or at a listener's HOST:PORT, which replaces the address of "
+            "an invitation.",
         ),
     ] = None,
     listen: Annotated[
         str | None,
         typer.Option(
-            metavar="HOST:PORT",
-            help="Let the other machines join at this port; it needs --key. The run is kept in "
-            "the folder thinwire-run-PORT, or in the one that --join names.",
+            metavar="PORT",
+            help="Let other machines join at this PORT or HOST:PORT, by the invitation that it "
+            "prints. The run is kept in the folder thinwire-run-PORT, or in the one that --join "
+            "names.",
         ),
     ] = None,
     machine: Annotated[
         str | None,
         typer.Option(
             metavar="I/N",
-            help="This is machine I, counted from 0, of N that join. By default Slurm's numbers.",
+            help="This is machine I, counted from 0, of a fixed N. By default Slurm's numbers; "
+            "without any, up to 16 machines may come and go.",
         ),
     ] = None,
     batch: Annotated[
@@ -119,7 +125,8 @@ def run(
         typer.Option(
             metavar="split|keep",
             help="With split, joined machines take the script's own steps, and divide the samples "
-            "of each. With keep, the default, each takes whole batches of its shard of the data.",
+            "of each. With keep, each takes whole batches of its shard of the data. The default "
+            "is keep for numbered machines, and else split.",
         ),
     ] = None,
     own_data: Annotated[
@@ -158,7 +165,8 @@ def run(
     """Train an unchanged script on several machines, with compressed rounds.
 
     Join mode (--join, --listen): each machine runs what works on it alone.
-    thinwire run --join s3://team/run --machine 0/2 python train.py
+    thinwire run --listen 7077 python train.py
+    THINWIRE_JOIN=INVITATION thinwire run python train.py
 
     DDP mode: put it before a command that already runs DDP across machines.
     thinwire run torchrun --nnodes 2 ... train.py
@@ -181,15 +189,20 @@ def run(
     limit = None if max_bandwidth is None else _bandwidth(max_bandwidth)
     if limit is not None:
         chosen["max_bandwidth"] = limit
+    invitation = take_from_environment()
+    if invitation is not None and join is None and listen is None:
+        join = invitation.address.target
     joining = None
     if own_data or restart or (join, listen, machine, speed, batch) != (None,) * 5:
         from thinwire_cli.join.options import check, parse_join_options
 
-        joining = parse_join_options(join, listen, machine, own_data, command, key is not None)
+        joining = parse_join_options(
+            join, listen, machine, own_data, command, key is not None, invitation is not None
+        )
         joining = replace(joining, speed=speed, restarts=restart)
         if batch is not None:
             joining = replace(joining, batch=batch)
-        check(joining, command, chosen)
+        check(joining, command, chosen | {"key": key or invitation})
     elif file:
         read_key_file(file)
     # The check imports torch, which takes seconds.
@@ -217,7 +230,14 @@ def run(
     def variables(join: dict[str, Any]) -> dict[str, str]:
         return _variables(chosen | {"join": join})
 
-    exit_like(run_machine(joining, command, key, shared, variables, limit))
+    with ExitStack() as stack:
+        if key is None and joining.listen is not None:
+            key = key_of_listener(Path(joining.where), joining.listen, invitation)
+        elif key is None and invitation is not None and joining.by_port:
+            key = stack.enter_context(invitation.key_file())
+        chosen["key"] = key and str(key.resolve())
+        code = run_machine(joining, command, key, shared, variables, limit)
+    exit_like(code)
 
 
 def _bandwidth(text: str) -> float:

@@ -15,7 +15,7 @@ from rich.console import Console
 from thinwire.errors import ConfigError
 from thinwire_cli.output import echo
 from thinwire_cli.overview import overview
-from thinwire_cli.place import Key, Place, place_of
+from thinwire_cli.place import Key, Place, place_and_key, place_of
 
 if TYPE_CHECKING:
     from thinwire_cli.join.registry import Registry
@@ -25,7 +25,7 @@ UNHEALTHY = 3
 
 
 def status(
-    place: Place,
+    place: Place = None,
     key: Key = None,
     watch: Annotated[
         bool, typer.Option("--watch", help="Show it again every few seconds, until the run ends.")
@@ -38,7 +38,7 @@ def status(
 
     The machines notice nothing. It takes a few seconds to see which of them are
     alive. The exit code is 3 if a machine of an unfinished run has failed, hangs
-    or is away.
+    or is away; in a run without --machine, only if none is left.
     """
     from thinwire_cli.join.registry import HEARTBEAT_INTERVAL
 
@@ -68,7 +68,7 @@ def status(
             registry.call(registry.poll)
 
 
-def stop(place: Place, key: Key = None) -> None:
+def stop(place: Place = None, key: Key = None) -> None:
     """Stop all machines of a run after a last round, and wait for them.
 
     Each script then gets SIGTERM, so that it can save, and each `thinwire run`
@@ -111,7 +111,7 @@ def stop(place: Place, key: Key = None) -> None:
     echo("the run is stopped, and the same commands continue it")
 
 
-def open_run(place: str, key: Path | None) -> Registry:
+def open_run(place: str | None, key: Path | None) -> Registry:
     """Returns the registry of the join-mode run at a place that the user has given.
 
     Raises:
@@ -120,10 +120,11 @@ def open_run(place: str, key: Path | None) -> Registry:
     from thinwire.port import open_place
     from thinwire_cli.join.registry import RESTORE_TIMEOUT, Registry
 
-    where = place_of(place)
-    if "://" not in where and not os.path.isdir(where):
-        raise ConfigError(f"{where} is not a folder; give what the machines give to --join")
-    registry = Registry(open_place(where, key=key))
+    with place_and_key(place, key) as (text, key_file):
+        where = place_of(text)
+        if "://" not in where and not os.path.isdir(where):
+            raise ConfigError(f"{where} is not a folder; give what the machines give to --join")
+        registry = Registry(open_place(where, key=key_file))
     if registry.store.restarts and registry.find(0) is None:
         time.sleep(RESTORE_TIMEOUT)  # A new listener first asks its callers for a run.
     if (seed := registry.find(0)) is None:

@@ -31,7 +31,7 @@ from thinwire.base.location import locate
 from thinwire.base.store import open_store
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.reader import newest_model
-from thinwire.script.joined import protocol
+from thinwire.script.joined import opening, protocol
 from thinwire.script.joined.environment import Environment, MachineId
 from thinwire.script.joined.phases import Phase
 from thinwire_cli import main
@@ -492,6 +492,7 @@ def machine(folder: Path, number: int, seed: int = 0) -> Worker:
 def refilling(monkeypatch: pytest.MonkeyPatch, tmp_path: Path):
     """Returns two machines after 5 rounds, and a function that empties their store."""
     monkeypatch.setattr(protocol, "DEFAULT_WAIT", 1.0)
+    monkeypatch.setattr(opening, "DEFAULT_WAIT", 1.0)
 
     def empty() -> None:
         for folder in tmp_path.iterdir():

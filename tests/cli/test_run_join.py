@@ -410,7 +410,7 @@ def test_slurm_numbers_the_machines_and_the_command_sees_one(
     for name, value in SLURM.items():
         monkeypatch.setenv(name, value)
     command = ["torchrun", "--nnodes", "1", "graphs.py", "--nnodes", "500"]
-    joining = parse_join_options(None, "n0:7077", None, False, command)
+    joining = parse_join_options(None, "n0:7077", None, False, command, has_key=True)
     check(joining, command, {"key": "key", "settings": {}})
     assert joining == JoinOptions("thinwire://n0:7077", None, 1, 3, False)
     outside = {

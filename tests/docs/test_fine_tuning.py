@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
-import time
 from pathlib import Path
 
 import pytest
@@ -17,19 +15,15 @@ RENTED, HOME = "attic", "cellar"
 SLOW_WHILE_HELD = """
 import os, time
 from torch.optim.optimizer import register_optimizer_step_pre_hook
-register_optimizer_step_pre_hook(
-    lambda *_: time.sleep(2 * (os.path.exists("../held") and bool(os.listdir("out"))))
-)
+
+def wait_while_held(*_):
+    time.sleep(0.1)
+    for _ in range(20):
+        time.sleep(0.1 * os.path.exists("../held"))
+
+register_optimizer_step_pre_hook(wait_while_held)
 """
 """Else the tiny model would have finished before the preemption."""
-
-
-def wait_until(condition, process) -> None:
-    deadline = time.monotonic() + LIMIT
-    while not condition():
-        assert process.poll() is None, ended(process).text
-        assert time.monotonic() < deadline
-        time.sleep(0.1)
 
 
 @pytest.mark.slow
@@ -38,7 +32,9 @@ def test_the_guide_leads_through_a_preemption_to_one_adapter(machines) -> None: 
     peft = pytest.importorskip("peft")
     jobs = pytest.importorskip("tests.trainers.finetuning_jobs")
     page = PAGE.replace("rented.example", ADDRESSES[RENTED])
-    plan, key, listen, join, status = re.findall(r"^thinwire .*", page, re.MULTILINE)
+    plan, listen, invite, join, status = re.findall(
+        r"^(?:\S+=... )?(thinwire .*)", page, re.MULTILINE
+    )
     folder = machines.folder
     disks = {name: folder / f"disk-{name}" for name in ADDRESSES}
     script = (ROOT / "examples" / "finetune.py").read_text(encoding="utf-8")
@@ -48,21 +44,24 @@ def test_the_guide_leads_through_a_preemption_to_one_adapter(machines) -> None: 
         jobs.tokenizer().save_pretrained(disk / "HuggingFaceTB/SmolLM2-135M")
         (disk / "finetune.py").write_text(SLOW_WHILE_HELD + script)
 
-    def start(name: str, command: str):
+    def start(name: str, command: str, **more: str):
         disk = str(disks[name])
-        return machines.start(name, f"cd {disk} && exec {command}", XDG_CACHE_HOME=disk)
+        return machines.start(name, f"cd {disk} && exec {command}", XDG_CACHE_HOME=disk, **more)
 
     planned = ended(start(HOME, plan)).text
     shown = re.search(r"^forecast .*?(?=^```)", PAGE, re.MULTILINE | re.DOTALL)[0]
     assert [line for line in shown.splitlines() if " ".join(line.split()) not in planned] == []
-    assert ended(start(HOME, key)).code == 0
-    shutil.copy(disks[HOME] / "run.key", disks[RENTED])
 
     (folder / "held").touch()
     rented = start(RENTED, listen)
-    home = start(HOME, join)
-    wait_until((disks[RENTED] / "out/checkpoint-16/trainer_state.json").exists, rented)
-    assert re.search(r"0 training .* 1 training", ended(start(HOME, status)).text)
+    assert any("the machines split the 2 micro-batches" in line for line in rented.stdout)
+    invited = {"THINWIRE_JOIN": ended(start(RENTED, invite)).text}
+    home = start(HOME, join, **invited)
+    assert any("the machines train" in line for line in rented.stdout)
+    (folder / "held").unlink()
+    assert any("machine 1 has joined" in line for line in rented.stdout)
+    (folder / "held").touch()
+    assert re.search(r"0 training .* 1 training", ended(start(HOME, status, **invited)).text)
     rented.terminate()
     assert rented.wait(LIMIT) != 0
     returned = start(RENTED, listen)
@@ -70,8 +69,7 @@ def test_the_guide_leads_through_a_preemption_to_one_adapter(machines) -> None: 
     (folder / "held").unlink()
 
     results = [ended(home), ended(returned)]
-    assert [result.code for result in results] == [0, 0], results
-    assert "the machines split the 2 micro-batches of each step" in results[0].text
+    assert [result.code for result in results] == [0, 0], results[0].text + results[1].text
     assert "by SIGTERM. The same command brings it back" in results[0].text
     assert any("all 2 machines have saved the same model" in each.text for each in results), results
     files = [disk / "out/adapter/adapter_model.safetensors" for disk in disks.values()]

@@ -1,4 +1,4 @@
-"""The commands of docs/start.md run as they are printed; two namespaces are its rented machines."""
+"""The commands of docs/start.md run as they are printed."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 import typer
 
-from tests.docs.test_two_machines import ADDRESSES, ended, joined, machines  # noqa: F401
+from tests.docs.test_readme import readme_commands
+from tests.docs.test_two_machines import ended, joined, machines  # noqa: F401
 from thinwire_cli import app
 from thinwire_cli.join.options import check, parse_join_options
 
@@ -42,17 +43,8 @@ def test_two_processes_of_a_laptop_train_one_model(with_script) -> None:
     assert_one_trained_model(result.text)
 
 
-@pytest.mark.network
-@pytest.mark.exhaustive  # CI runs the same commands from the README.
-def test_two_rented_machines_train_one_model(with_script) -> None:
-    key, first, second = blocks("Two rented machines")
-    with (with_script.folder / "cellar").open("a") as hosts:
-        hosts.write(f"{ADDRESSES['attic']} first.example\n")
-    assert ended(with_script.start("attic", key)).code == 0
-    started = with_script.start("attic", first), with_script.start("cellar", second)
-    results = [ended(process) for process in started]
-    assert [result.code for result in results] == [0, 0], results
-    assert_one_trained_model(" ".join(result.text for result in results))
+def test_the_commands_for_two_machines_are_those_that_the_readme_s_test_runs() -> None:
+    assert blocks("Two rented machines") == readme_commands()
 
 
 def options_of(command: str) -> dict:

@@ -26,7 +26,7 @@ from tests.optimizers import classifier, noise
 from thinwire.base.command import VARIABLE
 from thinwire.base.ending import has_failed
 from thinwire.script import prefix
-from thinwire.script.joined import protocol
+from thinwire.script.joined import opening
 from thinwire.script.libraries.torch import follower, machine_data
 
 ROWS, BATCH = 1440, 8
@@ -161,14 +161,14 @@ def idioms(me, sizes, looks, first):
 
 def let_come_first(me, is_first):
     """Holds the other machines back until one has stored its model, or waits for another's."""
-    waits, await_run = me.folder / "waits", protocol.await_run
+    waits, await_run = me.folder / "waits", opening.await_run
 
     def noted(*args):
         if not (me.folder / "run/run.json").exists():
             waits.touch()
         return await_run(*args)
 
-    protocol.await_run, protocol.TURN_DELAY = noted, 600.0  # However long machine 0 compiles.
+    opening.await_run, opening.TURN_DELAY = noted, 600.0  # However long machine 0 compiles.
     machine_data().shapes()
     until(lambda: is_first or waits.exists() or (me.folder / "run/state/0").exists())
 

@@ -50,7 +50,7 @@ def test_a_text_that_is_posted_again_never_disappears(tmp_path, monkeypatch) -> 
     monkeypatch.setattr(FolderStore, "remove", pytest.fail)
     driver = Driver(FolderStore(tmp_path), 0.0)
     for _ in range(2):
-        driver.drive(board._replace("saved/1", b"text"))
+        driver.drive(board.replace_object("saved/1", b"text"))
     assert driver.store.get("saved/1") == b"text"
 
 

@@ -8,6 +8,7 @@ from thinwire.bucket.metadata import RoundMetadata, largest_times, read_metadata
 from thinwire.script.joined.data.shards import StepRatioPlan
 from thinwire.script.joined.phases import Phase
 from thinwire.script.joined.run_state import MostAdvanced, RunState
+from thinwire.script.joined.split.plans import SharePlan
 from thinwire_cli.join.heartbeat import Heartbeat
 
 
@@ -16,6 +17,7 @@ def test_the_other_ranks_get_every_field_of_the_run_state_with_its_type() -> Non
         "name", True, MostAdvanced(1, 80, [0.1, None]), Wait(0.1, 1e-6), [[3, 8, 4, 0]],
         [StepRatioPlan((4, 1), "typed")], 9,
         True, Phase(1, 2, 3, 1, [0]), True, [2], {2: 40}, [1], True, True, "same batches",
+        [SharePlan((3, 1), (0, 1))], 40, 7, True, True, True, True,
     )  # fmt: skip
     assert all(getattr(state, f.name) != getattr(RunState(), f.name) for f in fields(state))
     received = RunState.from_json(json.loads(json.dumps(state.to_json())))

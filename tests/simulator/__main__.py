@@ -7,18 +7,21 @@ import torch
 
 from tests.simulator.cluster import play
 from tests.simulator.invariants import violations
-from tests.simulator.scenario import from_seed
+from tests.simulator.scenario import elastic_from_seed, from_seed
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.simulator", description=__doc__)
     parser.add_argument("first", type=int, help="the seed, or the first of a range")
     parser.add_argument("end", type=int, nargs="?", help="the seed after the last")
+    parser.add_argument(
+        "--elastic", action="store_true", help="machines come and go, with split steps"
+    )
     given = parser.parse_args()
     torch.set_num_threads(1)
     failed = 0
     for seed in range(given.first, given.end or given.first + 1):
-        cluster = play(from_seed(seed))
+        cluster = play(elastic_from_seed(seed) if given.elastic else from_seed(seed))
         if given.end is None:
             print(f"{cluster.scenario}\n\n{cluster.timeline}\n")
         found = list(violations(cluster))

@@ -7,7 +7,7 @@ import logging
 import math
 import random
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
@@ -17,14 +17,16 @@ from tests.simulator.machine import Machine
 from tests.simulator.network import Link, Network
 from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.scheduler import Scheduler
-from tests.simulator.script import PARAMETERS
+from tests.simulator.script import PARAMETERS, Script
+from tests.simulator.split import Samples
 from tests.simulator.stores import UPDATE, Objects, Weights
 from thinwire.algorithm import waits
 from thinwire.base.log import LOG
 from thinwire.bucket import chunks, large, reader
 from thinwire.bucket.cache import DiskCache
 from thinwire.bucket.driver import Driver
-from thinwire.bucket.layout import RoundManifest
+from thinwire.bucket.layout import RoundManifest, frame_checksum
+from thinwire.bucket.metadata import metadata_in
 from thinwire.compress import staged
 from thinwire.replica.model_files import Exported
 from thinwire.runtime import pacer
@@ -86,6 +88,8 @@ class Cluster:
         struck: the faults that have happened.
         healthy_since: the time from which no fault lasts, and no machine is switched off.
         decided: for each round, its manifests; several if a store was lost.
+        models: with split steps, the samples in each model, by its run and its manifest's digest.
+        troubled_steps: those at which scripts were when a fault struck, or a script returned.
     """
 
     def __init__(self, scenario: Scenario) -> None:
@@ -97,6 +101,10 @@ class Cluster:
         self.struck: list[Fault] = []
         self.healthy_since = max(each.starts_at for each in scenario.machines)
         self.decided: defaultdict[int, list[Decided]] = defaultdict(list)
+        self.models: dict[tuple[int, int | None], Samples] = {}
+        self.troubled_steps: set[int] = set()
+        self._updates: dict[tuple[int, int], Samples] = {}
+        self._authors: dict[tuple[int, int], Script] = {}
         self.is_closed = False
         self._random = random.Random(scenario.seed)
         self.bucket = self.new_store()
@@ -133,6 +141,9 @@ class Cluster:
     def trouble_until(self, seconds: float) -> None:
         self.healthy_since = max(self.healthy_since, self.scheduler.now + seconds)
 
+    def note_trouble(self) -> None:
+        self.troubled_steps |= {each.step for m in self.machines for each in m.scripts[-1:]}
+
     def is_abandoned(self, machine: Machine) -> bool:
         """Returns whether a machine can no longer learn that the run is over; see docs/port.md."""
         if self.scenario.listener is None or machine.listens:
@@ -142,16 +153,44 @@ class Cluster:
 
     def _created(self, name: str, data: bytes) -> None:
         if found := UPDATE.fullmatch(name):
-            self.machines[int(found[2])].has_posted(name, self._whole_update(name))
+            machine = self._writer()
+            update = self._whole_update(name)
+            machine.has_posted(name, update)
+            if self.scenario.window:
+                self._count_update(machine.scripts[-1], int(found[1]), update)
         elif name.startswith("lists/"):
             round = int(name.removeprefix("lists/"))
             manifest = RoundManifest(**json.loads(data))
             if all(manifest != known.manifest for known in self.decided[round]):
                 self.decided[round].append(Decided(self.scheduler.now, manifest))
+                if self.scenario.window:
+                    self._count_model(manifest)
                 step = manifest.front[1]
                 self.timeline.add("store", f"round {round}: machines {manifest.ranks}, step {step}")
         elif name.startswith(("state/", "machines/run")):
             self.timeline.add("store", f"{name} is stored")
+
+    def _writer(self) -> Machine:
+        return next(m for m in self.machines if m.node is self.scheduler.current.process.node)
+
+    def _count_update(self, script: Script, round: int, update: bytes) -> None:
+        (said,) = metadata_in({script.rank: update}, script.protocol.fingerprint, round).values()
+        samples = Counter(() if said.idle else script.windows.unsent)
+        self._updates[round, frame_checksum(update)] = samples
+        self._authors[round, frame_checksum(update)] = script
+
+    def _count_model(self, manifest: RoundManifest) -> None:
+        run, round = manifest.of
+        if manifest.base == round + 1:
+            samples = Counter(self._writer().scripts[-1].windows.in_model)
+        else:
+            updates = (self._updates[round, each] for each in manifest.sums)
+            samples = sum(updates, self.models[run, manifest.after])
+            # The round after a dead script's last update is its round under way.
+            authors = [self._authors[round, each] for each in manifest.sums]
+            if any(each.saved is None and not each.process.is_alive for each in authors):
+                self.note_trouble()
+        self.models[run, manifest.digest] = samples
 
     def _whole_update(self, name: str) -> bytes:
         return Driver(self.store, 0.0).drive(large.get_updates([name]))[0]
@@ -215,7 +254,12 @@ def play(scenario: Scenario, until: float | None = None) -> Cluster:
     """Runs a scenario to its end, or until a time by which it is long overdue."""
     if until is None:
         steps = scenario.steps * max(each.step_seconds for each in scenario.machines)
-        until = 3600 + 10 * steps + 20 * (1 + scenario.frozen) * scenario.crossing_seconds()
+        # A machine that has never had the model waits an hour for a listener that has left.
+        until = (
+            3600 * (2 if scenario.window else 1)
+            + 10 * steps
+            + 20 * (1 + scenario.frozen) * scenario.crossing_seconds()
+        )
     cluster = Cluster(scenario)
     try:
         cluster.run(until)

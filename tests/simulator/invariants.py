@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
+from itertools import pairwise, product
 
 import torch
 
@@ -37,6 +39,9 @@ def check(cluster: Cluster) -> None:
 def violations(cluster: Cluster) -> Iterator[str]:
     history = History(cluster)
     yield from _all_end(cluster)
+    if cluster.scenario.window:
+        yield from _split_steps_hold(cluster)
+        return
     yield from _one_model(cluster, history)
     for machine in cluster.machines:
         yield from _updates_count_once(cluster, history, machine)
@@ -87,10 +92,11 @@ class History:
 
 
 def _all_end(cluster: Cluster) -> Iterator[str]:
+    starts = (0, 1) if cluster.scenario.window else (1,)  # It may come after the end.
     for machine in cluster.machines:
         if not machine.is_done:
             yield f"machine {machine.number} has not ended after {cluster.scheduler.now:.0f} s"
-        elif not cluster.struck and (machine.errors or len(machine.scripts) != 1):
+        elif not cluster.struck and (machine.errors or len(machine.scripts) not in starts):
             yield f"machine {machine.number} has failed or started again without any fault"
 
 
@@ -115,6 +121,39 @@ def _one_model(cluster: Cluster, history: History) -> Iterator[str]:
     for number, weights in saved:
         if not all(torch.equal(weights[name], reference[name]) for name in reference):
             yield f"machine {number} has saved another model than the run's"
+
+
+def _split_steps_hold(cluster: Cluster) -> Iterator[str]:
+    """Each sample of each step is in the kept model once, or was in a lost round."""
+    scenario = cluster.scenario
+    scripts = [script for machine in cluster.machines for script in machine.scripts]
+    finished = [script for script in scripts if script.saved and not script.got_sigterm]
+    gone = {fault.machine for fault in cluster.struck if fault.kind == "departure"}
+    # Without the listener, only a script that has had the model can continue.
+    has_failed = any(script.first_step_at and script.has_failed for script in scripts)
+    is_stranded = scenario.listener in gone and not has_failed
+    if cluster.is_done and not (any(script.saved for script in scripts) or is_stranded):
+        yield "no machine has finished the training"
+    # A round is under way during its own steps, and those that overlap its exchange.
+    manifests = [each.manifest for decided in cluster.decided.values() for each in decided]
+    stages = [stage for manifest in manifests for stage in manifest.stages or ()]
+    reach = max([8, *(H + math.ceil(1.5 * late) for _, H, late, *_ in stages)])
+    lost = {near for step in cluster.troubled_steps for near in range(step - reach, step + reach)}
+    for script in finished:
+        samples = script.windows.in_model
+        if twice := sorted({step for (step, _), count in samples.items() if count > 1}):
+            yield f"the model of machine {script.rank} has samples of steps {twice} twice"
+        every = product(range(scenario.steps), range(scenario.window))
+        missing = {step for step, item in every if not samples[step, item]}
+        # A machine whose weights are replaced has computed its first gradient in vain.
+        missing -= set() if scenario.same_weights else {0}
+        if unexplained := sorted(missing - lost):
+            yield f"the model of machine {script.rank} lacks samples of steps {unexplained}"
+    together = [s for s in finished if s.optimizer is not None and not s.protocol.state.is_alone]
+    for first, second in pairwise(together):
+        is_same = torch.equal(first.saved["trained"], second.saved["trained"])
+        if first.protocol.fingerprint == second.protocol.fingerprint and not is_same:
+            yield f"machines {first.rank} and {second.rank} have saved different models"
 
 
 def _has_lost_store(cluster: Cluster) -> bool:

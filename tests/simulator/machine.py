@@ -19,7 +19,7 @@ from thinwire.port.address import Address
 from thinwire.port.connection import SILENCE
 from thinwire.port.messages import Follow
 from thinwire.script.joined.channel import STOPPING, Channel, ClusterView, Status
-from thinwire_cli.join.host import Admission
+from thinwire_cli.join.host import Admission, Claim
 from thinwire_cli.join.launcher import Launcher
 from thinwire_cli.join.options import JoinOptions
 from thinwire_cli.join.port_keeper import PortKeeper
@@ -44,6 +44,7 @@ class Disk:
     folder: Objects
     checkpoint: ScriptCheckpoint | None = None
     caches: dict[int, Objects] = field(default_factory=dict)
+    claims: dict[int, Claim] = field(default_factory=dict)
 
     def cache_of(self, run: int) -> Objects:
         return self.caches.setdefault(run, Objects(lambda name, data: None))
@@ -103,6 +104,8 @@ class Command:
         process = machine.new_process("script")
         self.script = script = Script(machine, process, self.channel, admission)
         machine.scripts.append(script)
+        if len(machine.scripts) > 1:
+            machine._cluster.note_trouble()
         machine.log(f"the script starts at step {script.step}")
         self._launcher.on_exit.append(process.kill)
         process.on_exit.append(self._note_exit)
@@ -115,6 +118,7 @@ class Command:
             self._code = self.script.run()
         except ThinwireError as error:
             self._code = 1
+            self.script.has_failed = True
             self._error = f"{type(error).__name__}: {error}"
             self._machine.fail(f"the script fails: {self._error}", error)
         self.script.process.kill()
@@ -166,6 +170,7 @@ class Machine:
         self.scripts: list[Script] = []
         self.errors: list[ThinwireError] = []
         self.is_done = False
+        self.models = cluster.models
         self.step_seconds = hardware.step_seconds
         self.received_before_fault = 0.0
         self._cluster = cluster
@@ -241,22 +246,21 @@ class Machine:
 
     def _run_machine(self, process: Process) -> int:
         """Does what `thinwire_cli.join.machine.run_machine` does."""
-        N = len(self.scenario.machines)
-        restarts = self.scenario.restarts
+        scenario = self.scenario
+        N = scenario.numbers
+        options = JoinOptions(
+            "/run", Address.of("0.0.0.0:7077"), 0 if scenario.is_elastic else self.number, N,
+            own_data=False, restarts=scenario.restarts, is_elastic=scenario.is_elastic,
+        )  # fmt: skip
+        store = self.disk.folder if self.listens else self.open_store(process)
+        registry = Registry(store, N, process, scenario.is_elastic)
         if not self.listens:
-            store = self.open_store(process)
-            options = JoinOptions(
-                str(store), None, self.number, N, own_data=False, restarts=restarts
-            )
-            return Launcher(options, Registry(store, N, process), self).run(None)
-        registry = Registry(self.disk.folder, N, process)
+            options = replace(options, where=str(store), listen=None)
+            return Launcher(options, registry, self).run(None)
         settle_size(registry, decides=True)
         self._is_claimed = False
         process.wait_until(lambda: self.listener is None or not self.listener.is_open)
         self.listener = Listener(self.disk.folder, self.link, process)
-        options = JoinOptions(
-            "/run", Address.of("0.0.0.0:7077"), self.number, N, own_data=False, restarts=restarts
-        )
         keeper = PortKeeper(self, Registry(self.disk.folder, None, process), self.number)
         return Launcher(options, registry, self).run(keeper)
 
@@ -269,6 +273,12 @@ class Machine:
 
     def command_checksum(self, seed: int) -> int:
         return 1
+
+    def claims(self, seed: int) -> list[Claim]:
+        return [self.disk.claims[seed]] if seed in self.disk.claims else []
+
+    def remember(self, seed: int, claim: Claim) -> None:
+        self.disk.claims[seed] = claim
 
     @contextmanager
     def new_command(self) -> Iterator[Command]:
@@ -359,6 +369,7 @@ class Machine:
     def _strike(self, fault: Fault) -> None:
         now = self._scheduler.now
         self._cluster.struck.append(fault)
+        self._cluster.note_trouble()
         self.received_before_fault = self.link.received
         self._cluster.trouble_until(fault.seconds)
         if fault.kind == "lost folder":
@@ -368,6 +379,12 @@ class Machine:
             self.power_off()
             if fault.kind != "kill":
                 self.disk = Disk(self._cluster.new_store())
+        elif fault.kind == "departure":
+            self._end_loop()
+            self.power_off()
+        elif fault.kind == "partition":
+            for machine in self._cluster.machines if self.listens else [self]:
+                machine._outage_until = max(machine._outage_until, now + fault.seconds)
         elif fault.kind == "crash" and self._command is not None:
             self._command.kill()
         elif fault.kind == "SIGTERM":

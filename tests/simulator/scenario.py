@@ -7,10 +7,11 @@ from dataclasses import dataclass, replace
 from typing import Literal, get_args
 
 from thinwire.base.units import format_seconds
+from thinwire_cli.join.options import MAX_ELASTIC_MACHINES
 
 FaultKind = Literal[
     "kill", "crash", "SIGTERM", "pause", "hang", "slow steps", "slow link", "empty disk",
-    "lost listener", "failed call", "outage", "lost folder", "deadlock",
+    "lost listener", "failed call", "outage", "lost folder", "deadlock", "departure", "partition",
 ]  # fmt: skip
 """
 kill            the machine loses its power, and returns with its disk
@@ -26,6 +27,8 @@ lost listener   the same for the listener, whose folder is the store
 failed call     one store call fails, before or after its effect
 outage          all its store calls fail
 lost folder     a shared folder is emptied, and this machine's disk with it; no seed draws this
+departure       it loses its power, and never returns
+partition       it cannot reach the store; if it is the listener, no other machine can
 """
 
 
@@ -86,6 +89,7 @@ class Scenario:
         restarts: whether the launchers have `--restart`.
         straggler: a machine with the smallest share of the steps, whose slow spells are extreme.
         window: the micro-batches of a step, if the machines split them; else 0.
+        is_elastic: whether they are started without numbers.
         seed: of the random numbers that processes draw.
     """
 
@@ -105,7 +109,13 @@ class Scenario:
     restarts: bool = False
     straggler: int | None = None
     window: int = 0
+    is_elastic: bool = False
     seed: int = 0
+
+    @property
+    def numbers(self) -> int:
+        """How many machines the run can have."""
+        return MAX_ELASTIC_MACHINES if self.is_elastic else len(self.machines)
 
     def crossing_seconds(self) -> float:
         """Returns how long the trained parameters take on the slowest link, in float32."""
@@ -136,6 +146,41 @@ def from_seed(seed: int) -> Scenario:
         deadlock = Fault("deadlock", machine, step=scenario.steps // 2, counts="all")
         scenario = replace(scenario, faults=(*scenario.faults, deadlock))
     return scenario
+
+
+def elastic_from_seed(seed: int) -> Scenario:
+    """Returns a run with split steps, whose machines come late, leave for good, or are cut off."""
+    draw = random.Random(f"elastic {seed}")
+    drawn = _drawn(seed)
+    steps = drawn.steps + 24
+    # Its steps are long enough for a partition to end amid the run.
+    slowdown = draw.choice((1, 1, 2))
+    duration = slowdown * steps * drawn.machines[0].step_seconds
+    machines = [
+        replace(
+            each,
+            step_seconds=slowdown * each.step_seconds * draw.choice((1, 1, 1, 3)),
+            starts_at=round(draw.choice((0, 0.5, 0.5)) * draw.random() * duration, 1) if n else 0,
+            mbit=each.mbit * max(1, drawn.crossing_seconds() / 30),
+        )
+        for n, each in enumerate(drawn.machines)
+    ]
+    scenario = replace(
+        drawn,
+        machines=tuple(machines),
+        steps=steps,
+        listener=None if drawn.listener is None else 0,
+        same_frozen=True,
+        window=draw.choice((4, 5, 8)),
+        is_elastic=seed % 8 > 0,
+    )
+    faults = [_fault(draw, scenario) for _ in range(draw.choice((0, 0, 1, 1, 2)))]
+    for kind, seconds in (("departure", 0.0), ("partition", 120 + draw.random() * duration / 2)):
+        if draw.random() < 0.4:
+            other = _fault(draw, scenario)
+            step = draw.randrange(steps)
+            faults.append(replace(other, kind=kind, step=step, seconds=round(seconds)))
+    return replace(scenario, faults=tuple(faults))
 
 
 def _drawn(seed: int) -> Scenario:
@@ -173,7 +218,7 @@ def _drawn(seed: int) -> Scenario:
 
 
 def _fault(draw: random.Random, scenario: Scenario) -> Fault:
-    kind = draw.choice(get_args(FaultKind)[:-2])
+    kind = draw.choice(get_args(FaultKind)[:-4])
     machine = draw.randrange(len(scenario.machines))
     if kind == "lost listener" and scenario.listener is not None:
         machine = scenario.listener

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import signal
+from collections import Counter
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 import torch
@@ -12,22 +14,26 @@ from torch import nn
 import thinwire as tw
 from tests.simulator.network import Link
 from tests.simulator.scheduler import Process
-from tests.simulator.split import SplitWindows
+from tests.simulator.split import Samples, SplitWindows
 from thinwire.base.schedules import H_at
 from thinwire.bucket.cache import DiskCache
 from thinwire.bucket.driver import Driver, followed
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.bucket.rounds import DEFAULT_STORE_TIMEOUT
+from thinwire.script.joined.arrival import Arrival
 from thinwire.script.joined.channel import Channel
 from thinwire.script.joined.data.loaders import MachineShape
 from thinwire.script.joined.environment import Environment, MachineId
-from thinwire.script.joined.phases import Phase
+from thinwire.script.joined.peers import is_model_wanted
+from thinwire.script.joined.phases import Phase, has_rounds
+from thinwire.script.joined.position import RunPosition
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.rendezvous import exchange_shapes
 from thinwire.script.joined.run_state import goes_further
 from thinwire.script.joined.speeds.first import SpeedInfo
 from thinwire.script.joined.speeds.ratio import MAX_SLOWDOWN
 from thinwire.script.joined.speeds.stragglers import Stragglers
+from thinwire.script.joined.split.plans import SharePlan
 from thinwire.script.joined.status import StatusTracker
 from thinwire_cli.join.host import Admission
 
@@ -48,6 +54,7 @@ class ScriptCheckpoint:
     step: int
     weights: dict[str, torch.Tensor]
     origin: str
+    samples: Samples
 
 
 @dataclass
@@ -82,6 +89,7 @@ class Script:
     ) -> None:
         self.process = process
         self.got_sigterm = False
+        self.has_failed = False
         self.attempts: list[Attempt] = []
         self.ended_at_step: int | None = None
         self.ready_at: float | None = None
@@ -95,11 +103,18 @@ class Script:
         self._scenario = scenario = machine.scenario
         self._channel = channel
         self._identity = MachineId(
-            machine.number, len(scenario.machines), admission.incarnation, machine.listens
+            admission.machine,
+            scenario.numbers,
+            admission.incarnation,
+            machine.listens,
+            scenario.is_elastic,
         )
+        self.rank = admission.machine
+        self._is_alone = False
         self._tracker = StatusTracker(channel, process)
         self._tracker.reports = True
         self._loaded = machine.disk.checkpoint
+        self._origin = self._loaded.origin if self._loaded else f"{admission.seed:08x}"
         self.first_step = self.step = self._loaded.step if self._loaded else 0
         self._step_of_last_round = self.step
         self._has_ended = False
@@ -117,18 +132,20 @@ class Script:
             exchange_shapes(self._identity, shape, SpeedInfo(), self._channel, True)
         )
         if self._scenario.window:
-            self.windows = SplitWindows(self._identity, self._scenario.window, self._driver())
+            loaded = self._loaded.samples if self._loaded else Counter()
+            self.windows = SplitWindows(self._identity, self._scenario.window, loaded)
         while self.step < self._scenario.steps and not self.got_sigterm:
-            fraction = self.windows.fraction_of(self.step) if self.windows else 1.0
+            fraction = self.windows.deal(self.step) if self.windows else 1.0
             self._machine.compute_step(self.process, fraction)
-            if self.optimizer is None:
+            has_gradient = True
+            if self.optimizer is None and self._needs_rounds():
                 self._warm_up()
-                self._join()
-            self._step()
+                has_gradient = self._join()
+            self._step(has_gradient)
             self._machine.has_stepped(self)
             if self._scenario.save_every and self.step % self._scenario.save_every == 0:
                 self._save_checkpoint()
-        if self.optimizer is None:
+        if not self._tracker.status.taken:
             return 0
         if self.got_sigterm:
             self._save_checkpoint()
@@ -183,7 +200,27 @@ class Script:
 
     # The rounds, as `JoinedWorld` and `StateInStore` run them.
 
-    def _join(self) -> None:
+    def _needs_rounds(self) -> bool:
+        if self.windows is None:
+            return True
+        if self._is_alone:
+            return is_model_wanted(self._channel.view(), "")
+        arrival = Arrival(self._identity, self._channel, "", partial(has_rounds, 0, 1))
+        drive = self._driver().drive
+        if self._identity.is_elastic:
+            drive(arrival.await_first_machine())
+        self._tracker.begins(self.step)
+        self._tracker.trains("", is_alone=False)
+        members = drive(arrival.company(self.step, 4 * self._scenario.parameters))
+        if members and self._identity.is_elastic:
+            takers = members[: self.windows.cut.capacity]
+            self.windows.splitter.plans = [SharePlan.equal(takers, self._identity.machines)]
+        self._is_alone = not members
+        self._tracker.trains("", self._is_alone)
+        return bool(members)
+
+    def _join(self) -> bool:
+        """Returns False if other weights have replaced those of a split step's gradient."""
         environment = Environment(
             driver=self._driver(follows=True),
             connect=lambda: self._driver(timeout=0.0),
@@ -194,13 +231,19 @@ class Script:
         protocol = self.protocol = JoinProtocol(self._identity, Phase(), environment)
         protocol.skip_first_checksum()
         protocol.metadata = RoundMetadata(step=self.step + 1)
-        protocol.origin = self._loaded.origin if self._loaded else None
+        protocol.origin = self._origin if self._loaded or self._is_alone else None
+        if self.windows is not None:
+            protocol.state.shares = list(self.windows.splitter.plans)
+            protocol.state.is_alone = self._is_alone
+            self.windows.watch(protocol, self._machine.models)
         self._tracker.status.step = self.step
         self._tracker.joins(protocol, self.step)
         inner = torch.optim.SGD([self._model.trained], lr=LEARNING_RATE)
         settings = tw.isoloco(self._scenario.H)
         self.optimizer = tw.LocalSGD(self._model, inner, group=protocol, **settings)
         runner = self.optimizer.runner
+        self._origin = protocol.state.origin
+        self._position = RunPosition(protocol, runner, self.step)
         runner.on_begin.append(self._round_begins)
         runner.on_applied.append(lambda _: self._take_run_state())
         self._watch_residual()
@@ -210,8 +253,16 @@ class Script:
             self._watch_stragglers(self._scenario.straggler)
         self._take_run_state()
         self._tracker.has_joined(protocol, runner)
+        state = protocol.state
+        if self.windows is None or state.has_kept_model:
+            return True
+        if not runner.applied:
+            self.windows.in_model = Counter(self._machine.models[protocol.fingerprint, None])
+        # Machines that begin together have the same first gradient, and so has their mean.
+        self.windows.deal(self.step)
+        return not (runner.applied or state.began_with_other_weights)
 
-    def _step(self) -> None:
+    def _step(self, has_gradient: bool) -> None:
         self.step += 1
         status = self._tracker.status
         status.taken += 1
@@ -219,6 +270,17 @@ class Script:
         status.steps = self._scenario.steps
         self._tracker.wait_ends()
         optimizer = self.optimizer
+        gradient = _GRADIENTS[(self._first_gradient + self.step) % len(_GRADIENTS)]
+        if optimizer is None:
+            self.windows.train(has_rounds=False)
+            self._model.trained.data.add_(gradient, alpha=-LEARNING_RATE)
+            return
+        if self.windows is not None:
+            is_repeat = self.protocol.state.repeats_round and not optimizer.runner.on_way
+            if has_gradient and not (is_repeat or self.windows.splitter.is_idle or self._has_ended):
+                self.windows.train(has_rounds=True)
+            else:
+                gradient = 0 * gradient
         advanced = self.protocol.state.most_advanced
         H = H_at(optimizer.H, optimizer.round)
         if self._has_ended and goes_further(self.protocol.rank, self.step, advanced, H):
@@ -226,7 +288,6 @@ class Script:
             self._has_ended = self.protocol.state.has_ended = False
             self.ended_at_step = None
         if not self._has_ended:
-            gradient = _GRADIENTS[(self._first_gradient + self.step) % len(_GRADIENTS)]
             # Not by `optimizer.step()`, whose checks of the script would double a seed's time.
             with optimizer.worker.moving():
                 self._model.trained.data.add_(gradient, alpha=-LEARNING_RATE)
@@ -234,6 +295,9 @@ class Script:
             optimizer.runner.local_step_done()
             if self._has_ended:
                 self._return_to_global_model()
+        if self.windows is not None:  # As a trainer does, it skips to the run's step.
+            position = self._position.earlier_steps + optimizer.runner.position
+            self.step = max(self.step, min(position, self._scenario.steps))
 
     def _return_to_global_model(self) -> None:
         worker = self.optimizer.worker
@@ -267,7 +331,7 @@ class Script:
         stragglers = Stragglers()
         steps = [MAX_SLOWDOWN] * self._identity.machines
         steps[slowest] = 1
-        self.protocol.stragglers = stragglers.machines
+        self.protocol.membership.stragglers = stragglers.machines
         self.protocol.on_metadata.append(lambda metadata: stragglers.after_round(metadata, steps))
 
     def _watch_residual(self) -> None:
@@ -278,6 +342,8 @@ class Script:
         def applies(updates, counts, *others) -> None:
             apply(updates, counts, *others)
             self.attempts[-1].residual = "sent" if counts else "kept"
+            if counts and self.windows is not None:
+                self.windows.unsent.clear()
 
         def gives_up(has_posted: bool = False) -> None:
             give_up_round(has_posted)
@@ -290,12 +356,18 @@ class Script:
         state = self.protocol.state
         if state.stages and self.optimizer.worker.settings.auto_stages:
             self.optimizer.runner.pacer.adopt(state.stages)
+        if self.windows is not None:
+            self._position.correct()
+            self.windows.take_shares(self.protocol, self.optimizer.runner)
         if state.has_ended and not self._has_ended:
             self.ended_at_step = self.step
         self._has_ended = state.has_ended
 
     def _end(self) -> None:
         optimizer = self.optimizer
+        if optimizer is None:
+            self._tracker.has_trained("")
+            return
         optimizer.runner.finish_begun()
         if not self._has_ended:
             optimizer.runner.finish(written=False)
@@ -309,7 +381,7 @@ class Script:
 
     def _save_checkpoint(self) -> None:
         weights = self._weights()
-        weights["trained"] = self.optimizer.agreed.view(WIDTH, WIDTH)
-        self._machine.disk.checkpoint = ScriptCheckpoint(
-            self.step, weights, self.protocol.state.origin
-        )
+        if self.optimizer is not None:
+            weights["trained"] = self.optimizer.agreed.view(WIDTH, WIDTH)
+        samples = Counter(self.windows.in_model if self.windows else ())
+        self._machine.disk.checkpoint = ScriptCheckpoint(self.step, weights, self._origin, samples)

@@ -1,84 +1,118 @@
-"""The split steps of a simulated script, with the part of `SplitSteps` that shares need."""
+"""The split steps of a simulated trainer, and a ledger of the samples in its model."""
 
 from __future__ import annotations
 
 import math
+from collections import Counter
 from dataclasses import replace
 
 from thinwire.base.schedules import H_at
-from thinwire.bucket.driver import Driver
+from thinwire.bucket.layout import fingerprint
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.runtime.runner import RoundRunner
 from thinwire.script.joined.data.activity import Activity
-from thinwire.script.joined.data.shards import StepRatioPlan
 from thinwire.script.joined.environment import MachineId
 from thinwire.script.joined.protocol import JoinProtocol
-from thinwire.script.joined.speeds.first import store_plans
-from thinwire.script.joined.speeds.ratio import Workload
-from thinwire.script.joined.split.balancer import Balancer
+from thinwire.script.joined.split.balancer import judged, next_plans
 from thinwire.script.joined.split.cuts import Cut
-from thinwire.script.joined.split.splitter import Slot, StepSplitter
+from thinwire.script.joined.split.plans import SharePlan
+from thinwire.script.joined.split.shares import Verdict
+from thinwire.script.joined.split.splitter import Part, Slot, StepSplitter
+
+Samples = Counter[tuple[int, int]]
+"""How often each micro-batch of each step has been trained on."""
 
 
 class SplitWindows:
     """Deals windows of `items` micro-batches by the product's own splitter and balancer.
 
     Attributes:
-        taken: the micro-batches of each step in which this machine has had a share.
-        plans: the run's, as far as it knows them.
+        plans: all that it has followed.
+        in_model: the samples in its global model.
+        unsent: those in its round under way, or in its residual.
     """
 
-    def __init__(self, identity: MachineId, items: int, driver: Driver) -> None:
-        self._machine = identity.machine
-        self._cut = Cut("window", items)
-        equal = (1,) * identity.machines
+    def __init__(self, identity: MachineId, items: int, loaded: Samples) -> None:
+        self.cut = Cut("window", items)
+        self.in_model = Counter(loaded)
+        self.unsent: Samples = Counter()
+        self.splitter = StepSplitter(identity.machine, 2, Activity(None))
+        members = [identity.machine] if identity.is_elastic else range(identity.machines)
+        self.plans = [SharePlan.equal(members, identity.machines)]
+        self.splitter.follow(self.plans)
+        self._local: Samples = Counter()
+        self._dealt: Samples = Counter()
+        self._verdict = Verdict()
 
-        def store(plans):
-            return driver.drive(store_plans(plans, Workload(equal)))
+    def deal(self, step: int) -> float:
+        """Returns the fraction of a step that this machine computes."""
+        select, plan = self.splitter.deal(self.cut, Slot(0, step))
+        self._dealt = Counter((step, item) for item in select(self.cut.items))
+        self.splitter.record(Part(len(self._dealt) / self.cut.items, plan=plan))
+        return self.splitter.parts[-1].fraction
 
-        self.taken: dict[int, list[int]] = {}
-        self.plans = store([StepRatioPlan(equal, shares=equal)])
-        self._balancer = Balancer(store)
-        self._splitter = StepSplitter(self._machine, len(equal), self.plans, Activity(None))
-        self._splitter.training_begins()
-        self._weight = 0
-        self._plan = 0
-        self._fraction = 1.0
+    def train(self, has_rounds: bool) -> None:
+        """Notes that the samples which were dealt last move the weights."""
+        (self._local if has_rounds else self.in_model).update(self._dealt)
 
-    def fraction_of(self, step: int) -> float:
-        """Deals a step, and returns the fraction of it that this machine computes."""
-        select, self._plan = self._splitter.deal(self._cut, Slot(0, step))
-        own = select(self._cut.items)
-        if self.plans[self._plan].shares[self._machine]:
-            self.taken[step] = own
-        self._weight += len(own)
-        self._fraction = len(own) / self._cut.items
-        return self._fraction
+    def watch(self, protocol: JoinProtocol, models: dict) -> None:
+        """Follows the global model, given the samples after each manifest of each run."""
+        follow, open_run = protocol._follow, protocol._open
+
+        def follows(manifest) -> None:
+            follow(manifest)
+            if manifest is not None:
+                self.in_model = Counter(models[protocol.fingerprint, manifest.digest])
+
+        def opens(own, found):
+            models[fingerprint(own), None] = Counter(self.in_model)
+            return open_run(own, found)
+
+        protocol._follow, protocol._open = follows, opens
 
     def follow(self, protocol: JoinProtocol, runner: RoundRunner) -> None:
         """Lets these rounds change the shares."""
+        site = protocol._site
+        apply_alone, drop_residual = site.apply_alone, site.drop_residual
+
+        def H() -> int:
+            return H_at(runner.worker.settings.H, runner.worker.round)
 
         def review(metadata) -> None:
-            H = H_at(runner.worker.settings.H, runner.worker.round - 1)
-            plans = self._balancer.after_round(metadata, self.plans, self._cut, H)
-            protocol.state.plans = list(plans)
+            self._verdict = judged(metadata, protocol.state.shares[-1], self.cut, H())
 
-        def apply(_) -> None:
-            self.plans += protocol.state.plans[len(self.plans) :]
-            protocol.stragglers = {m for m, own in enumerate(self.plans[-1].shares) if not own}
+        def applies_alone(statistics) -> None:
+            apply_alone(statistics)
+            self.in_model.update(self.unsent)
+            self.unsent.clear()
 
+        def drops_residual() -> None:
+            drop_residual()
+            self.unsent.clear()
+
+        site.apply_alone, site.drop_residual = applies_alone, drops_residual
         protocol.on_metadata.append(review)
-        runner.on_applied.append(apply)
+        protocol.plan_shares = lambda each: next_plans(each, protocol.state.shares, self.cut, H())
+
+    def take_shares(self, protocol: JoinProtocol, runner: RoundRunner) -> None:
+        self.splitter.follow(protocol.state.shares)
+        newest = protocol.state.shares[-1]
+        runner.pacer.follow_ratio((1,) * len(newest.shares), newest.shares, protocol.rank)
+        if newest != self.plans[-1]:
+            self.plans.append(newest)
 
     def filled(self, metadata: RoundMetadata, seconds: float, late: int) -> RoundMetadata:
         """Returns a round's metadata, given the last step's time and the round's overlap."""
-        newest = len(self.plans) - 1
-        weight, self._weight = self._weight, 0
+        newest = self.splitter.plans[-1]
+        fraction, _, plan = self.splitter.parts[-1]
+        local, self._local = self._local, Counter()
+        self.unsent.update(local)
         return replace(
             metadata,
-            samples=weight,
-            plan=newest,
-            split=[seconds, self._fraction] if self._plan == newest else [],
-            strain=[*self._balancer.verdict.streak],
+            samples=max(1, len(local)),
+            idle=not local,
+            plan=newest.number,
+            split=[seconds, fraction, seconds / fraction, 1] if plan == newest else [],
+            strain=[*self._verdict.streak],
             unread=2 * [0, metadata.step + math.ceil(1.5 * late)],
         )

@@ -1,12 +1,13 @@
 """Machines that split their steps take each sample once, and share the work by their speeds."""
 
-from dataclasses import replace
+from collections import Counter
+from itertools import product
 
 import pytest
 
 from tests.simulator.cluster import Cluster, play
 from tests.simulator.invariants import check
-from tests.simulator.scenario import Fault, Hardware, Scenario, from_seed
+from tests.simulator.scenario import Fault, Hardware, Scenario, elastic_from_seed
 
 pytestmark = pytest.mark.slow
 STEPS = 400
@@ -18,10 +19,8 @@ def split(seconds: tuple[float, ...], window: int, mbit: float = 200, **more) ->
 
 
 def assert_each_sample_is_taken_once(cluster: Cluster) -> None:
-    taken = [machine.scripts[-1].windows.taken for machine in cluster.machines]
-    for step in range(cluster.scenario.steps):
-        items = sorted(item for own in taken for item in own.get(step, ()))
-        assert items == list(range(cluster.scenario.window)), step
+    every = product(range(cluster.scenario.steps), range(cluster.scenario.window))
+    assert cluster.machines[0].scripts[-1].windows.in_model == Counter(every)
 
 
 @pytest.mark.parametrize(
@@ -49,12 +48,41 @@ def test_shares_follow_a_slow_spell_and_return() -> None:
     assert [plan.shares for plan in plans] == [(1, 1), (5, 1), (1, 1)]
 
 
+def said(cluster: Cluster, words: str) -> int:
+    return sum(words in line.text for line in cluster.timeline.lines)
+
+
+def elastic(*faults: Fault) -> Cluster:
+    machines = (Hardware(200, 2.0), Hardware(200, 2.0, starts_at=40))
+    scenario = Scenario(2e6, machines, 240, 0, window=4, is_elastic=True, faults=faults)
+    check(cluster := play(scenario))
+    return cluster
+
+
+def test_a_late_machine_takes_its_share_and_no_sample_is_lost() -> None:
+    cluster = elastic()
+    assert_each_sample_is_taken_once(cluster)
+    assert said(cluster, "machine 1 has joined") == 2
+
+
+@pytest.mark.parametrize("gone", [0, 1])
+def test_either_machine_finishes_without_the_other_and_lacks_one_round(gone) -> None:
+    cluster = elastic(Fault("departure", gone, step=100))
+    script = cluster.machines[1 - gone].scripts[-1]
+    assert script.saved
+    assert 4 * 240 - script.windows.in_model.total() <= 2 * (8 + 1)
+
+
+def test_after_a_partition_both_say_which_model_is_kept_and_share_again() -> None:
+    cluster = elastic(Fault("partition", 1, step=60, seconds=200))
+    assert said(cluster, "continues alone") == 1
+    assert said(cluster, "the more advanced model is kept: that of machine 0") == 2
+    assert all(each.scripts[-1].windows.plans[-1].takers == [0, 1] for each in cluster.machines)
+
+
 @pytest.mark.parametrize(
-    "seeds", [range(10), pytest.param(range(10, 200), marks=pytest.mark.exhaustive)]
+    "seeds", [[*range(20), 179, 230], pytest.param(range(20, 5000), marks=pytest.mark.exhaustive)]
 )
-def test_seeds_keep_all_invariants_with_split_steps(seeds) -> None:
+def test_seeds_keep_all_invariants_while_machines_come_and_go(seeds) -> None:
     for seed in seeds:
-        cluster = play(replace(from_seed(seed), window=17))
-        check(cluster)
-        if all(fault.kind in ("slow steps", "failed call") for fault in cluster.scenario.faults):
-            assert_each_sample_is_taken_once(cluster)
+        check(play(elastic_from_seed(seed)))

@@ -60,6 +60,7 @@ class SharedKey:
         random: returns so many fresh random bytes; tests give fixed ones.
 
     Attributes:
+        secret: must reach no log.
         fingerprint: eight hexadecimal digits by which people and errors tell keys apart.
 
     Raises:
@@ -85,7 +86,7 @@ class SharedKey:
                 "key= needs cryptography, which is not installed: pip install 'thinwire[private]'"
             )
         self.name, self.random = name, random
-        self._secret = secret
+        self.secret = secret
         self._of_places = _derived(secret, b"", b"thinwire place")
         self._fingerprint = _derived(secret, b"", b"thinwire fingerprint")[:FINGERPRINT]
         self.fingerprint = self._fingerprint.hex()
@@ -168,7 +169,7 @@ class SharedKey:
     def _cipher(self, random: bytes) -> AESGCM:
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-        return AESGCM(_derived(self._secret, random, b"thinwire frame"))
+        return AESGCM(_derived(self.secret, random, b"thinwire frame"))
 
 
 def _derived(secret: bytes, salt: bytes, info: bytes) -> bytes:

@@ -26,6 +26,10 @@ class Stopped(TransportError):
     """Is raised in a coroutine, in place of an answer, once its machine was told to stop."""
 
 
+class Offline(Stopped):
+    """The same, for a machine that trains on without its store."""
+
+
 @dataclass(frozen=True)
 class Create:
     """Asks for an object to be made; the answer is whether there was none of that name."""

@@ -19,6 +19,7 @@ from thinwire.bucket.calls import (
     Bind,
     Create,
     Names,
+    Offline,
     Pause,
     Probe,
     Remove,
@@ -43,6 +44,8 @@ NOT_RETRIED = (ConfigError, AttributeError, LookupError, NameError, ArithmeticEr
 """Errors that mean a mistake, not an outage."""
 STOP_GRACE = 1.0
 """Seconds that a coroutine may still take once its machine was told to stop."""
+MAX_SILENCE = 30.0
+"""Seconds for which a store may have been away when a call first fails."""
 MAY_BE_LARGE = ("rounds/", "pieces/", "frozen/", "state/", "rest/", "ends/")
 STOPPED = "this machine was told to stop while it waited for the run"
 
@@ -103,6 +106,8 @@ class Driver:
 
     Attributes:
         has_joined: whether the worker has joined. Until then a refused call is not retried.
+        offline_after: the seconds of failures after which a call ends with `Offline`.
+        is_offline: whether every call does so at once.
         failed: whether the last call has ended with an error.
         outages: how often the store has answered again after it had failed.
         on_transfer: is told when a call begins that may move many bytes, and when it ends or fails.
@@ -115,6 +120,8 @@ class Driver:
         self.timeout = timeout
         self.system = system
         self.has_joined = False
+        self.offline_after = math.inf
+        self.is_offline = False
         self.failed = False
         self.outages = 0
         self.on_transfer: Callable[[bool], None] = lambda is_moving: None
@@ -188,6 +195,8 @@ class Driver:
         if isinstance(request, Pause):
             self._pause(request.seconds)
             return self.system.monotonic()
+        if self.is_offline:
+            raise Offline(f"this machine trains without {store}")
         if isinstance(request, Bind):
             return store.bind(request.run, request.but)
         if isinstance(request, Probe):
@@ -269,6 +278,7 @@ class Driver:
     def _retried(self, what: str, call: Callable[[], R]) -> R:
         """Calls the store until it answers, refuses, or has failed for `timeout` seconds."""
         began = self.system.monotonic()
+        away_since = math.inf
         warned_at: float | None = None
         refused_since: float | None = None
         backoff = doubling(MIN_BACKOFF, MAX_BACKOFF_OF_PORT if self.store.restarts else MAX_BACKOFF)
@@ -296,6 +306,10 @@ class Driver:
                     "exists, and that this worker's credentials are valid and may read, write and "
                     "list there; `thinwire doctor` with its URL tries each"
                 )
+            # A long upload may have run for most of the call's time.
+            away_since = min(away_since, max(began, now - MAX_SILENCE))
+            if now - away_since >= self.offline_after:
+                raise Offline(f"{self.store} has not answered for {now - away_since:.0f} s")
             if now - began >= self.timeout:
                 is_join_mode = self._launcher is not None or "join" in command_options()
                 other_way = "" if is_join_mode else ", or give Bucket more patience="

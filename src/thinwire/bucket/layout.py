@@ -23,7 +23,8 @@ The format of a new run depends on the features that it needs:
   running statistics of round 0. `replaced/` names the frozen tensors with which machines have
   started in place of the run's. A large update has pieces, such as `rounds/123/2.5e0c1d2f-0`.
   `links/` holds the machines' probes of their links, and the stages of the first rounds.
-  If steps are split, each machine's shape names its cut, and each plan has shares.
+  If steps are split, each machine's shape names its cut. `run.json` then has the first step and
+  the first shares, and each manifest the later shares.
 - Format 5 is used if the run's first worker has several ranks. From this format on, an update may
   consist of one part for each rank, and large objects may be stored in pieces.
 - Any other run uses format 3 if its model has running statistics, such as BatchNorm's, and
@@ -139,6 +140,9 @@ class RoundManifest:
         front: the most advanced machine, if the run has round metadata; see `MostAdvanced`.
         stages: the schedule that H="auto" has chosen so far.
         total: in join mode, the bytes of all updates that have counted so far, with this round's.
+        shares: if steps are split, the latest `SharePlan`s.
+        base: the first round that can be replayed. In the one before it, a machine's whole model
+            has replaced the run's, and no update was posted.
     """
 
     ranks: list[int]
@@ -151,6 +155,8 @@ class RoundManifest:
     front: list[Any] | None = None
     stages: list[list[int]] | None = None
     total: int | None = None
+    shares: list[Any] | None = None
+    base: int | None = None
 
     @staticmethod
     def read(text: bytes | None, run: int, round: int, place: str) -> RoundManifest | None:

@@ -50,6 +50,10 @@ Frames = dict[int, bytes]
 """The objects that workers have posted in a round, by rank."""
 
 
+class ModelLost(ConfigError):
+    """Neither the store nor a running worker has the run's newest model."""
+
+
 @dataclass(frozen=True)
 class WorkerConfig:
     """What a worker was given, and has found out about its store.
@@ -382,6 +386,8 @@ class Manifests:
                 manifest = yield from self.read(round)
             if manifest is None:
                 fault = f"lists/{round} is missing or damaged"
+            elif manifest.base == round + 1:
+                fault = f"machine {manifest.ranks[0]} has not stored the model that it has brought"
             elif not manifest.follows(self.last):
                 fault = f"lists/{round - 1} was written twice, as by two processes of rank 0"
             else:
@@ -408,7 +414,7 @@ class Manifests:
                 )
                 if config.noun == "machine":
                     advice = "Start this one again while another machine of the run trains"
-                raise ConfigError(
+                raise ModelLost(
                     f"{config.place}: {fault}{damaged}, so this worker cannot apply round {round}. "
                     f"{advice}. If none runs, `thinwire export` writes the newest model that can "
                     "be read; start a new run from it"

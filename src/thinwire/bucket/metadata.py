@@ -49,6 +49,9 @@ class RoundMetadata:
         probe: a `Probe` of its dataset, in the first round after that has begun to train.
         digests: those of its first training batches that no earlier round has carried.
         split: its `StepTime`, if its command has `--batch split`.
+        speed: its `--speed`, if steps are split.
+        idle: whether it has had no share in these steps, so that its update has no weight.
+        dropped: the step of a model that it has trained alone, and has just given up.
     """
 
     samples: int = 0
@@ -74,6 +77,9 @@ class RoundMetadata:
     probe: list[list[float] | None] = field(default_factory=list)
     digests: list[int] = field(default_factory=list)
     split: list[float] = field(default_factory=list)
+    speed: float = 0.0
+    idle: bool = False
+    dropped: int = 0
 
     def seal(self, run: int, round: int, rank: int) -> bytes:
         """Returns its frame."""
@@ -131,7 +137,7 @@ def weights_of(metadata: Mapping[int, RoundMetadata]) -> tuple[float, ...]:
         >>> weights_of({0: RoundMetadata(samples=8), 1: RoundMetadata(samples=24)})
         (0.5, 1.5)
     """
-    samples = [each.samples for each in metadata.values()]
-    if len(set(samples)) < 2 or min(samples) < 1:
+    samples = [0 if each.idle else each.samples for each in metadata.values()]
+    if len(set(samples)) < 2 or any(each.samples < 1 for each in metadata.values()):
         return ()
     return tuple(n * len(samples) / sum(samples) for n in samples)

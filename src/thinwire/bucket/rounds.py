@@ -216,6 +216,10 @@ class StoreRounds(Group):
     ) -> None:
         """Is called when a round is applied in which this worker has posted an update."""
 
+    def _workers_after(self, manifest: RoundManifest) -> int:
+        """Returns how many workers are expected to train in the next round."""
+        return len(manifest.ranks)
+
     def _follow(self, manifest: RoundManifest | None) -> None:
         """Takes a manifest as the last one."""
         self._manifests.last = manifest
@@ -553,7 +557,7 @@ class StoreRounds(Group):
         if update:
             self._took_part(number, manifest, metadata)
         self._follow(manifest)
-        self.note_workers(worker, len(manifest.ranks))
+        self.note_workers(worker, self._workers_after(manifest))
         if update:
             yield from self._compare_first_updates(number, manifest)
         yield from self._maintain_store(worker, decision, has_posted=bool(update))

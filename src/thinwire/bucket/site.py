@@ -18,6 +18,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from torch import Tensor
+
 from thinwire.algorithm.stats import RoundReport
 from thinwire.base.host import Bytes
 from thinwire.base.schedules import HSchedule
@@ -28,7 +30,7 @@ from thinwire.exchange.partial_gather import GatherListed, over_a_bucket
 from thinwire.replica.membership import RankInGroup
 from thinwire.replica.site import all_in_site
 from thinwire.replica.worker import Worker
-from thinwire.runtime.catch_up import ReceivedState, catch_up
+from thinwire.runtime.catch_up import ReceivedState, apply_own_update, catch_up
 from thinwire.runtime.handshake import join_site
 from thinwire.runtime.round import PendingRound, Round
 from thinwire.transport.base import CommCoroutine, CommStep, Recv, Send, at_site, sendrecv
@@ -158,8 +160,9 @@ class WholeWorker:
             attempt = _Attempt(Address(run, worker.round, rank))
             self._attempt = attempt
             exchange = GatherListed(
-                gather.feedback, gather.bound, self._N, posts, lambda: attempt.weights, self
-            )
+                gather.feedback, gather.bound, self._N, posts, lambda: attempt.weights, self,
+                held=min(self._N, max(2, worker.present)),
+            )  # fmt: skip
             member = RankInGroup(rank, 1, run)
             attempt.coroutine = round.attempt(
                 member, exchange, self._before_commit, replays=not posts
@@ -294,6 +297,30 @@ class WholeWorker:
             round.restore(lambda: worker.state, worker.shared.common)
             self._calls.run(round.broadcast_in_site())
             round.set_report(RoundReport(round.number, 0, 0, 0, 0, False))
+
+    def apply_alone(self, statistics: Tensor | None = None) -> None:
+        """Ends the round with this worker's own update, which is neither compressed nor sent."""
+        worker = self.worker
+        round = self.round
+        assert round is not None
+        with self._calls.on_all_ranks(self.apply_alone):
+            self._drop_attempt()
+            self.whole.invalidate_digest()
+            report = RoundReport(worker.round, round.local_steps, 0, 0, 0, False)
+            own = worker.shared.common if statistics is None else statistics
+            shared = self._calls.run(self.whole.broadcast_statistics(own))
+            self._calls.run(apply_own_update(worker, round, shared))
+            round.set_report(report)
+
+    def renumber(self, round: int) -> None:
+        """Takes the worker's model to be the one before this round."""
+        with self._calls.on_all_ranks(self.renumber, round=round), self.worker.lock:
+            self.worker.fast_forward(round, {})
+
+    def drop_residual(self) -> None:
+        """Discards what the worker has not sent."""
+        with self._calls.on_all_ranks(self.drop_residual), self.worker.lock:
+            self.worker.state.exchange_state["residual"].zero_()
 
     def take(self, number: int, history: Any, state: ReceivedState | None = None) -> None:
         """Loads a model checkpoint; the local steps of a round in progress go into the residual."""

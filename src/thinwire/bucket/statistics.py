@@ -74,6 +74,12 @@ class PostedStatistics:
         layers = [self._decode(frame, round, rank) for rank, frame in self._received.items()]
         return replace(pending, shared=self._statistics.mean_of(layers))
 
+    def of_own_round(self) -> Tensor | None:
+        """Returns the statistics after a round without other workers; None if there are none."""
+        if self._statistics is None:
+            return None
+        return self._statistics.mean_of([self._changed_layers])
+
     def behind_state(self, round: int) -> bytes:
         """Returns the frame to append to the checkpoint before `round`; b"" without statistics."""
         if self._statistics is None:

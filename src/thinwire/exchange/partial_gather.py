@@ -72,17 +72,19 @@ class GatherListed(Gather):
         posts: whether this worker sends an update; False if the list was already made without it.
         weights: once the list is known, returns a factor for each update on it, or none.
         ranks: those of this worker; a round needs them.
+        held: how many updates are expected, which sets the size of slices; 0 for N.
     """
 
     N: int = 1
     posts: bool = True
     weights: Callable[[], Sequence[float]] = tuple
     ranks: OwnRanks | None = None
+    held: int = 0
 
     def receive(self, u: Pending, ctx: RoundContext) -> CommCoroutine[Outcome]:
         assert self.ranks is not None
         ranks, ctx = self.ranks, self.ranks.context(ctx)
-        most, listed = max_update_bytes(ctx), _Listed(ctx, ranks.sharding, self.N)
+        most, listed = max_update_bytes(ctx), _Listed(ctx, ranks.sharding, self.held or self.N)
         frame, own = yield from ranks.together(partial(self._encode, u, ctx))
         if self.posts:
             yield from sendrecv((Send(ALL_OTHERS, frame, most),))
@@ -109,7 +111,7 @@ class GatherListed(Gather):
             if (place := u.first_nonfinite(ctx.spans)) >= 0:
                 raise NonFiniteError([(ctx.rank, tensor_name(ctx, place))], ctx.round)
             return b"", None
-        frame, own = Codec(ctx, self.N).message(u)
+        frame, own = Codec(ctx, self.held or self.N).message(u)
         if (broken := unseal_update(frame, ctx.rank, ctx)[1]) is not None:
             raise NonFiniteError([(ctx.rank, broken)], ctx.round)
         return frame, own

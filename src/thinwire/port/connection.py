@@ -143,7 +143,7 @@ class Connection:
             raise ConfigError(
                 f"the listener at {self._address.target} has another key, fingerprint "
                 f"{brief(theirs)}; {key.name} has {key.fingerprint!r}. Copy the listener's key "
-                "file to this machine"
+                "file to this machine, or use its present invitation"
             )
         return bytes(headers[CHALLENGE])
 

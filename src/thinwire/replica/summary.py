@@ -208,6 +208,7 @@ class Summary:
         self.stages: Stages | None = None
         self.what = "training"
         self.speed_up = ""
+        self.most_workers = 1
         self.lost_after: int | None = None
 
     def forget_start(self) -> None:
@@ -231,7 +232,8 @@ class Summary:
         if self.lost_after == stats.rounds or is_lost_rank(error):
             return  # The error stays the last line, where other ranks' messages point.
         text = repr(stats)
-        if machines := command_options().get("join", {}).get("machines"):
+        if join := command_options().get("join"):
+            machines = self.most_workers if join.get("elastic") else join.get("machines", 1)
             # A ring all-reduce of the gradients of the same steps.
             ddp = 2 * (machines - 1) / machines * stats.fewer * stats.uplink
             saving = f". DDP among the machines would have sent {format_size(round(ddp))} each way"

@@ -171,6 +171,23 @@ def catch_up(
     yield from worker.monitor.catch_up(received.history, worker.anchor, worker.site, worker.at_site)
 
 
+def apply_own_update(worker: Worker, round: Round, buffers: Tensor) -> CommCoroutine[None]:
+    """Ends a round without other workers: the whole update and the residual move the anchor."""
+    with uninterrupted(), worker.lock:
+        kept = worker.state.exchange_state["residual"]
+        residual = kept.float()
+        _keep_local_steps(worker, round, residual)
+
+        def moved() -> RoundState:
+            worker.anchor.sub_(residual)
+            kept.zero_()
+            return replace(worker.state, round=worker.round + 1)
+
+        round.restore(moved, buffers)
+    worker.monitor.forget()
+    yield from round.broadcast_in_site()
+
+
 def _keep_local_steps(worker: Worker, round: Round, residual: Tensor | None) -> None:
     """Adds what a round would have sent to the residual, in place; without one it is lost."""
     settings, learned = worker.settings, round.learned()

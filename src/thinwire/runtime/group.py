@@ -120,6 +120,10 @@ class Group(ABC):
         """Returns how many more rounds the run has had than `worker.round` counts."""
         return 0
 
+    def is_alone(self) -> bool:
+        """Returns whether the next round needs no link, and so gains nothing from an overlap."""
+        return False
+
     def waited_for(self, worker: Worker) -> str:
         """Returns whom this worker has waited for longest since the last call, for the log."""
         return "the other workers"
@@ -249,7 +253,9 @@ class Group(ABC):
         members = worker.members
         workers = f"{'' if members.fixed else 'up to '}{members.size} workers"
         if command_options().get("join"):
-            workers = f"{members.size} machines"
+            workers = (
+                f"{members.size} machines" if worker.present == members.size else "the machines"
+            )
         worker.announce(workers if members.size else "a hub's workers")
 
     def _check_free(self, given: Given) -> None:

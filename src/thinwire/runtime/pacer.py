@@ -186,7 +186,7 @@ class Pacer:
 
     @property
     def _route(self) -> Route:
-        return route_of(self._worker, self._route_kind)
+        return route_of(self._worker, self._route_kind, self._left_out)
 
     def follow_ratio(self, steps: Sequence[int], samples: Sequence[int], own: int) -> None:
         """Takes the division of the work among machines.
@@ -519,10 +519,13 @@ class Pacer:
         self._forecaster.review(now, self._now() - self._created)
 
 
-def route_of(worker: Worker, kind: RouteKind) -> Route:
-    """Returns how the updates of a worker's rounds travel in a group of this kind."""
+def route_of(worker: Worker, kind: RouteKind, left_out: int = 0) -> Route:
+    """Returns how the updates of a worker's rounds travel in a group of this kind.
+
+    Of the workers that the group can have, so many are `left_out`.
+    """
     settings = worker.settings
-    N = max(2, worker.members.size)
+    N = max(2, worker.members.size - left_out)
     exchange = settings.exchange
     if isinstance(exchange, Auto):
         exchange, _ = exchange.choose(settings.compressor, N)

@@ -206,6 +206,8 @@ class RoundRunner:
 
     def _count(self, report: RoundReport) -> None:
         worker = self.worker
+        if worker.summary is not None:
+            worker.summary.most_workers = max(worker.summary.most_workers, worker.present)
         N = worker.members.N if worker.members.fixed else 0
         worker.stats.count_round(worker.spans.d, N, report.local_steps, worker.dense_bytes())
 
@@ -394,7 +396,7 @@ class RoundRunner:
         return self.on_way[0].work.is_completed() or self.local + 1 >= self._steps_of_round()
 
     def _late_now(self) -> int:
-        if not self.worker.may_overlap:
+        if not self.worker.may_overlap or self.group.is_alone():
             return 0
         if self.worker.change is not None:
             # All ranks must first take over what the program has changed, without local steps.

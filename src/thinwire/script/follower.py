@@ -75,7 +75,7 @@ class World(ABC):
 
     @abstractmethod
     def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
-        """Attaches rounds to an optimizer, by calling `follower.start_rounds`."""
+        """Attaches rounds to an optimizer, by `follower.start_rounds`, or defers them."""
 
     def backward_begins(self, losses: Any) -> None:  # noqa: B027
         """Runs before each backward pass of the script; `losses` is that pass's first argument."""
@@ -98,11 +98,24 @@ class World(ABC):
         """Applies a loaded checkpoint or a changed model; returns whether it replaced `rounds`."""
 
 
+class Deferred(ABC):
+    """Follows an optimizer whose rounds begin only when they are needed."""
+
+    @abstractmethod
+    def needs_rounds(self, optimizer: Optimizer) -> bool:
+        """Runs before each of its steps; all ranks get the same answer."""
+
+    @abstractmethod
+    def end(self) -> None:
+        """Runs when its training ends without any rounds."""
+
+
 class ScriptFollower:
     """Tracks the DDP wrappers and the rounds of this process.
 
     Attributes:
         rounds: the rounds that are running, one entry for each optimizer.
+        deferred: the optimizers that will get rounds when another machine comes.
         wrapped: the modules that the script has wrapped in DDP.
         evaluation: swaps in the global model while the script evaluates.
         saves: follows what the script saves.
@@ -119,6 +132,7 @@ class ScriptFollower:
         self.passes = 0
         self._backward_at: Place = []
         self.rounds: list[ScriptRounds] = []
+        self.deferred: WeakKeyDictionary[Optimizer, Deferred] = WeakKeyDictionary()
         self.wrapped: list[WrappedModel] = []
         self.has_trained = False
         self.ignores_steps = False
@@ -143,7 +157,8 @@ class ScriptFollower:
         call = StepCall.of_hook()
         for rounds in self.rounds:
             rounds.cycle.notice_exception(call)
-        if not self.ignores_steps and self._without_rounds.loses_steps(optimizer, self.rounds):
+        is_counted = self.ignores_steps or bool(self.deferred)
+        if not is_counted and self._without_rounds.loses_steps(optimizer, self.rounds):
             self._recover(optimizer)
         elif self._without_rounds.trains_alone(optimizer, self.rounds):
             self.world.trains_alone(optimizer)
@@ -204,13 +219,16 @@ class ScriptFollower:
         is_forked_child = os.getpid() != self._pid
         if self.ignores_steps or isinstance(optimizer, LocalSGD):
             return
-        if is_forked_child and (self.rounds or self.wrapped):
+        if is_forked_child and (self.rounds or self.wrapped or self.deferred):
             return  # The rounds and wrappers belong to the parent process.
         if (shared := self._sharing_rounds_with(optimizer)) is not None:
             shared.follow_members()
             optimizer = shared
         is_new = rounds_of(optimizer) is None and not self._without_rounds.is_decided(optimizer)
-        if is_new and (optimizer in LOADED_STATES or not only_makes_state(optimizer)):
+        if (deferred := self.deferred.get(optimizer)) is not None:
+            if not only_makes_state(optimizer) and deferred.needs_rounds(optimizer):
+                self._give_rounds(optimizer, [])
+        elif is_new and (optimizer in LOADED_STATES or not only_makes_state(optimizer)):
             self._first_step(optimizer)
         while isinstance(rounds := rounds_of(optimizer), ScriptRounds):
             if not self.world.before_step(rounds):
@@ -225,6 +243,8 @@ class ScriptFollower:
             p.requires_grad or p.grad is not None for p in params
         ):
             return  # Its layers are frozen, and may train later.
+        if any(map(is_in_step, self._deferred_on(set(map(id, params))))):
+            return
         older = rounds_on(optimizer, self.rounds)
         # One optimizer may step another, as ZeroRedundancyOptimizer does. And the optimizers inside
         # a container get their own rounds when the container steps them.
@@ -255,10 +275,28 @@ class ScriptFollower:
                 )
             self._replaced.add(old.inner)
             self.release(old, finish=True, leaves=self.world.has_run_for_each_optimizer)
+        if optimizer not in self.deferred:
+            self.end_deferred(set(map(id, params_of(optimizer))))
         for wrapped in self.wrapped_of(optimizer)[:1]:
             if wrapped.peers.guard is not None:
                 wrapped.peers.guard.post(len(wrapped.rounds_history), FIRST_STEP)
         self.world.attach(optimizer, models)
+
+    def defer(self, optimizer: Optimizer, deferred: Deferred) -> None:
+        """Lets an optimizer train without rounds, until `deferred` asks for them."""
+        self.deferred[optimizer] = deferred
+        self._training_begins(uses_store=True)
+
+    def _deferred_on(self, params: set[int] | None) -> list[Optimizer]:
+        deferred = list(self.deferred)
+        if params is None:
+            return deferred
+        return [each for each in deferred if not params.isdisjoint(map(id, params_of(each)))]
+
+    def end_deferred(self, params: set[int] | None = None) -> None:
+        """Ends the deferred optimizers that hold a parameter of these ids; by default all."""
+        for optimizer in self._deferred_on(params):
+            self.deferred.pop(optimizer).end()
 
     def start_rounds(
         self,
@@ -274,9 +312,6 @@ class ScriptFollower:
         with unseen_by_autograd(tensors):
             rounds = ScriptRounds(part, self.evaluation, peers, make_keeper, **settings)
         self.rounds.append(rounds)
-        self._pid = os.getpid()
-        self.has_trained = True
-        self._finder = ManualStepFinder()
         trained = self.wrapped_of(part.inner)
         for wrapped in trained:
             wrapped.rounds = [*(old for old in wrapped.rounds if old in self.rounds), rounds]
@@ -285,12 +320,17 @@ class ScriptFollower:
         self.saves.follow(rounds, closer)
         if trained:
             trained[0].rounds_history.append(ref(rounds))
-        uses_store = not rounds.worker.members.fixed
+        self._training_begins(uses_store=not rounds.worker.members.fixed)
+        return rounds
+
+    def _training_begins(self, uses_store: bool) -> None:
+        self._pid = os.getpid()
+        self.has_trained = True
+        self._finder = ManualStepFinder()
         if uses_store and not self._has_thread_exit_hook and current_thread() is main_thread():
             # `atexit` would be too late: by then the thread pools of a store's client have stopped.
             self._has_thread_exit_hook = True
             when_main_thread_ends(self.script_ends)
-        return rounds
 
     # Scripts that update their weights without an optimizer.
 
@@ -304,6 +344,8 @@ class ScriptFollower:
         with OWN_TIME:
             self._backward_at = current_place()
             self.world.backward_begins(losses)
+        if self.deferred:
+            return
         # Once rounds are running, search only if no step has followed the previous backward pass,
         # as happens when another model trains.
         if not all(rounds.is_stepping and rounds.inner in self._manual for rounds in self.rounds):
@@ -388,6 +430,8 @@ class ScriptFollower:
 
     def forward_begins(self, wrapped: WrappedModel) -> None:
         """Checks, at a wrapper's forward pass, that rounds synchronize the weights that change."""
+        if self.deferred:
+            return
         if wrapped.rounds:
             is_training = self.evaluation.trains(wrapped.module)
         else:
@@ -429,7 +473,7 @@ class ScriptFollower:
             return rounds is not None and rounds in self.rounds and rounds.take_part_in(round)
         # This rank has skipped the optimizer's very first step, which creates the rounds.
         new = [each for each in self.optimizers_of(wrapped) if rounds_of(each) is None]
-        if len(new) != 1 or round != FIRST_STEP:
+        if len(new) != 1 or round != FIRST_STEP or new[0] in self.deferred:
             return False
         self.ensure_rounds(new[0])
         return rounds_of(new[0]) is not None
@@ -446,6 +490,7 @@ class ScriptFollower:
         """Runs each optimizer's final round and detaches from it. All ranks must call this."""
         for rounds in list(self.rounds):
             self.release(rounds, finish=True)
+        self.end_deferred()
 
     def release(
         self, rounds: ScriptRounds, finish: bool, written: bool = False, leaves: bool = True
@@ -488,6 +533,7 @@ class ScriptFollower:
         self.is_ending = True
         with self.world.ending():
             self._end_all(timeout)
+        self.end_deferred()
         self.wrapped.clear()
         self.is_ending = False
 

@@ -62,6 +62,10 @@ class StateKeeper(ABC):
     def step_begins(self) -> None:
         """Runs before each local step."""
 
+    def with_own_rates(self, closure: Callable[..., Any]) -> Callable[..., Any]:
+        """Returns a step's closure so that it sees the script's own learning rates."""
+        return closure
+
     def count_step(self) -> tuple[int, int]:
         """Returns a step's weight in the round, and how far it advances the script's progress."""
         return 1, 1
@@ -188,6 +192,9 @@ class ScriptRounds(HookedRounds):
         self.state_keeper.step_begins()
         with self.state_keeper.trainable():
             super()._begin_step(call)
+
+    def _around_closure(self, closure: Callable[..., Any]) -> Callable[..., Any]:
+        return self.state_keeper.with_own_rates(closure)
 
     def follow_step(self, receive: Callable[[], None]) -> None:
         """Counts a step that other ranks of this site have taken; `receive` gets their weights."""

@@ -174,13 +174,17 @@ class HookedRounds(LocalSGD):
             self._unscale(inner, kwargs.pop("grad_scaler", None))
         # The first argument is the optimizer itself.
         given = args[1] if len(args) > 1 else kwargs.get("closure")
-        closure = self.traffic.before_step(given if callable(given) else None)
+        closure = self.traffic.before_step(self._around_closure(given) if callable(given) else None)
         closure = self.worker.with_correction(closure, getattr(inner, "grad_scale", None))
         if closure is None:
             return args, kwargs
         if len(args) > 1:
             return (inner, closure, *args[2:]), kwargs
         return args, {**kwargs, "closure": closure}
+
+    def _around_closure(self, closure: Callable[..., Any]) -> Callable[..., Any]:
+        """Returns what the optimizer calls in place of the program's closure."""
+        return closure
 
     def manual_step_begins(self) -> None:
         """Notes that the program is about to update the weights without calling `step()`."""

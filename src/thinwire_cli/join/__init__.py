@@ -3,6 +3,7 @@
 These modules decide. They are given a clock and a store, so tests/simulator runs them, too:
 
     launcher.py     admits the machine, runs its command, and chooses the exit code
+    numbering.py    gives a machine its number, if the user has given none
     supervisor.py   sends this machine's heartbeats, and acts on those of the others
     shutdown.py     ends the command after `thinwire stop`, or when the run is done without it
     hangs.py        tells a script that hangs from one that evaluates or waits
@@ -18,6 +19,7 @@ These connect them to the operating system:
 
     options.py      reads the command line, and slurm.py a job's variables
     machine.py      opens store and port, and gives the command its environment
+    claims.py       remembers this machine's number on its disk
     child.py        runs the command, through the process of keeper.py
     serving.py      opens the port, also in a process that outlives the launcher
     command.py      compares and hides command lines, which may hold tokens

@@ -43,7 +43,7 @@ class HangWatch:
         # A wait for a round is sound, unless that round is long over.
         waits = status.waits_since and all(each.round <= status.round + 2 for each in others)
         # Before its first step and after its last, a command may do anything.
-        trains = status.taken and status.holds and status.step != status.steps
+        trains = status.taken and (status.holds or status.trains) and status.step != status.steps
         if progress != self._progress or waits or status.moving_since or not trains:
             self._timeout = max(self._timeout, PAUSE_FACTOR * self.seconds)
             self._progress = progress

@@ -20,7 +20,7 @@ ENDED: tuple[State, ...] = ("stopped", "failed", "finished")
 BY_REQUEST = "by `thinwire stop`"
 """The reason of a machine that this command has stopped."""
 RECENT = 6
-"""The number of recent losses in a heartbeat."""
+"""The number of recent losses, and of shares, in a heartbeat."""
 FAR = 1.3
 """The factor by which all recent losses must exceed another machine's to count as far from them."""
 
@@ -48,7 +48,8 @@ class Heartbeat:
         waiting: the share of the time in which it has recently waited for rounds.
         waited: the seconds for which it has waited for rounds since this start.
         first_step, holds, has_rounds, idle_at, listens, is_transferring: see `Peer`.
-        transfer, upload, H, left_out: see `Status`.
+        transfer, upload, H, left_out, trains, alone: see `Status`.
+        shares: if steps are split, the last changes of its fraction of a step, each with its step.
         since_step, since_round: the seconds since its script's last step and round; -1 for none.
         is_hung: see `HangWatch`.
         sent, received: the bytes on its link since this start.
@@ -86,13 +87,21 @@ class Heartbeat:
     is_hung: bool = False
     sent: int = 0
     received: int = 0
+    trains: list[str] = field(default_factory=list)
+    alone: list[str] = field(default_factory=list)
+    shares: list[list[float]] = field(default_factory=list)
+
+    @property
+    def share(self) -> float | None:
+        """Its newest fraction of a step; None unless steps are split."""
+        return self.shares[-1][1] if self.shares else None
 
     @property
     def urgent(self) -> tuple[object, ...]:
         """What the other machines must learn at once when it changes."""
         script = (self.first_step, self.holds, self.has_rounds, self.idle_at, self.is_hung)
         link = (self.is_transferring, self.transfer[:3], bool(self.upload))
-        return self.state, self.reason, script, link
+        return self.state, self.reason, script, link, self.trains, self.alone
 
     def to_bytes(self) -> bytes:
         """Returns what `read` takes."""
@@ -113,7 +122,10 @@ class Heartbeat:
             return None
         if not all(map(_is_number, own.get("losses", ()))):
             return None
-        if not all(isinstance(folder, str) for folder in own.get("holds", ())):
+        folders = (each for name in ("holds", "trains", "alone") for each in own.get(name, ()))
+        if not all(isinstance(folder, str) for folder in folders):
+            return None
+        if not all(map(_is_pair, own.get("shares", ()))):
             return None
         for name in own.keys() & {"transfer", "upload"}:
             if not _is_transfer(own[name]):
@@ -129,7 +141,7 @@ _KEYS = {each.name: each.metadata.get("key", each.name) for each in fields(Heart
 
 
 class Point(NamedTuple):
-    """One point of a machine's history, with fields of its heartbeat; `loss` may be None."""
+    """One point of a machine's history, with fields of its heartbeat; None is not known."""
 
     time: float
     start: int
@@ -137,6 +149,7 @@ class Point(NamedTuple):
     loss: float | None
     speed: float
     waiting: float
+    share: float | None = None
 
 
 def read_history(data: bytes | None) -> list[Point]:
@@ -144,8 +157,10 @@ def read_history(data: bytes | None) -> list[Point]:
     rows = _parsed(data, HISTORY_LIMIT)
     if not isinstance(rows, list):
         return []
-    points = (Point(*row) for row in rows if isinstance(row, list) and len(row) == 6)
-    return [p for p in points if all(map(_is_number, p._replace(loss=p.loss or 0.0)))]
+    points = (Point(*row) for row in rows if isinstance(row, list) and len(row) in (6, 7))
+    return [
+        p for p in points if all(map(_is_number, p._replace(loss=p.loss or 0, share=p.share or 0)))
+    ]
 
 
 class Event(NamedTuple):
@@ -177,6 +192,10 @@ def _is_number(value: object) -> bool:
     if type(value) is int:
         return abs(value) < 1 << 63
     return type(value) is float and math.isfinite(value)
+
+
+def _is_pair(value: object) -> bool:
+    return isinstance(value, list) and len(value) == 2 and all(map(_is_number, value))
 
 
 def _is_transfer(data: list[Any]) -> bool:

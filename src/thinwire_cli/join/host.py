@@ -4,9 +4,17 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from thinwire.script.joined.channel import Channel
+
+
+class Claim(NamedTuple):
+    """A machine's number, how often that was started, and whether this very host has had it."""
+
+    machine: int
+    start: int
+    is_of_host: bool = True
 
 
 @dataclass(frozen=True)
@@ -17,11 +25,13 @@ class Admission:
         seed: the run's.
         incarnation: a random number that names this start.
         has_changed: whether the machine has last trained with another command.
+        machine: its number.
     """
 
     seed: int
     incarnation: int
     has_changed: bool
+    machine: int
 
 
 class Command(Protocol):
@@ -64,6 +74,12 @@ class Host(Protocol):
 
     def command_checksum(self, seed: int) -> int:
         """Returns a number above 0 that changes with the command."""
+
+    def claims(self, seed: int) -> list[Claim]:
+        """Returns those that its disk remembers of a run."""
+
+    def remember(self, seed: int, claim: Claim) -> None:
+        """Writes a claim to its disk."""
 
     def new_command(self) -> AbstractContextManager[Command]:
         """Prepares a start of the command, and cleans up after it."""

@@ -18,6 +18,7 @@ from thinwire_cli.join import registry as timing
 from thinwire_cli.join.heartbeat import BY_REQUEST, MAX_REASON, Heartbeat
 from thinwire_cli.join.host import Admission, Command, Host
 from thinwire_cli.join.keeper import STOP_SIGNALS
+from thinwire_cli.join.numbering import take_number
 from thinwire_cli.join.options import JoinOptions
 from thinwire_cli.join.port_keeper import PortKeeper
 from thinwire_cli.join.registry import (
@@ -104,12 +105,8 @@ class Launcher:
                     raise
                 continue
             if code is None:
-                log_warning(
-                    "old-run",
-                    "another machine has brought the run that it trains, so the command starts "
-                    "again and continues that run. For a new run, stop all machines first",
-                )
-            elif not code or not self._restarts_after(f"the command has ended with code {code}"):
+                continue
+            if not code or not self._restarts_after(f"the command has ended with code {code}"):
                 return code
 
     def _restarts_after(self, failure: str) -> bool:
@@ -135,7 +132,8 @@ class Launcher:
         """Starts the command once, unless the run needs no more of it.
 
         Returns:
-            The exit code; None if the command must start again, in another run.
+            The exit code; None if the command must start again, in another run or under another
+            number.
         """
         registry = self._registry
         settle_size(registry, decides=self._machine == 0 and not self._options.by_port)
@@ -148,7 +146,7 @@ class Launcher:
         seed = registry.open(self._machine, self._options.creates)
         registry.call(registry.poll)
         self._check_same_route()
-        start = registry.admit(self._machine)
+        start = self._admit(seed)
         finisher = registry.call(registry.finisher)
         seen = registry.seen.get(self._machine)
         last = Heartbeat() if seen is None else seen.heartbeat
@@ -157,6 +155,10 @@ class Launcher:
 
         if finisher is not None:
             text = f"the run in {registry.store} has ended; `thinwire export` writes its model"
+            if finisher in registry.seen and registry.seen[finisher].heartbeat.alone:
+                text = (
+                    f"the run in {registry.store} has ended, and machine {finisher} has its model"
+                )
             if has_changed and last.state == "finished":
                 raise ConfigError(f"{text}. {NEW_RUN}")
             log_warning("old-run", "%s. %s", text, NEW_RUN)
@@ -170,7 +172,7 @@ class Launcher:
             self._send_only(last, start, "stopped", BY_REQUEST)
             return 0
 
-        admission = Admission(seed, 1 + self._system.random_bits(30), has_changed)
+        admission = Admission(seed, 1 + self._system.random_bits(30), has_changed, self._machine)
         first = Heartbeat(
             error=last.error,
             run=seed,
@@ -194,6 +196,16 @@ class Launcher:
         if supervisor.reached > last.reached or (has_lasted and status.step != last.step):
             self._futile_starts = 0
         return code
+
+    def _admit(self, seed: int) -> int:
+        """Takes this machine's number, and returns how often that has been started."""
+        options = self._options
+        if not options.is_elastic or options.listen is not None:
+            return self._registry.admit(self._machine)
+        claim = take_number(self._registry, self._host.claims(seed), first=int(options.by_port))
+        self._host.remember(seed, claim)
+        self._machine = claim.machine
+        return claim.start
 
     def _intervals(self) -> Intervals:
         status = self._host.status_interval
@@ -235,7 +247,12 @@ class Launcher:
     def _continues_stopped_run(self, last: Heartbeat) -> bool:
         """Returns whether the user has made this start; else a restart loop has made it."""
         registry = self._registry
-        if last.reason == BY_REQUEST or not registry.seen:
+        is_newcomer = (
+            registry.is_elastic
+            and not last.start
+            and not registry.alive(registry.seen, timing.TAKEOVER_TIMEOUT)
+        )
+        if last.reason == BY_REQUEST or is_newcomer or not registry.seen:
             registry.call(registry.continue_run)
         # The user may be starting all machines again just now.
         deadline = self._system.monotonic() + timing.TAKEOVER_TIMEOUT
@@ -260,7 +277,8 @@ class Launcher:
             supervisor.end("failed", "its command cannot be started", timing.TAKEOVER_TIMEOUT)
             raise
         self._stopped_by = command.stopped_by
-        if supervisor.run_was_replaced and not self._stopped_by:
+        if supervisor.why_restart and not self._stopped_by:
+            log_warning("old-run", "%s", supervisor.why_restart)
             supervisor.end("stopped", "", 0.0)
             return None
         state, reason, code = outcome_of(command, code, supervisor.shutdown)
@@ -269,7 +287,7 @@ class Launcher:
             reason = f"it has hung for {format_seconds(round(supervisor.hung_for))}, and was killed"
         if self._stopped_by:
             timeout = TIMEOUT_AFTER_SIGNAL
-        elif state == "finished":
+        elif state == "finished" and not (command.channel.status() or Status()).alone:
             timeout = SILENCE_TIMEOUT  # A listener that replaces a lost one must learn of the end.
         else:
             timeout = timing.TAKEOVER_TIMEOUT

@@ -18,8 +18,11 @@ from thinwire.base.traffic import Traffic
 from thinwire.port import open_place
 from thinwire.port.address import Address
 from thinwire.script.joined.channel import FolderChannel
+from thinwire_cli.invitation import VARIABLE
+from thinwire_cli.invite import WILDCARD_HOSTS, reachable, show_invitation
 from thinwire_cli.join import slurm
 from thinwire_cli.join.child import Child
+from thinwire_cli.join.claims import read_claims, write_claim
 from thinwire_cli.join.command import (
     checksum,
     digest,
@@ -27,9 +30,9 @@ from thinwire_cli.join.command import (
     redact_secrets,
     training_has_failed,
 )
-from thinwire_cli.join.host import Admission, Command
+from thinwire_cli.join.host import Admission, Claim, Command
 from thinwire_cli.join.launcher import Launcher
-from thinwire_cli.join.options import WILDCARD_HOSTS, JoinOptions
+from thinwire_cli.join.options import JoinOptions
 from thinwire_cli.join.registry import Registry
 from thinwire_cli.join.resize import settle_size
 from thinwire_cli.join.serving import Server
@@ -60,7 +63,7 @@ def run_machine(
     traffic = Traffic(max_bandwidth)
     # A listener reads its own disk.
     store = open_place(options.where, key=key, traffic=None if options.listen else traffic)
-    registry = Registry(store, options.machines)
+    registry = Registry(store, options.machines, is_elastic=options.is_elastic)
     host = _RealHost(options, command, str(store), shared, variables, traffic)
     with ExitStack() as serving:
         port = None
@@ -100,6 +103,12 @@ class _RealHost:
     def command_checksum(self, seed: int) -> int:
         return checksum(self.words, seed)
 
+    def claims(self, seed: int) -> list[Claim]:
+        return read_claims(seed)
+
+    def remember(self, seed: int, claim: Claim) -> None:
+        write_claim(seed, claim)
+
     @contextmanager
     def new_command(self) -> Iterator[Command]:
         with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as folder:
@@ -107,7 +116,7 @@ class _RealHost:
 
     def environment(self, admission: Admission, folder: Path) -> dict[str, str]:
         """Returns the command's environment, given the folder of its channel."""
-        options = self._options
+        options = replace(self._options, machine=admission.machine)
         where = options.where
         if options.listen is not None:
             host = WILDCARD_HOSTS.get(options.listen.host, options.listen.host)
@@ -123,6 +132,8 @@ class _RealHost:
             "machines": options.machines,
             "own_data": options.own_data,
             "batch": options.batch,
+            "elastic": options.is_elastic,
+            "numbered": self._numbered_commands() if options.is_elastic else [],
             "listens": options.listen is not None,
             "speed": options.speed,
             "command": digest(self.words, options.machine).hex()[:16],
@@ -132,7 +143,8 @@ class _RealHost:
             "changed": admission.has_changed,
         })  # fmt: skip
         environment["THINWIRE_MACHINE"] = str(options.machine)
-        environment["THINWIRE_MACHINES"] = str(options.machines)
+        if not options.is_elastic:
+            environment["THINWIRE_MACHINES"] = str(options.machines)
         # Else each machine would order a set of strings, such as its classes, in its own way.
         environment.setdefault("PYTHONHASHSEED", str(admission.seed))
         # Else torchrun kills its ranks 30 s after a signal, amid their checkpoint.
@@ -143,26 +155,46 @@ class _RealHost:
         environment.setdefault("MLFLOW_RUN_CONTEXT", json.dumps(tags))
         return environment
 
-    def greet(self) -> None:
+    def _numbered_commands(self) -> list[str]:
+        """Returns what two numbered machines would put before their commands."""
+        options = self._options
+        first = second = ["--join", self._place]
+        if options.listen is not None:
+            first = ["--listen", options.listen.target.removeprefix("0.0.0.0:")]
+            if Path(options.where) != Path(f"thinwire-run-{options.listen.port}").absolute():
+                first += ["--join", self._place]
+            second = ["--join", reachable(options.listen).target]
+        variable = ""
+        if options.by_port and "--key" not in self._shared:
+            variable = f"{VARIABLE}=... "
+            second = []
+        return [
+            shlex.join(["thinwire", "run", *first, "--machine", "0/2", *self._shared]),
+            variable + shlex.join(["thinwire", "run", *second, "--machine", "1/2", *self._shared]),
+        ]
+
+    def greet(self, machine: int) -> None:
         """Logs which machine this is, and how the others join a listener."""
         options = self._options
-        LOG.info(
-            "this is machine %d of %d, and the run is kept in %s",
-            options.machine, options.machines, self._place,
-        )  # fmt: skip
+        of_all = "" if options.is_elastic else f" of {options.machines}"
+        LOG.info("this is machine %d%s, and the run is kept in %s", machine, of_all, self._place)
         if options.listen is not None and options.machines > 1:
             self._invite(options.listen)
 
     def _invite(self, listen: Address) -> None:
         options = self._options
-        is_any_host = listen.host in WILDCARD_HOSTS
-        host = socket.gethostname() if is_any_host else listen.host
         other = 1 if options.machine == 0 else 0
-        words = ["--join", f"{host}:{listen.port}", "--machine", f"{other}/{options.machines}"]
+        words = [] if options.is_elastic else ["--machine", f"{other}/{options.machines}"]
         if options.own_data:
             words.append("--own-data")
+        if "--key" not in self._shared:
+            show_invitation(Path(options.where), [*words, *self._shared])
+            return
+        is_any_host = listen.host in WILDCARD_HOSTS
+        host = socket.gethostname() if is_any_host else listen.host
+        words = ["--join", f"{host}:{listen.port}", *words]
         to_change = []
-        if options.machines > 2:
+        if options.machines > 2 and not options.is_elastic:
             to_change.append("its own number")
         if is_any_host:
             to_change.append("an address of this machine")
@@ -187,7 +219,7 @@ class _RealCommand:
         return self._child.stopped_by
 
     def run(self, admission: Admission) -> int:
-        self._host.greet()
+        self._host.greet(admission.machine)
         environment = self._host.environment(admission, self.channel.folder)
         traffic = self._host.traffic
         self.channel.publish_traffic(*traffic.on_link())

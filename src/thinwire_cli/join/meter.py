@@ -94,6 +94,9 @@ class Meter:
         is_idle = is_idle and not status.has_open_round  # Its update is on its way.
         speed, waiting = self._update_window(_Sample(now, status.taken, status.rounds, waited))
         reached = status.step if status.taken > 0 else 0
+        shares = heartbeat.shares
+        if status.share >= 0 and round(status.share, 3) != heartbeat.share:
+            shares = [*shares, [status.step, round(status.share, 3)]][-RECENT:]
         return replace(
             heartbeat,
             step=status.step,
@@ -106,6 +109,9 @@ class Meter:
             waited=round(waited, 1),
             first_step=status.first_step,
             holds=status.holds,
+            trains=status.trains,
+            alone=status.alone,
+            shares=shares,
             has_rounds=status.rounds > 0,
             idle_at=status.step if is_idle else 0,
             is_transferring=bool(status.moving_since) and now - status.moving_since >= MIN_TRANSFER,
@@ -196,6 +202,7 @@ class History:
             loss=loss,
             speed=_four_digits(speed),
             waiting=round(waiting, 3),
+            share=heartbeat.share,
         )
         self.points.append(point)
         self._last = heartbeat
@@ -220,7 +227,9 @@ class History:
 
     def to_bytes(self) -> bytes:
         """Returns what `read_history` and `read_events` take."""
-        return json.dumps([*self.points, *self.events], separators=(",", ":")).encode()
+        # Earlier releases read no point with a share.
+        points = (point[:-1] if point.share is None else point for point in self.points)
+        return json.dumps([*points, *self.events], separators=(",", ":")).encode()
 
 
 def event_between(before: Heartbeat, after: Heartbeat) -> str:
@@ -230,6 +239,8 @@ def event_between(before: Heartbeat, after: Heartbeat) -> str:
         return f"has {after.state}{separator if after.reason else ''}{after.reason}"
     if after.is_hung != before.is_hung:
         return "hangs" if after.is_hung else "makes progress again"
+    if after.alone and not before.alone:
+        return "trains alone"
     if after.has_rounds and not before.has_rounds:
         return "takes part again" if after.start > 1 else "takes part"
     return ""

@@ -9,14 +9,46 @@ from thinwire.base.log import LOG, show_log
 from thinwire.base.store import Store
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.reader import STORE_TIMEOUT
+from thinwire.errors import ConfigError
 from thinwire.script.joined.channel import transfer_of
 from thinwire.script.joined.model import requests
 from thinwire_cli.join import registry as timing
 from thinwire_cli.join.heartbeat import Heartbeat
-from thinwire_cli.join.registry import Registry
+from thinwire_cli.join.registry import HEARTBEATS, WANTED, Registry
 
 LINE_INTERVAL = 30.0
 """Seconds between two lines that show the upload's progress."""
+
+
+def request_own_models(registry: Registry) -> None:
+    """Returns once the machines that train alone have stored their model.
+
+    Raises:
+        ConfigError: the most advanced one has ended while it was alone.
+    """
+
+    def busy() -> bool:
+        return any({*e.alone} & {*e.trains} or e.upload for e in _training(registry).values())
+
+    if any(each.alone for each in _training(registry).values()):
+        show_log()
+        LOG.info("a machine trains alone, so this command asks it for its model")
+        name = f"{HEARTBEATS}/{WANTED}"
+        registry.call(lambda: registry.store.create(name, b""))
+        try:
+            quiet_polls = 0
+            while quiet_polls < 2:  # Its upload may show only in the next heartbeat.
+                registry.system.sleep(timing.HEARTBEAT_INTERVAL)
+                quiet_polls = 0 if busy() else quiet_polls + 1
+        finally:
+            registry.call(lambda: registry.store.remove([name]))
+    heartbeats = registry.heartbeats()
+    front = max(heartbeats, key=lambda machine: heartbeats[machine].step, default=None)
+    if front is not None and "" in heartbeats[front].alone:
+        raise ConfigError(
+            f"machine {front} has trained alone up to step {heartbeats[front].step:,}, so "
+            f"{registry.store} lacks its model. Take the one that its script has saved"
+        )
 
 
 def request_model(registry: Registry, store: Store) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import takewhile
 from pathlib import Path
 from typing import Any
@@ -14,11 +14,12 @@ from thinwire.base.location import shown
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
 from thinwire.port.address import SCHEME, Address
+from thinwire_cli.invite import WILDCARD_HOSTS
 from thinwire_cli.join import slurm
 from thinwire_cli.place import may_be_host, place_of
 
-WILDCARD_HOSTS = {"0.0.0.0": "127.0.0.1", "[::]": "localhost"}
-"""Maps each wildcard address to a loopback address at which this machine reaches itself."""
+MAX_ELASTIC_MACHINES = 16
+"""A run without `--machine` admits so many at a time."""
 _NUM_MACHINES_OPTION = re.compile(
     r"(?:\b(?:accelerate|trl)\b.* (?=--num.machines)|\b(?:deepspeed|fabric)\b.* (?=--num.nodes)"
     r"| (?=--nnodes))(\S+?[= ](?:\d+:)?(\d{1,9}))"
@@ -41,6 +42,7 @@ class JoinOptions:
             user did not set it.
         restarts: whether the launcher starts a command again that has failed, or hangs.
         batch: "split" if the machines divide each step, or "keep" if they shard the data.
+        is_elastic: whether the run numbers its machines itself, up to `machines`.
     """
 
     where: str
@@ -52,6 +54,7 @@ class JoinOptions:
     speed: float | None = None
     restarts: bool = False
     batch: str = "keep"
+    is_elastic: bool = False
 
     @property
     def by_port(self) -> bool:
@@ -73,21 +76,35 @@ def parse_join_options(
     own_data: bool,
     command: list[str],
     has_key: bool = False,
+    has_invitation: bool = False,
 ) -> JoinOptions:
     """Parses the command-line options of these names; raises a ConfigError if they are invalid."""
     if join == "" or (join is None and listen is None):
-        raise ConfigError("name the run: give --join FOLDER|URL|HOST:PORT, or --listen HOST:PORT")
+        raise ConfigError("name the run: give --join FOLDER|URL|HOST:PORT, or --listen PORT")
     if join is not None and join.startswith("memory://"):
         raise ConfigError(f"--join {brief(join)} exists in one process only; give a folder")
     if machine is None and Path(command[0]).name == "srun":
         raise ConfigError(f"each machine needs its own `thinwire run`: {slurm.SRUN_HINT}")
-    number, N = _parse_machine(slurm.machine_of(os.environ) if machine is None else machine)
+    # A job's machines cannot know an invitation, so with one Slurm only provides this machine.
+    is_by_invitation = has_invitation or (listen is not None and not has_key)
+    if machine is None and is_by_invitation and not has_invitation and slurm.has_nodes(os.environ):
+        raise ConfigError(
+            "a port needs --key FILE in a job of several nodes; `thinwire key` makes one"
+        )
+    numbers = machine
+    if machine is None and not is_by_invitation:
+        numbers = slurm.machine_of(os.environ)
+    if numbers is None:
+        first = f"0/{MAX_ELASTIC_MACHINES}"
+        options = parse_join_options(join, listen, first, own_data, command, has_key)
+        return replace(options, batch="split", is_elastic=True)
+    number, N = _parse_machine(numbers)
     if listen is None:
         # With a key, this may be a listener's host name without its port. That does not apply to
         # machine 0, which would be the listener itself.
         is_bare_name = has_key and number > 0 and may_be_host(str(join))
         return JoinOptions(place_of(str(join)), None, number, N, own_data, is_bare_name)
-    address = Address.of(listen)
+    address = Address.of(f"0.0.0.0:{listen}" if listen.isdecimal() else listen)
     where = place_of(join or f"thinwire-run-{address.port}")
     if address.folder or "://" in where:
         raise ConfigError(
@@ -102,12 +119,12 @@ def parse_join_options(
     return JoinOptions(str(address), None, number, N, own_data)
 
 
-def _parse_machine(machine: str | None) -> tuple[int, int]:
+def _parse_machine(machine: str) -> tuple[int, int]:
     """Returns this machine's number and the number of machines, from a value such as "0/2"."""
-    match = re.fullmatch(r"(\d{1,5})/(\d{1,5})", machine or "")
+    match = re.fullmatch(r"(\d{1,5})/(\d{1,5})", machine)
     if match is None or not int(match[1]) < int(match[2]) < 1 << 16:
         raise ConfigError(
-            f"--machine {'is missing' if machine is None else brief(machine)}: give this machine's "
+            f"--machine {brief(machine)}: give this machine's "
             "number, counted from 0, and the number of machines, as in --machine 0/2"
         )
     return int(match[1]), int(match[2])
@@ -115,9 +132,15 @@ def _parse_machine(machine: str | None) -> tuple[int, int]:
 
 def check(joining: JoinOptions, command: list[str], options: Mapping[str, Any]) -> None:
     """Raises a ConfigError if the command or another option is incompatible with join mode."""
-    if joining.by_port and not options["key"]:
+    if joining.where.startswith(SCHEME) and not options["key"]:
         raise ConfigError(
-            "a port needs --key FILE. `thinwire key run.key` makes one; copy it to each machine"
+            "a port needs --key FILE, or the invitation in THINWIRE_JOIN, which `thinwire invite` "
+            "prints on the listener's machine"
+        )
+    if joining.is_elastic and (joining.own_data or joining.batch == "keep"):
+        raise ConfigError(
+            f"{'--own-data' if joining.own_data else '--batch keep'} needs this machine's number, "
+            "counted from 0, and the number of machines, as in --machine 0/2"
         )
     if joining.batch not in ("split", "keep"):
         raise ConfigError(f"--batch {brief(joining.batch)}: give --batch split, or --batch keep")

@@ -105,6 +105,8 @@ class PortKeeper:
 
     def _unstarted(self) -> list[int]:
         """Returns the other machines without a heartbeat, which may be calling just now."""
+        if self._registry.is_elastic:
+            return []
         return sorted({*range(self._registry.N)} - self._others().keys() - {self._machine})
 
     def _uninformed(self) -> list[int]:

@@ -7,6 +7,7 @@
     machines/records/stop       `thinwire stop` was called
     machines/records/stop.over  the run has continued since, in a store that deletes nothing; the
                                 next request is then named stop-1
+    machines/records/wanted     `thinwire export` waits for a machine that trains alone
     machines/history/2.3.17     its steps and losses over time
 
 No store can replace an object safely, so each heartbeat is a new one, and older ones are removed.
@@ -61,6 +62,8 @@ HEARTBEATS = "machines/records"
 HISTORY = "machines/history"
 TRIED = "machines/tried"
 STOP = "stop"
+WANTED = "wanted"
+STARTS = "machines/starts"
 TRAINED = "run.json"
 """Exists once some machine has begun to train; see `bucket/layout.py`, which imports torch."""
 NEW_RUN = "For a new run, name another folder with --join"
@@ -111,6 +114,7 @@ class Registry:
         store: where the run is kept.
         machines: how many it must have; None takes the run's number.
         system: has the clock.
+        is_elastic: whether it numbers its machines itself; with no `machines`, as the run says.
 
     Attributes:
         seed: the run's, once `open` has returned.
@@ -121,7 +125,14 @@ class Registry:
         watched: seconds for which it has been polling, without those in which the store was away.
     """
 
-    def __init__(self, store: Store, machines: int | None = None, system: System = REAL) -> None:
+    def __init__(
+        self,
+        store: Store,
+        machines: int | None = None,
+        system: System = REAL,
+        is_elastic: bool = False,
+    ) -> None:
+        self.is_elastic = is_elastic
         self.store = store
         self.system = system
         self.N = machines or 0
@@ -152,7 +163,13 @@ class Registry:
         if seed is None and self.call(self._holds_run_of_bucket):
             raise ConfigError(f"{store} holds a run that did not begin with --join. {NEW_RUN}")
         if creates is None:
-            creates = self.call(lambda: store.probe(f"{TRIED}/{machine}")) or machine == 0
+            is_exclusive = self.call(lambda: store.probe(f"{TRIED}/{machine}"))
+            if self.is_elastic and not is_exclusive:
+                raise ConfigError(
+                    f"{store} has no conditional writes, so it cannot number machines. Give each "
+                    "its number, as in --machine 0/2 --batch split"
+                )
+            creates = is_exclusive or machine == 0
             if seed is None and not creates:
                 LOG.info("%s has no conditional writes, so this machine waits for machine 0", store)
         elif seed is None and store.restarts:
@@ -176,11 +193,13 @@ class Registry:
         self.store.create(RUN, self._run_object(seed))
 
     def _run_object(self, seed: int) -> bytes:
-        return json.dumps({"machines": self.N, "seed": seed}).encode()
+        run = {"machines": self.N, "seed": seed}
+        return json.dumps(run | {"elastic": True} if self.is_elastic else run).encode()
 
     def wait_for_restore(self, machine: int) -> bool:
         """Returns whether a client brings a run to an empty listener, which may replace another."""
-        if self.find() is not None:
+        # In an elastic run, a client has time for that while the script loads.
+        if self.is_elastic or self.find() is not None:
             return False
         deadline = self.system.monotonic() + RESTORE_TIMEOUT
         others = {str(other) for other in range(self.N) if other != machine}
@@ -232,6 +251,13 @@ class Registry:
             raise ConfigError(
                 f"{store}: {RUN} is encrypted or damaged; give the run's --key. {NEW_RUN}"
             )
+        is_elastic = bool(run.get("elastic"))
+        if self.N and is_elastic != self.is_elastic:
+            how = f"has {N} numbered machines: give --machine I/{N}"
+            if is_elastic:
+                how = "numbers its machines itself: leave out --machine"
+            raise OtherSize(f"the run in {store} {how}. {NEW_RUN}")
+        self.is_elastic = is_elastic
         if self.N not in (0, N):
             raise OtherSize(
                 f"--machine gives {self.N} machines, but the run in {store} has {N} machines: "
@@ -367,24 +393,30 @@ class Registry:
         Raises:
             ConfigError: another launcher has it.
         """
-        store = self.store
-        folder = f"machines/starts/{machine}"
-        taken = ConfigError(
-            f"machine {machine} of the run in {store} is running already: give this one "
-            "another number with --machine, or stop that one"
-        )
-        admitted = [int(n) for n in self.call(lambda: store.names(folder)) if n.isdecimal()]
-        self.call(self.poll)
-        if self.alive([machine], TAKEOVER_TIMEOUT):
-            raise taken
-        with_heartbeats = [version.start for version, _ in _of_machine(self.names, machine)]
-        start = 1 + max([0, *admitted, *with_heartbeats])
-        # Of two that start at once, neither has seen a heartbeat of the other.
-        if not self.call(lambda: store.create(f"{folder}/{start}", b"")):
-            raise taken
-        with suppress(Exception):
-            store.remove(f"{folder}/{number}" for number in sorted(admitted)[:-2])
+        start = 1 + self.last_start(machine)
+        if self.alive([machine], TAKEOVER_TIMEOUT) or not self.claim(machine, start):
+            raise ConfigError(
+                f"machine {machine} of the run in {self.store} is running already: give this one "
+                "another number with --machine, or stop that one"
+            )
         return start
+
+    def last_start(self, machine: int) -> int:
+        """Returns how often a machine has been started."""
+        names = self.call(lambda: self.store.names(f"{STARTS}/{machine}"))
+        self.call(self.poll)
+        with_heartbeats = [version.start for version, _ in _of_machine(self.names, machine)]
+        return max([0, *(int(name) for name in names if name.isdecimal()), *with_heartbeats])
+
+    def claim(self, machine: int, start: int) -> bool:
+        """Returns whether this launcher is the first to ask for this start of a machine."""
+        # Of two that start at once, neither has seen a heartbeat of the other.
+        if not self.call(lambda: self.store.create(f"{STARTS}/{machine}/{start}", b"")):
+            return False
+        if start > 3:
+            with suppress(Exception):
+                self.store.remove([f"{STARTS}/{machine}/{start - 3}"])
+        return True
 
     def write(self, folder: str, machine: int, version: tuple[int, ...], data: bytes) -> str:
         """Stores a machine's heartbeat or history, and removes older ones; returns its name."""
@@ -431,7 +463,9 @@ class Registry:
         """Adds the small objects that a new machine needs to find its place in the run."""
         store = self.store
         phases = [f"machines/phases/{name}" for name in store.names("machines/phases")]
-        folders = ("machines/speeds", "machines/plans", "machines/ranks", *phases)
+        folders = ["machines/speeds", "machines/plans", "machines/ranks", *phases]
+        if self.is_elastic:
+            folders.append("machines/recipes/0")
         inside = [f"{folder}/{name}" for folder in folders for name in store.names(folder)]
         for name in inside:
             if name not in backup and (data := self._get(name)):

@@ -32,7 +32,8 @@ def settle_size(registry: Registry, decides: bool) -> None:
     except OtherSize:
         old = Registry(registry.store, None, registry.system)
         old.seed = old.find() or 0
-        if old.N != registry.N and _is_at_rest(old):
+        changes_kind = old.is_elastic != registry.is_elastic
+        if (old.N != registry.N or changes_kind) and _is_at_rest(old, changes_kind):
             if decides:
                 _resize(old, registry)
             else:
@@ -40,9 +41,11 @@ def settle_size(registry: Registry, decides: bool) -> None:
         registry.find()
 
 
-def _is_at_rest(old: Registry) -> bool:
+def _is_at_rest(old: Registry, changes_kind: bool) -> bool:
     old.call(old.poll)
     has_trained = TRAINED in old.call(lambda: old.store.names(""))
+    if changes_kind and (has_trained or any(each.heartbeat.reached for each in old.seen.values())):
+        return False  # The scripts' checkpoints may count other steps.
     if not old.seen or (has_trained and not old.stop) or old.call(old.finisher) is not None:
         return False
     return not old.alive(old.seen, timing.TAKEOVER_TIMEOUT)
@@ -54,6 +57,8 @@ def _resize(old: Registry, new: Registry) -> None:
     new.call(lambda: new.name_run(old.seed))
     # Last, since they have the seed while the run has no name. Their steps count other epochs.
     new.call(lambda: store.remove(f"{HEARTBEATS}/{name}" for name in sorted(old.names)))
+    if old.is_elastic or new.is_elastic:
+        return  # It has not trained.
     log_warning(
         "old-run", "the run in %s has had %d machines, and continues with %d",
         store, old.N, new.N, mild=True,

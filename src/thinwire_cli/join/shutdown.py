@@ -84,7 +84,8 @@ class Shutdown:
             self._requested_at = now
             self._steps_at_request = status.taken
         # A script that is in no round now has nothing that a last one would wait for.
-        has_round = bool(status.holds) and not (is_halted or own.idle_at)
+        has_model = status.holds or {*status.alone} & {*status.trains}
+        has_round = bool(has_model) and not (is_halted or own.idle_at)
         is_stepping = self._steps_seen < status.taken <= self._steps_at_request + MAX_STEPS_TO_ROUND
         self._steps_seen = status.taken
         # A listener's own calls are quick, so only the others' heartbeats show the transfer.
@@ -120,8 +121,8 @@ class Shutdown:
         if self._last_round is None or self._last_round.rounds != status.rounds:
             self._last_round = _LastRound(now, status.taken, status.rounds)
         has_stepped = status.taken > self._last_round.steps_taken + MAX_STEPS_AFTER_END
-        steps_on = bool(own.holds) and not own.idle_at and has_stepped
-        if own.speed and own.holds and (own.steps or steps_on):
+        steps_on = bool(own.holds or own.trains) and not own.idle_at and has_stepped
+        if own.speed and (own.holds or own.trains) and (own.steps or steps_on):
             # With a part of the data, a slower machine's script may end at an earlier step.
             last_step = min(own.steps or math.inf, final_step)
             seconds_left = (last_step - own.step) * (1 - own.waiting) / own.speed
@@ -139,7 +140,7 @@ class Shutdown:
                 f"this machine would need {format_seconds(transfer.seconds_left)} to get its model"
             )
         if not status.taken and TRAINED not in self._registry.store.names(""):
-            return "the listener that had its model is lost"
+            return "its model is no longer to be had"
         return ""
 
     def _end_command(self, reason: str) -> None:

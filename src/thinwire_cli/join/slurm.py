@@ -47,6 +47,11 @@ def machine_of(environment: Mapping[str, str]) -> str | None:
     return f"{environment['SLURM_NODEID']}/{nodes}"
 
 
+def has_nodes(environment: Mapping[str, str]) -> bool:
+    """Returns whether this is a job of several machines."""
+    return _first_value(environment, NODE_COUNT_VARIABLES) not in (None, "1")
+
+
 def _first_value(environment: Mapping[str, str], names: tuple[str, ...]) -> str | None:
     """Returns the value of the first of these variables that is set and not empty."""
     for name in names:

@@ -18,7 +18,14 @@ from thinwire_cli.join.heartbeat import ENDED, Heartbeat
 from thinwire_cli.join.host import Command
 from thinwire_cli.join.meter import History, Meter, event_between
 from thinwire_cli.join.peer_log import PeerLog
-from thinwire_cli.join.registry import HEARTBEATS, HISTORY, SILENCE_TIMEOUT, Registry, Version
+from thinwire_cli.join.registry import (
+    HEARTBEATS,
+    HISTORY,
+    SILENCE_TIMEOUT,
+    WANTED,
+    Registry,
+    Version,
+)
 from thinwire_cli.join.shutdown import Shutdown
 
 READ_ALL_INTERVAL = 20.0
@@ -52,7 +59,7 @@ class Supervisor:
 
     Attributes:
         shutdown: ends the command when it must.
-        run_was_replaced: whether it has killed the command, since the store now has another run.
+        why_restart: why it has killed the command, which must start again at once; else "".
         hung_for: the seconds without progress after which it has killed the command; else 0.
     """
 
@@ -67,7 +74,7 @@ class Supervisor:
         kills: int | None,
     ) -> None:
         self.shutdown = Shutdown(registry, command)
-        self.run_was_replaced = False
+        self.why_restart = ""
         self.hung_for = 0.0
         self._hangs = HangWatch(kills or 0)
         self._ends_hangs = kills is not None
@@ -146,6 +153,8 @@ class Supervisor:
             except Exception:
                 has_failed = True  # The command uses the same store, and reports its failures.
                 self._registry.store.renew()
+            if has_failed:
+                self._channel.publish(self._channel.view()._replace(is_connected=False))
 
     @property
     def _sleep_seconds(self) -> float:
@@ -257,6 +266,7 @@ class Supervisor:
         registry.poll(reads_all)
         if registry.has_other_run or self._sent_name not in registry.names:
             self._check_run()
+        self._check_number()
         if not self._may_write:
             return
         has_news = self._has_urgent_news
@@ -299,8 +309,13 @@ class Supervisor:
                 is_transferring=heartbeat.is_transferring,
                 transfer=transfer_of(heartbeat.transfer),
                 uploads=bool(heartbeat.upload),
+                trains=tuple(heartbeat.trains),
+                alone=tuple(heartbeat.alone),
+                is_hung=heartbeat.is_hung,
             )
-        self._channel.publish(ClusterView(peers, registry.stop, self._store_was_lost))
+        is_wanted = WANTED in registry.names
+        view = ClusterView(peers, registry.stop, self._store_was_lost, wants_model=is_wanted)
+        self._channel.publish(view)
         return heartbeats
 
     # A store that has lost this run, or holds another.
@@ -323,11 +338,28 @@ class Supervisor:
             if stored is not None or registry.store.restarts:
                 self._may_write = self._restore_store() or stored is None
         elif stored is not None:
-            self.run_was_replaced = True
-            self._may_write = False
-            self._command.kill()
+            self._restart(
+                "another machine has brought the run that it trains, so the command starts again "
+                "and continues that run. For a new run, stop all machines first"
+            )
         else:
             raise ConnectionError  # Its listener has yet to name a run.
+
+    def _check_number(self) -> None:
+        """Gives up this machine's number if an elastic run has given it to another."""
+        seen = self._registry.seen.get(self._machine)
+        if seen is None or seen.heartbeat.incarnation == self._heartbeat.incarnation:
+            return
+        if self._registry.is_elastic and seen.version > self._version:
+            self._restart(
+                f"another machine has the number {self._machine}, which was given out while one "
+                "of them was away. So the command starts again, under a new number"
+            )
+
+    def _restart(self, why: str) -> None:
+        self.why_restart = why
+        self._may_write = False
+        self._command.kill()
 
     def _restore_store(self) -> bool:
         """Names this run in a store that has lost it; the command then stores the model."""

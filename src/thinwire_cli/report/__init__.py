@@ -16,6 +16,7 @@ from thinwire.base.warning import with_name
 from thinwire.errors import ConfigError
 from thinwire.runs.run import finite
 from thinwire.version import __version__
+from thinwire_cli.invitation import looks_like_one
 from thinwire_cli.output import size
 from thinwire_cli.place import Key, place_of
 from thinwire_cli.report.figures import panels, svg
@@ -46,8 +47,8 @@ def report(
     """Draw runs: quality against epochs, bytes and seconds, and a table that compares them.
 
     Runs of one method that differ only in their seed become one curve with a
-    band. For a PLACE, it draws each machine's step, loss, speed and waits over
-    time. The page can be read offline, without scripts, and without colours.
+    band. For a PLACE, it draws each machine's step, share, loss, speed and waits
+    over time. The page can be read offline, without scripts, and without colours.
     """
     from thinwire.base.files import check_writable, write_atomically
     from thinwire.runs import read_runs
@@ -99,7 +100,7 @@ def _is_place(text: str) -> bool:
     """Returns whether an argument names a run of joined machines, and no logs."""
     if os.path.exists(text) or text.endswith(".jsonl"):
         return os.path.exists(os.path.join(text, "machines", "run"))
-    return "://" in place_of(text)
+    return looks_like_one(text) or "://" in place_of(text)
 
 
 def _report_machines(place: str, key: Path | None, output: Path) -> None:

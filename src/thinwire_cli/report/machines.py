@@ -12,7 +12,7 @@ from typing import Any
 from thinwire.base.text import for_html
 from thinwire.base.units import format_size
 from thinwire_cli.join.heartbeat import Event, Heartbeat, Point
-from thinwire_cli.overview import HEADS, Overview
+from thinwire_cli.overview import Overview
 from thinwire_cli.report.figures import Panel, style, svg
 from thinwire_cli.report.page import document, notes_box, swatch
 
@@ -20,7 +20,9 @@ Histories = Mapping[int, Sequence[Point]]
 Events = Mapping[int, Sequence[Event]]
 SMOOTHING = 0.03
 """A loss is averaged with this share of its machine's points on each side."""
+SHARES = "Share of a step's samples"
 MEASURES: dict[str, Callable[[Point], float | None]] = {
+    SHARES: lambda point: point.share,
     "Step": lambda point: point.step,
     "Steps a second": lambda point: point.speed,
     "Share of the time spent waiting": lambda point: point.waiting,
@@ -54,12 +56,13 @@ def panels(histories: Histories, events: Events) -> list[Panel]:
                 axes.plot(
                     xs, ys, color=colour, linestyle=line, linewidth=1.5, marker=marker,
                     markersize=4.5, markevery=(machine % every, every), label=f"machine {machine}",
+                    drawstyle="steps-post" if title == SHARES else "default",
                 )  # fmt: skip
                 for event in events.get(machine, ()):
                     at = max(0.0, event.time - began) / seconds
                     axes.axvline(at, color=colour, linewidth=0.8, alpha=0.5)
             axes.set_ylim(bottom=0)
-            if "waiting" in title:
+            if title.startswith("Share"):
                 axes.yaxis.set_major_formatter(PercentFormatter(1.0, decimals=0))
             axes.set_title(title)
             axes.set_xlabel(f"{unit} since the first step")
@@ -70,6 +73,7 @@ def panels(histories: Histories, events: Events) -> list[Panel]:
     return [_loss_panel(histories)] + [
         Panel(title, f"{title} of each machine over time.", drawn(title, measure))
         for title, measure in MEASURES.items()
+        if any(measure(point) is not None for points in histories.values() for point in points)
     ]
 
 
@@ -134,7 +138,7 @@ def _sentence(text: str) -> str:
 
 def _table(now: Overview) -> Iterator[str]:
     yield '<h2>Machines</h2><div class="wide" tabindex="0"><table><thead><tr>'
-    yield "".join(f'<th scope="col">{head}</th>' for head in (*HEADS, "sent", "received"))
+    yield "".join(f'<th scope="col">{head}</th>' for head in (*now.heads, "sent", "received"))
     yield "</tr></thead><tbody>"
     for machine, row in enumerate(now.rows()):
         heartbeat = now.heartbeats.get(machine, Heartbeat())

@@ -32,6 +32,10 @@ class Noticeboard(ABC):
     def read(self, topic: str) -> dict[int, str]:
         """Returns the texts of the other members with which this one compares its own."""
 
+    def others(self) -> set[int]:
+        """Returns the other members."""
+        return set(range(self.members)) - {self.member}
+
     def running(self) -> set[int]:
         """Returns the other members that are known to run, and so may still post."""
         return set()
@@ -56,7 +60,7 @@ class PostedCheck(ABC):
             return
         texts = self._board.read(self._topic)
         has_warned = any(self._warn_if_different(member, text) for member, text in texts.items())
-        is_done = has_warned or len(texts) == self._board.members - 1
+        is_done = has_warned or texts.keys() >= self._board.others()
         self._looks_left = 0 if is_done else self._looks_left - 1
 
     @abstractmethod

@@ -209,15 +209,15 @@ class SaveCheck:
                 return
         same = [m for m, other in others.items() if verdict.common_labels(self._saves, other)]
         text = f"{board.noun} {board.member} has saved a model"
-        if len(same) == board.members - 1:
-            text = f"all {board.members} {board.noun}s have saved the same model"
+        if same and board.others() <= {*same}:
+            text = f"all {1 + len(same)} {board.noun}s have saved the same model"
         elif same:
             text = f"{board.noun}s {sorted([board.member, *same])} have saved the same model"
         text += f", {verdict.described(self._saves, max(self._last_step, self._global_step))}"
         if board.expects_all_to_save:
             if without := sorted(others.keys() - set(same)):
                 text += f". No save was seen on {board.noun}s {without}"
-            if missing := sorted(set(range(board.members)) - {board.member, *others}):
+            if missing := sorted(board.others() - others.keys()):
                 text += f". Machines {missing} have not finished; each compares its own at its end"
         if board.expects_all_to_save or board.member == 0:
             self._last_line = partial(LOG.info, "%s", text)

@@ -33,6 +33,7 @@ class MachineBoard(Noticeboard):
         self.members = identity.machines
         self._incarnation = identity.incarnation
         self._channel = channel
+        self._is_elastic = identity.is_elastic
 
     @cached_property
     def _driver(self) -> Driver:
@@ -41,10 +42,10 @@ class MachineBoard(Noticeboard):
     def post(self, topic: str, text: str) -> None:
         data = f"{self._incarnation} {text}".encode()
         with suppress(ThinwireError):
-            self._driver.drive(_replace(_name(topic, self.member), data))
+            self._driver.drive(replace_object(_name(topic, self.member), data))
 
     def read(self, topic: str) -> dict[int, str]:
-        others = [machine for machine in range(self.members) if machine != self.member]
+        others = sorted(self.others())
         peers = {} if self._channel is None else self._channel.view().peers
         texts = {}
         with suppress(ThinwireError):
@@ -56,9 +57,16 @@ class MachineBoard(Noticeboard):
                     texts[machine] = text
         return texts
 
+    def others(self) -> set[int]:
+        if self._channel is None or not self._is_elastic:
+            return super().others()
+        peers = self._channel.view().peers
+        return self.running() | {m for m, peer in peers.items() if peer.state == "finished"}
+
     def running(self) -> set[int]:
-        peers = {} if self._channel is None else self._channel.view().peers
-        return {machine for machine, peer in peers.items() if peer.state in RUNNING}
+        if self._channel is None or not (view := self._channel.view()).is_connected:
+            return set()
+        return {machine for machine, peer in view.peers.items() if peer.state in RUNNING}
 
     def is_stopping(self) -> bool:
         return self._channel is not None and self._channel.was_signalled()
@@ -68,7 +76,8 @@ def _name(topic: str, machine: int) -> str:
     return f"machines/checks/{topic}/{machine}"
 
 
-def _replace(name: str, data: bytes) -> StoreCoroutine[None]:
+def replace_object(name: str, data: bytes) -> StoreCoroutine[None]:
+    """Stores an object that only this machine writes, in place of any earlier one."""
     # Between the two calls a reader finds nothing, so a text that is there already must stay.
     if not (yield Create(name, data)) and (yield from get(name)) != data:
         yield Remove((name,))

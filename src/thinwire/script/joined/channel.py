@@ -37,7 +37,7 @@ HALTED = "halted"
 NOTIFIED = "notified"
 BEGUN = "begun"
 TRAINED = "trained"
-STATUS_BYTES = 2048
+STATUS_BYTES = 3072
 TransferKind = Literal["model", "frozen", "rounds", "send", "receive", "store", "store frozen"]
 ACTIVITIES: dict[TransferKind, str] = {
     "model": "receives the run's model",
@@ -99,6 +99,8 @@ class Peer(NamedTuple):
         is_transferring: whether a call of its rounds has been moving bytes for a while.
         transfer: the progress of that, if it is known.
         uploads: whether it stores the model in the background.
+        trains, alone: see `Status`.
+        is_hung: whether its script has made no progress for minutes.
     """
 
     state: State
@@ -113,6 +115,9 @@ class Peer(NamedTuple):
     is_transferring: bool = False
     transfer: Transfer | None = None
     uploads: bool = False
+    trains: tuple[str, ...] = ()
+    alone: tuple[str, ...] = ()
+    is_hung: bool = False
 
 
 class ClusterView(NamedTuple):
@@ -122,11 +127,15 @@ class ClusterView(NamedTuple):
         peers: the other machines that have a heartbeat.
         stop: whether `thinwire stop` was called.
         store_was_lost: whether the store has lost the run, and has its name again.
+        is_connected: False while the store does not answer, and the rest is out of date.
+        wants_model: whether `thinwire export` waits for a machine that trains alone.
     """
 
     peers: dict[int, Peer]
     stop: bool = False
     store_was_lost: bool = False
+    is_connected: bool = True
+    wants_model: bool = False
 
 
 @dataclass
@@ -154,6 +163,9 @@ class Status:
         H: the local steps of its rounds.
         traffic: the bytes that its machine has sent and received.
         left_out: the share of the data so far that machines which were away have not trained on.
+        trains: if steps are split, the folder of each optimizer that trains or is about to.
+        alone: those of them whose newest model is on this machine only.
+        share: the fraction of each step that it computes; -1 unless steps are split.
     """
 
     first_step: int = -1
@@ -177,6 +189,9 @@ class Status:
     H: int = 0
     traffic: Sequence[int] = (0, 0)
     left_out: float = 0.0
+    trains: list[str] = field(default_factory=list)
+    alone: list[str] = field(default_factory=list)
+    share: float = -1.0
 
 
 class Channel(ABC):

@@ -20,15 +20,17 @@ class MachineId:
 
     Args:
         machine: its number.
-        machines: how many the run has.
+        machines: how many the run has; if it is elastic, how many it can have.
         incarnation: the number by which its launcher names this start.
         listens: whether it is the listener.
+        is_elastic: whether the run numbers its machines itself, as they come.
     """
 
     machine: int
     machines: int
     incarnation: int = 0
     listens: bool = False
+    is_elastic: bool = False
 
 
 @dataclass(frozen=True)

@@ -53,7 +53,7 @@ def measure_links(
     """
     if (yield from get("lists/0")) is not None:
         # The run is under way, and a probe would share the link with its rounds.
-        return _wait_of(route, (yield Get(tuple(f"links/{m}" for m in range(route.N)))))
+        return _wait_of(route, (yield Get(tuple(f"links/{m}" for m in range(identity.machines)))))
     name = f"links/{identity.machine}"
     deadline = (yield from now()) + TIMEOUT
     stored: dict[int, bytes] = {}

@@ -42,6 +42,7 @@ def own_identity() -> MachineId:
         options["machines"],
         options.get("life", 0),
         options.get("listens", False),
+        options.get("elastic", False),
     )
 
 
@@ -128,6 +129,8 @@ def plans_of_run(
     """Returns the run's plans so far, once all machines have a shape."""
     if data.machines == 1:
         return [StepRatioPlan((1,))]
+    if data.is_elastic:
+        return [StepRatioPlan((1,) * data.machines, shares=(1,) * data.machines)]
     data.H = fixed_H()
     plans = plans_at_start(data.machine, shapes, data.work(shapes), has_loader, data.splitter.cut)
     return open_driver().drive(plans)

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 
 from thinwire.bucket.membership import RoundMembership
 from thinwire.bucket.metadata import RoundMetadata
-from thinwire.script.joined.channel import RUNNING, Peer
+from thinwire.script.joined.channel import RUNNING, ClusterView, Peer
 
 Peers = Mapping[int, Peer]
 
@@ -93,7 +93,29 @@ def just_ended(peers: Peers) -> set[int]:
 def holding(peers: Peers, folder: str) -> list[int]:
     """Returns the machines that train, and have the newest model of the phase in this folder."""
     training = (m for m, p in peers.items() if p.state == "training" and folder in p.holds)
-    return sorted(set(training) - catching_up(peers))
+    return sorted(set(training) - catching_up(peers) - training_alone(peers, folder))
+
+
+def optimizer_folder(folder: str) -> str:
+    """Returns the folder of an optimizer's first phase, given that of any."""
+    return folder.partition("/phase-")[0]
+
+
+def partners(peers: Peers, folder: str) -> set[int]:
+    """Returns the machines that could split the steps of this folder's optimizer."""
+    own = optimizer_folder(folder)
+    return {m for m, peer in peers.items() if peer.state in RUNNING and own in peer.trains}
+
+
+def training_alone(peers: Peers, folder: str) -> set[int]:
+    """Returns those `partners` that have a model which the store lacks."""
+    return {m for m in partners(peers, folder) if optimizer_folder(folder) in peers[m].alone}
+
+
+def is_model_wanted(view: ClusterView, folder: str) -> bool:
+    """Returns whether a machine that trains alone must bring its model to the store."""
+    is_asked = view.stop or view.wants_model or bool(partners(view.peers, folder))
+    return view.is_connected and is_asked
 
 
 def catching_up(peers: Peers) -> set[int]:

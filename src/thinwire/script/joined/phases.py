@@ -7,20 +7,23 @@ folder such as `phase-2`. The object `machines/phases/0/2` announces that phase 
 from __future__ import annotations
 
 import json
+import math
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache
 from itertools import count
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from torch import Tensor
 
+from thinwire.base.backoff import doubling
 from thinwire.base.command import bandwidth_limit, command_options, key_of_run
+from thinwire.base.system import REAL
 from thinwire.base.traffic import Traffic
 from thinwire.bucket.calls import Create, Names, StoreCoroutine, get, unless_stopped
 from thinwire.bucket.driver import Driver
-from thinwire.bucket.layout import inside_place, numbers
+from thinwire.bucket.layout import SETTINGS, inside_place, numbers
 from thinwire.bucket.rounds import DEFAULT_STORE_TIMEOUT
 from thinwire.internals.torch import default_store
 from thinwire.port import open_place
@@ -32,6 +35,7 @@ from thinwire.script.joined.trainings import (
     find_training,
     last_finished,
 )
+from thinwire.script.joined.waits import OFFLINE_AFTER
 from thinwire.script.rounds import requires_grad_inverted
 
 _ASKED = count()
@@ -70,11 +74,12 @@ class Phase(NamedTuple):
 
     def announce(self) -> None:
         """Announces this phase to all machines, unless another machine has done so."""
-        _driver().drive(_announce(self))
+        training_driver().drive(_announce(self))
 
     def successor(self) -> Phase | None:
         """Returns the next phase, if a machine has announced it."""
-        return _driver().drive(unless_stopped(_read(self.optimizer, self.number + 1)))
+        driver = _lasting_driver(Phase(training=own_training().number).folder, OFFLINE_AFTER)
+        return driver.drive(unless_stopped(_read(self.optimizer, self.number + 1)))
 
     def fits(self, held: int) -> bool:
         """Returns whether an optimizer with `held` tensors can take part; it may get more later."""
@@ -98,15 +103,32 @@ class Phase(NamedTuple):
 
 def newest_phase(optimizer: int, held: int, rank: int, size: int) -> Phase:
     """Returns the newest phase that `fits`; all ranks of a machine call this, and get the same."""
-    key = f"thinwire/phase/{next(_ASKED)}"
+    return Phase(
+        *of_first_rank(lambda: training_driver().drive(_newest(optimizer, held)), rank, size)
+    )
+
+
+def of_first_rank(find: Callable[[], Any], rank: int, size: int) -> Any:
+    """Calls `find` on a machine's first rank, and returns its result on all, as JSON."""
+    key = f"thinwire/first-rank/{next(_ASKED)}"
     if rank:
+        # It may wait for another machine, and for longer than the store's timeout.
+        pauses = doubling(0.005, 0.2)
+        while not default_store().check([f"{key}/{rank}"]):
+            REAL.sleep(next(pauses))
         told = default_store().get(f"{key}/{rank}")
         default_store().delete_key(f"{key}/{rank}")  # torchrun keeps its store over a restart.
-        return Phase(*json.loads(told))
-    phase = _driver().drive(_newest(optimizer, held))
+        return json.loads(told)
+    found = find()
     for other in range(1, size):
-        default_store().set(f"{key}/{other}", json.dumps(phase))
-    return phase
+        default_store().set(f"{key}/{other}", json.dumps(found))
+    return found
+
+
+def has_rounds(optimizer: int, held: int) -> StoreCoroutine[bool]:
+    """Returns whether this training's folder has a run for an optimizer's newest phase."""
+    phase = yield from _newest(optimizer, held)
+    return SETTINGS in (yield Names(phase.folder.lstrip("/")))
 
 
 TRAFFIC = Traffic(bandwidth_limit())
@@ -137,13 +159,15 @@ def open_driver(
     return Driver(store, timeout, launcher_channel())
 
 
-def _driver() -> Driver:
+def training_driver() -> Driver:
+    """Returns the driver for the small objects in this training's folder."""
     return _lasting_driver(Phase(training=own_training().number).folder)
 
 
 @cache
-def _lasting_driver(folder: str) -> Driver:
+def _lasting_driver(folder: str, offline_after: float = math.inf) -> Driver:
     driver = open_driver(folder)
+    driver.offline_after = offline_after
     driver.has_joined = True  # The launcher has tried the store, so a refusal means expired keys.
     return driver
 

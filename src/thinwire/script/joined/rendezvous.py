@@ -55,6 +55,8 @@ def exchange_shapes(
         yield Create(names[identity.machine], text)
 
     yield from store_own()
+    if identity.is_elastic:  # It waits for nobody, and refuses a machine of another shape.
+        return [own] * identity.machines
     began = yield from now()
     pauses = doubling(MIN_POLL, 1.0)
     next_reminder = FIRST_REMINDER

@@ -43,8 +43,8 @@ class Reporter:
     def __init__(self, channel: Channel, data: MachineData, counts: SampleCounts) -> None:
         self._counts = counts
         self._channel = channel
-        self._tracker = StatusTracker(channel)
-        self._status = self._tracker.status
+        self.tracker = StatusTracker(channel)
+        self._status = self.tracker.status
         self._losses = LossSum()
         self._watch: ForwardWatch | None = None
         self._fall = LossWatch() if data.machines > 1 else None
@@ -57,29 +57,34 @@ class Reporter:
 
     def joins(self, protocol: JoinProtocol, taken: int, is_first: bool) -> None:
         """Records that an optimizer with `taken` steps is about to join its run."""
-        self._tracker.reports = is_first
+        self.begins(protocol.phase.optimizer, taken, is_first)
+        self.tracker.joins(protocol, taken)
+
+    def begins(self, optimizer: int, taken: int, is_first: bool) -> None:
+        """Records that the optimizer with this number is about to train, with or without rounds."""
+        self.tracker.reports = is_first
         if is_first and self._watch is None:
             self._watch = ForwardWatch(
-                get_ident(), lambda: self._status.taken, self._tracker.shows_life
+                get_ident(), lambda: self._status.taken, self.tracker.shows_life
             )
             self._watch.start()
         self._earlier_steps = max(self._earlier_steps, own_training().steps)
         self._channel.mark(f"trains.{os.getpid()}")
         self._wrap_signal_handlers()
-        self._count(protocol.phase.optimizer, taken)
+        self._count(optimizer, taken)
         if self._fall is not None:
             self._fall.training_begins()
-        self._tracker.joins(protocol, taken)
+        self.tracker.begins(taken)
 
     def has_joined(self, protocol: JoinProtocol, rounds: ScriptRounds) -> None:
         """Follows the rounds of an optimizer that now has the run's model."""
-        self._tracker.has_joined(protocol, rounds.runner)
-        rounds.on_other_pass.append(self._tracker.shows_life)
-        rounds.on_detach.callback(self._tracker.has_left, protocol)
+        self.tracker.has_joined(protocol, rounds.runner)
+        rounds.on_other_pass.append(self.tracker.shows_life)
+        rounds.on_detach.callback(self.tracker.has_left, protocol)
 
     def backward_begins(self, losses: Any) -> None:
         """Records the losses that the script passes to `backward()`."""
-        if self._tracker.reports:
+        if self.tracker.reports:
             self._losses.add(losses)
             if self._fall is not None:
                 self._fall.look_at(losses)
@@ -98,7 +103,7 @@ class Reporter:
             weight: how much one step adds to the step count.
         """
         self._wrap_signal_handlers()
-        if not self._tracker.reports:
+        if not self.tracker.reports:
             return
         status = self._status
         status.taken += 1
@@ -106,13 +111,13 @@ class Reporter:
         status.left_out = self._counts.missed
         self._count(optimizer, taken)
         status.loss_sum, status.losses = self._losses.step_ends()
-        if self._fall is not None:
+        if self._fall is not None and not status.alone:
             self._fall.step_ends(status.loss_sum, status.losses)
         step = max(self._steps.values())
         last = last or self._end.after_step(step)
         status.steps = self._earlier_steps + max(last, step) if last else 0
         self._forget_signals()
-        self._tracker.wait_ends()
+        self.tracker.wait_ends()
 
     def _count(self, optimizer: int, taken: int) -> None:
         self._steps[optimizer] = taken
@@ -126,7 +131,7 @@ class Reporter:
 
     def script_has_finished(self) -> None:
         """Makes the command's next process a new training, unless a signal has ended this one."""
-        if self._tracker.reports and not self._channel.was_signalled():
+        if self.tracker.reports and not self._channel.was_signalled():
             self._channel.mark(TRAINED, str(own_training()._replace(steps=self._status.step)))
 
     # Signals.

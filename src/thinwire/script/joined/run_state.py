@@ -17,6 +17,7 @@ from thinwire.bucket.layout import RoundManifest
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.script.joined.data.shards import StepRatioPlan
 from thinwire.script.joined.phases import Phase
+from thinwire.script.joined.split.plans import SharePlan, plans_in
 
 Metadata = Mapping[int, RoundMetadata]
 """That of one round, by machine."""
@@ -57,6 +58,13 @@ class RunState:
         is_stopping: whether this machine was told to stop.
         shares_epochs: whether all machines of the last round end their epoch at the same step.
         data_error: why this machine must not train on; "" if nothing is wrong with its data.
+        shares: the latest plans, if steps are split.
+        first_step: the steps that the model of such a run had before its first round.
+        base: see `RoundManifest`.
+        is_alone: whether this machine trains without the store.
+        was_idle: whether its last update has had no weight.
+        has_kept_model: whether this machine's model has become the run's when it joined.
+        repeats_round: whether an earlier incarnation has posted the update of its first round.
     """
 
     origin: str = ""
@@ -75,6 +83,18 @@ class RunState:
     is_stopping: bool = False
     shares_epochs: bool = False
     data_error: str = ""
+    shares: list[SharePlan] = field(default_factory=list)
+    first_step: int = 0
+    base: int = 0
+    is_alone: bool = False
+    was_idle: bool = False
+    has_kept_model: bool = False
+    repeats_round: bool = False
+
+    @property
+    def step(self) -> int:
+        """The steps that are in the global model."""
+        return self.first_step if self.most_advanced is None else self.most_advanced.step
 
     def to_json(self) -> dict[str, Any]:
         """Returns what `from_json` takes, also after a trip through `json`."""
@@ -94,6 +114,8 @@ class RunState:
             StepRatioPlan(tuple(steps), how, epoch, at, tuple(shares))
             for steps, how, epoch, at, shares in data["plans"]
         ]
+        if state.shares:
+            state.shares = plans_in(state.shares, len(state.shares[0][0]))
         state.finished_earlier = {int(m): step for m, step in state.finished_earlier.items()}
         return state
 

@@ -18,6 +18,7 @@ from thinwire.bucket.layout import SETTINGS
 from thinwire.bucket.manifests import DEFAULT_WAIT
 from thinwire.bucket.opening import find_run
 from thinwire.script.joined.channel import Channel
+from thinwire.script.joined.membership import MachineMembership
 from thinwire.script.joined.peers import holding, seed_machine_of
 from thinwire.script.joined.phases import Phase
 from thinwire.script.joined.waits import FIRST_REMINDER
@@ -41,24 +42,25 @@ def wait_for_lost_run(channel: Channel, machine: int, phase: Phase) -> StoreCoro
 
 
 def choose_seed_machine(
-    channel: Channel, machine: int, phase: Phase, step: int
+    membership: MachineMembership, phase: Phase, step: int
 ) -> StoreCoroutine[int]:
     """Returns the machine with whose model a new run begins.
 
     Args:
-        channel: to the launcher, which knows what the other machines have loaded.
-        machine: this one's number.
+        membership: knows what the other machines have loaded.
         phase: of the run.
         step: of the checkpoint that this machine's script has loaded; 0 for none.
     """
     began = yield from now()
     pauses = doubling(MIN_POLL, 1.0)
+    machine = membership.identity.machine
     usual = phase.seed_machine
     # Only the first phase begins from what the scripts have loaded.
     own_step = None if phase.folder else step
     while SETTINGS not in (yield Names("")):
         must_decide = (yield from now()) - began > DEFAULT_WAIT
-        chosen = seed_machine_of(channel.view().peers, machine, usual, own_step, must_decide)
+        peers = {m: peer for m, peer in membership.peers.items() if membership.is_at_start(m)}
+        chosen = seed_machine_of(peers, machine, usual, own_step, must_decide)
         if chosen is not None:
             if chosen == machine != usual and own_step:
                 log_warning(

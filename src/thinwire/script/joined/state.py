@@ -11,6 +11,7 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from fractions import Fraction
 from functools import partial
 from math import inf
 from typing import Any
@@ -32,6 +33,7 @@ from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.joined.data.checks import DataChecks, SampleCounts
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.phases import Phase
+from thinwire.script.joined.position import RunPosition
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.run_state import Metadata, MostAdvanced, goes_further
 from thinwire.script.joined.speeds.step_counter import StepCounter
@@ -49,6 +51,11 @@ MIN_STEPS_BETWEEN_REPLACEMENTS = 64
 """If a script replaces its weights again within this many steps, that is part of its training."""
 LOCAL_RANKS_TIMEOUT = 30.0
 """Seconds for which a rank whose weights were replaced waits for the others of its machine."""
+CANNOT_SKIP = (
+    "Its loop cannot skip steps, so the run is no longer exact: this machine takes its share from "
+    "earlier batches, in place of the run's, and at the learning rate of the last round. Its own "
+    "evaluations and checkpoints come late. To avoid that, start it from a recent checkpoint"
+)
 Rates = Sequence[Any]
 """The learning rate of each parameter group, or None for a group without one."""
 
@@ -56,6 +63,20 @@ Rates = Sequence[Any]
 def training_in(optimizer: torch.optim.Optimizer) -> list[Tensor]:
     """Returns the tensors that an optimizer's next step may update."""
     return [p for p in params_of(optimizer) if p.requires_grad or p.grad is not None]
+
+
+def with_position(
+    state: dict[str, Any], data: MachineData, optimizer: int, steps: int, origin: str
+) -> dict[str, Any]:
+    """Returns the state of the optimizer with this number, extended by where its script is."""
+    own: dict[str, Any] = {SCRIPT_STEPS_KEY: steps, RUN: origin, IN_DATA: [*data.saved_position()]}
+    # `torch.distributed.checkpoint` would ask older files for every key of a new optimizer.
+    if optimizer:
+        own[OPTIMIZER] = optimizer
+    ratio = data.plan.steps
+    if len(set(ratio)) > 1:
+        own[SPEED] = [*Fraction(ratio[data.machine], max(ratio)).as_integer_ratio()]
+    return {**state, ROUNDS_STATE_KEY: own} if steps else state
 
 
 class StateInStore(StateKeeper):
@@ -70,6 +91,7 @@ class StateInStore(StateKeeper):
 
     Attributes:
         most_advanced: the most advanced machine, as of the last round.
+        is_alone: whether the last round ran without the store.
         phase: the run's current phase.
         next_phase: the phase to which other machines have moved on, as of the last round.
         origin: distinguishes this run's checkpoints from those of other runs; "" if unknown.
@@ -108,7 +130,8 @@ class StateInStore(StateKeeper):
         # The `block` of each other machine that has one; None until a round has shown them.
         self._blocks: list[int] | None = None
         rounds.script_steps = self._initial_steps = script_steps
-        self.earlier_steps = self.phase.step
+        self._position = RunPosition(protocol, rounds.runner, script_steps)
+        self.earlier_steps = self._position.earlier_steps
         self.replaced_at = -inf
         self._known = set(map(id, training_in(rounds.inner)))
         self.most_advanced: MostAdvanced | None = None
@@ -125,7 +148,6 @@ class StateInStore(StateKeeper):
         unsent.lacks = partial(_lacked_unless_behind, weakref.ref(self), unsent.lacks)
         if (launcher := launcher_channel()) is not None:
             unsent.is_stopping = launcher.is_stopping
-        self._applied = 0
         self._apply_run_state()
         self._epoch_began_at = rounds.runner.position
         self._batches_per_step = 1
@@ -134,7 +156,8 @@ class StateInStore(StateKeeper):
         began_with_other_weights = protocol.state.began_with_other_weights
         self.origin = protocol.state.origin
         self._warn_of_other_start()
-        self.has_other_weights = bool(rounds.round or began_with_other_weights)
+        is_replaced = bool(rounds.round or began_with_other_weights)
+        self.has_other_weights = is_replaced and not protocol.state.has_kept_model
         if self.has_other_weights:
             # The gradients belong to the weights that the global model has just replaced.
             for _, p in rounds.worker.named:
@@ -151,7 +174,7 @@ class StateInStore(StateKeeper):
         has_stepped = isinstance(rounds.inner, ManualSteps) or (
             not script_steps and steps_taken(rounds.inner) > 0
         )
-        is_new = not (rounds.round or has_stepped)
+        is_new = not (rounds.round or has_stepped or protocol.state.first_step > script_steps)
         warns = (
             protocol.state.began_with_other_weights and is_new and rounds.worker.members.is_first
         )
@@ -241,16 +264,6 @@ class StateInStore(StateKeeper):
     def epoch_ends(self) -> None:
         self._epoch_began_at = self._rounds.runner.position
 
-    def _correct_position(self) -> None:
-        """Takes the run's step after missed rounds, since a closing round has fewer than H."""
-        runner = self._rounds.runner
-        has_missed = runner.applied > self._applied + 1 or not runner.worker.stats.rounds
-        self._applied = runner.applied
-        if has_missed and self.most_advanced is not None and not runner.on_way:
-            steps = self.most_advanced.step - self.earlier_steps
-            if 0 < steps < runner.position - runner.local:
-                runner.count_from(runner.run_rounds, steps)
-
     # The end, and checkpoints.
 
     def keeps_model(self) -> bool:
@@ -260,19 +273,8 @@ class StateInStore(StateKeeper):
 
     def with_state(self, state: dict[str, Any]) -> dict[str, Any]:
         """Returns the optimizer's state with the script's step, its epoch and the run's name."""
-        # `torch.distributed.checkpoint` would ask older files for every key of a new optimizer.
-        later: dict[str, Any] = {OPTIMIZER: self.phase.optimizer} if self.phase.optimizer else {}
-        speed = self.step_counter.speed
-        if len(set(self._data.plan.steps)) > 1:
-            later[SPEED] = [speed.numerator, speed.denominator]
-        in_data = [*self._data.saved_position()]
-        own = {
-            SCRIPT_STEPS_KEY: self._rounds.script_steps,
-            RUN: self.origin,
-            IN_DATA: in_data,
-            **later,
-        }
-        return {**state, ROUNDS_STATE_KEY: own} if self._rounds.script_steps else state
+        steps = self._rounds.script_steps
+        return with_position(state, self._data, self.phase.optimizer, steps, self.origin)
 
     # A changed model.
 
@@ -382,7 +384,8 @@ class StateInStore(StateKeeper):
         self.most_advanced = most_advanced
         self._shares_epochs = state.shares_epochs
         self._data_error = state.data_error
-        self._correct_position()
+        self.is_alone = state.is_alone
+        self._position.correct()
         self.step_counter.apply_run_state()
         self.next_phase = state.next_phase
         self._blocks = state.join_blocks
@@ -431,6 +434,9 @@ class StateInStore(StateKeeper):
         """
         if self._data_error:
             raise ConfigError(self._data_error)
+        if self.step_counter.is_idle and not self._own_rates:
+            # The weights stay, and a new optimizer's state warms up before its steps count.
+            self._set_rates([0.0] * len(self._rounds.inner.param_groups))
         most_advanced = self.most_advanced
         # The run's rate is as of the last round, so a schedule that keeps up with it is better.
         keeps_own = self._has_own_schedule if self._follows else not self.is_behind
@@ -441,12 +447,28 @@ class StateInStore(StateKeeper):
         is_newly_behind = not (self._was_behind or self.run_has_ended)
         self._was_behind = True
         if is_newly_behind and self._rounds.worker.members.is_first and not self._follows:
-            LOG.info(
-                "%s: this script is at step %d, and the run at step %d. While it is behind, its "
-                "steps take the run's learning rate",
-                self._rounds.runner.group.name, self._rounds.script_steps, most_advanced.step,
-            )  # fmt: skip
-        for group, rate in zip(self._rounds.inner.param_groups, most_advanced.rates, strict=False):
+            self._log_behind(most_advanced.step)
+        self._set_rates(most_advanced.rates)
+
+    def _log_behind(self, ahead: int) -> None:
+        step = self._rounds.script_steps
+        text = f"{self._protocol.name}: this script is at step {step}, and the run at step {ahead}"
+        if not self._data.splits_steps:
+            LOG.info("%s. While it is behind, its steps take the run's learning rate", text)
+        elif not self._data.has_trainer:
+            log_warning("missed-round", "%s. %s", text, CANNOT_SKIP)
+
+    def with_own_rates(self, closure: Callable[..., Any]) -> Callable[..., Any]:
+        def run(*args: Any, **kwargs: Any) -> Any:
+            self._restore_rates()
+            result = closure(*args, **kwargs)
+            self.step_begins()
+            return result
+
+        return run if self._own_rates else closure
+
+    def _set_rates(self, rates: Rates) -> None:
+        for group, rate in zip(self._rounds.inner.param_groups, rates, strict=False):
             if rate is not None and (own := group.get("lr")) is not None:
                 self._own_rates.append((group, own))
                 group["lr"] = torch.full_like(own, rate) if isinstance(own, Tensor) else rate

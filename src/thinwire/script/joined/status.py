@@ -9,6 +9,7 @@ from thinwire.base.schedules import H_at
 from thinwire.base.system import REAL, System
 from thinwire.runtime.runner import RoundRunner
 from thinwire.script.joined.channel import Channel, Status, Transfer
+from thinwire.script.joined.peers import optimizer_folder
 from thinwire.script.joined.protocol import JoinProtocol
 
 MAX_PHASES = 16
@@ -36,19 +37,50 @@ class StatusTracker:
         self._shown_life_at = 0.0
         self._lock = RLock()  # An overlapped round ends in a thread of its own.
 
+    def begins(self, step: int) -> None:
+        """Records the steps that the script has at its first one."""
+        if self.status.first_step < 0:
+            self.status.first_step = step
+
+    def trains(self, folder: str, is_alone: bool) -> None:
+        """Records that the optimizer of this folder has split steps, and whether it is alone."""
+        status = self.status
+        own = optimizer_folder(folder)
+        with self._lock:
+            if own not in status.trains:
+                status.trains = [*status.trains, own][-MAX_PHASES:]
+            alone = {*status.alone, own} if is_alone else {*status.alone} - {own}
+            status.alone = sorted(alone)[-MAX_PHASES:]
+            if is_alone:
+                status.share = 1.0
+            self._report()
+
+    def has_trained(self, folder: str) -> None:
+        """Records that it has ended. If it was alone, the store will never have its model."""
+        own = optimizer_folder(folder)
+        self.status.trains = [each for each in self.status.trains if each != own]
+        self.wait_ends()
+
+    def _follow_shares(self, protocol: JoinProtocol) -> None:
+        if protocol.state.shares:
+            self.status.share = protocol.state.shares[-1].fractions[protocol.rank]
+            self.trains(protocol.phase.folder, protocol.state.is_alone)
+
     def joins(self, protocol: JoinProtocol, step: int) -> None:
         """Records that an optimizer with so many steps is about to join its run."""
         protocol.driver.on_transfer = self._set_moving
         protocol.transfers.on_change = self._set_transfer
         protocol.uploads.on_change = self._set_upload
-        if self.status.first_step < 0:
-            self.status.first_step = step
+        self.begins(step)
+        self._follow_shares(protocol)
         self._wait_begins()
 
     def has_joined(self, protocol: JoinProtocol, runner: RoundRunner) -> None:
         """Follows the rounds of an optimizer that now has the run's model."""
         self.status.holds = [*self.status.holds, protocol.phase.folder][-MAX_PHASES:]
         self.status.round = runner.applied
+        self._follow_shares(protocol)
+        protocol.on_round_end.append(partial(self._follow_shares, protocol))
         runner.on_begin.append(partial(self._count_open_rounds, 1))
         protocol.on_round_end.append(partial(self._count_open_rounds, -1))
         runner.on_wait.append(lambda _: self._wait_for_round_begins())
@@ -61,7 +93,7 @@ class StatusTracker:
         """Records that an optimizer has no rounds any more."""
         folder = protocol.phase.folder
         self.status.holds = [each for each in self.status.holds if each != folder]
-        self.wait_ends()
+        self.has_trained(folder)
 
     def wait_ends(self) -> None:
         """Records that the script runs, and reports its status."""

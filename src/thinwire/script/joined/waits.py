@@ -13,6 +13,8 @@ from thinwire.script.joined.peers import Peers
 
 FIRST_REMINDER = 5.0
 """Seconds after which the log says what a machine waits for."""
+OFFLINE_AFTER = 120.0
+"""Seconds without its store after which a machine with split steps continues alone."""
 MAX_LINE_INTERVAL = 600.0
 """The most seconds between two such lines; each gap is twice as long as the one before."""
 

@@ -13,7 +13,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from thinwire.base.command import ON_ROUNDS
+from thinwire.base.command import ON_ROUNDS, command_options
 from thinwire.base.ending import has_failed
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
@@ -23,9 +23,11 @@ from thinwire.errors import OWN_ROUNDS, ConfigError
 from thinwire.replica.held import params_of, steps_taken
 from thinwire.replica.parameters import Part, unwrapped_module
 from thinwire.replica.site import is_sharded
+from thinwire.script.backward_steps import BackwardSteps
 from thinwire.script.checks.settings import post_checks
 from thinwire.script.follower import World
 from thinwire.script.in_step import Peers
+from thinwire.script.joined.arrival import Arrival
 from thinwire.script.joined.board import MachineBoard
 from thinwire.script.joined.channel import launcher_channel
 from thinwire.script.joined.data.activity import SavedPosition
@@ -34,13 +36,23 @@ from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.data.roles import is_first_rank
 from thinwire.script.joined.ddp import DDPTracker, store_key
 from thinwire.script.joined.machine import own_identity, own_ranks, protocol_for, stop_threads
-from thinwire.script.joined.phases import Phase, newest_phase, own_training
+from thinwire.script.joined.phases import (
+    Phase,
+    has_rounds,
+    newest_phase,
+    of_first_rank,
+    own_training,
+    training_driver,
+)
+from thinwire.script.joined.plain_steps import PlainSteps
+from thinwire.script.joined.recipe import TrainingRecipe, check_recipe
 from thinwire.script.joined.reporter import Reporter
+from thinwire.script.joined.split.plans import SharePlan
 from thinwire.script.joined.state import IN_DATA, OPTIMIZER, RUN, SPEED, StateInStore, training_in
 from thinwire.script.joined.train_mode import TrainModeWatch
 from thinwire.script.joined.trainings import begin_training
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY, WAS_LOADED
-from thinwire.script.manual_steps import MAX_PASSES_WITHOUT_STEP
+from thinwire.script.manual_steps import MAX_PASSES_WITHOUT_STEP, ManualSteps
 from thinwire.script.models import models_of
 from thinwire.script.rounds import ScriptRounds
 from thinwire.script.wrapped import ignored_by
@@ -96,7 +108,8 @@ class JoinedWorld(World):
         self._activity.loaded_position = self._loaded
         self.wrappers = DDPTracker(self.follower)
         self._optimizers = 0
-        # The number of each optimizer that has had rounds.
+        self._step_of_trainer = 0
+        # The number of each optimizer that has trained.
         self._numbers: list[int] = []
         # Call sites that step no module, as in an adversarial attack with an optimizer per batch.
         self._without_model: set[object] = set()
@@ -124,12 +137,14 @@ class JoinedWorld(World):
 
     def _loaded_steps(self, optimizer: Optimizer) -> int:
         """Returns the steps in an optimizer's state, but not those that its hooks have taken."""
-        steps = steps_taken(optimizer)
+        # Plain SGD counts none.
+        steps = steps_taken(optimizer) or self._step_of_trainer
         passes = self.follower.passes - self._new.get(optimizer, self.follower.passes)
         return steps if optimizer in WAS_LOADED or steps > passes else 0
 
     def trainer_resumes(self, step: int) -> None:
         """Warns if a trainer's count of steps comes from a checkpoint of unsharded data."""
+        self._step_of_trainer = step if self._data.splits_steps else 0
         loaded = [each for each in self._new if each in WAS_LOADED]
         is_ours = any(SCRIPT_STEPS_KEY in state for state in LOADED_STATES.values())
         has_shards = self._data.sharding_enabled and not self._data.splits_steps
@@ -160,6 +175,20 @@ class JoinedWorld(World):
             self.reporter.stepped(
                 keeper.phase.optimizer, rounds.script_steps, last_step, step_weight
             )
+
+    def _stepped_alone(self, plain: PlainSteps) -> None:
+        self._new.clear()
+        self._train_mode.stepped()
+        self._activity.on_step(plain.phase.optimizer, plain.steps)
+        if self.reporter is not None:
+            last_step = self._data.last_step if self._data.has_trainer else 0
+            self.reporter.stepped(plain.phase.optimizer, plain.steps, last_step, 1.0)
+
+    def script_steps(self) -> int:
+        """Returns the steps of the newest optimizer that trains; 0 if there is none."""
+        steps = [rounds.script_steps for rounds in self.follower.rounds]
+        steps += [cast(PlainSteps, each).steps for each in self.follower.deferred.values()]
+        return steps[-1] if steps else 0
 
     def scaler_steps(self, scaler: Any) -> None:
         """Keeps the scaler's factor out of the loss that is reported."""
@@ -222,24 +251,21 @@ class JoinedWorld(World):
         follower = self.follower
         params = params_of(optimizer)
         known = {id(p) for rounds in follower.rounds for _, p in rounds.worker.named}
-        has_rounds = any(id(p) in known for p in params)
+        is_shared = any(id(p) in known for p in params)
         call_site = (*(p.shape for p in params), *callers(inspect.currentframe()))
-        if call_site in self._without_model and not has_rounds:
+        if call_site in self._without_model and not is_shared:
             return []
         models = models_of(optimizer)
         if not models:
             self._without_model.add(call_site)
             return []
-        has_rounds = has_rounds or any(m in old.models for old in follower.rounds for m in models)
-        if (
-            has_rounds
-            or any(isinstance(m, Wrapper) for m in models)
-            or any(map(is_sharded, params))
-        ):
+        is_shared = is_shared or any(m in old.models for old in follower.rounds for m in models)
+        if is_shared or any(isinstance(m, Wrapper) for m in models) or any(map(is_sharded, params)):
             return models
         # As under DDP, an unwrapped model is not shared: it may be a probe that one rank trains.
         wraps = any(each.wrapper() is not None for each in follower.wrapped)
-        if wraps or (follower.has_trained and own_ranks()[1] > 1):
+        is_further = follower.has_trained and optimizer not in follower.deferred
+        if wraps or (is_further and own_ranks()[1] > 1):
             warn(
                 "per-rank-tensors",
                 f"the ranks do not share the {type(models[0]).__name__} that "
@@ -260,8 +286,99 @@ class JoinedWorld(World):
             )
 
     def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
-        """Gives an optimizer the rounds of its run's newest phase."""
-        self._attach_newest(optimizer, self.number_of(optimizer), models)
+        """Gives an optimizer the rounds of its run's newest phase, unless it is alone."""
+        if (plain := self.follower.deferred.pop(optimizer, None)) is not None:
+            self._attach_after(cast(PlainSteps, plain), optimizer, models)
+            return
+        number = self.number_of(optimizer)
+        # These only stand for the script's steps, and no hook would count them.
+        can_defer = not isinstance(optimizer, ManualSteps | BackwardSteps)
+        if self.arrive(optimizer, number) or not can_defer:
+            self._attach_newest(optimizer, number, models)
+        else:
+            self._activity.models.update(map(unwrapped_module, models))
+            self._defer(
+                optimizer, number, _indices_of(training_in(optimizer), params_of(optimizer))
+            )
+
+    def _steps_of(self, optimizer: Optimizer) -> int:
+        loaded = LOADED_STATES.get(optimizer, {})
+        return int(loaded.get(SCRIPT_STEPS_KEY, self._loaded_steps(optimizer)))
+
+    def arrive(self, optimizer: Optimizer, number: int) -> bool:
+        """Returns whether an optimizer needs rounds from its first step on.
+
+        Raises:
+            ConfigError: an elastic run cannot split its steps, or trains something else.
+        """
+        data = self._data
+        data.shapes()
+        if not data.splits_steps or self.reporter is None:
+            return True
+        members = of_first_rank(partial(self._find_company, optimizer, number), *own_ranks())
+        if members and data.is_elastic and not self.follower.rounds:
+            takers = members[: data.splitter.cut.capacity]
+            data.splitter.plans = [SharePlan.equal(takers, data.machines)]
+        return bool(members)
+
+    def _find_company(self, optimizer: Optimizer, number: int) -> list[int]:
+        data = self._data
+        channel = launcher_channel()
+        assert channel is not None
+        assert self.reporter is not None
+        if self._numbers and not channel.view().is_connected:
+            return []
+        steps = self._steps_of(optimizer)
+        folder = Phase(number, training=own_training().number).folder
+        is_stored = partial(has_rounds, number, len(params_of(optimizer)))
+        arrival = Arrival(own_identity(), channel, folder, is_stored)
+        drive = training_driver().drive
+        if data.is_elastic:
+            recipe = TrainingRecipe.of(data, optimizer, resumes=steps > 0)
+            drive(arrival.await_first_machine())
+            drive(check_recipe(recipe, data.machine, number, channel.view().peers))
+        self.reporter.begins(number, steps, is_first=True)
+        self.reporter.tracker.trains(folder, is_alone=False)
+        nbytes = sum(p.nbytes for p in training_in(optimizer))
+        members = drive(arrival.company(steps, nbytes, data.splitter.plans[-1].takers))
+        return members or ([data.machine] if self.follower.rounds else [])
+
+    def _defer(self, optimizer: Optimizer, number: int, trained: list[int]) -> None:
+        data = self._data
+        channel = launcher_channel()
+        assert channel is not None
+        assert self.reporter is not None
+        steps = self._steps_of(optimizer)
+        origin = LOADED_STATES.pop(optimizer, {}).get(RUN) or _origin_of_elastic_run()
+        phase = Phase(number, 0, steps, data.machine, trained, own_training().number)
+        plain = PlainSteps(optimizer, phase, origin, data, self.follower, channel)
+        plain.on_step = partial(self._stepped_alone, plain)
+        plain.on_end = partial(self._ended_alone, phase)
+        is_first = own_ranks()[0] == 0
+        if is_first and not self._numbers:
+            self._training_begins(steps)
+        self._numbers.append(number)
+        if not self.follower.rounds:
+            data.splitter.plans = [SharePlan.equal([data.machine], data.machines)]
+        self.reporter.begins(number, steps, is_first)
+        self.reporter.tracker.trains(phase.folder, is_alone=True)
+        self.follower.defer(optimizer, plain)
+
+    def _attach_after(self, plain: PlainSteps, optimizer: Optimizer, models: list[Any]) -> None:
+        """Gives rounds to an optimizer that has trained alone."""
+        plain.remove_hooks()
+        number = plain.phase.optimizer
+        LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: plain.steps, RUN: plain.origin}
+        params = params_of(optimizer)
+        rank, size = own_ranks()
+        newest = newest_phase(number, len(params), rank, size)
+        now = {*_indices_of(training_in(optimizer), params)}
+        # A script that comes later trains the first tensors, unless a phase names others.
+        first = {*(newest.trained or plain.phase.trained)}
+        if rank == 0 and not (plain.trained == first == now):
+            trained = sorted(plain.trained | first)
+            Phase(number, newest.number + 1, plain.steps, self._data.machine, trained).announce()
+        self._attach_newest(optimizer, number, models, was_alone=True)
 
     def number_of(self, optimizer: Optimizer) -> int:
         """Returns an optimizer's number among all; a script that resumes may skip the first."""
@@ -272,7 +389,9 @@ class JoinedWorld(World):
             saved = None  # The checkpoint is from another run, and here this one is the first.
         return max(used, default=-1) + 1 if saved is None or saved in used else saved
 
-    def _attach_newest(self, optimizer: Optimizer, number: int, models: list[Any]) -> StateInStore:
+    def _attach_newest(
+        self, optimizer: Optimizer, number: int, models: list[Any], was_alone: bool = False
+    ) -> StateInStore:
         params = params_of(optimizer)
         rank, size = own_ranks()
         phase = newest_phase(number, len(params), rank, size)
@@ -285,12 +404,14 @@ class JoinedWorld(World):
         with phase.applied(params):
             if not models or phase.trained != own:
                 models = models_of(optimizer)
-            rounds = self.start_phase(models, optimizer, phase)
+            rounds = self.start_phase(models, optimizer, phase, was_alone)
         if not (rank or phase.number):
             phase.announce()
         return cast(StateInStore, rounds.state_keeper)
 
-    def start_phase(self, models: list[Any], optimizer: Optimizer, phase: Phase) -> ScriptRounds:
+    def start_phase(
+        self, models: list[Any], optimizer: Optimizer, phase: Phase, was_alone: bool = False
+    ) -> ScriptRounds:
         """Starts rounds with the other machines, for what an optimizer trains of these models."""
         follower = self.follower
         protocol = protocol_for(phase)
@@ -304,12 +425,15 @@ class JoinedWorld(World):
                 "length than the others': start a new run to fix that",
                 protocol.name, size, counted,
             )  # fmt: skip
+        script_steps = self._steps_of(optimizer)
         loaded = LOADED_STATES.pop(optimizer, {})
         if loaded and SCRIPT_STEPS_KEY not in loaded and rank == 0:
             log_warning("partial-resume", CHECKPOINT_OF_DDP_MODE)
-        script_steps = loaded.get(SCRIPT_STEPS_KEY, self._loaded_steps(optimizer))
         protocol.metadata = RoundMetadata(step=script_steps + 1)
         protocol.origin = loaded.get(RUN, "" if script_steps or phase.number else None)
+        if self._data.splits_steps:
+            protocol.state.shares = list(self._data.splitter.plans)
+            protocol.state.is_alone = was_alone
         earlier = (r for r in follower.rounds if _keeper(r).phase.optimizer < phase.optimizer)
         has_buffers = not any(m in old.models for old in earlier for m in models)
         site = dist.group.WORLD if size > 1 else None
@@ -364,13 +488,24 @@ class JoinedWorld(World):
     def _rounds_ended(self, rounds: ScriptRounds) -> None:
         if not _keeper(rounds).changes_phase:
             _keeper(rounds).checks.training_ends(is_last=not self.follower.rounds)
-            if not self.follower.rounds:  # A trainer's fit has ended.
-                self._data.roles.forget_declared()
-                self._data.splitter.training_begins()
-                self._data.counts_epochs = None
-                self._activity.on_evaluation_begin(ends_visibly=False)
-                if self.reporter is not None:
-                    self.reporter.training_ends()
+            self._optimizer_ended()
+
+    def _ended_alone(self, phase: Phase) -> None:
+        assert self.reporter is not None
+        self.reporter.tracker.has_trained(phase.folder)
+        self._optimizer_ended()
+
+    def _optimizer_ended(self) -> None:
+        if self.follower.rounds or self.follower.deferred:
+            return
+        # A trainer's fit has ended.
+        self._step_of_trainer = 0
+        self._data.roles.forget_declared()
+        self._data.splitter.training_begins()
+        self._data.counts_epochs = None
+        self._activity.on_evaluation_begin(ends_visibly=False)
+        if self.reporter is not None:
+            self.reporter.training_ends()
 
     def before_step(self, rounds: ScriptRounds) -> bool:
         """Moves an optimizer to a later phase if one is due, and returns whether it has."""
@@ -391,7 +526,7 @@ class JoinedWorld(World):
             grown = bool({*map(id, now)} & {*map(id, training_in(optimizer))} - moved)
         if not (replaced or grown or (old.next_phase and old.next_phase.fits(len(params)))):
             return False
-        if rounds.worker.site.rank == 0:
+        if rounds.worker.site.rank == 0 and not old.is_alone:
             trained = sorted({*phase.trained, *_indices_of(training_in(optimizer), params)})
             seed_machine = old.most_advanced.rank if old.most_advanced else phase.seed_machine
             if replaced:  # Perhaps no other machine has these weights.
@@ -411,6 +546,9 @@ class JoinedWorld(World):
         old.changes_phase = True
         self.follower.release(rounds, finish, written=replaced)
         LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: rounds.script_steps, RUN: old.origin}
+        if old.is_alone:
+            self._defer(optimizer, phase.optimizer, list(phase.trained))
+            return True
         new = self._attach_newest(optimizer, phase.optimizer, [])
         new.replaced_at = old.replaced_at
         return new.phase.number > phase.number
@@ -418,6 +556,12 @@ class JoinedWorld(World):
 
 def _keeper(rounds: ScriptRounds) -> StateInStore:
     return cast(StateInStore, rounds.state_keeper)
+
+
+def _origin_of_elastic_run() -> str:
+    """Returns the name in a checkpoint that is saved before the store has any run."""
+    options = command_options()["join"]
+    return f"{options['seed']:08x}" if options.get("elastic") else ""
 
 
 def _part_of(models: list[Any], optimizer: Optimizer, has_buffers: bool) -> Part:

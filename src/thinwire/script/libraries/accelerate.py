@@ -8,7 +8,13 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from thinwire.script.libraries.torch import Call, after_init, machine_data, newest_rounds, patch
+from thinwire.script.libraries.torch import (
+    Call,
+    after_init,
+    joined_world,
+    machine_data,
+    patch,
+)
 
 
 def install(module: Any) -> None:
@@ -34,7 +40,7 @@ def _split_windows(cls: Any) -> None:
     from thinwire.script.libraries.windows.accelerate import LoopWindows
 
     data = machine_data()
-    windows = LoopWindows(data, lambda: getattr(newest_rounds(), "script_steps", 0))
+    windows = LoopWindows(data, lambda: joined_world().script_steps())
     after_init(cls, windows.follow)
     data.splitter.accelerated = windows.loop  # A run with shards needs it for its advice.
     if not data.wants_split:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import ExitStack
 from functools import cache, partial
 from importlib import import_module
-from math import ceil
+from math import ceil, inf
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -99,6 +99,7 @@ class JoinedCallback:
     def on_train_start(self, trainer: Any, module: Any) -> None:
         """Records what limits the fit, and wraps its averages and its strategy."""
         from thinwire.trainers.lightning.averages import Averages, step_unless_only_looking
+        from thinwire.trainers.lightning.pace import last_step
         from thinwire.trainers.patch import replaced
 
         self._undo.close()
@@ -107,6 +108,7 @@ class JoinedCallback:
         _end_trials(module)
         machine_data().has_trainer = True
         machine_data().counts_epochs = trainer.max_steps == -1
+        machine_data().last_step = int(last) if (last := last_step(trainer)) < inf else 0
         self._split_steps(trainer, role)
         if trainer.ckpt_path:
             joined_world().trainer_resumes(trainer.global_step)
@@ -226,6 +228,7 @@ def _run_last_rounds(written: bool = False) -> None:
 def _end_trials(module: Any) -> None:
     """Ends the rounds of a tuner's trials, which ran without callbacks, or of a failed fit."""
     params = set(map(id, module.parameters()))
+    follower().end_deferred(params)
     for rounds in list(follower().rounds):
         if any(id(p) in params for _, p in rounds.worker.named):
             follower().release(rounds, finish=True)

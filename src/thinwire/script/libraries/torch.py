@@ -227,7 +227,10 @@ def machine_data() -> MachineData:
     options = command_options()["join"]
     shards_data = not options["own_data"]
     splits = options.get("batch") == "split"
-    return MachineData(options["machine"], options["machines"], shards_data, shapes, plans, splits)
+    is_elastic = options.get("elastic", False)
+    return MachineData(
+        options["machine"], options["machines"], shards_data, shapes, plans, splits, is_elastic
+    )
 
 
 def install_join_mode() -> None:

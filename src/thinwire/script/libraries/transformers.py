@@ -82,6 +82,7 @@ class JoinedCallback:
         self._undo.close()
         machine_data().has_trainer = True
         machine_data().counts_epochs = args.max_steps <= 0
+        machine_data().last_step = state.max_steps
         self._pace = None
         original_step = self._trainer.training_step
         original_log = self._trainer.log

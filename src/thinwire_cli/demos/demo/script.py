@@ -12,14 +12,17 @@ import tempfile
 import textwrap
 from collections.abc import Sequence
 from contextlib import ExitStack, closing
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
 from thinwire.base import units
-from thinwire.base.encryption import make_key_file
 from thinwire.base.link import Link
 from thinwire.errors import ConfigError, ThinwireError
+from thinwire.port.address import Address
 from thinwire_cli.demos.demo.line import SlowLine
+from thinwire_cli.invitation import VARIABLE
+from thinwire_cli.invite import invitation_in, key_of_listener
 from thinwire_cli.launcher import Launcher, environment
 from thinwire_cli.signals import run_program
 
@@ -70,16 +73,15 @@ def compare(script: Sequence[str]) -> None:
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     with tempfile.TemporaryDirectory() as folder, closing(SlowLine(port, LINK)) as line:
-        make_key_file(key := Path(folder, "run.key"))
-        places = (
-            ["--listen", f"127.0.0.1:{port}", "--join", f"{folder}/run", "--machine", "0/2"],
-            ["--join", f"127.0.0.1:{line.port}", "--machine", "1/2"],
-        )
-        # Typed, so that a busy core makes no machine remember that it was slow.
-        prefix = ["-m", "thinwire_cli", "run", "--key", str(key), "--speed", "1"]
-        first, second = ([*prefix, *place, sys.executable, *script] for place in places)
+        run = Path(folder, "run")
+        listen = Address("127.0.0.1", port)
+        key_of_listener(run, listen, None)  # Ahead of the listener, so that both start at once.
+        invitation = replace(invitation_in(run), address=replace(listen, port=line.port))
+        prefix = ["-m", "thinwire_cli", "run"]
+        first = [*prefix, "--listen", listen.target, "--join", str(run), sys.executable, *script]
+        second = [*prefix, sys.executable, *script]
         title = f"2. On two machines, with {LINE} between them: thinwire run ... {command}"
-        joined = _run(title, first, second)
+        joined = _run(title, first, second, invitation.text)
     print(summary(alone, joined, max(line.carried)))
 
 
@@ -102,15 +104,19 @@ def _found(pattern: str, printed: str, what: str) -> re.Match[str]:
     return found
 
 
-def _run(title: str, shown: Sequence[str], beside: Sequence[str] = ()) -> str:
+def _run(title: str, shown: Sequence[str], beside: Sequence[str] = (), invitation: str = "") -> str:
     """Runs Python, shows its output line by line, and returns that; a second one may run beside."""
     print(title, flush=True)
-    launcher, lines, env = Launcher(), [], environment() | {"PYTHONUNBUFFERED": "1"}
+    launcher = Launcher()
+    lines = []
+    env = environment() | {"PYTHONUNBUFFERED": "1"}
+    env.pop(VARIABLE, None)
     with tempfile.TemporaryFile("w+") as hidden, ExitStack() as ending:
         ending.callback(launcher.close, GRACE)
         process = launcher.spawn(
             shown, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         )
+        env = env | {VARIABLE: invitation}
         others = [launcher.spawn(beside, env=env, stdout=hidden, stderr=hidden)] if beside else []
         assert process.stdout is not None
         for line in process.stdout:

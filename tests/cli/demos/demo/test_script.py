@@ -37,9 +37,9 @@ def test_time_accuracy_and_bytes_stand_side_by_side(monkeypatch, capsys) -> None
     ((_, joined, sent),) = re.findall(r"^two, thinwire +(\S+) s +(\S+)% +(\S+) kB$", out, re.M)
     ((seconds, dense),) = re.findall(r"^two, DDP +over (\d+) s +(\S+) MB$", out, re.MULTILINE)
     assert min(float(alone), float(joined)) > 50
-    # Three updates and heartbeats, without the model of 1.8 MB; and 24 gradients at 20 Mbit/s.
-    assert 250 < float(sent) < 900
-    assert (float(dense), int(seconds)) == (pytest.approx(43.2, abs=0.2), 18)
+    # Six updates and heartbeats, without the model of 1.8 MB; and 48 gradients at 20 Mbit/s.
+    assert 500 < float(sent) < 900
+    assert (float(dense), int(seconds)) == (pytest.approx(86.4, abs=0.2), 36)
     assert "a round begins every" not in out
 
 

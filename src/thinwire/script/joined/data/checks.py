@@ -234,6 +234,12 @@ class DataChecks:
 
     def _count_samples(self, own: RoundMetadata, metadata: Mapping[int, RoundMetadata]) -> None:
         """Adds a round's samples to the tally."""
+        if self._data.splits_steps:
+            trained = sum(each.trained for each in metadata.values())
+            covered = sum(self._data.fractions[machine] for machine in metadata)
+            self._tally.trained += trained
+            self._tally.expected += trained / (covered or 1)
+            return
         for rank, each in metadata.items():
             self._tally.trained += each.trained
             if each.slower:  # A slower machine may have a round without a step.
@@ -403,7 +409,7 @@ class DataChecks:
                 ", ".join(map(str, absent)),
                 "are" if is_plural else "is",
                 100 * sum(fractions[machine] for machine in absent),
-                "" if data.splits_steps else TAKEN_LATER,
+                TAKEN_LATER,
             )
 
     # Checks that need no other machine.

@@ -39,8 +39,9 @@ from thinwire.script.joined.data.shards import (
 )
 from thinwire.script.joined.speeds.batch_size import batch_factor
 from thinwire.script.joined.speeds.ratio import MAX_SLOWDOWN, Workload
-from thinwire.script.joined.split.choice import TOO_SLOW, log_fallback, log_shares, why_not_split
+from thinwire.script.joined.split.choice import TOO_SLOW, log_fallback, why_not_split
 from thinwire.script.joined.split.cuts import Cut
+from thinwire.script.joined.split.plans import SharePlan
 from thinwire.script.joined.split.splitter import StepSplitter
 
 TRAINER_MODULES = ("lightning.pytorch", "pytorch_lightning", "transformers.trainer")
@@ -108,6 +109,10 @@ class OpenPass(Protocol):
 
     def position(self) -> DataPosition: ...
 
+    def first_samples(self) -> tuple[list[int], Probe]: ...
+
+    def skip(self, batches: int) -> int: ...
+
     def remaining_and_total(self) -> tuple[int, int]: ...
 
     def saved_position(self) -> SavedPosition | None: ...
@@ -125,6 +130,7 @@ class MachineData:
         plans: takes this object, those shapes and whether there is a loader, and returns the run's
             plans so far.
         wants_split: whether the command has `--batch split`.
+        is_elastic: whether machines come and go, so that `machines` is only their limit.
 
     Attributes:
         splitter: deals the steps of loaders that are split, and not sharded.
@@ -148,6 +154,7 @@ class MachineData:
         counts_epochs: whether the script is known to end when a loader does; None before its first
             step.
         has_trainer: whether Hugging Face's `Trainer` or Lightning runs the training loop.
+        last_step: at which that trainer ends; 0 if that is not known.
         has_suggested_speeds: whether the log has already named the right values of `--speed`.
         on_epoch_end: callbacks that get each sharded training pass that has run to its end.
     """
@@ -160,6 +167,7 @@ class MachineData:
         shapes: Callable[[int, int, str], Sequence[MachineShape]],
         plans: Callable[[MachineData, Sequence[MachineShape], bool], list[StepRatioPlan]],
         wants_split: bool = False,
+        is_elastic: bool = False,
     ) -> None:
         self.machine = machine
         self.machines = machines
@@ -172,6 +180,7 @@ class MachineData:
         self.lengths_given = 0
         self.has_promised_length = False
         self.has_trainer = False
+        self.last_step = 0
         self.has_suggested_speeds = False
         self.counts_epochs: bool | None = None
         self.on_epoch_end: list[Callable[[OpenPass], None]] = []
@@ -179,7 +188,10 @@ class MachineData:
         self.activity = Activity(RNGSwitcher(machine) if machines > 1 else None)
         self.roles = LoaderRoles(self.activity)
         self.wants_split = wants_split and self.sharding_enabled
-        self.splitter = StepSplitter(machine, machines, self.plans, self.activity)
+        self.is_elastic = is_elastic
+        self.splitter = StepSplitter(
+            machine, 2 if is_elastic else machines, self.activity, is_elastic
+        )
         self.splits_steps = False
         self.samples_trained = 0
         self.completed_epochs = 0
@@ -233,12 +245,21 @@ class MachineData:
             shapes = self._gather_shapes(role.batch_size, role.accumulates, word)
         why = why_not_split(splitter.cut, shapes)
         if why:
+            splitter.require_shards(why)
             splitter.cut = Cut("nothing", why=why)
         return shapes, why
 
     def _take_choice(self, why_sharded: str) -> None:
         """Follows the run's first plan, which says whether its steps are split."""
         self.splits_steps = bool(self.plans[0].shares)
+        if self.is_elastic:
+            self.splitter.follow([SharePlan.equal([self.machine], self.machines)])
+        elif self.splits_steps:
+            equal = SharePlan.equal(range(self.machines), self.machines)
+            self.splitter.follow([equal])
+            self.splitter.follow(
+                [equal._replace(shares=self.plans[0].shares, how=self.plans[0].how)]
+            )
         self.splitter.training_begins()
         if self.splits_steps and not self.wants_split:
             raise ConfigError(
@@ -265,6 +286,7 @@ class MachineData:
             return not (self.has_trainer and self.splitter.cut.unit == "window")
         cut = self.splitter.cut_for(role)
         if cut.unit == "nothing":  # It belongs to a later training of the script.
+            self.splitter.require_shards(cut.why)
             log_fallback(cut.why, self.machines)
         return cut.unit != "nothing"
 
@@ -272,8 +294,7 @@ class MachineData:
     def fractions(self) -> list[float]:
         """For each machine, the fraction of all samples that it trains on."""
         if self.splits_steps:
-            shares = self.plans[-1].shares
-            return [share / sum(shares) for share in shares]
+            return self.splitter.plans[-1].fractions
         if self.sharded_loaders:
             return self.current_shard(list(self.sharded_loaders.values())[-1]).fractions
         return Shard(self.machine, self.work().samples, steps=self.plan.steps).fractions
@@ -303,8 +324,6 @@ class MachineData:
         self.plans.append(plan)
         if not is_first_rank():
             return
-        if plan.shares:
-            log_shares(self.plans)
         is_unequal = {steps for steps in plan.steps if steps} != {1}
         if is_unequal or max(previous_steps) > 1:
             LOG.info(
@@ -327,13 +346,13 @@ class MachineData:
 
     def current_shard(self, role: LoaderRole) -> Shard:
         """Returns this machine's shard of a loader under the current plan."""
-        if self.is_split(role):
+        if self.is_split(role) or self.is_elastic:
             return ALL_BATCHES
         return self._equal_speed_shard(role, 0).with_plan(self.plan)
 
     def shards_in_epoch(self, role: LoaderRole, epoch: int, rotation: int = 0) -> dict[int, Shard]:
         """Returns this machine's shards in an epoch, keyed by the batch at which each starts."""
-        if self.is_split(role):
+        if self.is_split(role) or self.is_elastic:
             return {0: ALL_BATCHES}
         return shards_by_start(self._equal_speed_shard(role, rotation), tuple(self.plans), epoch)
 
@@ -415,7 +434,7 @@ class MachineData:
             if only_shows_length():
                 return True
             may_get_trainer = not sys.modules.keys().isdisjoint(TRAINER_MODULES)
-            if may_get_trainer and role.batch_size < self.machines:
+            if may_get_trainer and role.batch_size < self.splitter.machines:
                 role.unverified_lengths[stack_of_script()] = False, self.activity.counts.steps
                 return True
         return self.is_split(role)
@@ -440,7 +459,7 @@ class MachineData:
         self.sharded_loaders[role.source_line] = role
         if role.declared or not self.has_trainer:
             self.splits_steps = self.is_split(role)
-        if self.is_split(role) or not (is_new and is_first_rank()):
+        if self.is_split(role) or self.is_elastic or not (is_new and is_first_rank()):
             return
         shard = self.current_shard(role)
         if full_length:

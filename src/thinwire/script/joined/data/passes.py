@@ -20,6 +20,7 @@ from thinwire.script.closing.epochs import FETCHES, BatchCount
 from thinwire.script.joined.data.activity import SavedPosition
 from thinwire.script.joined.data.content import (
     DIGESTED_BATCHES,
+    Probe,
     digest_of,
     probe_dataset,
     samples_in,
@@ -579,7 +580,8 @@ class LoaderPass(Iterator[Any]):
         shard = self._data.current_shard(role)
         # The batches of a stream cannot be compared between machines of different shapes.
         is_comparable = not role.is_stream or len(set(self._data.shapes())) == 1
-        if self._resumed_from is None:
+        # With split steps, a trainer may have skipped some.
+        if self._resumed_from is None and not (self._cut and role.declared):
             own_steps = self._activity.counts.steps - self._steps_at_start
             steps = own_steps * max(shard.steps) // shard.steps[shard.machine]
         else:
@@ -596,6 +598,28 @@ class LoaderPass(Iterator[Any]):
             group=last.number // shard.batches_per_group,
             head_checksum=head_checksum if is_comparable and last.number >= 0 else 0,
         )
+
+    def first_samples(self) -> tuple[list[int], Probe]:
+        """Returns the place and a checksum of the last batch, and a probe of the dataset."""
+        self._probe_dataset()
+        last = self._sampler.last_arrived
+        is_new = self._resumed_from is None and not self._activity.counts.steps
+        batch = [last.number, checksum_of(last.group_head, 64)] if is_new else []
+        return batch, self._data.probes.get(self.role.source_line, [])
+
+    def skip(self, batches: int) -> int:
+        """Leaves some of the script's next batches unloaded, and returns how many.
+
+        The caller drops the others, which workers or Accelerate may have read ahead.
+        """
+        if self.role.is_stream or self.role.read_mode == "dispatched" or self._is_stateful:
+            return 0
+        read_ahead = self._issued - self._skips - self._fetches + 1
+        count = max(0, min(batches - read_ahead, self._full_length - self._issued - 1))
+        with self._data.inside_loader():
+            self._skip_batches(count)
+        self._skips += count
+        return count
 
     @property
     def batches_yielded(self) -> int:

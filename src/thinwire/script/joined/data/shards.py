@@ -33,8 +33,8 @@ class StepRatioPlan(NamedTuple):
         how: the source of the speeds, for the log.
         epoch: the epoch in which the plan takes effect, counted from 0.
         at: the position in that epoch at which it does, in the units of `group_size`.
-        shares: if steps are split, each machine's share of a step. All machines then take equally
-            many steps, and `epoch` and `at` are those of a `Slot`.
+        shares: if steps are split, each machine's first share of a step. All machines then take
+            equally many steps, and split/plans.py has the later shares.
     """
 
     steps: tuple[int, ...]

@@ -1,5 +1,6 @@
 """How the global model gets to a machine that lacks it, with as few bytes as possible.
 
+    sync.py       connects the others to a machine's rounds
     download.py   the machine that lacks it chooses the cheapest way, and asks for what is missing
     frozen.py     which of its frozen tensors differ, and whether they may be replaced
     requests.py   those requests, as objects in the store

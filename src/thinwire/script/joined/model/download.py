@@ -38,7 +38,7 @@ from thinwire.bucket.chunks import (
     write_piece,
 )
 from thinwire.bucket.layout import RoundManifest, numbers
-from thinwire.bucket.manifests import WorkerConfig
+from thinwire.bucket.manifests import ModelLost, WorkerConfig
 from thinwire.bucket.whole_model import WholeModel
 from thinwire.errors import ConfigError, FrameError
 from thinwire.script.joined.channel import TransferKind
@@ -94,8 +94,7 @@ def read_manifest(config: WorkerConfig, round: int) -> StoreCoroutine[RoundManif
 
 def total_before(config: WorkerConfig, round: int) -> StoreCoroutine[int]:
     """Returns the bytes of all updates before a round; 0 if that is not known."""
-    manifest = yield from read_manifest(config, round - 1)
-    return (manifest.total or 0) if manifest else 0
+    return _total_of((yield from read_manifest(config, round - 1)))
 
 
 class Downloader:
@@ -166,7 +165,7 @@ class Downloader:
 
     def backlog(self, round: int) -> StoreCoroutine[int]:
         """Returns the bytes of all updates from a round on."""
-        newest = yield from self._total_of_run()
+        newest = _total_of((yield from self.last_manifest()))
         return max(0, newest - (yield from total_before(self._config, round)))
 
     def _open_round(self) -> StoreCoroutine[int]:
@@ -176,10 +175,14 @@ class Downloader:
             rounds += numbers((yield Names(folder)))[-1:]
         return max(rounds)
 
-    def _total_of_run(self) -> StoreCoroutine[int]:
+    def last_manifest(self) -> StoreCoroutine[RoundManifest | None]:
+        """Returns that of the store's last decided round."""
         round = yield from self._open_round()
-        total = yield from total_before(self._config, round + 1)
-        return total or (yield from total_before(self._config, round))
+        last = yield from read_manifest(self._config, round - 1)
+        while (later := (yield from read_manifest(self._config, round))) is not None:
+            last = later
+            round += 1
+        return last
 
     # The choice of a way.
 
@@ -194,6 +197,11 @@ class Downloader:
         """
         self._progressed_at = self._system.monotonic()
         return (yield from self._find(-1 if own is None else own, own, must_find=own is None))
+
+    def any_checkpoint(self) -> StoreCoroutine[StoredCheckpoint | None]:
+        """Returns one that leads to the run's newest model; None if nobody has any."""
+        self._own = None  # The worker has trained since an earlier try.
+        return (yield from self._find(-1, None, must_find=False))
 
     def newest(self, after: int) -> StoreCoroutine[StoredCheckpoint | None]:
         """Returns a checkpoint that is later than a round which cannot be read; else None."""
@@ -247,7 +255,8 @@ class Downloader:
     def _ways(self, after: int, own: int | None, open_round: int) -> StoreCoroutine[list[_Way]]:
         """Returns the ways whose rounds the store still has."""
         replayable = {open_round, *numbers((yield Names("rounds")))}
-        total = yield from self._total_of_run()
+        last = yield from self.last_manifest()
+        total = _total_of(last)
         ways = []
         if own is not None and (own in replayable or own > open_round):
             ways.append(_Way(total - (yield from total_before(self._config, own)), own))
@@ -278,7 +287,8 @@ class Downloader:
                     if index is not None and (yield from self._is_of_run(index)):
                         rounds = total - (yield from total_before(self._config, round))
                         ways.append(_Way(self._lacked_bytes(index) + rounds + 1, round, index))
-        return ways
+        base = (last.base or 0) if last else 0
+        return [way for way in ways if way.round >= base]
 
     def _is_of_run(self, index: CheckpointIndex) -> StoreCoroutine[bool]:
         """Returns False for a checkpoint after rounds that a lost store has taken with it."""
@@ -293,7 +303,7 @@ class Downloader:
         timeout = self._config.timeout if self._others.may_get_model() else VISIBILITY_TIMEOUT
         if waited > timeout:
             damaged = "".join(f"state/{number} is damaged, and " for number in sorted(self.damaged))
-            raise ConfigError(
+            raise ModelLost(
                 f"{self._config.place}: {damaged}neither the store nor a running machine has "
                 f"{what}. Start a machine that has trained in this run and still has its disk. If "
                 "there is none, start a new run in another folder, from a script's checkpoint"
@@ -471,3 +481,7 @@ class Downloader:
 
 def _cost(way: _Way) -> int:
     return way.cost
+
+
+def _total_of(manifest: RoundManifest | None) -> int:
+    return (manifest.total or 0) if manifest else 0

@@ -73,7 +73,7 @@ class ModelProvider:
         if self.uploader.is_busy:
             return None
         copy = None
-        if not numbers((yield Names("state"))):
+        if not (yield from _has_checkpoint(last)):
             copy = yield from self._store_checkpoint(worker, last)
         yield from self._store_frozen_if_missing(worker)
         return copy
@@ -156,6 +156,7 @@ class ModelProvider:
         index = self._disk.checkpoint()
         leads_here = (
             index is not None
+            and index.round >= ((last.base or 0) if last else 0)
             and index.round <= worker.round <= self._disk.first_missing_round(index.round)
         )
         if not leads_here:
@@ -205,7 +206,7 @@ class ModelProvider:
             stores: whether this machine is the one to store a model that the store lacks.
         """
         self.uploader.drop_base()
-        lacks_model = not numbers((yield Names("state")))
+        lacks_model = not (yield from _has_checkpoint(last))
         is_needed = lacks_model or (yield from self._lacks_frozen(worker))
         if not self._is_local:
             self.uploader.only_quick()
@@ -216,7 +217,7 @@ class ModelProvider:
         self.uploader.finish(is_needed)
         if self._disk is None:
             return
-        if numbers((yield Names("state"))):
+        if (yield from _has_checkpoint(last)):
             self._disk.turn_off()
             self._system.wait(self._cache_is_idle)
             self._disk.clear()
@@ -232,3 +233,9 @@ class ModelProvider:
         if self._disk is not None:
             self._disk.turn_off()
         self._system.wait(self._cache_is_idle, timeout=0.5)
+
+
+def _has_checkpoint(last: RoundManifest | None) -> StoreCoroutine[bool]:
+    """Returns whether the store has a model from which the rounds up to this one follow."""
+    base = (last.base or 0) if last else 0
+    return any(round >= base for round in numbers((yield Names("state"))))

@@ -227,6 +227,10 @@ class Uploader:
             self._system.wait(self._is_idle, 2 * QUICK_SECONDS if self._only_quick else math.inf)
         self.stop()
 
+    def wait(self, timeout: float) -> None:
+        """Returns when all uploads have ended, or after so many seconds."""
+        self._system.wait(self._is_idle, timeout)
+
     def stop(self) -> None:
         """Gives up all uploads. A call that is under way is left behind in its thread."""
         self._is_stopped = True

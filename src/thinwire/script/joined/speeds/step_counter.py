@@ -24,7 +24,6 @@ from thinwire.script.joined.speeds.batch_size import (
     note_on_fixed_steps,
     warning_for,
 )
-from thinwire.script.joined.speeds.first import store_plans
 from thinwire.script.joined.speeds.review import Rebalancer
 from thinwire.script.joined.speeds.stragglers import Stragglers
 from thinwire.script.joined.split.steps import SplitSteps
@@ -75,9 +74,7 @@ class StepCounter:
         self._is_shortened = False
         self._split: SplitSteps | None = None
         if data.wants_split:
-            self._split = SplitSteps(
-                data, rounds, lambda plans: open_driver().drive(store_plans(plans, data.work()))
-            )
+            self._split = SplitSteps(data, rounds, protocol)
         protocol.on_metadata.append(self._on_metadata)
         data.on_epoch_end.append(self._epoch_ends)
         rounds.on_detach.callback(data.on_epoch_end.remove, self._epoch_ends)
@@ -98,6 +95,11 @@ class StepCounter:
             # The speed does not tell: the last step may be fixed, or depend on a loader's length.
             return Fraction(self._last_of_fastest, self.last_step) or None
         return 1 / self.speed if data.counts_epochs and data.shards_all_loaders else Fraction(1)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether other machines train on the samples of the present step."""
+        return self._split is not None and self._split.is_idle
 
     def lead(self, skipper: StepSkipper, last_step: float) -> None:
         """Tells a trainer's skipper where the run is by its count, which ends at `last_step`."""
@@ -289,12 +291,11 @@ class StepCounter:
         H = H_at(rounds.H, rounds.worker.round - 1)
         if self._split is not None:
             self._split.compare_times(metadata)
-        if self._split is not None and self._data.splits_steps:
-            plans = self._split.plans_after(metadata)
-        else:
-            plans = self._rebalancer.after_round(metadata, H, self._why_fixed)
-            self._stragglers.after_round(metadata, plans[-1].steps)
-            self._protocol.stragglers = set(self._stragglers.machines)
+        if self._data.splits_steps:
+            return
+        plans = self._rebalancer.after_round(metadata, H, self._why_fixed)
+        self._stragglers.after_round(metadata, plans[-1].steps)
+        self._protocol.membership.stragglers = set(self._stragglers.machines)
         if len(plans) > 1:
             state.plans = list(plans)
         if last := max((each.last for each in metadata.values()), default=0):
@@ -309,9 +310,8 @@ class StepCounter:
         self._last_of_fastest = state.last_step
         self._run_step = state.most_advanced.step if state.most_advanced else 0
         # At once, since machines may come to the plan's first batch in different rounds.
-        self._protocol.left_out = {m for m, own in enumerate(data.plans[-1].steps) if not own}
-        if data.splits_steps:
-            self._protocol.stragglers = {m for m, own in enumerate(data.fractions) if not own}
+        steps = data.plans[-1].steps
+        self._protocol.membership.left_out = {m for m, own in enumerate(steps) if not own}
         if self._split is not None:
             self._split.round_is_applied()
 

@@ -9,13 +9,14 @@ data/ finds the loader that trains, and gives all machines the same batches in t
     cuts.py       chooses what is split, or says why nothing can be
     choice.py     decides whether the machines of a new run split, and logs that
     coupling.py   finds models and losses that need the samples of a batch together
+    plans.py      which share each machine has, from which step on
     splitter.py   this machine's part of each step, under the run's plans
     batches.py    cuts the batches of one pass; script/libraries/windows/ splits trainers' windows
     shares.py     computes the shares for the machines' speeds
     timer.py      times this machine's steps, and derives the time of a whole step
     speed_up.py   compares the run with its fastest machine alone
-    balancer.py   stores the plan that a round calls for
+    balancer.py   changes the shares when machines come, leave or change their speed
     steps.py      connects all this to one optimizer's rounds
 
-Every process of a command imports the first five, so they must import nothing heavy.
+Every process of a command imports the first six, so they must import nothing heavy.
 """

@@ -1,65 +1,68 @@
-"""Changes the shares of a run with split steps, by the times in its rounds."""
+"""Changes the shares when a round shows that machines have come, have left, or are too slow.
+
+The writer of the round's manifest calls these pure functions, and all others read the result there.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.runtime.forecaster import MIN_SECONDS
-from thinwire.script.joined.data.shards import StepRatioPlan
 from thinwire.script.joined.split.cuts import Cut
-from thinwire.script.joined.split.shares import StepTime, Verdict, shares_for_timing, verdict_of
+from thinwire.script.joined.split.plans import KEPT_PLANS, SharePlan
+from thinwire.script.joined.split.shares import (
+    StepTime,
+    Verdict,
+    shares_for_timing,
+    shares_of_members,
+    verdict_of,
+)
 
 TIMED_STEPS = 6
 """For so many steps the fastest machine takes nearly whole batches, while the others wait."""
 MIN_SECONDS_FOR_TIMING = 10.0
 """A shorter run is not worth them."""
-Plans = Sequence[StepRatioPlan]
 
 
-class Balancer:
-    """Acts on the verdicts of rounds, on a machine's first rank.
+def judged(metadata: Mapping[int, RoundMetadata], plan: SharePlan, cut: Cut, H: int) -> Verdict:
+    """Returns what a round of H steps shows about the newest plan."""
+    current = {machine: each for machine, each in metadata.items() if each.plan == plan.number}
+    if not current or cut.unit == "nothing":
+        return Verdict()
+    verdict = verdict_of(current, plan.shares, cut, H, 1 + plan.number)
+    if any(each.speed or not each.unread for each in current.values()):
+        return Verdict(is_balanced=verdict != Verdict())
+    return verdict
 
-    Args:
-        store: stores the last of some plans unless another machine was first; returns the run's.
 
-    Attributes:
-        verdict: that of the last round.
+def next_plans(
+    metadata: Mapping[int, RoundMetadata], plans: Sequence[SharePlan], cut: Cut, H: int
+) -> list[SharePlan]:
+    """Returns the run's latest plans after a round of H steps.
+
+    Each machine's `unread` has the slot from which a new plan can hold, and the slot that lies
+    `TIMED_STEPS` further.
     """
-
-    def __init__(self, store: Callable[[Plans], Plans]) -> None:
-        self._store = store
-        self.verdict = Verdict()
-
-    def after_round(
-        self, metadata: Mapping[int, RoundMetadata], plans: Plans, cut: Cut, H: int
-    ) -> Plans:
-        """Returns the run's plans after a round of H steps.
-
-        Each machine's `unread` has the slot from which a new plan can hold, and the slot that lies
-        `TIMED_STEPS` further.
-        """
-        self.verdict = Verdict()
-        newest = plans[-1]
-        if any(each.plan != len(plans) - 1 for each in metadata.values()):
-            return self._store(plans)  # This also reads those that are missing here.
-        if not metadata or cut.unit == "nothing":
-            return plans
-        self.verdict = verdict_of(metadata, newest.shares, cut, H, len(plans))
-        if plans[0].how == "typed" or not all(each.unread for each in metadata.values()):
-            self.verdict = Verdict(is_balanced=self.verdict != Verdict())
-        unread = max(each.unread for each in metadata.values())
-        if not unread:
-            return plans
-        epoch, at, later_epoch, later_at = unread
-        if shares := self.verdict.shares:
-            return self._store([*plans, StepRatioPlan(newest.steps, "measured", epoch, at, shares)])
-        seconds = min(StepTime(*each.split).run_seconds for each in metadata.values())
-        if not self.verdict.is_balanced or seconds < MIN_SECONDS_FOR_TIMING:
-            return plans
-        if shares := shares_for_timing(newest.shares, cut, may_repeat=seconds >= MIN_SECONDS):
-            timing = StepRatioPlan(newest.steps, "timing", epoch, at, shares)
-            plans = self._store([*plans, timing])
-        if plans[-1].how == "timing":
-            plans = self._store([*plans, newest._replace(epoch=later_epoch, at=later_at)])
-        return plans
+    newest = plans[-1]
+    unread = max(each.unread for each in metadata.values())
+    if not unread or cut.unit == "nothing":
+        return list(plans)
+    epoch, at, later_epoch, later_at = unread
+    following = newest._replace(epoch=epoch, at=at, number=newest.number + 1)
+    is_typed = any(each.speed for each in metadata.values())
+    has_same_machines = {*newest.takers} <= metadata.keys() <= {*newest.members}
+    verdict = judged(metadata, newest, cut, H)
+    seconds = min(StepTime(*each.split).run_seconds for each in metadata.values())
+    added = []
+    if not has_same_machines or (is_typed and newest.how != "typed"):
+        shares = shares_of_members(metadata, newest, cut)
+        how = "typed" if is_typed else ""
+        added = [following._replace(shares=shares, members=tuple(metadata), how=how)]
+    elif verdict.shares:
+        added = [following._replace(shares=verdict.shares, how="measured")]
+    elif verdict.is_balanced and seconds >= MIN_SECONDS_FOR_TIMING:
+        shares = shares_for_timing(newest.shares, cut, may_repeat=seconds >= MIN_SECONDS)
+        after = newest._replace(epoch=later_epoch, at=later_at, number=newest.number + 2)
+        added = [following._replace(shares=shares, how="timing"), after] if shares else []
+    return [*plans, *added][-KEPT_PLANS:]

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from thinwire.base.log import LOG, detail
+from thinwire.base.command import command_options
+from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
+from thinwire.errors import ConfigError
 from thinwire.script.joined.data.roles import is_first_rank
-from thinwire.script.joined.data.shards import StepRatioPlan
 from thinwire.script.joined.split.cuts import NO_LOADER, Cut
+from thinwire.script.joined.split.plans import SharePlan
 
 TOO_SLOW = "by --speed the fastest machine is done with a whole step before another with its part"
 
@@ -44,23 +46,41 @@ def log_fallback(why: str, machines: int) -> None:
         )  # fmt: skip
 
 
-def log_shares(plans: Sequence[StepRatioPlan]) -> None:
-    """Logs what the last of a run's plans changes."""
-    *earlier, plan = plans
-    ratio = ":".join(map(str, plan.shares))
-    if plan.how == "timing":
-        detail("to time a whole step, the machines split a few steps in the ratio %s", ratio)
+def needs_numbers(why: str) -> ConfigError:
+    """Returns the error for an elastic run whose steps cannot be split."""
+    return ConfigError(
+        f"this script's steps cannot be split, since {why}. So the machines must shard its data, "
+        "and need their numbers from the start. For two machines, put these before the command:\n"
+        + "\n".join(f"  {each}" for each in command_options()["join"].get("numbered", ()))
+    )
+
+
+def log_shares(before: SharePlan, plan: SharePlan, cut: Cut, machine: int) -> None:
+    """Logs what a plan changes, on the machine with this number."""
+    takers = plan.takers
+    ratio = ":".join(str(plan.shares[each]) for each in plan.members)
+    joined = sorted({*plan.members} - {*before.members})
+    left = sorted({*before.takers} - {*plan.members})
+    if plan.how == "alone" or machine not in plan.members:
         return
-    lasting = [each.shares for each in earlier if each.how != "timing"]
-    before = lasting[-1] if lasting else (1,) * len(plan.shares)
-    if plan.shares != before:
-        how = "given" if plan.how == "typed" else plan.how
+    if joined or left:
+        events = [f"machine {each} has joined" for each in joined]
+        events += [f"machine {each} has left" for each in left]
+        result = (
+            f"machines {', '.join(map(str, plan.members))} split each step in the ratio {ratio}"
+        )
+        if len(takers) == 1:
+            result = f"machine {takers[0]} takes whole steps"
+        LOG.info("%s, so %s", " and ".join(events), result)
+    elif plan.shares != before.shares:
+        how = "given" if plan.how == "typed" else "measured"
         LOG.info("by their %s speeds, the machines split each step in the ratio %s", how, ratio)
-    for machine, share in enumerate(plan.shares):
-        if before[machine] and not share:
-            log_warning(
-                "slow-machine",
-                "machine %d is slow: even with the smallest part of a step it would hold up the "
-                "others. They take all samples, and rounds do not wait for it. You may stop it",
-                machine,
-            )  # fmt: skip
+    for each in sorted({*joined, *before.takers} & {*plan.members} - {*takers}):
+        why = "is slow: even with the smallest part of a step it would hold up the others"
+        if len(takers) == cut.capacity:
+            why = f"is one too many: {len(takers)} machines already share {cut.in_words}"
+        log_warning(
+            "slow-machine",
+            "machine %d %s. They take all samples, and rounds do not wait for it. You may stop it",
+            each, why,
+        )  # fmt: skip

@@ -57,6 +57,11 @@ class Cut(NamedTuple):
         return f"{self.unit}:{self.items}:{self.least}:{self.multiple}"
 
     @property
+    def capacity(self) -> int:
+        """The most machines that can share a step."""
+        return self.items // self.least
+
+    @property
     def in_words(self) -> str:
         """What is divided, for the log."""
         if self.unit == "window":
@@ -73,7 +78,7 @@ class Cut(NamedTuple):
         size = 1 if items % self.multiple else self.multiple
         bundles = items // size
         # A sampler may sort a batch by length or by class, so no machine keeps one end of it.
-        shift = step * bundles // len(shares)
+        shift = step * bundles // sum(1 for share in shares if share)
         own = dealt(bundles, shares, machine, step, self.least // size, shift)
         return [bundle * size + index for bundle in sorted(own) for index in range(size)]
 

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from statistics import fmean
 from typing import NamedTuple
 
 from thinwire.bucket.metadata import RoundMetadata
-from thinwire.script.joined.speeds.ratio import TOLERANCE, speeds_of
+from thinwire.script.joined.speeds.ratio import EQUAL_IF_ESTIMATED, TOLERANCE, speeds_of
 from thinwire.script.joined.speeds.streak import MIN_ROUNDS, MIN_SPEEDUP, ImbalanceStreak, streak_in
 from thinwire.script.joined.split.cuts import Cut
+from thinwire.script.joined.split.plans import SharePlan
 
 CYCLES = (1, 2, 4, 8)
 """Shares are whole items in so many steps. With 1, a machine's batches keep their shape."""
@@ -48,8 +50,10 @@ def shares_for(speeds: Sequence[float], cut: Cut) -> tuple[int, ...]:
         >>> shares_for([1, 1 / 3], Cut("window", 8)), shares_for([1, 1 / 3], Cut("window", 2))
         ((3, 1), (1, 0))
     """
-    if len(set(speeds)) == 1:
-        return (1,) * len(speeds)
+    fastest = sorted(range(len(speeds)), key=lambda machine: -speeds[machine])[: cut.capacity]
+    speeds = [speed if machine in fastest else 0 for machine, speed in enumerate(speeds)]
+    if len(set(speeds) - {0}) == 1:
+        return tuple(int(speed > 0) for speed in speeds)
     bundles = cut.items // cut.multiple
     least = cut.least // cut.multiple
     # In this order, more machines come before fewer, and steady shapes before rotating ones.
@@ -104,20 +108,17 @@ def verdict_of(
         >>> verdict_of(metadata, (1, 1), Cut("window", 8), H=8).shares
         (3, 1)
     """
-    front = max(each.step for each in metadata.values())
     whole_steps = []
     for machine, share in enumerate(shares):
         own = metadata.get(machine, RoundMetadata())
         time = StepTime(*own.split)
         if share and not time.seconds:
             return Verdict()  # It is absent, or has not measured its steps yet.
-        # A machine that has fallen behind would get samples of steps that it does not reach.
-        may_take = time.seconds and (share or front - own.step <= 2 * H)
-        whole_steps.append(time.seconds / time.fraction if may_take else math.inf)
+        whole_steps.append(time.seconds / time.fraction if time.seconds else math.inf)
     speeds = speeds_of(whole_steps)
     best = shares_for(speeds, cut)
     speedup = step_time(shares, speeds) / step_time(best, speeds)
-    if speedup < (MIN_SPEEDUP if len(set(shares)) == 1 else MIN_REFINEMENT):
+    if speedup < (MIN_SPEEDUP if len(set(shares) - {0}) == 1 else MIN_REFINEMENT):
         return Verdict(is_balanced=True)
     seconds = H * min(whole_steps) * step_time(shares, speeds)
     streak = streak_in(metadata).after(seconds, speedup)
@@ -126,6 +127,26 @@ def verdict_of(
             streak, best if streak.rounds >= MIN_ROUNDS * plans else (), is_balanced=True
         )
     return Verdict(streak, best if streak.is_enough_for(speedup) else ())
+
+
+def shares_of_members(
+    metadata: Mapping[int, RoundMetadata], plan: SharePlan, cut: Cut
+) -> tuple[int, ...]:
+    """Returns shares for the machines of a round, of which some may be new to the plan."""
+    machines = range(len(plan.shares))
+    if any(each.speed for each in metadata.values()):
+        return shares_for([metadata[m].speed or 1.0 if m in metadata else 0 for m in machines], cut)
+    times = {machine: StepTime(*each.split) for machine, each in metadata.items()}
+    known = {
+        m: time.whole
+        for m, time in times.items()
+        if time.whole and (time.is_measured or m in plan.members)
+    }
+    usual = fmean(known.values()) if known else max(1.0, *(t.seconds for t in times.values()))
+    # A newcomer has had the smallest part of a batch, which says little of a larger one.
+    whole = {m: known.get(m, max(usual, time.seconds)) for m, time in times.items()}
+    seconds = [whole.get(machine, math.inf) for machine in machines]
+    return shares_for(speeds_of(seconds, EQUAL_IF_ESTIMATED), cut)
 
 
 def shares_for_timing(shares: Sequence[int], cut: Cut, may_repeat: bool) -> tuple[int, ...]:

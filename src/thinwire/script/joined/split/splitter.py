@@ -15,7 +15,7 @@ from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning
 from thinwire.script.joined.data.activity import Activity
 from thinwire.script.joined.data.roles import LoaderRole, is_first_rank, local_ranks
-from thinwire.script.joined.data.shards import StepRatioPlan
+from thinwire.script.joined.split.choice import log_shares, needs_numbers
 from thinwire.script.joined.split.coupling import (
     Modules,
     compares_samples,
@@ -23,6 +23,7 @@ from thinwire.script.joined.split.coupling import (
     is_summed,
 )
 from thinwire.script.joined.split.cuts import Cut, Recipe, choose_cut
+from thinwire.script.joined.split.plans import SharePlan
 
 KEPT_PARTS = 256
 """No step is expected to have more batches."""
@@ -59,12 +60,12 @@ class Part(NamedTuple):
     Args:
         fraction: of its items.
         weight: the micro-batches, samples or tokens over which the loss is a mean.
-        plan: the number of the plan that has dealt it.
+        plan: the one that has dealt it; None if none has.
     """
 
     fraction: float = 1.0
     weight: int | Tensor = 1
-    plan: int = 0
+    plan: SharePlan | None = None
 
 
 class Loop(NamedTuple):
@@ -80,11 +81,15 @@ class StepSplitter:
 
     Args:
         machine: this machine's number.
-        machines: how many the run has.
-        plans: the run's plans, to which others append.
+        machines: among how many a step must be divisible.
         activity: tells when the script may have made another model.
+        is_elastic: whether the run has no way to fall back to shards.
 
     Attributes:
+        plans: the run's latest; empty unless its steps are split.
+        leader: what follows the optimizer whose rounds choose these plans.
+        is_behind: whether the script is at an earlier step than the run, and cannot skip.
+        plain_steps: those of the present training before it had rounds.
         trainer: the loop of the trainer that has declared the training loader.
         accelerated: returns the script's own loop, as Accelerate sees it.
         cut: how the present training is split.
@@ -97,11 +102,15 @@ class StepSplitter:
     """
 
     def __init__(
-        self, machine: int, machines: int, plans: Sequence[StepRatioPlan], activity: Activity
+        self, machine: int, machines: int, activity: Activity, is_elastic: bool = False
     ) -> None:
         self._machine = machine
-        self._machines = machines
-        self._plans = plans
+        self.machines = machines
+        self._is_elastic = is_elastic
+        self.plans: list[SharePlan] = []
+        self.leader: Any = None
+        self.is_behind = False
+        self.plain_steps = 0
         self._activity = activity
         self.trainer = Loop()
         self.accelerated: Callable[[], Loop] = Loop
@@ -112,7 +121,6 @@ class StepSplitter:
         self.has_summed_loss = False
         self.on_micro_batch: list[Callable[[], None]] = []
         self._modules: Modules | None = None
-        self._first_plan = 0
         self._furthest: Slot | None = None
         self._has_seen_loss = False
         self._keeps_batches = False
@@ -129,14 +137,14 @@ class StepSplitter:
             is_final: False if the script may still give this loader to Accelerate.
         """
         if role is None:
-            return choose_cut(Recipe(batch=0), self._machines)
+            return choose_cut(Recipe(batch=0), self.machines)
         loop = Loop()
         if role.declared:
             loop = self.trainer
         elif role.prefetches_last_batch or not is_final:
             loop = self.accelerated()
         multiple = local_ranks() if role.read_mode == "split" else 1
-        if "timm.data.mixup" in sys.modules and role.batch_size >= 2 * multiple * self._machines:
+        if "timm.data.mixup" in sys.modules and role.batch_size >= 2 * multiple * self.machines:
             multiple *= 2  # It refuses a batch of an odd size.
         recipe = Recipe(
             batch=role.batch_size,
@@ -145,7 +153,7 @@ class StepSplitter:
             multiple=multiple,
             prefers_batch=loop.prefers_batch,
         )
-        cut = choose_cut(recipe, self._machines)
+        cut = choose_cut(recipe, self.machines)
         if cut.unit != "batch":
             return cut
         # The search takes long, so it is repeated only where the model may be another one.
@@ -155,11 +163,12 @@ class StepSplitter:
             coupled_by=loop.coupled_by or self._modules.coupled_by,
             has_batch_norm=self._modules.has_batch_norm,
         )
-        return choose_cut(recipe, self._machines)
+        return choose_cut(recipe, self.machines)
 
     def announce(self, cut: Cut) -> None:
         """Logs, once, how a loader is split that has been seen to train."""
         if cut.unit == "nothing":
+            self.require_shards(cut.why)
             self.warn_of_whole_steps(cut.why)
         elif cut not in self._logged and self.applies(cut) and is_first_rank():
             self._logged.add(cut)
@@ -168,6 +177,11 @@ class StepSplitter:
                 cut.in_words,
                 "which a trainer accumulates" if cut.unit == "window" else "before it is collated",
             )  # fmt: skip
+
+    def require_shards(self, why: str) -> None:
+        """Raises a ConfigError in an elastic run, given why a step cannot be split."""
+        if self._is_elastic:
+            raise needs_numbers(why)
 
     def applies(self, cut: Cut) -> bool:
         """Returns False if the script has turned out to need what this cut would divide."""
@@ -192,27 +206,40 @@ class StepSplitter:
         given = losses if isinstance(losses, list | tuple) else (losses,)
         tensors = [each for each in given if isinstance(each, Tensor)]
         if any(map(compares_samples, tensors)):
-            self.keep_batches("the loss compares the samples of a batch with each other")
+            why = "the loss compares the samples of a batch with each other"
+            self.require_shards(why)
+            self.keep_batches(why)
         else:
             self.has_summed_loss = any(map(is_summed, tensors))
 
     # Dealing.
 
-    def deal(self, cut: Cut, slot: Slot) -> tuple[Callable[[int], list[int]], int]:
-        """Returns a function from a slot's size to this machine's indices, and its plan's number.
+    def deal(self, cut: Cut, slot: Slot) -> tuple[Callable[[int], list[int]], SharePlan]:
+        """Returns a function from a slot's size to this machine's indices, and the slot's plan.
 
         The function can be pickled, since only a worker knows the size of a stream's batch.
         """
         self.cut = cut
         self._furthest = max(self._furthest or slot, slot)
-        number = len(self._plans) - 1
-        while number > self._first_plan:
-            plan = self._plans[number]
-            if (plan.epoch, plan.at) <= (slot.epoch, slot.at):
-                break
-            number -= 1
+        begun = [each for each in self.plans if (each.epoch, each.at) <= (slot.epoch, slot.at)]
+        plan = self.plans[-1] if self.is_behind else (begun or self.plans[:1])[-1]
         step = slot.epoch * (slot.length or 1) + slot.at
-        return partial(cut.taken, self._plans[number].shares, self._machine, step), number
+        return partial(cut.taken, plan.shares, self._machine, step), plan
+
+    def follow(self, plans: Sequence[SharePlan]) -> None:
+        """Takes the run's latest plans, and logs what they change."""
+        if self.plans and self.plans[-1] != plans[-1] and is_first_rank():
+            log_shares(self.plans[-1], plans[-1], self.cut, self._machine)
+        self.plans = list(plans)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether other machines train on the samples that the script has received last."""
+        plan = self.parts[-1].plan
+        # It was dealt before this machine knew the run's plans.
+        if plan is None or plan not in self.plans:
+            plan = self.plans[-1]
+        return not plan.shares[self._machine]
 
     def record(self, part: Part) -> None:
         """Records a part that the script is about to train on."""
@@ -233,10 +260,12 @@ class StepSplitter:
 
     def training_begins(self) -> None:
         """Applies the newest plan at once, since a new training may count its slots anew."""
-        self._first_plan = len(self._plans) - 1
+        self.plans = [plan._replace(epoch=0, at=0) for plan in self.plans[-1:]]
+        self.is_behind = False
+        self.plain_steps = 0
         self._furthest = None
         self._has_seen_loss = False
         self._keeps_batches = False
         self._modules = None
-        self.parts.append(Part(plan=self._first_plan))
+        self.parts.append(Part())
         self.began_at = 0.0

@@ -3,27 +3,32 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import replace
 from itertools import islice
 
 from torch import Tensor
 from torch.optim import SGD
 
+from thinwire.base.command import command_options
 from thinwire.base.schedules import H_at
 from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.internals.torch import has_compiled
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.split.balancer import TIMED_STEPS, Balancer, Plans
-from thinwire.script.joined.split.shares import StepTime
+from thinwire.script.joined.protocol import JoinProtocol
+from thinwire.script.joined.split.balancer import TIMED_STEPS, judged, next_plans
+from thinwire.script.joined.split.plans import SharePlan
+from thinwire.script.joined.split.shares import StepTime, Verdict
 from thinwire.script.joined.split.speed_up import SpeedUp
 from thinwire.script.joined.split.timer import KEPT_STEPS, MIN_STEPS, Step, StepTimer, StepTimes
 from thinwire.script.rounds import ScriptRounds
 
 MAX_WHOLE_STEPS = 64
 """After so many in a row, the script is taken to get its batches past the splitter."""
+MAX_PARTS_WITHOUT_LEADER = 64
+"""If the optimizer that chooses the shares has not stepped for so many parts, another one does."""
 MAX_TIME_OF_PART = 0.9
 """If a machine's part takes more of a whole step's time, splitting saves none."""
 SUMMED_LOSS = (
@@ -43,20 +48,20 @@ class SplitSteps:
     Args:
         data: this process's data.
         rounds: the optimizer's.
-        store: as `Balancer` takes it.
+        protocol: runs them.
 
     Attributes:
         steps_alone: how many steps this machine alone would take for each step of the run.
     """
 
-    def __init__(
-        self, data: MachineData, rounds: ScriptRounds, store: Callable[[Plans], Plans]
-    ) -> None:
+    def __init__(self, data: MachineData, rounds: ScriptRounds, protocol: JoinProtocol) -> None:
         self._data = data
         self._splitter = splitter = data.splitter
         self._rounds = rounds
         self.steps_alone = 1.0
-        self._balancer = Balancer(store)
+        self._protocol = protocol
+        self._verdict = Verdict()
+        self._speed = command_options()["join"].get("speed") or 0.0
         self._times = StepTimes()
         self._timer = StepTimer(rounds.worker.named[0][1].device, self._times.add)
         self._speed_up = SpeedUp()
@@ -64,23 +69,39 @@ class SplitSteps:
         self._baseline.whole_seconds = 0.0
         self._began_at = splitter.began_at or REAL.monotonic()
         self._ended_at = self._began_at
-        self._first_plan = len(data.plans) - 1
+        self._was_timed = False
         self._counts = data.activity.counts._replace(backward=0)
         self._seen_parts = 0
         self._parts_per_step = 1
         self._weight: int | Tensor = 0
-        self._steps = 0
+        self._idle_steps = 0
+        self._trained = 0
+        self._steps = splitter.plain_steps
         self._whole_steps = 0
         self._is_timing_due = False
         self._has_judged_gain = False
         rounds.after_step.append(self._step_begins)
         splitter.on_micro_batch.append(self._timer.mark_micro_batch)
         rounds.on_detach.callback(splitter.on_micro_batch.remove, self._timer.mark_micro_batch)
+        rounds.on_detach.callback(self._resign)
+        splitter.leader = splitter.leader or self
+        if protocol.state.shares:
+            protocol.plan_shares = self._plans_after
 
     @property
-    def _is_oldest(self) -> bool:
+    def _leads(self) -> bool:
         """Whether this optimizer's rounds choose the shares, which all optimizers follow."""
-        return self._splitter.on_micro_batch[:1] == [self._timer.mark_micro_batch]
+        return self._splitter.leader is self
+
+    def _resign(self) -> None:
+        if self._leads:
+            self._splitter.leader = None
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the samples of the present step are in another update."""
+        is_repeat = self._protocol.state.repeats_round and not self._rounds.runner.on_way
+        return self._data.splits_steps and (self._splitter.is_idle or is_repeat)
 
     # Steps.
 
@@ -99,40 +120,46 @@ class SplitSteps:
         )
         if data.splits_steps:
             fraction, plan = self._take_parts(counts.backward - self._counts.backward)
-            is_for_timing = data.plans[plan].how == "timing"
-            step = step._replace(fraction=fraction, plan=plan, is_for_timing=is_for_timing)
-            self._check(step)
+            is_for_timing = plan.how == "timing"
+            step = step._replace(fraction=fraction, plan=plan.number, is_for_timing=is_for_timing)
+            self._check(step, plan)
         self._counts = counts
         self._steps += 1
         self._timer.step_ends(step)
 
-    def _take_parts(self, backward_passes: int) -> tuple[float, int]:
+    def _take_parts(self, backward_passes: int) -> tuple[float, SharePlan]:
         """Returns the fraction of the last step that this machine has had, and its plan."""
         splitter = self._splitter
         # A script that resumes has skipped some parts, and one that keeps its batches has no new.
         self._parts_per_step = max(1, min(splitter.count - self._seen_parts, backward_passes))
         self._seen_parts = splitter.count
         parts = list(islice(reversed(splitter.parts), self._parts_per_step))
-        fraction = 0.0
-        for part in parts:
-            self._weight = self._weight + part.weight
-            fraction += part.fraction / len(parts)
-        return fraction, parts[0].plan
+        leader = splitter.leader
+        if leader is None or splitter.count - leader._seen_parts > MAX_PARTS_WITHOUT_LEADER:
+            splitter.leader = self
+        if self.is_idle:
+            self._idle_steps += 1
+            self._data.samples_trained = self._trained
+        else:
+            self._weight = sum((part.weight for part in parts), self._weight)
+        self._trained = self._data.samples_trained
+        fraction = sum(part.fraction for part in parts) / len(parts)
+        return fraction, parts[0].plan or splitter.plans[-1]
 
-    def _check(self, step: Step) -> None:
+    def _check(self, step: Step, plan: SharePlan) -> None:
         splitter = self._splitter
-        shares = self._data.plans[step.plan].shares
-        is_whole = step.fraction > 0.999 and max(shares) < sum(shares)
+        takers = len(plan.takers)
+        is_whole = step.fraction > 0.999 and takers > 1
         # Lightning's tuner runs its trials without callbacks, so their windows stay whole.
         is_trial = self._data.roles.newest_declared is not None and not self._data.has_trainer
         self._whole_steps = self._whole_steps + 1 if is_whole and not is_trial else 0
         if self._whole_steps == MAX_WHOLE_STEPS:
             splitter.warn_of_whole_steps(f"the last {MAX_WHOLE_STEPS} steps could not be split")
         # Adaptive optimizers do not depend on the scale of the loss.
-        if splitter.has_summed_loss and isinstance(self._rounds.inner, SGD):
+        if splitter.has_summed_loss and takers > 1 and isinstance(self._rounds.inner, SGD):
             splitter.has_summed_loss = False
             if self._rounds.worker.site.rank == 0:
-                log_warning("summed-loss", SUMMED_LOSS, len(shares), len(shares))
+                log_warning("summed-loss", SUMMED_LOSS, takers, takers)
 
     # Rounds.
 
@@ -141,26 +168,34 @@ class SplitSteps:
         metadata = replace(metadata, split=[float(f"{each:.3g}") for each in self._step_time()])
         if not self._data.splits_steps:
             return metadata
-        # Without a weight, all updates of the round would count equally.
-        weight = max(1, int(self._weight))
-        self._weight = 0
-        streak = self._balancer.verdict.streak
-        strain = [*streak] if streak.rounds else []
-        return replace(metadata, samples=weight, strain=strain, unread=self._unread())
+        weight = int(self._weight)
+        lacks_share = self._data.machine not in self._splitter.plans[-1].takers
+        is_idle = not weight and (self._idle_steps > 0 or lacks_share)
+        self._weight = self._idle_steps = self._trained = 0
+        streak = self._verdict.streak
+        return replace(
+            metadata,
+            samples=max(1, weight),  # Without any, all updates of the round would count equally.
+            idle=is_idle,
+            speed=self._speed,
+            plan=self._splitter.plans[-1].number,
+            strain=[*streak] if streak.rounds else [],
+            unread=self._unread(),
+        )
 
     def _step_time(self) -> StepTime:
-        plans = self._data.plans
+        plans = self._splitter.plans
         steps = self._times.steps
-        is_outdated = self._data.splits_steps and steps and steps[-1].plan != len(plans) - 1
+        is_outdated = self._data.splits_steps and steps and steps[-1].plan != plans[-1].number
         if len(steps) < MIN_STEPS or is_outdated:
             return StepTime()
         seconds, fraction = self._times.quick()
         whole, is_measured = self._times.whole()
-        if is_measured and len(steps) == KEPT_STEPS:
+        if is_measured and len(steps) == KEPT_STEPS and fraction < 1 and not self.is_idle:
             self._judge_gain(fraction, seconds / whole)
-        was_timed = any(plan.how == "timing" for plan in plans[self._first_plan :])
+        self._was_timed |= any(plan.how == "timing" for plan in plans)
         # A batch of another size would be compiled anew.
-        self._is_timing_due = not (is_measured or was_timed or has_compiled())
+        self._is_timing_due = not (is_measured or self._was_timed or has_compiled())
         run_steps = max(self._steps, self._rounds.runner.pacer.last_step)
         run_seconds = seconds * run_steps if self._is_timing_due else 0
         whole = self.steps_alone * self._baseline.of_script(whole)
@@ -173,8 +208,8 @@ class SplitSteps:
         self._has_judged_gain = True
 
     def _unread(self) -> list[int]:
-        """Returns the slots that `Balancer.after_round` needs; [] if no plan can be made."""
-        furthest = self._splitter.take_furthest() if self._is_oldest else None
+        """Returns the slots that `next_plans` needs; [] if no plan can be made."""
+        furthest = self._splitter.take_furthest() if self._leads else None
         if furthest is None:
             return []
         runner = self._rounds.runner
@@ -184,27 +219,47 @@ class SplitSteps:
         later = first.after(TIMED_STEPS * self._parts_per_step)
         return [first.epoch, first.at, later.epoch, later.at]
 
-    def plans_after(self, metadata: Mapping[int, RoundMetadata]) -> Plans:
-        """Returns the run's plans after a round of split steps."""
-        H = H_at(self._rounds.H, self._rounds.worker.round - 1)
-        return self._balancer.after_round(metadata, self._data.plans, self._splitter.cut, H)
+    def _plans_after(self, metadata: Mapping[int, RoundMetadata]) -> list[SharePlan]:
+        if not self._leads:
+            return self._splitter.plans
+        H = H_at(self._rounds.H, self._rounds.worker.round)
+        return next_plans(metadata, self._protocol.state.shares, self._splitter.cut, H)
 
     def compare_times(self, metadata: Mapping[int, RoundMetadata]) -> None:
         """Takes the machines' times in a round."""
+        if plans := self._protocol.state.shares:
+            H = H_at(self._rounds.H, self._rounds.worker.round - 1)
+            self._verdict = judged(metadata, plans[-1], self._splitter.cut, H)
         fractions = self._data.fractions
         covered = sum(fractions[machine] for machine in metadata)
         self._speed_up.after_round((StepTime(*each.split) for each in metadata.values()), covered)
 
     def round_is_applied(self) -> None:
+        """Takes the run's shares. All ranks of the machine do so at the same step."""
+        data = self._data
+        state = self._protocol.state
+        if state.shares:
+            shares = state.shares[-1].shares
+            self._rounds.runner.pacer.follow_ratio((1,) * len(shares), shares, data.machine)
+        if state.shares and self._leads:
+            self._splitter.follow(state.shares)
+            self._splitter.is_behind = (
+                not data.has_trainer and self._rounds.script_steps < state.step
+            )
+        self._tell_time_alone()
+
+    def _tell_time_alone(self) -> None:
         """Gives the forecast, and the run's last line, the time of one machine alone."""
         data = self._data
+        plans = self._splitter.plans
         times = self._times
         baseline = self._baseline
         speed_up = self._speed_up
         # After a change of the shares, most of the steps that a forecast uses must be new ones.
-        is_steady = len(times.steps) > KEPT_STEPS / 2 or len(data.plans) - 1 == self._first_plan
+        is_steady = len(times.steps) > KEPT_STEPS / 2 or not (plans and plans[-1].number)
         is_known = speed_up.is_measured or not self._is_timing_due
-        is_settled = self._balancer.verdict.is_balanced and is_steady and is_known
+        has_company = bool(plans) and len(plans[-1].members) > 1
+        is_settled = self._verdict.is_balanced and is_steady and is_known and has_company
         baseline.whole_seconds = speed_up.whole if is_settled or not data.splits_steps else 0.0
         baseline.paused = times.paused
         if data.activity.counts.eval_forwards == self._counts.eval_forwards:

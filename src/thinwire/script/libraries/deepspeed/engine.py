@@ -266,6 +266,7 @@ def _attach(engine: Any) -> EngineAdapter | None:
     optimizer = proxy_class(real, groups, deepspeed.device_of_masters(engine.optimizer))
     phase = Phase(world.number_of(optimizer))
     LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: engine.global_steps}
+    world.arrive(optimizer, phase.optimizer)
     return EngineAdapter(engine, view, world.start_phase([model], optimizer, phase))
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections import deque
 from collections.abc import Iterator
@@ -48,6 +49,7 @@ class TrainerWindows:
         self._window: Window | None = None
         self._is_own: deque[bool] = deque()
         self._is_new_epoch = True
+        self._has_dropped = False
         self._get_batches = trainer.get_batch_samples
         self._step = trainer.training_step
         self._backward = trainer.accelerator.backward
@@ -60,6 +62,7 @@ class TrainerWindows:
     def epoch_begins(self) -> None:
         """Notes that the next window is the first of an epoch."""
         self._is_new_epoch = True
+        self._has_dropped = False
 
     def _next_window(self, source: Iterator[Any], count: int, *args: Any, **kwargs: Any) -> Any:
         # An epoch without any batch would end the training.
@@ -74,6 +77,9 @@ class TrainerWindows:
             return batches, None
         trainer = self._trainer
         window = self._window = Window(self._data, self._cut, trainer.state.global_step, batches)
+        if self._has_dropped:
+            # The trainer has not counted those, and would not step after a short last window.
+            window.pad(count)
         window.own, tokens = self._get_batches(iter(window.own), len(window.own), *args, **kwargs)
         if tokens is None or getattr(trainer, "loss_is_scaled_for_ga", None) is False:
             window.begin(self._role)
@@ -88,8 +94,12 @@ class TrainerWindows:
     def _drop_skipped(self, source: Iterator[Any]) -> None:
         trained = self._data.samples_trained
         count = self._trainer.args.gradient_accumulation_steps
-        while self.skipped and list(islice(source, count)):
-            self.skipped -= 1
+        due = self.skipped * count
+        latest = self._data.last_passes[self._role]() if due else None
+        unloaded = 0 if latest is None else latest.skip(due)
+        dropped = unloaded + sum(1 for _ in islice(source, due - unloaded))
+        self._has_dropped |= dropped > 0
+        self.skipped -= math.ceil(dropped / count)  # An epoch's last step may be short.
         self._data.samples_trained = trained
 
     def _step_if_own(self, *args: Any, **kwargs: Any) -> Any:

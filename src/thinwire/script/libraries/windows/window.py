@@ -38,6 +38,11 @@ class Window:
         self.others = [batch for n, batch in enumerate(batches) if n not in taken]
         self.scale = len(batches) / len(self.own)
 
+    def pad(self, length: int) -> None:
+        """Adds micro-batches that are not run, up to this length."""
+        self.others += self.own[:1] * (length - len(self.own) - len(self.others))
+        self.scale = length / len(self.own)
+
     def in_order(self) -> list[tuple[Any, bool]]:
         """Returns all micro-batches as a trainer is to get them, each with whether it is run."""
         own = [(batch, True) for batch in self.own]
