@@ -32,6 +32,7 @@ from thinwire_cli.signals import Interrupted, interruptible
 from thinwire_cli.status import status, stop
 
 FAILED = 2
+HUB = "For a hub or a bucket of the Python API"
 RESEARCH = "For research: compare methods"
 DEVELOPERS = "For developers of thinwire"
 
@@ -70,18 +71,20 @@ def _whole_app() -> typer.Typer:
     from thinwire_cli.demos.hub import demo_hub
 
     app = _app_with_run()
-    app.command()(status)
-    app.command()(stop)
+    # The help keeps this order: what starts a run, what follows it, and what ends it.
     app.command()(demo.demo)
+    app.command()(key)
     app.command()(doctor.doctor)
     app.command()(plan.plan)
+    app.command()(status)
     app.command()(report.report)
+    app.command()(stop)
     app.command()(export)
-    app.command()(key)
-    app.command()(hub.hub)
-    app.command("hub-status")(hub.hub_status)
-    app.command("demo-hub")(demo_hub)
-    app.command("bucket-status")(bucket_status)
+
+    app.command(rich_help_panel=HUB)(hub.hub)
+    app.command("hub-status", rich_help_panel=HUB)(hub.hub_status)
+    app.command("demo-hub", rich_help_panel=HUB)(demo_hub)
+    app.command("bucket-status", rich_help_panel=HUB)(bucket_status)
 
     app.command(rich_help_panel=RESEARCH)(simulate.simulate)
     app.command(rich_help_panel=RESEARCH)(topology.topology)

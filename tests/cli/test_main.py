@@ -63,13 +63,16 @@ def test_help_of_every_command_has_lines_as_they_were_written():
         assert max(map(len, lines[1:]), default=0) <= 78, command.callback.__name__
 
 
-def test_help_lists_the_commands_for_research_and_for_developers_last(run):
-    users, research, developers = (
-        set(re.findall(r"^. ([a-z-]+)  ", part, re.MULTILINE))
-        for part in re.split("For research|For developers", run("--help")[1])
+def test_help_lists_a_newcomers_commands_first_and_the_others_apart(run):
+    users, hub, research, developers = (
+        re.findall(r"^. ([a-z-]+)  ", part, re.MULTILINE)
+        for part in re.split("For a hub|For research|For developers", run("--help")[1])
     )
-    assert {"run", "doctor", "plan", "export", "hub"} <= users
-    assert (research, developers) == ({"simulate", "topology", "train"}, {"chaos", "bench"})
+    assert users[:2] == ["run", "demo"]
+    assert {"key", "doctor", "plan", "status", "export"} <= set(users)
+    assert hub == ["hub", "hub-status", "demo-hub", "bucket-status"]
+    assert research == ["simulate", "topology", "train"]
+    assert developers == ["chaos", "bench"]
 
 
 def test_version_is_the_packages(run):
