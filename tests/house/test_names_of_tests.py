@@ -14,6 +14,8 @@ WHOLE_WAYS = {"cuda", "gpu", "groups", "script", "simulator"}
 """Folders whose tests train in a whole way, through many modules."""
 NOT_THE_SOURCE = {"docs", "forked", "golden", "house", "netlab", "recipes", "released"}
 """Folders that test the manual, stored bytes, the tree, benchmarks, recipes and test helpers."""
+OTHER_NAMES = {"link_model": "simulate"}
+"""Folders that test a package of another name; `simulate` is too like `simulator`."""
 
 
 def modules_in(folder: Path) -> set[str]:
@@ -31,7 +33,8 @@ def is_well_named(test: Path) -> bool:
     top, *below = test.parts
     if top in WHOLE_WAYS | NOT_THE_SOURCE:
         return True
-    folder = (SRC.joinpath(COMMANDS, *below) if top == "cli" else SRC / PACKAGE / test).parent
+    package = SRC / COMMANDS if top == "cli" else SRC / PACKAGE / OTHER_NAMES.get(top, top)
+    folder = package.joinpath(*below).parent
     subjects = {"laws_of", *modules_in(folder)} if folder.is_dir() else set()
     return any(f"{test.stem}_".startswith(f"test_{subject}_") for subject in subjects)
 
@@ -51,6 +54,8 @@ def test_every_test_file_bears_the_name_of_its_module() -> None:
         ("cli/plan/test_plan.py", True),
         ("exchange/test_laws_of_faults.py", True),
         ("runtime/test_runtime_late.py", False),
+        ("link_model/test_tcp.py", True),
+        ("link_model/test_seeds.py", False),
         ("hub/test_services.py", False),
         ("bucket/test_store.py", False),
         ("nowhere/test_laws_of_faults.py", False),
