@@ -10,21 +10,16 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-sys.path += [
-    str(Path(__file__).parent / name) for name in ("suite", "scoreboard", "papers", "headline")
-]
+sys.path += [str(Path(__file__).parent / name) for name in ("suite", "peers", "papers", "headline")]
 import budgets_page
-import cifar_line
 import evening
 import fine_tunings_page
 import headline_page
-import in_time
 import jobs_page
 import optimizers
 import overhead
 import papers_page
 import peers_page
-import scoreboard_page
 import stored
 import stored_tables
 import suite_page
@@ -32,14 +27,11 @@ import suite_page
 PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "headline": headline_page.page,
     "peers": peers_page.page,
-    "scoreboard": scoreboard_page.page,
     "papers": papers_page.page,
     "suite": suite_page.page,
     "budgets": budgets_page.page,
     "jobs": jobs_page.page,
     "fine_tunings": fine_tunings_page.page,
-    "in_time": in_time.page,
-    "cifar_line": cifar_line.page,
     "optimizers": optimizers.page,
     "overhead": overhead.page,
     "evening": evening.page,

@@ -23,7 +23,7 @@ FOLDER = ROOT / "bench" / "results"
 Row = dict[str, Any]
 RULE = 2
 """Raise it when the default method learns differently: pages then say which rows are older."""
-OF_DEFAULT = re.compile("isoloco|thinwire run|bench/(suite|headline|scoreboard|optimizers|evening)")
+OF_DEFAULT = re.compile("isoloco|thinwire run|bench/(suite|headline|peers|optimizers|evening)")
 """Finds the rows that depend on it."""
 
 

@@ -298,33 +298,6 @@ torchrun --nproc_per_node 2 HOSTS -m torchtitan.train --job.dump_folder OUT \\
 ```
 """
 
-TWO_HOSTS = """
-# GPT-2 on two hosts at 100 Mbit/s
-
-[train.py](../../recipes/two_hosts/train.py) fine-tunes the pretrained GPT-2, 124 M parameters, on
-Python's documentation: 48 steps of 128 tokens on each host, AdamW, one seed. DDP has torch's
-defaults. Each host is a network namespace with one thread. The link has no added delay.
-
-thinwire runs `isoloco(H=8)`: the default preset, but with a fixed H in place of `H="auto"`.
-
-{gpt2}
-
-![Training loss against bytes and minutes: both methods end near the same loss, thinwire after far
-fewer of both](two_hosts.png)
-
-- **Loss** is in nats a token, on 24 windows that neither training nor the search for learning rates
-  reads. The picture shows the training loss, as the mean of both hosts over 8 steps.
-- **Seconds** run from the start of the process to its end, with imports, loading and both
-  evaluations. DDP's are extrapolated from its start and 3 steps on the shaped link. Its loss,
-  memory and bytes are from a whole run on an unshaped link.
-- **Bytes** are what a host's interface counted, in the busier direction. Each host loads the model
-  from its disk. DDP then sends it once, and thinwire compares hashes.
-- **Memory** is the peak resident size of the larger process, with the libraries that a method
-  loads. A round runs when the activations are freed, and can reuse their memory.
-- **The learning rate** is DDP's best of 0.0001, 0.0002 and 0.0004 with distilgpt2 on other held-out
-  text (`--search`). It was not tuned for thinwire.
-"""
-
 LINES = """
 # Rounds on high-latency links
 
@@ -503,7 +476,6 @@ TEXTS = {
     "gpu_model": GPU_MODEL,
     "scripts": SCRIPTS,
     "join": JOIN,
-    "two_hosts": TWO_HOSTS,
     "lines": LINES,
     "port": PORT,
     "faults": FAULTS,

@@ -6,8 +6,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from statistics import mean
 
-import standings
-from stored import Row, find, rows_of, source, table
+from stored import Row, find, source, table
 
 NAME = "papers"
 WORKERS, BATCH, EPOCHS, SHORT, TARGET = 4, 128, 12, 2, 70.0
@@ -23,7 +22,6 @@ METHODS = {
     "IsoLoCo": "--preset isoloco",
 }
 """The options of `thinwire run`."""
-SLOW = standings.SLOW
 DIFFERENCES = f"""\
 The papers' figures come from their abstracts and from public accounts of them.
 
@@ -35,9 +33,7 @@ The papers' figures come from their abstracts and from public accounts of them.
   entries, H = 8. Bits are counted as in the paper, as the mean of five seeds. All methods share one
   step size; TopK-SGD gains more than the others if each is tuned (`recipes/mnist`).
 - **QPRSGD's** models, bit widths and bandwidths are not known to us. Ours sends 8 bits with H = 5,
-  which is a 20th of DDP's bytes. Its time is that of [the scoreboard's](scoreboard.md) ResNet,
-  extrapolated for both methods. On that link the steps alone take more than an 18th of DDP's time,
-  so the claim needs a slower link or faster steps.
+  which is a 20th of DDP's bytes.
 - The second paper also claims a linear speed-up in the workers and in H.
   We have no stored result on that."""
 CIFAR = f"""\
@@ -101,10 +97,9 @@ def claims(rows: Sequence[Row]) -> str:
     ring, gossip = (100 * (1 - means(rows, f"QPRSGD, {m}")[1] / ddp[1]) for m in ("ring", "gossip"))
     bits = {row["scheme"]: mean(row["bits"]) for row in rows if "scheme" in row}
     convex = [bits[over] / bits["Qsparse"] for over in ("TopK-SGD", "SGD")]
-    timed = standings.fastest(rows_of(standings.NAME), "resnet-sgd", SLOW)
-    sooner, lost = timed["DDP"].seconds / timed["QPRSGD"].seconds, ddp[0] - sign[0]
+    lost = ddp[0] - sign[0]
     over_topk, over_sgd, fewer = topk[2] / sign[2], ddp[2] / sign[2], "fewer bits to a target than"
-    slow, less = "faster convergence on a slow link", "less communication"
+    less = "less communication"
     # The last figure of each line is ours as a share of theirs.
     lines = [
         ("Qsparse, images", f"{fewer} TopK-SGD", "about 16x", f"{over_topk:.1f}x", over_topk / 16),
@@ -114,7 +109,6 @@ def claims(rows: Sequence[Row]) -> str:
         ("", f"{fewer} SGD", "1000x", f"{convex[1]:.0f}x", convex[1] / 1000),
         ("QPRSGD", f"{less}, ring", "90 %", f"{ring:.1f} %", 10 / (100 - ring)),
         ("", f"{less}, gossip", "90 %", f"{gossip:.1f} %", 10 / (100 - gossip)),
-        ("", slow, "up to 18.6x", f"{sooner:.1f}x at {SLOW}, extrapolated", sooner / 18.6),
     ]
     cells = [
         [*line, "yes" if share >= 1 else "**not quite**" if share >= 2 / 3 else "**no**"]

@@ -6,7 +6,7 @@ import copy
 import math
 import sys
 from collections.abc import Callable
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 from pydoc_data.topics import topics
@@ -163,19 +163,11 @@ def with_adapters(seed: int) -> nn.Module:
     return model
 
 
-def decode(data: Path, folder: Path) -> None:
-    """Writes CIFAR-10 as tensors, which `images` reads much faster than 60,000 files."""
-    for part in ("train", "test"):
-        torch.save(astuple(cifar_data.load(data / part)), folder / f"{part}.pt")
-
-
 def images(folder: Path) -> Task:
     """Returns the task of four epochs of CIFAR-10 with the small ResNet, 128 images a step."""
 
     @cache
     def load(part: str) -> cifar_data.Images:
-        if (file := folder / f"{part}.pt").is_file():
-            return cifar_data.Images(*torch.load(file))
         return cifar_data.load(folder / part)
 
     def model(seed: int) -> nn.Module:

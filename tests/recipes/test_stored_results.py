@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
-import math
 import re
 import sys
 from dataclasses import replace
@@ -18,7 +17,6 @@ pytest.importorskip("PIL")
 ROOT = RECIPES.parent
 sys.path.append(str(ROOT / "bench"))
 stored, pages, tuning = map(importlib.import_module, ("stored", "pages", "tuning"))
-standings = importlib.import_module("standings")
 
 
 def test_every_stored_file_has_a_page_and_no_other_page_has_results() -> None:
@@ -49,13 +47,10 @@ def test_the_readme_has_the_stored_figures() -> None:
     assert re.findall(r"(\d+) s\b", picture) == [f"{each.seconds:.0f}" for each in results]
 
 
-def test_the_pages_of_the_peers_have_the_sizes_of_their_models() -> None:
+def test_the_page_of_the_peers_has_the_size_of_its_model() -> None:
     suite = importlib.import_module("suite_tasks")
     gpt = suite.GPT(suite.Shape(**pages.peers_page.SHAPE), 0)
     assert sum(p.numel() for p in gpt.parameters()) == pages.peers_page.PARAMETERS
-    tasks = suite.tasks(Path())
-    for name, race in standings.RACES.items():
-        assert sum(p.numel() for p in tasks[name].model(0).parameters()) == race.parameters
 
 
 def test_every_experiment_has_stored_a_result() -> None:
@@ -69,33 +64,6 @@ def test_the_search_ends_between_two_worse_values_and_scores_each_once() -> None
     assert tuning.climb(range(9), 6, lambda n: asked.append(n) or -abs(n - 3)) == 3
     assert sorted(asked) == [2, 3, 4, 5, 6, 7]
     assert tuning.climb(range(9), 6, lambda n: n) == 8
-
-
-def test_the_standings_say_what_is_extrapolated_and_what_was_not_reached() -> None:
-    def row(kind, line, method, size, steps, **found):
-        setting = {"method": method, "lr": 0.1, "size": size, "outer": 0}
-        return {"task": "t", "kind": kind, "line": line, **setting, "steps": steps, **found}
-
-    local, diloco = "post-local SGD", "torchft DiLoCo"
-    rows = [
-        {"task": "t", "kind": "tuned", "method": "DDP", "quality": -2.0},
-        row("run", "", "DDP", 0, 100, loss=2.0),
-        row("probe", "slow", "DDP", 0, 10, seconds=5.0, bytes=70),
-        *(row("run", "", local, 8, n, loss=v) for n, v in ((100, 2.5), (400, 1.5))),
-        row("probe", "slow", local, 8, 8, seconds=8.0, bytes=1),
-        row("run", "slow", local, 8, 200, seconds=20.0, bytes=25, loss=2.0),
-        *(row("run", "", diloco, 8, n, loss=v) for n, v in ((100, math.nan), (400, 2.1))),
-        row("probe", "slow", diloco, 8, 8, seconds=0.1, bytes=1),
-        row("run", "slow", "thinwire", 0, 50, seconds=4.0, bytes=1, loss=2.2),
-        row("run", "slow", "thinwire", 0, 200, seconds=9.0, bytes=4, loss=1.8),
-    ]
-    found = standings.fastest(rows, "t", "slow")
-    assert [(e.method, *map(round, e[1:4]), e.how) for e in found.values()] == [
-        ("thinwire", 100, 6, 2, "between two whole runs"),
-        (local, 200, 20, 25, "whole run"),
-        ("DDP", 100, 50, 700, "extrapolated"),
-        (diloco, 0, 0, 0, "not reached"),
-    ]
 
 
 def test_a_row_replaces_the_one_with_its_key_and_names_its_origin(tmp_path: Path) -> None:

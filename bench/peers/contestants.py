@@ -1,4 +1,4 @@
-"""The methods of the scoreboard, each as its own library offers it."""
+"""The methods that are compared, each as its own library offers it."""
 
 from __future__ import annotations
 
@@ -11,11 +11,9 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from standings import ALONE, DILOCO, OUTER, STREAMING
+from peers_page import ALONE, DILOCO, OUTER, STREAMING
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
-from torch.distributed.algorithms.model_averaging.averagers import PeriodicModelAverager
-from torch.distributed.optim import PostLocalSGDOptimizer
+from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.optim import Optimizer
 
 import thinwire as tw
@@ -61,21 +59,10 @@ def ddp(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
     yield _wrapped(model), optimizer
 
 
-def fp16(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
-    (wrapped := _wrapped(model)).register_comm_hook(None, default_hooks.fp16_compress_hook)
-    yield wrapped, optimizer
-
-
 def power_sgd(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
     state = powerSGD_hook.PowerSGDState(None, setting.size, start_powerSGD_iter=2)
     (wrapped := _wrapped(model)).register_comm_hook(state, powerSGD_hook.powerSGD_hook)
     yield wrapped, optimizer
-
-
-def post_local_sgd(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
-    # With this warm-up it averages after steps H, 2 H and so on, so also after the last.
-    averager = PeriodicModelAverager(period=setting.H, warmup_steps=setting.H - 1)
-    yield model, PostLocalSGDOptimizer(optimizer, averager)
 
 
 def diloco(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
@@ -155,20 +142,12 @@ def thinwire(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Traine
     wrapped.finish()
 
 
-def qprsgd(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
-    yield (wrapped := tw.DistributedDataParallel(model, **tw.qprsgd_ring(setting.H))), optimizer
-    wrapped.finish()
-
-
 METHODS: dict[str, Callable[[nn.Module, Optimizer, Setting], Trained]] = {
     ALONE: alone,
     "DDP": ddp,
-    "DDP, fp16 hook": fp16,
     "PowerSGD": power_sgd,
-    "post-local SGD": post_local_sgd,
     DILOCO: diloco,
     STREAMING: streaming_diloco,
     "thinwire": thinwire,
-    "QPRSGD": qprsgd,
 }
 """Each yields the module to call and the optimizer to step, and cleans up after the run."""

@@ -1,12 +1,10 @@
-"""The page of peers.py, from its stored rows."""
+"""The page of the peers, from its stored rows."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from statistics import fmean
 
-from scoreboard_page import settings
-from standings import ALONE, FIELDS
 from stored import Row, find, source, table
 
 NAME = "peers"
@@ -17,6 +15,12 @@ WINDOWS = 32
 SEEDS = (0, 1, 2)
 RATE = 100e6
 TRIP = 0.02
+ALONE = "one machine alone"
+DILOCO = "torchft DiLoCo"
+STREAMING = "torchft DiLoCo, streaming"
+OUTER = ((1.0, 0.2), (1.0, 0.5), (0.9, 0.7), (0.7, 0.9), (0.4, 0.9))
+"""Pairs of outer learning rate and Nesterov momentum. DiLoCo's paper has (0.7, 0.9)."""
+FIELDS = ("method", "lr", "size", "outer")
 
 ABOUT = f"""\
 A GPT of {PARAMETERS:,} parameters learns Python's standard library from scratch, in {STEPS} steps
@@ -37,8 +41,18 @@ METHOD = """\
   and momentum. H and PowerSGD's rank were not tuned, and PowerSGD has DDP's rate.
 - **With Muon, DiLoCo sent twice the bytes**, as with H = 8. Probably torchft counts a step twice,
   since this optimizer's step calls AdamW's.
+- **No peer sends its first model.** DDP and DiLoCo have one bucket, and send float32.
 - **Streaming** has two fragments, each overlapped with two steps and mixed half and half. Its
   replicas differ at the end, so the first one is scored. torchft's quantization needs a GPU."""
+
+
+def settings(method: str, lr: float, size: int, outer: int) -> str:
+    if method == "PowerSGD":
+        return f"lr {lr:g}, rank {size}"
+    if method in (DILOCO, STREAMING):
+        rate, momentum = OUTER[outer]
+        return f"lr {lr:g}, H {size}, outer rate {rate:g}, momentum {momentum:g}"
+    return f"lr {lr:g}"
 
 
 def _line(rows: Sequence[Row], first: Row) -> list[str]:

@@ -1,7 +1,7 @@
 """One GPT on the same data by every method, with AdamW and with Muon: whole runs, three seeds.
 
-    sudo python bench/scoreboard/peers.py losses    # tunes the peers, and runs all seeds
-    sudo python bench/scoreboard/peers.py times     # run nothing beside this
+    sudo python bench/peers/run.py losses    # tunes the peers, and runs all seeds
+    sudo python bench/peers/run.py times     # run nothing beside this
 
 Stored runs are left out. Needs root on Linux, and torchft.
 """
@@ -9,6 +9,7 @@ Stored runs are left out. Needs root on Linux, and torchft.
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import sys
 from collections.abc import Sequence
@@ -23,20 +24,37 @@ import stored
 from contest import train
 from contestants import Setting
 from lab import Lab
-from peers_page import NAME, RATE, SEEDS, SHAPE, STEPS, TRIP, WINDOWS
-from run import QUIET
-from standings import ALONE, DILOCO, FIELDS, OUTER, STREAMING, quality
+from peers_page import (
+    ALONE,
+    DILOCO,
+    FIELDS,
+    NAME,
+    OUTER,
+    RATE,
+    SEEDS,
+    SHAPE,
+    STEPS,
+    STREAMING,
+    TRIP,
+    WINDOWS,
+)
 from suite_tasks import GPT, Shape, Task, code, language
 from tuning import climb
 
 from thinwire.kernels import cpu
 from thinwire_cli.signals import run_program
 
-COMMAND = "python bench/scoreboard/peers.py"
+COMMAND = "python bench/peers/run.py"
 RATES = tuple(0.0005 * 2**n for n in range(8))
 FIRST_RATES = {"AdamW": 0.002, "Muon": 0.008}
 H = 16
 POWER_SGD_RANK = 8
+QUIET = {"RUST_LOG": "off", "TORCH_CPP_LOG_LEVEL": "ERROR"}
+
+
+def score_of(row: stored.Row) -> float:
+    """Returns a score that is higher for a better run, and lowest for one that diverged."""
+    return -math.inf if math.isnan(row["loss"]) else -row["loss"]
 
 
 def task_with(optimizer: str) -> Task:
@@ -81,7 +99,7 @@ class Runs:
 
     def _best(self, setting: Setting, name: str, values: Sequence[float]) -> Setting:
         def score(value: float) -> float:
-            return quality(self._run("loss", setting._replace(**{name: value}), SEEDS[0]))
+            return score_of(self._run("loss", setting._replace(**{name: value}), SEEDS[0]))
 
         return setting._replace(**{name: climb(values, getattr(setting, name), score)})
 
