@@ -4,8 +4,8 @@ An MLP on MNIST and a byte-level GPT; H = 8, 5 % of the entries sent, with error
 round the bad worker sends a hundred times too much, three times the opposite, or noise of ten times
 the length. Shards are alike or sorted: then each worker has one or two digits, or files of its own.
 
-    python bench/bounds.py --data DIR
-    python bench/bounds.py --data DIR --quick
+    python -m bench.bounds --data DIR
+    python -m bench.bounds --data DIR --quick
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from __future__ import annotations
 import argparse
 import logging
 import math
-import sys
 import time
 from functools import cache
 from itertools import product, starmap
@@ -21,11 +20,11 @@ from pathlib import Path
 from statistics import mean, stdev
 from typing import Any, NamedTuple
 
-import stored_tables
 import torch
 from torch import nn
 
 import thinwire as tw
+from bench import stored_tables
 from thinwire.base.flat import Spans
 from thinwire.base.rng import Key
 from thinwire.hub.core import Core, UpdateRequest, UpdateResult
@@ -36,7 +35,6 @@ from thinwire.wire.body import pack
 from thinwire.wire.frame import Address, Kind, seal
 from thinwire_cli.research.train.mnist import load_mnist
 
-sys.path.insert(0, str(Path(__file__).parents[1] / "recipes" / "gpt"))
 N, H, SEEDS = 8, 8, 3
 BAD = 5
 """The bad worker's rank."""
@@ -81,12 +79,12 @@ class Gpt:
     name, steps, better, digits = "GPT", 160, -1, 3
 
     def __init__(self, data: Path, is_sorted: bool, seed: int) -> None:
-        from gpt_data import load
+        from recipes.gpt.gpt_data import load
 
         self.text, self.is_sorted, self.seed = load([], 64), is_sorted, seed
 
     def worker(self) -> tuple[nn.Module, torch.optim.Optimizer]:
-        from gpt_model import GPT, Shape
+        from recipes.gpt.gpt_model import GPT, Shape
 
         model = GPT(Shape(layers=2, width=64, context=64), self.seed)
         return model, torch.optim.AdamW(model.parameters(), lr=3e-3, fused=True)
@@ -176,7 +174,7 @@ def main() -> None:
             print(cell.task.name, *cell[1:], found[cell], flush=True)
     if not given.quick:
         for task in (Mnist, Gpt):
-            command = "python bench/bounds.py --data DIR"
+            command = "python -m bench.bounds --data DIR"
             stored_tables.record("faults", task.name, command, table(found, task))
         print(cost())
 

@@ -2,24 +2,22 @@
 
 The stories and their checks are those of tests/bucket/bucket_stories.py; here they are long.
 
-    python bench/bucket_weeks.py --stories 12 --rounds 2016
+    python -m bench.bucket_weeks --stories 12 --rounds 2016
 """
 
 from __future__ import annotations
 
 import argparse
 import logging
-import sys
-from pathlib import Path
 
-import stored_tables
 import torch
+
+from bench import stored_tables
 
 KINDS = ("pause", "death", "leave", "twin", "paused twin", "outage", "expired", "error")
 
 
 def main() -> None:
-    sys.path.insert(0, str(Path(__file__).parents[1]))
     from tests.bucket.bucket_stories import played
 
     parser = argparse.ArgumentParser(description=__doc__)
@@ -40,7 +38,7 @@ def main() -> None:
     command = f"--stories {given.stories} --first {given.first} --rounds {given.rounds}"
     head = f"| seed | workers | overwrites | lag, s | days | {' | '.join(KINDS)} | lowest share |"
     stored_tables.record(
-        "faults", "bucket", f"python bench/bucket_weeks.py {command}", [head, *rows]
+        "faults", "bucket", f"python -m bench.bucket_weeks {command}", [head, *rows]
     )
 
 

@@ -1,6 +1,6 @@
 """Stores what `thinwire chaos` finds, by kind of exchange.
 
-python bench/chaos.py      # three minutes
+python -m bench.chaos      # three minutes
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 from statistics import mean
 
-import stored_tables
+from bench import stored_tables
 
 STORIES = 24
 
@@ -36,7 +36,7 @@ def main() -> None:
             f"| {kind} | {len(own)} | {sum(len(s['events']) for s in own)} | {wild:.1f} % "
             f"| {calm:.1f} % | {apart:.2f} | {max(s['conservation_error'] for s in own):.0e} |"
         )
-    stored_tables.record("faults", "chaos", "python bench/chaos.py", lines)
+    stored_tables.record("faults", "chaos", "python -m bench.chaos", lines)
 
 
 if __name__ == "__main__":

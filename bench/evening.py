@@ -1,8 +1,8 @@
 """What orthogonalizing an update costs at GPT-2's 124 M parameters, and the loss of its bands.
 
-    python bench/evening.py                   # a minute of one core
-    python bench/evening.py --device cuda
-    python bench/evening.py --bands 0 32 128 1024 --seeds 0 1     # the loss; two minutes a run
+    python -m bench.evening                   # a minute of one core
+    python -m bench.evening --device cuda
+    python -m bench.evening --bands 0 32 128 1024 --seeds 0 1     # the loss; two minutes a run
 
 One block of the model is timed, since all twelve are alike, and the output layer once.
 """
@@ -10,27 +10,23 @@ One block of the model is timed, since all twelve are alike, and the output laye
 from __future__ import annotations
 
 import argparse
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from pathlib import Path
-from runpy import run_path
 from unittest.mock import patch
 
-import stored
 import torch
-from real_size import shapes_of
 from torch import nn
 
 import thinwire as tw
+from bench import stored
+from bench.real_size import shapes_of
 from thinwire.base.flat import Spans, pieces
 from thinwire.method import orthogonalize
 from thinwire.method.matrices import TILE
 from thinwire.method.update import Coefficients, Trained, shaped_update
 
 NAME, PRODUCT = "evening", "one plain matrix product"
-SUITE = Path(__file__).with_name("suite")
 TOKENS, CONTEXT, WIDTH, BLOCKS, WORDS = 1024, 1024, 768, 12, 50257
 
 
@@ -94,10 +90,9 @@ def outer_steps(device: torch.device) -> dict[str, float]:
 
 def loss_with(band: int, seed: int) -> float:
     """Returns the held-out loss of a wide GPT with such bands; with 0 nothing is evened out."""
-    sys.path.append(str(SUITE))
-    from suite_tasks import GPT, SHAPE, code, language
+    from bench.suite.run import Run, train
+    from bench.suite.suite_tasks import GPT, SHAPE, code, language
 
-    suite = run_path(str(SUITE / "run.py"))
     task = replace(
         language(code, 1e-3, 320),
         model=lambda seed: GPT(replace(SHAPE, layers=1, heads=8, width=512), seed),
@@ -105,7 +100,7 @@ def loss_with(band: int, seed: int) -> float:
     )
     outer = tw.Evened(without=() if band else ("orthogonalization",))
     with patch.multiple(orthogonalize, BAND=band, BANDS=TILE):
-        return suite["train"](task, suite["Run"]("isoloco", 2), seed, outer=outer)["loss"]
+        return train(task, Run("isoloco", 2), seed, outer=outer)["loss"]
 
 
 def page(rows: list[stored.Row]) -> list[str]:
@@ -141,7 +136,7 @@ def store_times(device: torch.device) -> None:
     for way, took in ways.items():
         found = {"seconds": round(took, 4), "products": round(took / ways[PRODUCT], 2)}
         found["tokens"] = int(round(took / a_token, -1))
-        command = f"python bench/evening.py --device {device.type}"
+        command = f"python -m bench.evening --device {device.type}"
         stored.store(NAME, command, {"way": way, "device": device.type}, found)
 
 
@@ -157,7 +152,7 @@ def main() -> None:
     for seed in asked.seeds:
         for band in asked.bands:
             key, found = {"band": band, "seed": seed}, {"loss": round(loss_with(band, seed), 4)}
-            stored.store(NAME, "python bench/evening.py --bands ROWS --seeds SEED", key, found)
+            stored.store(NAME, "python -m bench.evening --bands ROWS --seeds SEED", key, found)
     if not asked.bands:
         store_times(asked.device)
     stored.write_page(NAME, page(stored.rows_of(NAME)))

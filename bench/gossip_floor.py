@@ -1,6 +1,6 @@
 """Where gossip comes to rest on a quadratic: what is quantized, when it mixes, what is corrected.
 
-python bench/gossip_floor.py      # two minutes on one core
+python -m bench.gossip_floor      # two minutes on one core
 """
 
 from __future__ import annotations
@@ -8,11 +8,11 @@ from __future__ import annotations
 import argparse
 from dataclasses import dataclass
 
-import stored
 import torch
-from stored_tables import record
 from torch import Tensor
 
+from bench import stored
+from bench.stored_tables import record
 from thinwire.base.flat import Spans
 from thinwire.base.rng import Key
 from thinwire.compress import QSGD, Compressor, Identity
@@ -137,7 +137,7 @@ def main() -> None:
         "mixing": stored.table(["graph", "before", "after", "after, `correction=0.5`"], mixings),
     }
     for name, table in tables.items():
-        record("choices", name, "python bench/gossip_floor.py", table.splitlines())
+        record("choices", name, "python -m bench.gossip_floor", table.splitlines())
 
 
 if __name__ == "__main__":

@@ -5,7 +5,7 @@ into slices, tiles and frames as a large one is. Bytes follow from what each ste
 of an entry. A step takes as long as memory takes for its bytes, at the share of the bandwidth that
 copies reach. What the host does with frames is measured here, on one thread.
 
-    python bench/gpu_model.py
+    python -m bench.gpu_model
 
 It stores the tables of the default, and prints those of two other compressors step by step.
 No time in them was measured on a GPU. `make gpu` measures.
@@ -16,7 +16,6 @@ from __future__ import annotations
 import argparse
 import math
 import os
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -25,13 +24,12 @@ from tempfile import TemporaryDirectory
 
 os.environ["TRITON_INTERPRET"] = "1"
 os.environ["PYTHONWARNINGS"] = "ignore::RuntimeWarning"
-sys.path.insert(0, str(Path(__file__).parents[1]))
 
-import stored_tables
 import torch
 from isal.isal_zlib import crc32
 
 import thinwire as tw
+from bench import stored_tables
 from tests.groups import card_jobs, room_jobs
 from tests.groups.contract import variant
 from tests.groups.ways import run_of
@@ -225,7 +223,7 @@ def record_the_preset() -> None:
     for name, lines in zip(
         ("counts", "times"), zip((counts, times), *rows, strict=True), strict=True
     ):
-        stored_tables.record("gpu_model", name, "python bench/gpu_model.py", lines)
+        stored_tables.record("gpu_model", name, "python -m bench.gpu_model", lines)
 
 
 def record_memory() -> None:
@@ -236,7 +234,7 @@ def record_memory() -> None:
             found, _ = run.values(room_jobs.counts, shapes=SHAPES, free=free, late=late, **DEFAULT)
         cells = " | ".join(f"{found[name]:.1f}" for name in ("between", "peak"))
         lines.append(f"| {ranks} | {free} | {late} | {found['chosen']} | {cells} |")
-    stored_tables.record("gpu_model", "memory", "python bench/gpu_model.py", lines)
+    stored_tables.record("gpu_model", "memory", "python -m bench.gpu_model", lines)
 
 
 def record_machines() -> None:
@@ -254,7 +252,7 @@ def record_machines() -> None:
             f"| {way} | {late} | {found['to_device']:.2f} | {found['waits']} | "
             f"{max(found['step_waits'])} | {found['evened']:.3f} | {found['held']:.1f} |"
         )
-    stored_tables.record("gpu_model", "machines", "python bench/gpu_model.py", lines)
+    stored_tables.record("gpu_model", "machines", "python -m bench.gpu_model", lines)
 
 
 def main() -> None:

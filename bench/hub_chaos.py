@@ -4,7 +4,7 @@ Four workers learn the handwritten digits through a hub, each a process, until e
 many updates as asked for. In the chaotic run, every so many updates one of the workers (or, one
 time in five, the hub) is killed with SIGKILL and started again at once.
 
-    python bench/hub_chaos.py
+    python -m bench.hub_chaos
 
 Each run is one line of `--log`; a second call goes on where the first was stopped.
 """
@@ -20,8 +20,7 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-import stored_tables
-
+from bench import stored_tables
 from thinwire.errors import TransportError
 from thinwire.hub.endpoint import HubEndpoint
 from thinwire_cli.demos.demo.train import save_digits
@@ -131,7 +130,7 @@ def main() -> None:
         "| seconds |"
     )
     if chosen == parser.parse_args([]):
-        stored_tables.record("faults", "hub", "python bench/hub_chaos.py", [head, *rows])
+        stored_tables.record("faults", "hub", "python -m bench.hub_chaos", [head, *rows])
     else:
         print("\n".join([head, *rows]))
     if not equal or abs(apart) > spread:

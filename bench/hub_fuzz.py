@@ -3,24 +3,19 @@
 The messages and the checks are those of `tests/hub/test_service_fuzz.py`, whose quick slice runs
 with every test run.
 
-    python bench/hub_fuzz.py
+    python -m bench.hub_fuzz
 """
 
 from __future__ import annotations
 
 import argparse
-import sys
 import tempfile
 from pathlib import Path
 
-import stored
-from stored_tables import record
-
-from thinwire.kernels import cpu
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
-
+from bench import stored
+from bench.stored_tables import record
 from tests.hub.test_service_fuzz import check_fuzz
+from thinwire.kernels import cpu
 
 
 def main() -> None:
@@ -33,7 +28,7 @@ def main() -> None:
         codes, grown = check_fuzz(Path(folder), chosen.messages)
     head = ["messages", "refused", "growth of memory"]
     row = [f"{chosen.messages:,}", f"{codes.total():,}", f"{grown / 1e6:.1f} MB"]
-    command = f"python bench/hub_fuzz.py --messages {chosen.messages}"
+    command = f"python -m bench.hub_fuzz --messages {chosen.messages}"
     record("faults", "fuzz", command, stored.table(head, [row]).splitlines())
 
 

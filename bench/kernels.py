@@ -1,6 +1,6 @@
 """Every kernel beside a copy and plain torch, at ResNet-50's size.
 
-    python bench/kernels.py      # two minutes; run nothing beside it
+    python -m bench.kernels      # two minutes; run nothing beside it
 
 It stores what `thinwire bench kernels` measures, which takes other sizes and threads.
 """
@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-import stored_tables
-
+from bench import stored_tables
 from thinwire_cli.dev.bench.kernels import measure
 
 SEED, REPEATS = 0, 7
@@ -34,7 +33,7 @@ def main() -> None:
     one, two = (measure("resnet50", threads, REPEATS, SEED) for threads in (1, 2))
     head = "| operation | ms | copies | torch | bytes | above | two threads |"
     stored_tables.record(
-        "kernels", "kernels", "python bench/kernels.py", [head, *map(line, one, two)]
+        "kernels", "kernels", "python -m bench.kernels", [head, *map(line, one, two)]
     )
 
 

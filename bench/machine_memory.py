@@ -1,6 +1,6 @@
 """Measures what a machine of eight ranks takes on its host, in a bucket as under `--join`.
 
-    .venv-cuda/bin/python -m tests.cuda.mock python bench/machine_memory.py
+    .venv-cuda/bin/python -m tests.cuda.mock python -m bench.machine_memory
 
 `make cuda` sets up that environment. It needs 16 GB and some minutes. The mock keeps the
 cards' memory apart from a process's own, which is read whenever bytes reach or leave the host.
@@ -22,9 +22,6 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
-sys.path.insert(0, str(Path(__file__).parents[1]))
-
-import stored_tables
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -32,6 +29,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import thinwire as tw
+from bench import stored_tables
 from tests.cuda import mock
 from tests.runtime.impostor import language_model
 from tests.waiting import until
@@ -49,7 +47,7 @@ WATCHED = (
 )  # fmt: skip
 """All that brings bytes to the host, or takes them away. No kernel of the mock runs meanwhile."""
 PHASES = ("a blocking round", "an overlapped round", "storing a state", "loading one, at the start")
-COMMAND = "python -m tests.cuda.mock python bench/machine_memory.py"
+COMMAND = "python -m tests.cuda.mock python -m bench.machine_memory"
 
 
 def own_bytes() -> int:

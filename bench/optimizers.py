@@ -1,7 +1,7 @@
 """Every optimizer of torch.optim, timm, prodigyopt and schedulefree, under DDP and with thinwire.
 
     pip install timm prodigyopt schedulefree opt_einsum
-    torchrun --nproc-per-node 2 bench/optimizers.py [NAME ...]
+    torchrun --nproc-per-node 2 -m bench.optimizers [NAME ...]
 
 Each trains one small classifier with the learning rate that is best under DDP. Rows that are stored
 are skipped; those that are named are measured again.
@@ -22,14 +22,14 @@ from statistics import median
 from types import ModuleType
 from typing import Any
 
-import stored
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 import thinwire as tw
+from bench import stored
 
-NAME, COMMAND = "optimizers", "torchrun --nproc-per-node 2 bench/optimizers.py"
+NAME, COMMAND = "optimizers", "torchrun --nproc-per-node 2 -m bench.optimizers"
 STEPS, BY_CLASS_STEPS, BATCH, DECAY = 400, 200, 32, 0.01
 RATES = (0.002, 0.01, 0.1, 1.0)
 WARNINGS = ("plain mean", "diverges", "pull the model back", "undoes each round")

@@ -1,6 +1,6 @@
 """Measures what thinwire's own work adds to a run, and where that time goes.
 
-    python bench/overhead.py launches small full
+    python -m bench.overhead launches small full
 
 Two copies of a script run side by side: plainly, and then joined over loopback. Both pairs share
 the cores alike, so their ratio is thinwire's cost. Two machines gain at most 2 over it.
@@ -19,7 +19,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
 
-import stored
+from bench import stored
 
 THINWIRE = [sys.executable, "-m", "thinwire_cli"]
 SCRIPT = Path(__file__).with_name("overhead_script.py")
@@ -126,7 +126,7 @@ def main() -> None:
     options = parser.parse_args()
     stored.origin()
     for job in options.jobs:
-        command = f"python bench/overhead.py {job} --pairs {options.pairs}"
+        command = f"python -m bench.overhead {job} --pairs {options.pairs}"
         stored.store("overhead", command, {"job": job}, measure(job, options.pairs))
     stored.write_page("overhead", page(stored.rows_of("overhead")))
 

@@ -1,28 +1,18 @@
 """Writes every page in bench/results from its stored rows, and the README's picture.
 
-python bench/pages.py      # after a measurement, or after a page's text was changed
+python -m bench.pages      # after a measurement, or after a page's text was changed
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
-sys.path += [str(Path(__file__).parent / name) for name in ("suite", "peers", "papers", "headline")]
-import budgets_page
-import evening
-import fine_tunings_page
-import headline_page
-import jobs_page
-import optimizers
-import overhead
-import papers_page
-import peers_page
-import stored
-import stored_tables
-import suite_page
+from bench import evening, optimizers, overhead, stored, stored_tables
+from bench.headline import headline_page
+from bench.papers import papers_page
+from bench.peers import peers_page
+from bench.suite import budgets_page, fine_tunings_page, jobs_page, suite_page
 
 PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "headline": headline_page.page,
@@ -40,7 +30,7 @@ PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
 
 
 def main() -> None:
-    from headline_picture import draw
+    from bench.headline.headline_picture import draw
 
     for name, page in PAGES.items():
         stored.write_page(name, page(stored.rows_of(name)))

@@ -1,6 +1,6 @@
 """Rounds through a listener's port: their time, the bytes on its link, and its memory.
 
-    python bench/port.py [time] [link] [memory]      # needs root; stores its tables
+    python -m bench.port [time] [link] [memory]      # needs root; stores its tables
 
 Each host of a lab (netlab/lab.py) has one worker with `tw.Bucket`, and host 0 the listener, too.
 A round sends exact values, so that a small model sends much and coding takes little time.
@@ -23,16 +23,14 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-import stored_tables
 import torch
 import torch.distributed as dist
 
 import thinwire as tw
+from bench import stored_tables
+from bench.netlab.lab import NET, Lab, own_counters
 from thinwire.base.encryption import make_key_file
 from thinwire_cli.signals import run_program
-
-sys.path.append(str(Path(__file__).parent / "netlab"))
-from lab import NET, Lab, own_counters
 
 ADDRESS = f"{NET}.1:7077"
 RATE, TRIP, PAUSE = 1e8, 0.05, 1.0
@@ -173,7 +171,7 @@ def main() -> int:
         # Loads what each forked worker would else load for itself.
         learner(0.1, 0, tw.transport.Alone()).step()
         for name in chosen:
-            stored_tables.record("port", name, f"python bench/port.py {name}", list(TABLES[name]()))
+            stored_tables.record("port", name, f"python -m bench.port {name}", list(TABLES[name]()))
 
     return run_program("port", work, "all hosts are removed")
 

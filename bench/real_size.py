@@ -1,7 +1,7 @@
 """What a round costs at real sizes: time, peak memory, and bytes on the busiest link.
 
-    python bench/real_size.py                       # a quarter of an hour, 2 cores, 12 GB
-    python bench/real_size.py --parts rounds --sizes 500 --methods diloco      # only prints
+    python -m bench.real_size                       # a quarter of an hour, 2 cores, 12 GB
+    python -m bench.real_size --parts rounds --sizes 500 --methods diloco      # only prints
 
 Models have the tensors of GPT-2, at three widths. Local steps are left out: each round follows a
 random change of all weights, whose rows differ in size as those of a trained model's updates do.
@@ -25,12 +25,12 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import stored_tables
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
 import thinwire as tw
+from bench import stored_tables
 from thinwire.base import flat
 from thinwire.exchange.traffic import Sizes
 from thinwire.kernels import cpu
@@ -206,7 +206,7 @@ def ranks(N: int, size: int, method: str, way: str = "process", late: int = 0) -
     """Starts N processes; returns the figures of rank 0, and the highest peak of all."""
     with place_of(way, size, N) as place:
         env = {**os.environ, "PLACE": place, "WORLD_SIZE": str(N), "WAY": way, "LATE": str(late)}
-        command = [sys.executable, __file__, "--sizes", str(size), "--methods", method]
+        command = [sys.executable, "-m", __spec__.name, "--sizes", str(size), "--methods", method]
         running = [
             subprocess.Popen(command, env={**env, "RANK": str(rank)}, stdout=subprocess.PIPE)
             for rank in range(N)
@@ -307,7 +307,7 @@ def main() -> None:
         lines = PARTS[name](given)
         if is_default:
             stored_tables.record(
-                "real_size", name, f"python bench/real_size.py --parts {name}", lines
+                "real_size", name, f"python -m bench.real_size --parts {name}", lines
             )
         else:
             print("\n".join(lines))

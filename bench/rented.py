@@ -1,7 +1,7 @@
 """Seeded stories of rented machines: kills, preemptions, empty disks, a lost listener, evaluations.
 
-    python bench/rented.py             # 50 scenarios, four at a time; stores its table
-    python bench/rented.py --waits     # a few, one at a time, for the time that is lost in waiting
+    python -m bench.rented             # 50 scenarios, four at a time; stores its table
+    python -m bench.rented --waits     # a few, one at a time, for the time that is lost in waiting
 
 Each machine runs the manual's loop around `thinwire run` on loopback, with a folder as its disk.
 A story is right if all loops end with 0, all machines that reach the end have the run's model, and
@@ -38,7 +38,7 @@ ROWS, BATCH = 7680, 16
 KINDS = ("kill", "preempt", "preempt", "crash", "evaluate", "lose listener", "leave")
 NEAR = 1.25
 """A story's loss may be so many times the calm run's, as if it had a machine less."""
-COMMAND = "python bench/rented.py"
+COMMAND = "python -m bench.rented"
 TIMED = {4: (4, 21, 30), 20: (21,)}
 """The seeds that are timed, by their epochs. Together they have each kind of wait."""
 LONG = 0.25
@@ -358,8 +358,7 @@ def _calm_loss(N: int, fixed: bool, epochs: int) -> float:
 
 
 def main() -> None:
-    import stored
-    import stored_tables
+    from bench import stored, stored_tables
 
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--waits", action="store_true", help="time a few stories, one at a time")

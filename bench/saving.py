@@ -1,6 +1,6 @@
 """How much memory saving, resuming and exporting take, with two workers at GPT-2's shapes.
 
-    python bench/saving.py                      # about two minutes, on Linux
+    python -m bench.saving                      # about two minutes, on Linux
 
 Each figure is how far the resident memory of rank 0 or rank 1 rises during one operation.
 """
@@ -15,13 +15,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-import stored_tables
 import torch
 import torch.distributed as dist
-from real_size import SHAPES, shapes_of, watch_peak
 from torch import nn
 
 import thinwire as tw
+from bench import stored_tables
+from bench.real_size import SHAPES, shapes_of, watch_peak
 from thinwire.base import host
 from thinwire.snapshots.export import export
 
@@ -95,7 +95,7 @@ def main() -> None:
     lines = ["| operation | bytes a parameter |"]
     lines += [f"| {op} | {max(r['found'][op] for r in ranks):.1f} |" for op in ranks[0]["found"]]
     if c.millions == p.get_default("millions"):
-        stored_tables.record("real_size", "saving", "python bench/saving.py", lines)
+        stored_tables.record("real_size", "saving", "python -m bench.saving", lines)
     else:
         print("\n".join(lines))
 

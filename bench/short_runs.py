@@ -1,23 +1,20 @@
 """What short runs learn, by how much their first rounds send.
 
-python bench/short_runs.py      # a few minutes on one core
+python -m bench.short_runs      # a few minutes on one core
 """
 
 from __future__ import annotations
 
 import argparse
-import sys
 from dataclasses import replace
 from pathlib import Path
 
-import stored
 import torch
-from stored_tables import record
-
-sys.path.append(str(Path(__file__).parent / "suite"))
-from run import Run, tasks, train
 
 import thinwire as tw
+from bench import stored
+from bench.stored_tables import record
+from bench.suite.run import Run, tasks, train
 
 N, H, ROUNDS = 4, 8, (4, 30)
 COMPRESSORS = (
@@ -49,7 +46,7 @@ def main() -> None:
         ["`qsparse_local_sgd`", *cells(Run("qsparse_local_sgd", N, H))],
     ]
     head = ["method", *(c for n in ROUNDS for c in (f"loss after {n} rounds", "fewer bytes"))]
-    record("choices", "short", "python bench/short_runs.py", stored.table(head, lines).splitlines())
+    record("choices", "short", "python -m bench.short_runs", stored.table(head, lines).splitlines())
 
 
 if __name__ == "__main__":

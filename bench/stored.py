@@ -16,14 +16,14 @@ from functools import cache
 from pathlib import Path
 from typing import Any
 
+from bench import ROOT
 from thinwire.runs import machine
 
-ROOT = Path(__file__).parent.parent
 FOLDER = ROOT / "bench" / "results"
 Row = dict[str, Any]
 RULE = 2
 """Raise it when the default method learns differently: pages then say which rows are older."""
-OF_DEFAULT = re.compile("isoloco|thinwire run|bench/(suite|headline|peers|optimizers|evening)")
+OF_DEFAULT = re.compile("isoloco|thinwire run|bench.(suite|headline|peers|optimizers|evening)")
 """Finds the rows that depend on it."""
 
 

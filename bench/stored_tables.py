@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-import stored
-from table_texts import TEXTS
+from bench import stored
+from bench.table_texts import TEXTS
 
 
 def record(name: str, table: str, command: str, lines: Sequence[str]) -> None:

@@ -1,4 +1,4 @@
-"""The text of each page that consists of stored tables; `python bench/pages.py` writes them."""
+"""The text of each page that consists of stored tables; `python -m bench.pages` writes them."""
 
 KERNELS = """
 # Kernels beside a memory copy and plain torch

@@ -6,8 +6,7 @@ from collections.abc import Sequence
 from statistics import fmean
 from typing import NamedTuple
 
-from stored import RULE, Row, find, source, table
-
+from bench.stored import RULE, Row, find, source, table
 from thinwire.base.units import format_size
 
 NAME = "headline"

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from headline_page import RATE, THINWIRE, lora_results
 from matplotlib.figure import Figure
-from stored import Row
+
+from bench.headline.headline_page import RATE, THINWIRE, lora_results
+from bench.stored import Row
 
 
 def draw(rows: Sequence[Row], file: Path) -> None:

@@ -1,9 +1,9 @@
 """The README's two commands from the first step to the saved file, beside one machine and DDP.
 
-    sudo python bench/headline/run.py lora --seeds 0 1 2
-    sudo python bench/headline/run.py banking --data BANKING77
-    sudo python bench/headline/run.py unequal --data BANKING77
-    sudo python bench/headline/run.py nanogpt --clone DIR
+    sudo python -m bench.headline.run lora --seeds 0 1 2
+    sudo python -m bench.headline.run banking --data BANKING77
+    sudo python -m bench.headline.run unequal --data BANKING77
+    sudo python -m bench.headline.run nanogpt --clone DIR
 
 DIR is a clone of karpathy/nanoGPT in which data/shakespeare_char/prepare.py has run. BANKING77
 holds that dataset's train.csv and test.csv. Stored runs are left out, unless --again is given.
@@ -21,15 +21,12 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "netlab")]
-import jobs
-import stored
-from headline_page import ALONE, DDP, MUON, NAME, RATE, THINWIRE, TRIP
-from lab import PORT, Lab
-
+from bench import stored
+from bench.headline.headline_page import ALONE, DDP, MUON, NAME, RATE, THINWIRE, TRIP
+from bench.netlab import jobs
+from bench.netlab.lab import PORT, Lab
 from thinwire_cli.signals import run_program
 
-HERE = Path(__file__).resolve().parent
 MODELS = {
     "lora": "HuggingFaceTB/SmolLM2-135M",
     "banking": "sentence-transformers/all-MiniLM-L6-v2",
@@ -106,7 +103,7 @@ def script_of(asked: argparse.Namespace, seed: int) -> list[str]:
     job = asked.job
     if job == "nanogpt":
         options = [f"--{name}={value}" for name, value in NANOGPT_ON_CPU.items()]
-        return [str(HERE / "timed_nanogpt.py"), "config/train_shakespeare_char.py", *options]
+        return ["-m", "bench.headline.timed_nanogpt", "config/train_shakespeare_char.py", *options]
     from huggingface_hub import snapshot_download
 
     # The hosts have no way to the hub.
@@ -115,16 +112,16 @@ def script_of(asked: argparse.Namespace, seed: int) -> list[str]:
     if asked.samples:
         options.append(f"--samples={asked.samples}")
     if job == "lora":
-        return [str(HERE / "timed_finetune.py"), *options]
+        return ["-m", "bench.headline.timed_finetune", *options]
     if job == "unequal":
         options += UNEQUAL
-    return [str(HERE / "timed_banking.py"), f"--data={asked.data.resolve()}", *options]
+    return ["-m", "bench.headline.timed_banking", f"--data={asked.data.resolve()}", *options]
 
 
 def measure_all(asked: argparse.Namespace) -> None:
     jobs.compile_kernels()
     stored.origin()
-    command = f"python bench/headline/run.py {asked.job}"
+    command = f"python -m bench.headline.run {asked.job}"
     # nanoGPT has no DataLoader, so its batch is divided by hand.
     batch = "keep" if asked.job == "nanogpt" else "split"
     for seed in asked.seeds:
@@ -134,7 +131,7 @@ def measure_all(asked: argparse.Namespace) -> None:
             if method in asked.methods and (asked.again or not is_stored):
                 found = measure(method, [*script_of(asked, seed), *arguments], asked.clone, batch)
                 stored.store(NAME, command, key, found, asked.out)
-    print("`python bench/pages.py` writes the page, and the README's picture")
+    print("`python -m bench.pages` writes the page, and the README's picture")
 
 
 def main() -> int:

@@ -2,7 +2,6 @@
 
 import hashlib
 import json
-import sys
 import time
 from functools import partialmethod
 from pathlib import Path
@@ -10,9 +9,8 @@ from pathlib import Path
 from torch.nn.parallel import DistributedDataParallel
 from transformers import TrainerCallback
 
-sys.path += [str(Path(__file__).parents[2] / name) for name in ("examples", "recipes/gpt")]
-from finetune import make_trainer, parser
-from gpt_muon import MuonAndAdamW
+from examples.finetune import make_trainer, parser
+from recipes.gpt.gpt_muon import MuonAndAdamW
 
 
 class FirstStep(TrainerCallback):

@@ -3,7 +3,6 @@
 import hashlib
 import json
 import runpy
-import sys
 import time
 from pathlib import Path
 
@@ -19,7 +18,6 @@ def note_first_step(*_):
         hook.remove()
 
 
-sys.path.insert(0, ".")
 hook = torch.nn.modules.module.register_module_forward_pre_hook(note_first_step)
 names = runpy.run_path("train.py", run_name="__main__")
 found["saved"] = time.time()  # Its best checkpoint may be an earlier one.

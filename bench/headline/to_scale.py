@@ -1,26 +1,23 @@
 """The speed-up of a second GPU machine, by join mode's own protocol in virtual time.
 
-python bench/headline/to_scale.py
+python -m bench.headline.to_scale
 """
 
 from __future__ import annotations
 
 import argparse
-import sys
 from pathlib import Path
 
 import torch
 
-sys.path += [str(Path(__file__).resolve().parents[depth]) for depth in (1, 2)]
-import stored
-from headline_page import FLOPS, MBITS, NAME, STEPS, TOKENS, TRIP
-
+from bench import stored
+from bench.headline.headline_page import FLOPS, MBITS, NAME, STEPS, TOKENS, TRIP
 from tests.simulator.cluster import play
 from tests.simulator.invariants import check
 from tests.simulator.scenario import Hardware, Scenario
 from thinwire.runtime.pacer import CODING_ON_GPU
 
-COMMAND = "python bench/headline/to_scale.py"
+COMMAND = "python -m bench.headline.to_scale"
 ADAPTERS = {135e6: 4.9e6, 1e9: 11e6, 7e9: 40e6}
 """For each model, about the parameters of LoRA with rank 16 on all linear layers."""
 

@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from bench import package_environment
 from thinwire.errors import ThinwireError
 from thinwire_cli.launcher import end_processes
 
@@ -40,7 +41,7 @@ def start(
         said = None if log is None else stack.enter_context(log.open("ab"))
         return subprocess.Popen(
             command,
-            env={**os.environ, **QUIET, **environment},
+            env={**os.environ, **QUIET, **package_environment(), **environment},
             start_new_session=True,
             stdout=said,
             stderr=said,

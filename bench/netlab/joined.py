@@ -1,7 +1,7 @@
 """Joined machines that share one port, beside the same script on the fastest machine alone.
 
-    sudo python bench/netlab/joined.py               # stores its table
-    sudo python bench/netlab/joined.py --slow-link   # a Trainer script at a budget of 0.02
+    sudo python -m bench.netlab.joined               # stores its table
+    sudo python -m bench.netlab.joined --slow-link   # a Trainer script at a budget of 0.02
 
 The scripts know of one machine only. Their passes sleep, as if they waited for a GPU.
 """
@@ -22,8 +22,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-sys.path.append(str(Path(__file__).parents[1]))
-
 BATCH, CLASSES, WIDTH = 32, 16, 256
 STEP, TRIP = 0.1, 0.05
 """Seconds of a step's forward and backward pass on the fastest machine, and of a round trip."""
@@ -32,7 +30,7 @@ RATE = 100e6
 PYTHIA = 14_067_712
 """Its parameters."""
 THINWIRE = [sys.executable, "-m", "thinwire_cli"]
-COMMAND = "python bench/netlab/joined.py"
+COMMAND = "python -m bench.netlab.joined"
 RUNS = (
     ("epochs", (1, 1), ""),
     ("epochs", (1, 1 / 4), "given"),
@@ -104,8 +102,8 @@ def run(
     Returns:
         What the first machine has found, the `bytes` on its link, and the `log`.
     """
-    import jobs
-    from lab import PORT, Lab
+    from bench.netlab import jobs
+    from bench.netlab.lab import PORT, Lab
 
     N = len(seconds)
     with tempfile.TemporaryDirectory() as folder, Lab(max(2, N), rate, trip=TRIP) as lab:
@@ -139,7 +137,7 @@ def paced(batches: int, home: str, chosen: Sequence[int]) -> list[str]:
     lines = ["| the script counts | speeds | known | seconds | time beside one alone | loss |"]
     alone: dict[str, float] = {}
     for counts, speeds, known in map(RUNS.__getitem__, chosen):
-        command = [sys.executable, __file__, "--train", counts, f"{batches}"]
+        command = [sys.executable, "-m", __spec__.name, "--train", counts, f"{batches}"]
         for each in ([] if counts in alone else [(1,)]) + [speeds]:
             found = run(command, [STEP / speed for speed in each], home, known == "given")
             time = found["seconds"] / alone.setdefault(counts, found["seconds"])
@@ -164,8 +162,7 @@ def trainer_command(home: str) -> list[str]:
 
 def slow_link(home: str, seconds: float, budget: float) -> list[str]:
     """Returns the table of the Trainer script, alone and on two machines with such a budget."""
-    import jobs
-
+    from bench.netlab import jobs
     from thinwire.base.units import format_size
 
     command = trainer_command(home)
@@ -184,8 +181,8 @@ def slow_link(home: str, seconds: float, budget: float) -> list[str]:
 
 
 def main() -> None:
-    import jobs
-    import stored_tables
+    from bench import stored_tables
+    from bench.netlab import jobs
 
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--batches", type=int, default=600, help="of the epoch")

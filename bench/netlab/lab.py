@@ -1,8 +1,8 @@
 """A lab of N hosts on one Linux machine: network namespaces, with links shaped both ways.
 
-    python bench/netlab/lab.py run --hosts 4 --rate 100mbit -- train.py --its --arguments
-    python bench/netlab/lab.py run --hosts 2 --rate 1gbit --delay 75ms --loss 0.1% -- train.py
-    python bench/netlab/lab.py sweep      # removes what a lab that was killed has left
+    python -m bench.netlab.lab run --hosts 4 --rate 100mbit -- train.py --its --arguments
+    python -m bench.netlab.lab run --hosts 2 --rate 1gbit --delay 75ms --loss 0.1% -- train.py
+    python -m bench.netlab.lab sweep      # removes what a lab that was killed has left
 
 Each host is a namespace with one interface, `eth0`. What joins them has a namespace of its own, so
 that nothing is made outside them and removing them removes it all. Without delay and loss that is a
@@ -33,9 +33,8 @@ from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 from typing import Any
 
-import jobs
-from relay import Relay
-
+from bench.netlab import jobs
+from bench.netlab.relay import Relay
 from thinwire.base import units
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire_cli.signals import run_program, signals_deferred
@@ -441,7 +440,7 @@ def main() -> int:
             return
         script = said.script[1:] if said.script[:1] == ["--"] else said.script
         if not script:
-            raise ConfigError("nothing to run; write: lab.py run --hosts 4 -- train.py")
+            raise ConfigError("nothing to run; write: run --hosts 4 -- train.py")
         trip = None if said.delay is None else 2 * units.delay(said.delay)
         rate = None if said.rate == "unlimited" else units.rate(said.rate)
         loss = units.share(said.loss)

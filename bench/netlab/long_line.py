@@ -1,7 +1,7 @@
 """Rounds on long lines beside one plain TCP stream, and the round trips of a start and of a round.
 
-    python bench/netlab/long_line.py              # needs root; stores its tables
-    python bench/netlab/long_line.py --line 4,50mbit,20ms,0,2    # hosts, rate, trip, loss, MB
+    python -m bench.netlab.long_line              # needs root; stores its tables
+    python -m bench.netlab.long_line --line 4,50mbit,20ms,0,2    # hosts, rate, trip, loss, MB
 
 A round sends exact values, so that a small model sends as much as a large one does by default, and
 coding takes little time. The plain stream carries the same bytes from each host to the next. Both
@@ -27,14 +27,12 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from lab import NET, Lab
 
 import thinwire as tw
+from bench import stored_tables
+from bench.netlab.lab import NET, Lab
 from thinwire.base import units
 from thinwire_cli.signals import run_program
-
-sys.path.append(str(Path(__file__).parents[1]))
-import stored_tables
 
 STREAMS = "| hosts | rate | round trip | loss | MB a host | ideal | plain TCP | round | ratio |"
 TRIPS = "| workers | start | `Snapshots.resume` | a round | a round with `late=3` |"
@@ -121,7 +119,7 @@ def trips(rounds: int) -> dict[str, Any]:
 def in_lab(lab: Lab, *arguments: object) -> tuple[dict[str, Any], list[list[float]]]:
     """Runs this script in all hosts; returns rank 0's result, and the slowest rank's times."""
     with tempfile.TemporaryDirectory() as folder, lab:
-        command = [__file__, "--host", folder, *map(str, arguments)]
+        command = ["-m", __spec__.name, "--host", folder, *map(str, arguments)]
         lab.job(command, {"TORCH_CPP_LOG_LEVEL": "ERROR"}, torchrun=False, limit=600)
         each = [json.loads(Path(folder, str(rank)).read_text()) for rank in range(lab.hosts)]
     return each[0], torch.tensor([own["times"] for own in each]).amax(0).tolist()
@@ -181,7 +179,7 @@ def main() -> int:
         counts = [shown(row_of_trips(N, given.rounds)) for N in hosts]
         if given == parser.parse_args([]):
             for name, lines in (("streams", [STREAMS, *rows]), ("trips", [TRIPS, *counts])):
-                stored_tables.record("lines", name, "python bench/netlab/long_line.py", lines)
+                stored_tables.record("lines", name, "python -m bench.netlab.long_line", lines)
 
     return run_program("long_line", work, "all hosts are removed")
 

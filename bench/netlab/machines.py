@@ -1,6 +1,6 @@
 """Two hosts of four ranks under `thinwire run`, beside two hosts of one rank: bytes and loss.
 
-    sudo python bench/netlab/machines.py      # stores its table
+    sudo python -m bench.netlab.machines      # stores its table
 
 The script that the ranks run, `train`, is written for DDP. Every layout takes the same 128 rows in
 a step, so two hosts of one rank are two workers with four times the batch.
@@ -15,8 +15,6 @@ import re
 import sys
 import tempfile
 from pathlib import Path
-
-sys.path.append(str(Path(__file__).parents[1]))
 
 ROWS, CLASSES = 128, 16
 LAYOUTS = {"2 hosts of 1 rank": 1, "2 hosts of 4 ranks": 4}
@@ -67,9 +65,9 @@ def logged_bytes(log: str) -> float:
 
 
 def main() -> None:
-    import jobs
-    import stored_tables
-    from lab import Lab
+    from bench import stored_tables
+    from bench.netlab import jobs
+    from bench.netlab.lab import Lab
 
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--steps", type=int, default=160)
@@ -83,7 +81,8 @@ def main() -> None:
             loss, log = Path(folder, "loss"), Path(folder, "log")
             script = [
                 sys.executable,
-                __file__,
+                "-m",
+                __spec__.name,
                 "--train",
                 str(loss),
                 f"{asked.steps}",
@@ -102,7 +101,7 @@ def main() -> None:
                 f"{logged / link:.3f} | {json.loads(loss.read_text()):.4f} |"
             )
     if asked == parser.parse_args([]):
-        stored_tables.record("lines", "machines", "python bench/netlab/machines.py", lines)
+        stored_tables.record("lines", "machines", "python -m bench.netlab.machines", lines)
     else:
         print("\n".join(lines))
 

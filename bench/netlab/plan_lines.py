@@ -1,7 +1,7 @@
 """`thinwire plan`'s seconds of a settled round beside those measured on lines with delay and loss.
 
-    python bench/netlab/plan_lines.py                 # needs root; stores its table
-    python bench/netlab/plan_lines.py --line 2:100mbit,40ms,loss=0.1%    # hosts:link; only prints
+    python -m bench.netlab.plan_lines                 # needs root; stores its table
+    python -m bench.netlab.plan_lines --line 2:100mbit,40ms,loss=0.1%    # hosts:link; only prints
 
 The hosts are forks of this process, which saves each line the seconds in which torch loads.
 """
@@ -16,26 +16,23 @@ import sys
 import tempfile
 import time
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import median
 from typing import Any
 
-import jobs
 import torch
 import torch.distributed as dist
-from lab import PORT, Lab
-from rounds import Weights
 
 import thinwire as tw
+from bench import stored_tables
+from bench.netlab import jobs
+from bench.netlab.lab import PORT, Lab
+from bench.netlab.rounds import Weights
 from thinwire.base import units
 from thinwire.base.link import Link
 from thinwire.errors import ConfigError
 from thinwire.simulate.plan import DEFAULT, Cost, Job, cost, options
 from thinwire.simulate.tcp import TIMEOUT
 from thinwire_cli.signals import run_program
-
-sys.path.append(str(Path(__file__).parents[1]))
-import stored_tables
 
 LINES = (
     "2:20mbit,10ms", "2:20mbit,150ms", "2:100mbit,40ms", "2:100mbit,40ms,loss=0.1%",
@@ -188,7 +185,7 @@ def main() -> int:
             print(rows[-1], flush=True)
         if args == parser.parse_args([]):
             table = [*HEAD.splitlines(), *map(str, rows)]
-            stored_tables.record("lines", "plan", "python bench/netlab/plan_lines.py", table)
+            stored_tables.record("lines", "plan", "python -m bench.netlab.plan_lines", table)
 
     return run_program("plan_lines", work, "all hosts are removed")
 

@@ -1,7 +1,7 @@
 """One rank of a job that times rounds of methods: seconds, framed bytes, and how the time splits.
 
 Run by bench/netlab/lab.py, as in
-`lab.py run -- bench/netlab/rounds.py --methods ring --params 25600000`.
+`python -m bench.netlab.lab run -- -m bench.netlab.rounds --methods ring --params 25600000`.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from lab import own_counters, report
 from torch import nn
 
 import thinwire as tw
+from bench.netlab.lab import own_counters, report
 from thinwire.algorithm.stats import Stats
 from thinwire.compress import QSGD
 from thinwire.exchange.traffic import Sizes

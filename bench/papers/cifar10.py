@@ -1,6 +1,6 @@
 """The papers' methods on CIFAR-10: the recipe's script for DDP, under `thinwire run --preset`.
 
-    python bench/papers/cifar10.py --data DIR       # about two hours of one core
+    python -m bench.papers.cifar10 --data DIR       # about two hours of one core
 
 Each method first gets its learning rate from short runs, which are scored on training images that
 they have not seen. Runs that are stored already are left out, so several processes can share the
@@ -21,17 +21,13 @@ from pathlib import Path
 
 import torch
 
-sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "scoreboard")]
-sys.path.append(str(Path(__file__).parents[2] / "recipes" / "cifar10"))
-import cifar_data
-import cifar_model
-import stored
-from papers_page import BATCH, EPOCHS, METHODS, NAME, SHORT, WORKERS
-from tuning import climb
-
+from bench import ROOT, package_environment, stored
+from bench.papers.papers_page import BATCH, EPOCHS, METHODS, NAME, SHORT, WORKERS
+from bench.tuning import climb
+from recipes.cifar10 import cifar_data, cifar_model
 from thinwire.base.busiest import ddp_link
 
-COMMAND = "python bench/papers/cifar10.py --data DIR"
+COMMAND = "python -m bench.papers.cifar10 --data DIR"
 RATES = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8, 1.6)
 
 
@@ -76,12 +72,16 @@ def measure(method: str, epochs: int, lr: float, seed: int, images: Path) -> sto
     with tempfile.TemporaryDirectory() as folder:
         command = [
             *prefix, *(options or "").split(), sys.executable, "-m", "torch.distributed.run",
-            "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", WORKERS, __file__,
+            "--standalone", "--local-addr", "127.0.0.1", "--nproc-per-node", WORKERS,
+            "-m", __spec__.name,
             "--data", images, "--epochs", epochs, "--batch", BATCH, "--lr", lr, "--seed", seed,
             "--out", Path(folder, "model"),
         ]  # fmt: skip
-        given = {**os.environ, "WATCHED": folder, "OMP_NUM_THREADS": "1"}
-        subprocess.run([*map(str, command)], env=given, check=True)
+        given = {**os.environ, **package_environment(), "WATCHED": folder, "OMP_NUM_THREADS": "1"}
+        # The recipe is a script that imports its neighbours, so the ranks run in its folder.
+        subprocess.run(
+            [*map(str, command)], cwd=ROOT / "recipes" / "cifar10", env=given, check=True
+        )
         model.load_state_dict(torch.load(Path(folder, "model")))
         curve = [json.loads(line) for line in Path(folder, "curve").read_text().splitlines()]
     if options is None:
@@ -114,7 +114,7 @@ def main() -> None:
             lr = climb(RATES, 0.2, lambda lr, method=method: accuracy(method, SHORT, lr))
             for seed in asked.seeds:
                 accuracy(method, EPOCHS, lr, seed)
-    print("`python bench/pages.py` writes the page")
+    print("`python -m bench.pages` writes the page")
 
 
 if __name__ == "__main__":

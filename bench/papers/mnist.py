@@ -1,6 +1,6 @@
 """The first paper's convex experiment: bits to a test error of 0.10 on MNIST.
 
-    python bench/papers/mnist.py --data DIR      # two minutes of one core
+    python -m bench.papers.mnist --data DIR      # two minutes of one core
 
 recipes/mnist runs every operator and every H, also with tuned step sizes, and draws the figures.
 """
@@ -8,15 +8,12 @@ recipes/mnist runs every operator and every H, also with tuned step sizes, and d
 from __future__ import annotations
 
 import argparse
-import sys
 from pathlib import Path
 
 import torch
 
-sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "scoreboard")]
-import stored
-from papers_page import NAME
-
+from bench import stored
+from bench.papers.papers_page import NAME
 from thinwire_cli.research.train.mnist import Setting, load_mnist, train
 
 SCHEMES = {
@@ -37,8 +34,8 @@ def main() -> None:
         if not all(run["reached"] for run in runs):
             raise SystemExit(f"{scheme} did not reach the target with every seed")
         found = {"bits": [run["fixed_width_bits"] for run in runs]}
-        stored.store(NAME, "python bench/papers/mnist.py --data DIR", {"scheme": scheme}, found)
-    print("`python bench/pages.py` writes the page")
+        stored.store(NAME, "python -m bench.papers.mnist --data DIR", {"scheme": scheme}, found)
+    print("`python -m bench.pages` writes the page")
 
 
 if __name__ == "__main__":

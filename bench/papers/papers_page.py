@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from itertools import pairwise
 from statistics import mean
 
-from stored import Row, find, source, table
+from bench.stored import Row, find, source, table
 
 NAME = "papers"
 WORKERS, BATCH, EPOCHS, SHORT, TARGET = 4, 128, 12, 2, 70.0

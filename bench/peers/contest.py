@@ -6,13 +6,14 @@ import contextlib
 import gc
 import time
 
-import stored
 import torch
 import torch.distributed as dist
-from contestants import METHODS, Setting
-from lab import own_counters
-from peers_page import ALONE, DILOCO
-from suite_tasks import Task
+
+from bench import stored
+from bench.netlab.lab import own_counters
+from bench.peers.contestants import METHODS, Setting
+from bench.peers.peers_page import ALONE, DILOCO
+from bench.suite.suite_tasks import Task
 
 EQUAL_REPLICAS = ("DDP", "PowerSGD", DILOCO)
 """The peers whose ranks must end with one model."""

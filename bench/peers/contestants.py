@@ -11,12 +11,12 @@ from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
-from peers_page import ALONE, DILOCO, OUTER, STREAMING
 from torch import nn
 from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
 from torch.optim import Optimizer
 
 import thinwire as tw
+from bench.peers.peers_page import ALONE, DILOCO, OUTER, STREAMING
 
 Trained = Iterator[tuple[nn.Module, Optimizer]]
 _lighthouse_ports = itertools.count(29600)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import fmean
 
-from stored import Row, find, source, table
+from bench.stored import Row, find, source, table
 
 NAME = "peers"
 SHAPE = {"layers": 2, "heads": 4, "width": 128, "context": 32}

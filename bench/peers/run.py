@@ -1,7 +1,7 @@
 """One GPT on the same data by every method, with AdamW and with Muon: whole runs, three seeds.
 
-    sudo python bench/peers/run.py losses    # tunes the peers, and runs all seeds
-    sudo python bench/peers/run.py times     # run nothing beside this
+    sudo python -m bench.peers.run losses    # tunes the peers, and runs all seeds
+    sudo python -m bench.peers.run times     # run nothing beside this
 
 Stored runs are left out. Needs root on Linux, and torchft.
 """
@@ -18,13 +18,12 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "netlab", "suite")]
-import jobs
-import stored
-from contest import train
-from contestants import Setting
-from lab import Lab
-from peers_page import (
+from bench import stored
+from bench.netlab import jobs
+from bench.netlab.lab import Lab
+from bench.peers.contest import train
+from bench.peers.contestants import Setting
+from bench.peers.peers_page import (
     ALONE,
     DILOCO,
     FIELDS,
@@ -38,13 +37,12 @@ from peers_page import (
     TRIP,
     WINDOWS,
 )
-from suite_tasks import GPT, Shape, Task, code, language
-from tuning import climb
-
+from bench.suite.suite_tasks import GPT, Shape, Task, code, language
+from bench.tuning import climb
 from thinwire.kernels import cpu
 from thinwire_cli.signals import run_program
 
-COMMAND = "python bench/peers/run.py"
+COMMAND = "python -m bench.peers.run"
 RATES = tuple(0.0005 * 2**n for n in range(8))
 FIRST_RATES = {"AdamW": 0.002, "Muon": 0.008}
 H = 16
@@ -133,8 +131,8 @@ def be_a_rank(part: str, out: Path) -> None:
 def start_ranks(part: str) -> None:
     jobs.compile_kernels()
     with Lab(2, RATE, trip=TRIP) if part == "times" else Lab(2, None) as lab:
-        lab.job([__file__, *sys.argv[1:]], QUIET, torchrun=False)
-    print("`python bench/pages.py` writes the page")
+        lab.job(["-m", __spec__.name, *sys.argv[1:]], QUIET, torchrun=False)
+    print("`python -m bench.pages` writes the page")
 
 
 def main() -> int:

@@ -1,7 +1,7 @@
 """What `H="auto"` chooses on links of several budgets, and what two machines then learn.
 
-    python bench/suite/budgets.py --seeds 0 1 2          # about half an hour of one core
-    python bench/suite/budgets.py --tasks one-lora
+    python -m bench.suite.budgets --seeds 0 1 2          # about half an hour of one core
+    python -m bench.suite.budgets --tasks one-lora
 
 Results go to bench/results/budgets.json, and budgets.md is generated from them. Runs that are
 stored already are left out, so several processes can share the tasks.
@@ -10,19 +10,16 @@ stored already are left out, so several processes can share the tasks.
 from __future__ import annotations
 
 import argparse
-import sys
 from dataclasses import replace
 from pathlib import Path
 
 from torch import nn
 
-sys.path.append(str(Path(__file__).parent.parent))
-import run
-import stored
-from budgets_page import BESIDE_ONE, BUDGETS, CODING, EPOCH, LATENCY, MACHINES, page
-from suite_page import TASKS
-from suite_tasks import Task
-
+from bench import stored
+from bench.suite import run
+from bench.suite.budgets_page import BESIDE_ONE, BUDGETS, CODING, EPOCH, LATENCY, MACHINES, page
+from bench.suite.suite_page import TASKS
+from bench.suite.suite_tasks import Task
 from thinwire.algorithm import pacing
 from thinwire.algorithm.forecast import forecast, planned_rounds
 from thinwire.algorithm.waits import Wait
@@ -33,7 +30,7 @@ from thinwire.compress import SPARSE
 from thinwire.compress.staged import in_stage
 from thinwire.replica.summary import expected_bytes
 
-NAME, COMMAND = "budgets", "python bench/suite/budgets.py"
+NAME, COMMAND = "budgets", "python -m bench.suite.budgets"
 BESIDE_DDP = [name for name in TASKS if name not in (*run.COSTLY, *BESIDE_ONE)]
 
 

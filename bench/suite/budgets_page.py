@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import mean
 
-import stored
-from suite_page import OF_ONE, TASKS
+from bench import stored
+from bench.suite.suite_page import OF_ONE, TASKS
 
 BUDGETS = (100, 1, 0.1, 0.02)
 """Bits a parameter that the link carries in a step; the first is a fast link."""

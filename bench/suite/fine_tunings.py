@@ -1,7 +1,7 @@
 """Do N machines, with an Nth of the batch each, train the model that one machine trains?
 
-    python bench/suite/fine_tunings.py --text FOLDER --cifar FOLDER --seeds 0 1 2
-    python bench/suite/fine_tunings.py --text FOLDER --jobs dpo --without orthogonalization
+    python -m bench.suite.fine_tunings --text FOLDER --cifar FOLDER --seeds 0 1 2
+    python -m bench.suite.fine_tunings --text FOLDER --jobs dpo --without orthogonalization
 
 A seed takes about an hour of one core. The models come from Hugging Face's hub. Results go
 to bench/results/fine_tunings.json, and fine_tunings.md is generated from them. Runs that are stored
@@ -13,7 +13,6 @@ from __future__ import annotations
 import argparse
 import copy
 import gc
-import sys
 from collections.abc import Iterator
 from functools import cache
 from itertools import product
@@ -23,21 +22,19 @@ from typing import Any, NamedTuple
 import torch
 from torch import nn
 
-sys.path.append(str(Path(__file__).parent.parent))
-import run
-import stored
-from budgets import chosen
-from budgets_page import CODING
-from fine_tuning_jobs import Recipe, recipes, trained
-from fine_tunings_page import BUDGETS, JOBS, MACHINES, ON_CPUS, SPECIAL_CASES, page
-from heuristics import logged_warnings
-from special_case_jobs import special_recipes
-
 import thinwire as tw
+from bench import stored
+from bench.suite import run
+from bench.suite.budgets import chosen
+from bench.suite.budgets_page import CODING
+from bench.suite.fine_tuning_jobs import Recipe, recipes, trained
+from bench.suite.fine_tunings_page import BUDGETS, JOBS, MACHINES, ON_CPUS, SPECIAL_CASES, page
+from bench.suite.heuristics import logged_warnings
+from bench.suite.special_case_jobs import special_recipes
 from thinwire.method.rule import PARTS
 
 NAME = "fine_tunings"
-COMMAND = "python bench/suite/fine_tunings.py"
+COMMAND = "python -m bench.suite.fine_tunings"
 WARM_UP = 0.05
 
 
@@ -145,8 +142,6 @@ def main() -> None:
     p.add_argument("--without", nargs="+", choices=PARTS, default=(), help="for an ablation")
     p.add_argument("--special-cases", action="store_true", help="needs prodigyopt, lion-pytorch")
     asked = run.begin_measuring(p)
-    # Else transformers takes bench/kernels.py for the library of that name.
-    sys.path[:] = [folder for folder in sys.path if Path(folder) != Path(__file__).parent.parent]
     makers = recipes(asked.text, asked.cifar) | special_recipes(asked.text, asked.cifar)
     known = {name: cache(make) for name, make in makers.items()}
     for seed in asked.seeds:

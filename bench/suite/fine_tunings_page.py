@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from statistics import fmean
 from typing import NamedTuple
 
-import stored
+from bench import stored
 
 MACHINES = (2, 4)
 BUDGETS = (1.0, 0.1)

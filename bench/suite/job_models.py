@@ -6,10 +6,11 @@ import math
 from itertools import pairwise
 
 import torch
-from job_data import normal
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.functional import cross_entropy, mse_loss, softplus
+
+from bench.suite.job_data import normal
 
 
 class Model(nn.Module):

@@ -6,10 +6,11 @@ from pathlib import Path
 
 import torch
 import torch.distributed as dist
-from job_data import HELD_OUT
-from jobs import jobs, score
-from non_iid_jobs import non_iid_jobs
 from torch.utils.data import DataLoader, Subset, TensorDataset
+
+from bench.suite.job_data import HELD_OUT
+from bench.suite.jobs import jobs, score
+from bench.suite.non_iid_jobs import non_iid_jobs
 
 
 class ForTrainer(torch.nn.Module):

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from statistics import geometric_mean
 from typing import Any
 
-import stored
-from heuristics import HEURISTICS
+from bench import stored
+from bench.suite.heuristics import HEURISTICS
 
 MACHINES = 4
 BUDGET = 0.1

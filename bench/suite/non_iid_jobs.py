@@ -10,11 +10,12 @@ from pathlib import Path
 import job_data as data
 import numpy as np
 import torch
-from job_data import HELD_OUT, Rows
-from job_models import Model, Supervised, mlp, perceptron
-from jobs import Job, adam, cosine, sgd
 from PIL import Image
 from torch import Tensor, nn
+
+from bench.suite.job_data import HELD_OUT, Rows
+from bench.suite.job_models import Model, Supervised, mlp, perceptron
+from bench.suite.jobs import Job, adam, cosine, sgd
 
 CONCENTRATION = 0.3
 """Of the Dirichlet distribution from which each machine's shares of the classes are drawn."""

@@ -1,8 +1,8 @@
 """Jobs of many kinds on four machines, beside one machine and DDP; and each heuristic switched off.
 
-    python bench/suite/other_jobs.py --mnist DIR --cifar DIR --seeds 0 1 2    # half an hour
-    python bench/suite/other_jobs.py --mnist DIR --cifar DIR --ablate         # an hour
-    python bench/suite/other_jobs.py --jobs linear siren
+    python -m bench.suite.other_jobs --mnist DIR --cifar DIR --seeds 0 1 2    # half an hour
+    python -m bench.suite.other_jobs --mnist DIR --cifar DIR --ablate         # an hour
+    python -m bench.suite.other_jobs --jobs linear siren
 
 Results go to bench/results/jobs.json, and jobs.md is generated from them. Runs that are stored
 already are left out, so several processes can share the jobs.
@@ -13,26 +13,22 @@ from __future__ import annotations
 import argparse
 import gc
 import math
-import sys
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).parent.parent))
-import jobs
-import run
-import stored
-from budgets import chosen
-from heuristics import HEURISTICS, logged_warnings
-from jobs import Job
-from jobs_page import BUDGET, MACHINES, page
-from non_iid_jobs import non_iid_jobs
-from suite_tasks import Task
-
 import thinwire as tw
+from bench import stored
+from bench.suite import jobs, run
+from bench.suite.budgets import chosen
+from bench.suite.heuristics import HEURISTICS, logged_warnings
+from bench.suite.jobs import Job
+from bench.suite.jobs_page import BUDGET, MACHINES, page
+from bench.suite.non_iid_jobs import non_iid_jobs
+from bench.suite.suite_tasks import Task
 
 NAME = "jobs"
-COMMAND = "python bench/suite/other_jobs.py"
+COMMAND = "python -m bench.suite.other_jobs"
 DEPEND_ON_BATCH = ("contrastive", "moe", "stairs", "onecycle")
 """Their loss is no mean over samples, so DDP with a divided batch is not one machine's training."""
 

@@ -1,6 +1,6 @@
 """Both choices of the batch size, and non-IID data in both modes, by the real command.
 
-    python bench/suite/real_jobs.py --mnist DIR --cifar DIR        # about ten minutes
+    python -m bench.suite.real_jobs --mnist DIR --cifar DIR        # about ten minutes
 
 Results go to bench/results/jobs.json, beside those of other_jobs.py.
 """
@@ -19,12 +19,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-sys.path.append(str(Path(__file__).parent.parent))
-import stored
-from jobs_page import page
+from bench import package_environment, stored
+from bench.suite.jobs_page import page
 
 NAME = "jobs"
-COMMAND = "python bench/suite/real_jobs.py"
+COMMAND = "python -m bench.suite.real_jobs"
 TIMEOUT = 1200
 
 
@@ -79,8 +78,8 @@ def prefix_of(run: Run, machine: int, port: int) -> list[str]:
 
 
 def measure(run: Run, mnist: Path, cifar: Path) -> stored.Row:
-    script = Path(__file__).resolve().with_name("job_script.py")
-    arguments = [script, run.job, mnist.resolve(), cifar.resolve(), run.batch, run.accumulation]
+    arguments = ["-m", "bench.suite.job_script", run.job]
+    arguments += [mnist.resolve(), cifar.resolve(), run.batch, run.accumulation]
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
@@ -88,7 +87,7 @@ def measure(run: Run, mnist: Path, cifar: Path) -> stored.Row:
         for machine in range(len(run.speeds)):
             log = stack.enter_context(open(f"{folder}/{machine}.log", "w"))
             command = [*prefix_of(run, machine, port), sys.executable, *map(str, arguments)]
-            environment = os.environ | {"XDG_CACHE_HOME": folder}
+            environment = os.environ | package_environment() | {"XDG_CACHE_HOME": folder}
             processes.append(
                 subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
             )

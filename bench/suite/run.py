@@ -1,7 +1,7 @@
 """Tasks with their DDP settings unchanged: DDP beside both presets, with 2, 4 and 16 workers.
 
-    python bench/suite/run.py --cifar DIR              # about two hours of one core
-    python bench/suite/run.py --tasks lora linear-sgd --workers 2 4
+    python -m bench.suite.run --cifar DIR              # about two hours of one core
+    python -m bench.suite.run --tasks lora linear-sgd --workers 2 4
 
 Results go to bench/results/suite.json, and suite.md is generated from them. Runs that are stored
 already are left out, so several processes can share the tasks.
@@ -11,26 +11,22 @@ from __future__ import annotations
 
 import argparse
 import copy
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 
-sys.path.append(str(Path(__file__).parent.parent))
-import stored
-import suite_tasks
-import suite_unequal
-from suite_page import page
-from suite_pretrained import pythia
-from suite_small import small_tasks
-from suite_tasks import Task
-
 import thinwire as tw
+from bench import stored
+from bench.suite import suite_tasks, suite_unequal
+from bench.suite.suite_page import page
+from bench.suite.suite_pretrained import pythia
+from bench.suite.suite_small import small_tasks
+from bench.suite.suite_tasks import Task
 from thinwire.base.busiest import ddp_link
 
-NAME, COMMAND = "suite", "python bench/suite/run.py"
+NAME, COMMAND = "suite", "python -m bench.suite.run"
 WORKERS = (2, 4, 16)
 COSTLY = ("gpt-muon", "gpt-constant", "resnet-sgd", "pythia")
 """The tasks that the default does not run with 16 workers."""

@@ -9,10 +9,11 @@ from pathlib import Path
 
 import numpy as np
 import torch
-from fine_tuning_jobs import Recipe, Scores, banking, resnet, scratch, sft, trained
-from non_iid_jobs import by_class
 from torch import Tensor, nn
 from torch.nn.functional import logsigmoid
+
+from bench.suite.fine_tuning_jobs import Recipe, Scores, banking, resnet, scratch, sft, trained
+from bench.suite.non_iid_jobs import by_class
 
 
 def prodigy(model: nn.Module) -> torch.optim.Optimizer:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from statistics import mean
 
-from stored import Row, find, source, table
+from bench.stored import Row, find, source, table
 
 TASKS = {
     "gpt-adamw": "GPT, AdamW",

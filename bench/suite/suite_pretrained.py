@@ -12,8 +12,9 @@ from pathlib import Path
 from pydoc_data.topics import topics
 
 import torch
-from suite_tasks import Batch, Task
 from torch import Tensor, nn
+
+from bench.suite.suite_tasks import Batch, Task
 
 NAME, WINDOW = "EleutherAI/pythia-14m", 17
 LICENCE = Path(__file__).parents[2] / "LICENSE"

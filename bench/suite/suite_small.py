@@ -6,10 +6,11 @@ from collections.abc import Callable
 from functools import cache, partial
 
 import torch
-from suite_tasks import Batch, Task
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import SGD, Adam, SparseAdam
+
+from bench.suite.suite_tasks import Batch, Task
 
 Data = Callable[[int, torch.Generator], Batch]
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 import math
-import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache
@@ -14,12 +13,10 @@ from pydoc_data.topics import topics
 import torch
 from torch import Tensor, nn
 
-sys.path += [str(Path(__file__).parents[2] / "recipes" / name) for name in ("gpt", "cifar10")]
-import cifar_data
-import cifar_model
-import gpt_data
-from gpt_model import GPT, Shape
-from gpt_muon import MuonAndAdamW
+from recipes.cifar10 import cifar_data, cifar_model
+from recipes.gpt import gpt_data
+from recipes.gpt.gpt_model import GPT, Shape
+from recipes.gpt.gpt_muon import MuonAndAdamW
 
 SHAPE = Shape(layers=2, heads=2, width=64, context=32)
 WIDE = Shape(layers=1, heads=8, width=512, context=32)

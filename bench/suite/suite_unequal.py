@@ -8,10 +8,11 @@ import tempfile
 from dataclasses import replace
 from pathlib import Path
 
-import suite_tasks
 import torch
-from suite_tasks import Task
 from torch.utils.data import DataLoader
+
+from bench.suite import suite_tasks
+from bench.suite.suite_tasks import Task
 
 SPEEDS = ((1, 1 / 4), (1, 1 / 2, 1 / 4, 1 / 8))
 
@@ -25,7 +26,15 @@ def train(task: Task, N: int, H: int, seed: int) -> dict[str, float]:
         for machine, speed in enumerate(speeds):
             options = ["--machine", f"{machine}/{N}", "--H", f"{H}", "--speed", f"{speed}"]
             prefix = [sys.executable, "-m", "thinwire_cli", "run", "--join", f"{folder}/run"]
-            script = [sys.executable, __file__, task.name, f"{seed}", folder, f"{machine}"]
+            script = [
+                sys.executable,
+                "-m",
+                __spec__.name,
+                task.name,
+                f"{seed}",
+                folder,
+                f"{machine}",
+            ]
             running.append(subprocess.Popen([*prefix, *options, *script]))
         assert not any([each.wait() for each in running])  # noqa: C419
         first, *others = (torch.load(f"{folder}/{machine}.pt") for machine in range(N))

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
 import torch
-from cifar_data import Images
 from torch import Tensor, nn
 from torch.nn import functional
+
+if TYPE_CHECKING:
+    from cifar_data import Images
 
 
 def conv(inputs: int, outputs: int, *between: nn.Module) -> nn.Sequential:

@@ -14,7 +14,7 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from tests.netlab.netlab_hosts import BENCH, needs_relay
+from tests.netlab.netlab_hosts import needs_relay
 from thinwire.errors import ThinwireError, TransportError
 from thinwire_cli import line, meeting, probes
 from thinwire_cli.line import Machine, too_large
@@ -34,10 +34,9 @@ with meeting.Meeting(number, 2, address, 29500) as met:
 
 @pytest.fixture
 def Lab(monkeypatch):
-    monkeypatch.syspath_prepend(str(BENCH))
     for library in ("GLOO", "NCCL"):
         monkeypatch.delenv(f"{library}_SOCKET_IFNAME", raising=False)
-    return importlib.import_module("lab").Lab
+    return importlib.import_module("bench.netlab.lab").Lab
 
 
 @contextlib.contextmanager

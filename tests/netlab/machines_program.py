@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
-from pathlib import Path
 
 import torch
 import torch.distributed as dist
@@ -13,9 +11,7 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 import thinwire as tw
-
-sys.path.append(str(Path(__file__).parents[2] / "bench" / "netlab"))
-from lab import own_counters
+from bench.netlab.lab import own_counters
 
 WIDTH, STEPS = 512, 4
 

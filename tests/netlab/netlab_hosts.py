@@ -12,8 +12,6 @@ from pathlib import Path
 
 import pytest
 
-BENCH = Path(__file__).parents[2] / "bench" / "netlab"
-LAB = BENCH / "lab.py"
 NOTHING = {"namespaces": 0, "processes": 0, "qdiscs": 0, "links": 0}
 SLEEPER = """import os, pathlib, signal, time
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
@@ -65,13 +63,11 @@ def popen(*command, **options):
 
 
 def lab(*arguments, **options):
-    return popen(LAB, *arguments, **options)
+    return popen("-m", "bench.netlab.lab", *arguments, **options)
 
 
 def program(text: str, *arguments, **options):
-    """A program that finds the modules of bench/netlab."""
-    path = f"{BENCH}:{os.environ.get('PYTHONPATH', '')}"
-    return popen("-c", text, *arguments, env={**os.environ, "PYTHONPATH": path}, **options)
+    return popen("-c", text, *arguments, **options)
 
 
 def script_of(folder: Path, text: str = SLEEPER) -> Path:

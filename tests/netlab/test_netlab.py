@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from tests.netlab.netlab_hosts import (
-    BENCH,
     NOTHING,
     SLEEPER,
     await_start,
@@ -26,7 +25,7 @@ from tests.netlab.netlab_hosts import (
 from thinwire.base.link import Link
 from thinwire.errors import ThinwireError
 
-ROUNDS = BENCH / "rounds.py"
+ROUNDS = "-m", "bench.netlab.rounds"
 FORMS = pytest.mark.parametrize("form", [(), ("--plain",)], ids=["torchrun", "plain"])
 
 
@@ -36,7 +35,7 @@ FORMS = pytest.mark.parametrize("form", [(), ("--plain",)], ids=["torchrun", "pl
 @pytest.mark.in_ci("plain")
 def test_a_job_runs_at_the_rate_and_its_bytes_are_reconciled(tmp_path: Path, form) -> None:
     out = tmp_path / "r.json"
-    with lab("run", "--hosts", 2, "--rate", "20mbit", *form, "--", ROUNDS, "--params", 500_000,
+    with lab("run", "--hosts", 2, "--rate", "20mbit", *form, "--", *ROUNDS, "--params", 500_000,
              "--rounds", 2, "--out", out) as process:  # fmt: skip
         said, err = process.communicate(timeout=120)
     assert process.returncode == 0, err
@@ -80,8 +79,8 @@ import time
 import types
 from pathlib import Path
 
-import jobs
-import lab
+from bench.netlab import jobs
+from bench.netlab import lab
 
 script, torchrun = sys.argv[1:]
 # The limit is over when all have started, and not before.
@@ -153,8 +152,7 @@ def test_what_a_killed_lab_left_is_swept(tmp_path: Path) -> None:
 @pytest.fixture
 def module(monkeypatch):
     """lab.py with removals that fail, of the names in the list that comes with it."""
-    monkeypatch.syspath_prepend(str(BENCH))
-    found = importlib.import_module("lab")
+    found = importlib.import_module("bench.netlab.lab")
     stuck: list[str] = []
     tried: list[str] = []
 
@@ -212,7 +210,7 @@ def test_a_wrong_argument_is_refused_with_a_right_one(arguments, said) -> None:
     assert len(err.splitlines()) == 1
 
 
-AS = "import os; os.geteuid = lambda: {}; import lab, sys; sys.exit(lab.main())"
+AS = "import os, sys; os.geteuid = lambda: {}; from bench.netlab import lab; sys.exit(lab.main())"
 
 
 def test_without_root_it_refuses_and_names_what_needs_none() -> None:
@@ -234,7 +232,7 @@ def test_a_tool_that_is_not_there_is_named_with_its_package() -> None:
 LOOPBACK = """
 import sys
 
-import jobs
+from bench.netlab import jobs
 
 from thinwire_cli.signals import run_program
 

@@ -1,12 +1,12 @@
 """A run on two hosts outlives a firewall and a dead line, and tells that from a slow rank."""
 
-import importlib
 import json
 import time
 
 import pytest
 
-from tests.netlab.netlab_hosts import BENCH, needs_relay, script_of
+from bench.netlab.lab import Lab
+from tests.netlab.netlab_hosts import needs_relay, script_of
 
 pytestmark = pytest.mark.network
 
@@ -79,9 +79,8 @@ def until(holds):
 
 @pytest.mark.exhaustive
 @needs_relay
-def test_a_run_outlives_a_firewall_and_a_dead_line_and_names_the_cause(tmp_path, monkeypatch):
-    monkeypatch.syspath_prepend(str(BENCH))
-    hosts = importlib.import_module("lab").Lab(2, None, trip=0.03)
+def test_a_run_outlives_a_firewall_and_a_dead_line_and_names_the_cause(tmp_path):
+    hosts = Lab(2, None, trip=0.03)
 
     def stage(name, act):
         until(lambda: all((tmp_path / f"{name}{rank}").exists() for rank in (0, 1)))

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.netlab.netlab_hosts import BENCH, NOTHING, left_behind, needs_relay, popen
+from tests.netlab.netlab_hosts import NOTHING, left_behind, needs_relay, popen
 
 
 @needs_relay
@@ -14,7 +14,7 @@ from tests.netlab.netlab_hosts import BENCH, NOTHING, left_behind, needs_relay, 
 @pytest.mark.exhaustive
 def test_a_line_is_measured_and_printed_beside_its_plan(tmp_path: Path) -> None:
     given = "--params", 1_000_000, "--line", "2:20mbit,10ms"
-    with popen(BENCH / "plan_lines.py", *given) as process:
+    with popen("-m", "bench.netlab.plan_lines", *given) as process:
         out, err = process.communicate(timeout=600)
     assert process.returncode == 0, err
     (row,) = (line for line in out.splitlines() if line.startswith("| 2 |"))

@@ -6,7 +6,6 @@ Times have lower bounds only: a busy machine makes everything later.
 from __future__ import annotations
 
 import contextlib
-import importlib
 import os
 import random
 import socket
@@ -16,16 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.netlab.netlab_hosts import BENCH, NOTHING, lab, left_behind, needs_relay, script_of
+from bench.netlab.lab import Lab
+from tests.netlab.netlab_hosts import NOTHING, lab, left_behind, needs_relay, script_of
 from thinwire.errors import ConfigError, ThinwireError
 
 pytestmark = pytest.mark.network
-
-
-@pytest.fixture
-def Lab(monkeypatch):
-    monkeypatch.syspath_prepend(str(BENCH))
-    return importlib.import_module("lab").Lab
 
 
 @contextlib.contextmanager
@@ -74,7 +68,7 @@ def once(hosts, holds):
 
 
 @needs_relay
-def test_a_stream_arrives_whole_and_no_sooner_than_rate_and_trip_allow(Lab) -> None:
+def test_a_stream_arrives_whole_and_no_sooner_than_rate_and_trip_allow() -> None:
     content = random.Random(0).randbytes(1_000_000)
     with Lab(3, 2e7, trip=0.04, loss=0.005) as hosts:
         began = time.monotonic()
@@ -86,7 +80,7 @@ def test_a_stream_arrives_whole_and_no_sooner_than_rate_and_trip_allow(Lab) -> N
 
 
 @needs_relay
-def test_loss_counts_for_each_1500_bytes_of_a_stream(Lab) -> None:
+def test_loss_counts_for_each_1500_bytes_of_a_stream() -> None:
     content = bytes(20_000_000)
     with Lab(2, None, loss=0.01, congestion="reno") as hosts, connection(hosts) as (near, far):
         assert carried(near, far, content) == content
@@ -97,7 +91,7 @@ def test_loss_counts_for_each_1500_bytes_of_a_stream(Lab) -> None:
 
 @pytest.mark.exhaustive
 @needs_relay
-def test_the_seed_decides_which_packets_are_lost(Lab) -> None:
+def test_the_seed_decides_which_packets_are_lost() -> None:
     found = []
     for seed in (1, 1, 2):
         with Lab(2, None, loss=0.3, seed=seed) as hosts:
@@ -107,7 +101,7 @@ def test_the_seed_decides_which_packets_are_lost(Lab) -> None:
 
 
 @needs_relay
-def test_a_queue_holds_100_ms_and_drops_the_rest(Lab) -> None:
+def test_a_queue_holds_100_ms_and_drops_the_rest() -> None:
     # A packet takes 60 s on a link, so the clock of a busy machine does not matter.
     with Lab(2, 200, trip=0.0) as hosts, hosts.socket(0, socket.SOCK_DGRAM) as near:
         for _ in range(5):
@@ -122,7 +116,7 @@ def test_a_queue_holds_100_ms_and_drops_the_rest(Lab) -> None:
 
 
 @needs_relay
-def test_faults_drop_packets_until_they_are_lifted(Lab) -> None:
+def test_faults_drop_packets_until_they_are_lifted() -> None:
     with Lab(3, None, trip=0.0) as hosts:
         hosts.relay.cut(0)
         assert arrivals(hosts, [100, 100], sources=(0, 2)) == [1]
@@ -139,7 +133,7 @@ def test_faults_drop_packets_until_they_are_lifted(Lab) -> None:
 
 
 @needs_relay
-def test_a_firewall_forgets_an_idle_connection_for_good(Lab) -> None:
+def test_a_firewall_forgets_an_idle_connection_for_good() -> None:
     with Lab(2, None, trip=0.0) as hosts, connection(hosts) as (near, far):
         hosts.relay.forget_idle(600)
         assert carried(near, far, b"a") == b"a"
@@ -157,7 +151,7 @@ def test_a_firewall_forgets_an_idle_connection_for_good(Lab) -> None:
 
 
 @needs_relay
-def test_hosts_have_the_chosen_congestion_control_and_buffers(Lab, tmp_path: Path) -> None:
+def test_hosts_have_the_chosen_congestion_control_and_buffers(tmp_path: Path) -> None:
     known = Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text().split()
     script = script_of(
         tmp_path, "for x in 'rw': print(open(f'/proc/sys/net/ipv4/tcp_{x}mem').read().split()[2])"
@@ -175,7 +169,7 @@ def test_hosts_have_the_chosen_congestion_control_and_buffers(Lab, tmp_path: Pat
 
 
 @needs_relay
-def test_a_relay_that_dies_during_a_job_is_named(Lab, tmp_path: Path) -> None:
+def test_a_relay_that_dies_during_a_job_is_named(tmp_path: Path) -> None:
     script = script_of(tmp_path, "")
     with Lab(2, None, trip=0.0) as hosts, pytest.raises(ThinwireError, match="relay has ended"):
         hosts.job([str(script)], {}, torchrun=False, meanwhile=hosts.relay.process.kill)
@@ -208,6 +202,6 @@ def test_the_command_delays_every_packet_each_way(tmp_path: Path) -> None:
     ("given", "said"),
     [({"trip": -1.0}, "write trip=0.15"), ({"loss": 1.0}, "write 0.001 for 0.1 %")],
 )
-def test_an_impossible_line_is_refused(Lab, given, said) -> None:
+def test_an_impossible_line_is_refused(given, said) -> None:
     with pytest.raises(ConfigError, match=said):
         Lab(2, None, **given)

@@ -2,21 +2,14 @@
 
 from __future__ import annotations
 
-import importlib
-import importlib.util
 import re
-import sys
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from bench import ROOT, pages, stored, tuning
 from tests.recipes import RECIPES
-
-pytest.importorskip("PIL")
-ROOT = RECIPES.parent
-sys.path.append(str(ROOT / "bench"))
-stored, pages, tuning = map(importlib.import_module, ("stored", "pages", "tuning"))
 
 
 def test_every_stored_file_has_a_page_and_no_other_page_has_results() -> None:
@@ -48,7 +41,9 @@ def test_the_readme_has_the_stored_figures() -> None:
 
 
 def test_the_page_of_the_peers_has_the_size_of_its_model() -> None:
-    suite = importlib.import_module("suite_tasks")
+    pytest.importorskip("PIL")
+    from bench.suite import suite_tasks as suite
+
     gpt = suite.GPT(suite.Shape(**pages.peers_page.SHAPE), 0)
     assert sum(p.numel() for p in gpt.parameters()) == pages.peers_page.PARAMETERS
 
@@ -56,7 +51,7 @@ def test_the_page_of_the_peers_has_the_size_of_its_model() -> None:
 def test_every_experiment_has_stored_a_result() -> None:
     commands = " ".join(row["command"] for name in pages.PAGES for row in stored.rows_of(name))
     scripts = [f for f in ROOT.glob("bench/*.py") if "__main__" in f.read_text(encoding="utf-8")]
-    assert [f.name for f in scripts if f"bench/{f.name}" not in commands] == ["pages.py"]
+    assert [f.name for f in scripts if f"bench.{f.stem}" not in commands] == ["pages.py"]
 
 
 def test_the_search_ends_between_two_worse_values_and_scores_each_once() -> None:
@@ -77,10 +72,16 @@ def test_a_row_replaces_the_one_with_its_key_and_names_its_origin(tmp_path: Path
 @pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_suite_trains_a_task_with_ddp_and_with_workers() -> None:
-    spec = importlib.util.spec_from_file_location("suite_run", ROOT / "bench" / "suite" / "run.py")
-    spec.loader.exec_module(suite := importlib.util.module_from_spec(spec))
+    from bench.suite import run as suite
+
     task = replace(suite.tasks(Path())["gpt-adamw"], steps=32)
     runs = suite.Run("ddp", 1, H=1), suite.Run("isoloco", 2)
     dense, thin = (suite.train(task, run, seed=0) for run in runs)
     assert max(dense["loss"], thin["loss"]) < 6
     assert thin["fewer_bytes"] > 50
+
+
+def test_no_benchmark_changes_the_import_path() -> None:
+    # With bench/ on it, transformers takes bench/kernels.py for the library of that name.
+    files = sorted(ROOT.glob("bench/**/*.py"))
+    assert [file for file in files if "sys.path" in file.read_text(encoding="utf-8")] == []

@@ -1,0 +1,1 @@
+"""What a second machine gains with the commands of the README."""

@@ -1,0 +1,1 @@
+"""A lab of hosts with shaped links, and the benchmarks of rounds in it."""

@@ -1,0 +1,1 @@
+"""The claims of Qsparse-local-SGD and QPRSGD, measured."""

@@ -1,0 +1,1 @@
+"""The default method beside DDP, PowerSGD and DiLoCo."""
