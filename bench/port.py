@@ -171,7 +171,9 @@ def main() -> int:
         # Loads what each forked worker would else load for itself.
         learner(0.1, 0, tw.transport.Alone()).step()
         for name in chosen:
-            stored_tables.record("port", name, f"python -m bench.port {name}", list(TABLES[name]()))
+            stored_tables.record(
+                "lines", name, f"python -m bench.port {name}", list(TABLES[name]())
+            )
 
     return run_program("port", work, "all hosts are removed")
 

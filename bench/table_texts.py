@@ -299,7 +299,7 @@ torchrun --nproc_per_node 2 HOSTS -m torchtitan.train --job.dump_folder OUT \\
 """
 
 LINES = """
-# Rounds on high-latency links
+# What the link costs a round
 
 The hosts are network namespaces that share one machine's cores, joined by
 [a relay](../README.md#the-lab). TCP has cubic and the kernel's default buffers.
@@ -344,6 +344,30 @@ line of rank 0 says. The log does not count headers, connections and requests to
 which shows in a run that sends so little.
 
 {machines}
+
+## Rounds through one port
+
+The hosts are network namespaces that share one machine's cores. Each has one worker with
+`tw.Bucket`, and the first has [the listener](../../docs/port.md), too.
+
+### Time
+
+Seconds of a round of two machines, at 100 Mbit/s and a round trip of 50 ms. They are medians of 7,
+each after a pause, until the slower machine has ended. The process group does not encrypt.
+
+{time}
+
+### The listener's link
+
+MB a round at the interfaces, with updates of 1 MB:
+
+{link}
+
+### Memory
+
+Resident MB, with two machines and updates of 0.2 MB:
+
+{memory}
 """
 
 FAULTS = """
@@ -443,32 +467,6 @@ With 8 bits and curvatures that differ, by whether workers mix before or after t
 {mixing}
 """
 
-PORT = """
-# Rounds through one port
-
-The hosts are network namespaces that share one machine's cores. Each has one worker with
-`tw.Bucket`, and the first has [the listener](../../docs/port.md), too.
-
-## Time
-
-Seconds of a round of two machines, at 100 Mbit/s and a round trip of 50 ms. They are medians of 7,
-each after a pause, until the slower machine has ended. The process group does not encrypt.
-
-{time}
-
-## The listener's link
-
-MB a round at the interfaces, with updates of 1 MB:
-
-{link}
-
-## Memory
-
-Resident MB, with two machines and updates of 0.2 MB:
-
-{memory}
-"""
-
 TEXTS = {
     "choices": CHOICES,
     "kernels": KERNELS,
@@ -477,6 +475,5 @@ TEXTS = {
     "scripts": SCRIPTS,
     "join": JOIN,
     "lines": LINES,
-    "port": PORT,
     "faults": FAULTS,
 }
