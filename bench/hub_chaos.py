@@ -20,7 +20,7 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-from bench import stored_tables
+from bench import stored, stored_tables
 from thinwire.errors import TransportError
 from thinwire.hub.endpoint import HubEndpoint
 from thinwire_cli.demos.demo.train import save_digits
@@ -99,7 +99,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--kills", type=int, default=KILLS)
     parser.add_argument("--rounds", type=int, default=500, help="updates of each worker")
-    parser.add_argument("--log", type=Path, default=Path("runs/hub_chaos.jsonl"))
+    commit = stored.origin()["commit"]
+    parser.add_argument("--log", type=Path, default=Path(f"runs/hub_chaos-{commit}.jsonl"))
     chosen = parser.parse_args()
     chosen.log.parent.mkdir(parents=True, exist_ok=True)
     lines = chosen.log.read_text().splitlines() if chosen.log.exists() else []

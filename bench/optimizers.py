@@ -206,8 +206,9 @@ def main() -> None:
     logging.getLogger("thinwire").addHandler(heard := logging.Handler(logging.WARNING))
     vars(heard)["emit"] = lambda record: told.append(record.getMessage())
     rows = {row["optimizer"]: row for row in stored.rows_of(NAME)}
+    done = {row["optimizer"] for row in stored.reusable(NAME)}
     for name, make in makers().items():
-        if name in sys.argv[1:] if sys.argv[1:] else name not in rows:
+        if name in sys.argv[1:] if sys.argv[1:] else name not in done:
             row = measure(make, rows.get(name, {}), told)
             if dist.get_rank() == 0:
                 row["version"] = version(name.partition(".")[0])

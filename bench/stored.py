@@ -1,13 +1,14 @@
 """Results as small JSON files in bench/results, from which their pages are generated.
 
-Each row names the commit, the command and the machine that measured it. Several processes may add
-rows to one file at a time.
+Each row names the commit, the command and the machine that measured it, and the version of the
+default method. Several processes may add rows to one file at a time.
 """
 
 from __future__ import annotations
 
 import fcntl
 import json
+import os
 import re
 import subprocess
 import sys
@@ -23,8 +24,14 @@ FOLDER = ROOT / "bench" / "results"
 Row = dict[str, Any]
 RULE = 2
 """Raise it when the default method learns differently: pages then say which rows are older."""
-OF_DEFAULT = re.compile("isoloco|thinwire run|bench.(suite|headline|peers|optimizers|evening)")
-"""Finds the rows that depend on it."""
+OF_DEFAULT = re.compile(
+    "isoloco|thinwire run|bench.(suite|headline|peers|optimizers|evening|overhead|netlab.joined)"
+)
+"""Finds the rows that depend on it, among those that name no method."""
+DEFAULT_METHOD = re.compile("thinwire|isoloco|joined|unequal|real", re.IGNORECASE)
+"""Finds the default among the methods that rows name. The others are baselines."""
+AGAIN = "THINWIRE_BENCH_AGAIN"
+"""If this variable is not empty, scripts also repeat the rows of other commits."""
 
 
 def rows_of(name: str, folder: Path = FOLDER) -> list[Row]:
@@ -34,6 +41,23 @@ def rows_of(name: str, folder: Path = FOLDER) -> list[Row]:
     with path.open(encoding="utf-8") as file:
         fcntl.flock(file, fcntl.LOCK_SH)
         return json.loads(file.read() or "[]")
+
+
+def is_outdated(row: Row) -> bool:
+    """Returns whether a row has measured an earlier version of the default method."""
+    if row.get("rule") == RULE:
+        return False
+    if "method" in row:
+        return DEFAULT_METHOD.search(row["method"]) is not None
+    return OF_DEFAULT.search(json.dumps(row)) is not None
+
+
+def reusable(name: str, folder: Path = FOLDER) -> list[Row]:
+    """Returns the stored rows that a script need not measure again."""
+    rows = [row for row in rows_of(name, folder) if not is_outdated(row)]
+    if os.environ.get(AGAIN):
+        return find(rows, commit=origin()["commit"])
+    return rows
 
 
 def find(rows: Sequence[Row], **wanted: Any) -> list[Row]:
@@ -86,8 +110,7 @@ def source(rows: Sequence[Row]) -> str:
     )
     run = ", ".join(f"`{command}`" for command in commands)
     text = f"Measured by {run} at commit {', '.join(commits)}, on {'; '.join(machines)}."
-    earlier = [row for row in rows if row.get("rule") != RULE]
-    if not OF_DEFAULT.search(json.dumps(earlier)):
+    if not any(map(is_outdated, rows)):
         return text
     note = "Figures of the default method come from an earlier rule, with larger outer steps."
     return f"{text} **{note}**"

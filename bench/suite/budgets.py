@@ -80,7 +80,7 @@ def main() -> None:
         for seed in asked.seeds:
             for bits in (0, *BUDGETS):
                 key = {"task": name, "budget": bits, "seed": seed}
-                if not stored.find(stored.rows_of(NAME, asked.out), **key):
+                if not stored.find(stored.reusable(NAME, asked.out), **key):
                     found = measure(name, known[name], bits, seed)
                     found["loss"] = float(f"{found['loss']:.5g}")
                     stored.store(NAME, COMMAND, key, found, asked.out)

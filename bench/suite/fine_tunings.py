@@ -146,7 +146,7 @@ def main() -> None:
     known = {name: cache(make) for name, make in makers.items()}
     for seed in asked.seeds:
         for key in runs_of(asked, seed):
-            if not stored.find(stored.rows_of(NAME, asked.out), **key._asdict()):
+            if not stored.find(stored.reusable(NAME, asked.out), **key._asdict()):
                 measure(key, known[key.job](), asked.out)
     stored.write_page(NAME, page(stored.rows_of(NAME, asked.out)), asked.out)
 

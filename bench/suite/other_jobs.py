@@ -92,7 +92,7 @@ class Measurement:
             "off": off,
             "seed": self._seed,
         }
-        if known := stored.find(stored.rows_of(NAME, self._folder), **key):
+        if known := stored.find(stored.reusable(NAME, self._folder), **key):
             return known[0]
         with logged_warnings() as warnings:
             try:

@@ -111,7 +111,7 @@ def main() -> None:
     stored.origin()
     for line, run in enumerate(runs()):
         key = {"job": run.job, "method": "real", "setting": str(run), "line": line}
-        if not stored.find(stored.rows_of(NAME, asked.out), **key):
+        if not stored.find(stored.reusable(NAME, asked.out), **key):
             stored.store(NAME, COMMAND, key, measure(run, asked.mnist, asked.cifar), asked.out)
     stored.write_page(NAME, page(stored.rows_of(NAME, asked.out)), asked.out)
 

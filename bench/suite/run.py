@@ -130,7 +130,7 @@ def main() -> None:
                 key = {"task": name, **run._asdict(), "seed": seed}
                 wanted = run.workers in (1, *asked.workers)
                 wanted &= asked.late is None or run.late in asked.late
-                if wanted and not stored.find(stored.rows_of(NAME, asked.out), **key):
+                if wanted and not stored.find(stored.reusable(NAME, asked.out), **key):
                     found = {n: float(f"{v:.5g}") for n, v in train(known[name], run, seed).items()}
                     stored.store(NAME, COMMAND, key, found, asked.out)
     stored.write_page(NAME, page(stored.rows_of(NAME, asked.out)), asked.out)
