@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from statistics import fmean
 from typing import NamedTuple
 
-from bench.stored import RULE, Row, find, source, table
+from bench.stored import Row, find, source, table
 from thinwire.base.units import format_size
 
 NAME = "headline"
@@ -16,6 +16,7 @@ THINWIRE = "two machines, thinwire"
 ALONE = "one machine"
 MUON = "one machine, Muon"
 DDP = "two machines, DDP"
+UNTRAINED = "before training"
 MBITS = (20, 100, 1000)
 STEPS = 600
 TOKENS = 8192
@@ -42,8 +43,10 @@ DDP does not send the model at its start either. AdamW has the script's learning
 rows. Muon has the better of that rate and three times as much, so only it was tuned."""
 BANKING = """\
 A `Trainer` fine-tunes all of MiniLM, 23 M parameters, for one epoch of Banking77 in batches of 32.
-Both rows have the same command."""
-BANKING_NOTES = "Banking77 is by Casanueva and others."
+The command is the same on one machine and on two."""
+BANKING_NOTES = """\
+The classifier's head is new, so before training it guesses one of 77 classes. Banking77 is by
+Casanueva and others."""
 UNEQUAL = """\
 The same script trains the layers of BERT-Tiny, with 8 micro-batches in a step. Here steps do sleep:
 a micro-batch takes 40 ms on the first machine, and 120 ms on the second. No `--speed` is given."""
@@ -114,16 +117,22 @@ def _lora(rows: Sequence[Row]) -> str:
     )
 
 
+def _accuracy(rows: Sequence[Row]) -> str:
+    return f"{100 * fmean(row['accuracy'] for row in rows):.1f} %"
+
+
 def _banking(rows: Sequence[Row]) -> str:
     job = rows[0]["job"]
     alone = Result.of(rows, job, ALONE)
     lines = []
+    if untrained := find(rows, method=UNTRAINED):
+        loss = f"{fmean(row['loss'] for row in untrained):.3f}"
+        lines.append([UNTRAINED, "", "", "", "", loss, _accuracy(untrained), ""])
     for method in (ALONE, THINWIRE):
         own = find(rows, method=method)
         forecasts = [row["forecast"] for row in own if "forecast" in row]
-        accuracy = f"{100 * fmean(row['accuracy'] for row in own):.1f} %"
         forecast = f"{fmean(forecasts):.2f}" if forecasts else ""
-        lines.append([*Result.of(rows, job, method).cells(alone), accuracy, forecast])
+        lines.append([*Result.of(rows, job, method).cells(alone), _accuracy(own), forecast])
     return table([*HEAD, "accuracy", "first forecast"], lines)
 
 
@@ -166,7 +175,5 @@ def page(rows: Sequence[Row]) -> list[str]:
         ("scale", "To scale", SCALE, _scale, SCALE_NOTES),
     ):
         if own := find(rows, job=job):
-            # Only thinwire's rows depend on the rule of its method.
-            own = [r if r.get("method", THINWIRE) == THINWIRE else r | {"rule": RULE} for r in own]
             parts += [f"## {title}", before, make_table(own), source(own), after]
     return parts

@@ -22,7 +22,7 @@ import tempfile
 from pathlib import Path
 
 from bench import stored
-from bench.headline.headline_page import ALONE, DDP, MUON, NAME, RATE, THINWIRE, TRIP
+from bench.headline.headline_page import ALONE, DDP, MUON, NAME, RATE, THINWIRE, TRIP, UNTRAINED
 from bench.netlab import jobs
 from bench.netlab.lab import PORT, Lab
 from thinwire_cli.signals import run_program
@@ -40,8 +40,8 @@ LORA = {
     DDP: ["--accumulation=1", "--ddp"],
 }
 NANOGPT = {THINWIRE: ["--batch_size=6"], ALONE: ["--batch_size=12"]}
-UNCHANGED = {THINWIRE: [], ALONE: []}
-METHODS = {"lora": LORA, "banking": UNCHANGED, "unequal": UNCHANGED, "nanogpt": NANOGPT}
+BANKING = {THINWIRE: [], ALONE: [], UNTRAINED: ["--untrained"]}
+METHODS = {"lora": LORA, "banking": BANKING, "unequal": BANKING, "nanogpt": NANOGPT}
 """What each method adds to its script's arguments."""
 SCORES = ("loss", "printed", "accuracy")
 NANOGPT_ON_CPU = {
@@ -86,13 +86,16 @@ def measure(method: str, script: list[str], files: Path | None, batch: str) -> s
                 sys.stderr.write(log.read_text())
         found = [json.loads((folder / "found.json").read_text()) for folder in folders]
         assert len({each["model"] for each in found if "model" in each}) == 1, "the models differ"
+        scores = {name: round(found[0][name], 4) for name in SCORES if name in found[0]}
+        if method == UNTRAINED:
+            return scores
         seconds = max(each["saved"] for each in found) - min(each["began"] for each in found)
         forecasts = jobs.forecasts_in(log.read_text())
         told = re.findall(r"and was ([\d.]+) times as fast", log.read_text())
         return {
             **({"told": float(told[0])} if told else {}),
             **({"forecast": float(forecasts[0])} if forecasts else {}),
-            **{name: round(found[0][name], 4) for name in SCORES if name in found[0]},
+            **scores,
             "seconds": round(seconds, 1),
             "bytes": sum(lab.counters(lab.names[0])),
             "warnings": jobs.warnings_in(log.read_text()),
@@ -127,7 +130,7 @@ def measure_all(asked: argparse.Namespace) -> None:
     for seed in asked.seeds:
         for method, arguments in METHODS[asked.job].items():
             key = {"job": asked.job, "method": method, "seed": seed}
-            is_stored = stored.find(stored.rows_of(NAME, asked.out), **key)
+            is_stored = stored.find(stored.reusable(NAME, asked.out), **key)
             if method in asked.methods and (asked.again or not is_stored):
                 found = measure(method, [*script_of(asked, seed), *arguments], asked.clone, batch)
                 stored.store(NAME, command, key, found, asked.out)
@@ -142,7 +145,9 @@ def main() -> int:
     parser.add_argument("--samples", type=int, help="shortens the job, for a trial with --out")
     parser.add_argument("--clone", type=Path, help="of nanoGPT")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
-    parser.add_argument("--methods", nargs="+", choices=LORA, default=list(LORA))
+    parser.add_argument(
+        "--methods", nargs="+", choices=LORA | BANKING, default=list(LORA | BANKING)
+    )
     parser.add_argument("--out", type=Path, default=stored.FOLDER, help="the folder of the results")
     asked = parser.parse_args()
     if asked.job == "nanogpt" and (asked.clone is None or asked.seeds != [0]):

@@ -19,6 +19,7 @@ parser.add_argument("--samples", type=int, help="of each file; by default all")
 parser.add_argument("--lr", type=float, default=2e-4)
 parser.add_argument("--accumulation", type=int, default=1)
 parser.add_argument("--frozen-embeddings", action="store_true")
+parser.add_argument("--untrained", action="store_true", help="only score the model as it starts")
 parser.add_argument(
     "--pace", type=float, nargs=2, default=(0, 0), help="a micro-batch's least seconds, by machine"
 )
@@ -76,7 +77,8 @@ arguments = hf.TrainingArguments(
 )
 collator = hf.DataCollatorWithPadding(tokenizer)
 trainer = TimedTrainer(model, arguments, collator, train, test, compute_metrics=accuracy)
-trainer.train()
+if not given.untrained:
+    trainer.train()
 trainer.save_model("model")
 found = {"began": trainer.began, "saved": time.time()}
 scores = trainer.evaluate()
