@@ -22,7 +22,8 @@ from pathlib import Path
 import torch
 
 from bench import ROOT, package_environment, stored
-from bench.papers.papers_page import BATCH, EPOCHS, METHODS, NAME, SHORT, WORKERS
+from bench.papers.papers_page import BATCH, EPOCHS, METHODS, SHORT, WORKERS
+from bench.papers.settings import NAME
 from bench.tuning import climb
 from recipes.cifar10 import cifar_data, cifar_model
 from thinwire.base.busiest import ddp_link
@@ -103,10 +104,14 @@ def main() -> None:
 
     def accuracy(method: str, epochs: int, lr: float, seed: int = 0) -> float:
         key = {"method": method, "epochs": epochs, "lr": lr, "seed": seed}
-        if not stored.find(stored.rows_of(NAME), **key):
+        if not stored.find(stored.reusable(NAME), **key):
             found = measure(**key, images=Path(folder, f"{epochs}"))
-            stored.store(NAME, COMMAND, key, found)
-        return stored.find(stored.rows_of(NAME), **key)[0]["accuracy"]
+            # A whole run replaces the stored one, even if that had another learning rate.
+            replaced = (
+                key if epochs == SHORT else {"method": method, "epochs": epochs, "seed": seed}
+            )
+            stored.store(NAME, COMMAND, replaced, key | found)
+        return stored.find(stored.reusable(NAME), **key)[0]["accuracy"]
 
     with tempfile.TemporaryDirectory() as folder:
         decode(asked.data, Path(folder))

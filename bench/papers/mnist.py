@@ -13,7 +13,7 @@ from pathlib import Path
 import torch
 
 from bench import stored
-from bench.papers.papers_page import NAME
+from bench.papers.settings import NAME
 from thinwire_cli.research.train.mnist import Setting, load_mnist, train
 
 SCHEMES = {
