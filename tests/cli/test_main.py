@@ -65,7 +65,7 @@ def test_help_of_every_command_has_lines_as_they_were_written():
 
 def test_help_lists_a_newcomers_commands_first_and_the_others_apart(run):
     users, hub, research, developers = (
-        re.findall(r"^. ([a-z-]+)  ", part, re.MULTILINE)
+        re.findall(r"^. ([a-z][a-z-]+)  ", part, re.MULTILINE)
         for part in re.split("For a hub|For research|For developers", run("--help")[1])
     )
     assert users[:2] == ["run", "demo"]
