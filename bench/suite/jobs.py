@@ -10,14 +10,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import job_data as data
-import job_models as models
 import torch
 from torch import Tensor, nn
 from torch.optim import SGD, Adam, Optimizer
 from torch.optim.lr_scheduler import LambdaLR, LRScheduler, MultiStepLR, OneCycleLR
 
 import thinwire as tw
+from bench.suite import job_data as data
+from bench.suite import job_models as models
 from bench.suite.job_data import HELD_OUT, Rows
 from bench.suite.job_models import Model, perceptron
 

@@ -7,12 +7,12 @@ from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
 
-import job_data as data
 import numpy as np
 import torch
 from PIL import Image
 from torch import Tensor, nn
 
+from bench.suite import job_data as data
 from bench.suite.job_data import HELD_OUT, Rows
 from bench.suite.job_models import Model, Supervised, mlp, perceptron
 from bench.suite.jobs import Job, adam, cosine, sgd
