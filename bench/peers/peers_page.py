@@ -39,8 +39,6 @@ METHOD = """\
 - **thinwire** is `tw.DistributedDataParallel`, as in DDP mode, with DDP's rate and no option.
 - **Peers are tuned** on the first seed: DDP's and DiLoCo's learning rate, and DiLoCo's outer rate
   and momentum. H and PowerSGD's rank were not tuned, and PowerSGD has DDP's rate.
-- **With Muon, DiLoCo sent twice the bytes**, as with H = 8. Probably torchft counts a step twice,
-  since this optimizer's step calls AdamW's.
 - **No peer sends its first model.** DDP and DiLoCo have one bucket, and send float32.
 - **Streaming** has two fragments, each overlapped with two steps and mixed half and half. Its
   replicas differ at the end, so the first one is scored. torchft's quantization needs a GPU."""

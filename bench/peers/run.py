@@ -26,7 +26,6 @@ from bench.peers.contestants import Setting
 from bench.peers.peers_page import (
     ALONE,
     DILOCO,
-    FIELDS,
     NAME,
     OUTER,
     RATE,
@@ -67,8 +66,8 @@ class Runs:
     optimizer: str
     out: Path
 
-    def losses(self) -> None:
-        """Tunes the peers on the first seed, and runs the others; no link changes their loss."""
+    def tuned(self) -> list[Setting]:
+        """Returns each peer's best setting on the first seed, DDP's first."""
         ddp = self._best(Setting("DDP", FIRST_RATES[self.optimizer]), "lr", RATES)
         outer_steps = range(len(OUTER))
         diloco = self._best(Setting(DILOCO, ddp.lr, H, 1), "outer", outer_steps)
@@ -76,23 +75,25 @@ class Runs:
         chosen = [ddp, diloco, self._best(diloco._replace(method=STREAMING), "outer", outer_steps)]
         if self.optimizer == "AdamW":
             chosen.append(Setting("PowerSGD", ddp.lr, POWER_SGD_RANK))
-        for setting in chosen:
+        return chosen
+
+    def losses(self) -> None:
+        """Tunes the peers, and runs all seeds; no link changes their loss."""
+        for setting in self.tuned():
             for seed in SEEDS:
                 self._run("loss", setting, seed)
 
     def times(self) -> None:
         """Times each peer once, and thinwire with each seed, since its rounds follow the link."""
-        tuned = self._rows(kind="loss", seed=SEEDS[-1])
-        if not tuned:
-            sys.exit(f"no tuned settings are stored; run `{COMMAND} losses` first")
-        chosen = {row["method"]: Setting(*(row[name] for name in FIELDS)) for row in tuned}
-        ours = chosen["DDP"]._replace(method="thinwire")
+        self.losses()  # The page needs them. Those that are stored cost nothing.
+        chosen = self.tuned()
+        ours = chosen[0]._replace(method="thinwire")
         # A process loads its kernels once, which is start-up, as imports are.
         cpu.warm()
         train(replace(task_with(self.optimizer), steps=16), ours, timed_from=1)
         for seed in SEEDS:
             self._run("time", ours, seed)
-        for setting in (ours._replace(method=ALONE), *chosen.values()):
+        for setting in (ours._replace(method=ALONE), *chosen):
             self._run("time", setting, SEEDS[0])
 
     def _best(self, setting: Setting, name: str, values: Sequence[float]) -> Setting:
@@ -102,15 +103,20 @@ class Runs:
         return setting._replace(**{name: climb(values, getattr(setting, name), score)})
 
     def _rows(self, **wanted: object) -> list[stored.Row]:
-        return stored.find(stored.rows_of(NAME, self.out), optimizer=self.optimizer, **wanted)
+        return stored.find(stored.reusable(NAME, self.out), optimizer=self.optimizer, **wanted)
 
     def _run(self, kind: str, setting: Setting, seed: int) -> stored.Row:
         key = {"kind": kind, **setting._asdict(), "seed": seed}
-        if not self._rows(**key):
+        # Seconds compare only on one machine.
+        here = {"machine": stored.origin()["machine"]} if kind == "time" else {}
+        if not self._rows(**key, **here):
             found = train(task_with(self.optimizer), setting, seed=seed)
             if dist.get_rank() == 0:
                 kept = found if kind == "time" else {"loss": found["loss"]}
-                stored.store(NAME, COMMAND, {"optimizer": self.optimizer, **key}, kept, self.out)
+                row = {"optimizer": self.optimizer, **key}
+                # The page has one time for each method, so this replaces that of other settings.
+                names = ("optimizer", "kind", "method", "seed") if kind == "time" else row
+                stored.store(NAME, COMMAND, {n: row[n] for n in names}, row | kept, self.out)
             dist.barrier()
         return self._rows(**key)[0]
 

@@ -29,7 +29,12 @@ class MuonAndAdamW(torch.optim.AdamW):
                     orthogonal(p.grad.lerp(mean, momentum)), alpha=0.2 * lr * max(p.shape) ** 0.5
                 )
                 p.grad = None  # AdamW passes over a tensor without a gradient.
-        super().step()
+        # Once a plain AdamW exists, torch has wrapped its step with the hooks, as it has this one.
+        # They would run twice, and a method that counts steps in a hook would halve its H.
+        adamw = torch.optim.AdamW.step
+        while getattr(adamw, "hooked", False):
+            adamw = adamw.__wrapped__
+        adamw(self)
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         # AdamW's own expects its moments in the state of every tensor.

@@ -15,6 +15,7 @@ import torch
 from gpt_cell import Cell, finished, inner_optimizer, run, step_size
 from gpt_methods import METHODS, Method, grid, variants
 from gpt_model import GPT, Shape, parameters
+from gpt_muon import MuonAndAdamW
 
 import thinwire as tw
 from tests.recipes.programs import program
@@ -207,3 +208,14 @@ def test_asking_for_nothing_or_for_no_tokens_says_so(capsys) -> None:
         with pytest.raises(SystemExit):
             gpt_run.main(wrong)
     assert "it must be at least 1" in capsys.readouterr().err
+
+
+def test_a_step_of_muon_runs_its_hooks_once() -> None:
+    model = GPT(TINY, 0)
+    for plain in (torch.optim.Adam, torch.optim.AdamW):
+        plain(model.parameters())  # With its first instance, torch adds the hooks to a class.
+    optimizer = MuonAndAdamW(model.parameters())
+    calls = []
+    optimizer.register_step_post_hook(lambda *_: calls.append("step"))
+    optimizer.step()
+    assert calls == ["step"]
