@@ -1,4 +1,4 @@
-"""Writes every page in bench/results from its stored rows, and the README's picture.
+"""Writes every page in bench/results from its stored rows, and draws their pictures.
 
 python -m bench.pages      # after a measurement, or after a page's text was changed
 """
@@ -30,11 +30,13 @@ PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
 
 
 def main() -> None:
-    from bench.headline.headline_picture import draw
+    from bench.headline import headline_picture
+    from bench.papers import papers_pictures
 
     for name, page in PAGES.items():
         stored.write_page(name, page(stored.rows_of(name)))
-    draw(stored.rows_of("headline"), stored.FOLDER / "headline.png")
+    headline_picture.draw(stored.rows_of("headline"), stored.FOLDER / "headline.png")
+    papers_pictures.draw(stored.rows_of("papers"), stored.FOLDER)
 
 
 if __name__ == "__main__":

@@ -1,14 +1,29 @@
-"""The page of both papers: their claims beside our figures, and the runs behind those."""
+"""The page of both papers: their code, their claims, and the runs behind our figures."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 from statistics import mean
 
+from bench.papers import mlp_sections
+from bench.papers.mlp_sections import CLAIMED_SPEEDUP
+from bench.papers.settings import (
+    COMPARED,
+    GOSSIP,
+    INTERVALS,
+    RING,
+    USUAL_H,
+    USUAL_WORKERS,
+    WORKER_COUNTS,
+)
 from bench.stored import Row, find, source, table
 
-NAME = "papers"
+Claim = tuple[str, str, str, str, float]
+"""A paper, its claim, its figure, ours, and ours as a share of theirs."""
+FASTER = "faster than parallel SGD on a slow link"
+UP_TO = f"up to {CLAIMED_SPEEDUP}x"
 WORKERS, BATCH, EPOCHS, SHORT, TARGET = 4, 128, 12, 2, 70.0
 METHODS = {
     "DDP": None,
@@ -22,9 +37,75 @@ METHODS = {
     "IsoLoCo": "--preset isoloco",
 }
 """The options of `thinwire run`."""
-DIFFERENCES = f"""\
-The papers' figures come from their abstracts and from public accounts of them.
+ABOUT = """\
+thinwire implements [Qsparse-local-SGD](https://arxiv.org/abs/1906.02367), by Basu, Data, Karakus
+and Diggavi, and [QPRSGD](https://arxiv.org/abs/2004.09125), by Wu and others. In both, each worker
+takes H steps alone, and then sends the compressed change of its weights: that is a *round*.
+The commands below run in a clone, after `pip install .`, and need no dataset."""
+SRC = "../../src/thinwire"
 
+
+def _files(*names: str) -> str:
+    return ", ".join(f"[{name}.py]({SRC}/{name}.py)" for name in names)
+
+
+CODE_HEAD = ("in the paper", "in thinwire", "file")
+QSPARSE_TEXT = """\
+A worker sends the largest entries of its update, quantized, and adds the rest to its next update.
+
+```sh
+thinwire run --preset qsparse_local_sgd torchrun --nproc-per-node 2 examples/ddp.py
+```"""
+QSPARSE_CODE = (
+    (
+        "Algorithm 1, synchronous",
+        "`--preset qsparse_local_sgd`",
+        _files("algorithm/one_round", "exchange/gather"),
+    ),
+    ("its master", "`exchange=tw.Server()`", _files("exchange/server")),
+    ("Algorithm 2, asynchronous", "`--preset qsparse_async`", _files("exchange/asynchronous")),
+    ("Top_k, Rand_k", "`tw.TopK`, `tw.RandK`", _files("compress/topk", "compress/randk")),
+    (
+        "stochastic quantizers",
+        "`tw.QSGD`, `tw.Levels`, `tw.Rotated`",
+        _files("compress/qsgd", "compress/levels"),
+    ),
+    ("SignTopK", "`--set density=0.01`", _files("compress/sign")),
+)
+QSPARSE_NOTES = """\
+Unlike the paper, the preset has no master, and its first rounds send more entries.
+[The equations](../../docs/algorithms.md#one-round-of-qsparse-local-sgd) stand beside the code's,
+and [an example](../../examples/qsparse_local_sgd.py) runs both forms in Python."""
+QPRSGD_TEXT = """\
+Workers average quantized updates without a server. The quantizer is unbiased, and there is no error
+feedback.
+
+```sh
+thinwire run --preset qprsgd_ring torchrun --nproc-per-node 2 examples/ddp.py
+```"""
+QPRSGD_CODE = (
+    ("ring all-reduce", "`--preset qprsgd_ring --set form=ring`", _files("exchange/ring")),
+    ("gossip", "`--preset qprsgd_gossip`", _files("exchange/gossip")),
+    ("the mixing matrix", "`topology=tw.RingGraph()`", _files("topology/static")),
+    ("the quantizer", "`--set bits=8`", _files("compress/qsgd")),
+)
+QPRSGD_NOTES = f"""\
+Without `form=ring`, the preset [sends each segment straight to its
+owner]({SRC}/exchange/two_phase.py): the same bytes, with fewer quantizations.
+[An example](../../examples/qprsgd.py) runs ring and gossip in Python."""
+MODES = """\
+| preset | [DDP mode](../../docs/settings.md), and `tw.LocalSGD` on a process group | join mode |
+|---|---|---|
+| `isoloco`, the default: Qsparse-local-SGD on orthogonalized updates | yes | yes |
+| `qsparse_local_sgd` | yes | yes |
+| `qsparse_async` | yes | no |
+| `qprsgd_ring`, `qprsgd_gossip` | yes | no |
+
+In join mode each machine reads all updates from one store, so there is no master and no ring."""
+SECOND_HAND = """\
+**We know the papers' figures only from their abstracts and from public accounts of them.** "Not
+quite" means that we reach at least two thirds of a claim."""
+DIFFERENCES = f"""\
 - **Qsparse-local-SGD** trained ResNet-50 on ImageNet, and kept 0.4 % of its 25.6 M entries. Ours is
   the row "Qsparse, SignTopK" below: a model 360 times smaller, a run of {EPOCHS} epochs, and 1 %
   kept, as in our TopK-SGD. Both count the uplink. The paper calculates its bits, and we count the
@@ -33,9 +114,10 @@ The papers' figures come from their abstracts and from public accounts of them.
   entries, H = 8. Bits are counted as in the paper, as the mean of five seeds. All methods share one
   step size; TopK-SGD gains more than the others if each is tuned (`recipes/mnist`).
 - **QPRSGD's** models, bit widths and bandwidths are not known to us. Ours sends 8 bits with H = 5,
-  which is a 20th of DDP's bytes.
-- The second paper also claims a linear speed-up in the workers and in H.
-  We have no stored result on that."""
+  which is a 20th of DDP's bytes, and so bounds the speed-up at about 20. Its communication is that
+  on CIFAR-10; its time and its scaling are those of the MLP below.
+- **A linear speed-up** is a claim about the rate of convergence, where the noise of the gradients
+  dominates. Steps to one target on one task show how far it carries, and cannot refute it."""
 CIFAR = f"""\
 [recipes/cifar10](../../recipes/cifar10/train.py) is a script for DDP. It trains a ResNet of 70,378
 parameters for {EPOCHS} epochs, with {WORKERS} workers and {BATCH} images a step in all. The images
@@ -92,6 +174,29 @@ def cifar(rows: Sequence[Row]) -> str:
     return table(head, lines)
 
 
+def _timed_claims(rows: Sequence[Row]) -> Iterator[Claim]:
+    for method, H in COMPARED:
+        found = mlp_sections.speedups(rows, method, H)
+        if found and method in (RING, GOSSIP):
+            mbit = max(found, key=found.__getitem__)
+            ours = f"{found[mbit]:.1f}x at {mbit:g} Mbit/s, H = {H}"
+            yield method, FASTER, UP_TO, ours, found[mbit] / CLAIMED_SPEEDUP
+
+
+def _scaling_claims(rows: Sequence[Row]) -> Iterator[Claim]:
+    def steps(method: str, N: int, H: int) -> float:
+        return mean(mlp_sections.steps_of(rows, method, N, H) or [math.inf])
+
+    N = WORKER_COUNTS[-1]
+    H = INTERVALS[-1]
+    for method in (RING, GOSSIP):
+        fewer = steps(method, 1, USUAL_H) / steps(method, N, USUAL_H)
+        ours = f"{fewer:.1f}x fewer steps with {N} workers"
+        yield method, "speed-up in the workers", "linear", ours, fewer / N
+        fewer = H * steps(method, USUAL_WORKERS, 1) / steps(method, USUAL_WORKERS, H)
+        yield "", "speed-up in H", "linear", f"{fewer:.0f}x fewer rounds with H = {H}", fewer / H
+
+
 def claims(rows: Sequence[Row]) -> str:
     ddp, topk, sign = (means(rows, m) for m in ("DDP", "TopK-SGD", "Qsparse, SignTopK"))
     ring, gossip = (100 * (1 - means(rows, f"QPRSGD, {m}")[1] / ddp[1]) for m in ("ring", "gossip"))
@@ -100,8 +205,7 @@ def claims(rows: Sequence[Row]) -> str:
     lost = ddp[0] - sign[0]
     over_topk, over_sgd, fewer = topk[2] / sign[2], ddp[2] / sign[2], "fewer bits to a target than"
     less = "less communication"
-    # The last figure of each line is ours as a share of theirs.
-    lines = [
+    lines: list[Claim] = [
         ("Qsparse, images", f"{fewer} TopK-SGD", "about 16x", f"{over_topk:.1f}x", over_topk / 16),
         ("", f"{fewer} SGD", "over 1000x", f"{over_sgd:.0f}x", over_sgd / 1000),
         ("", "accuracy lost", "about 1 point", f"{lost:.1f} points", 1 / max(lost, 1)),
@@ -109,23 +213,43 @@ def claims(rows: Sequence[Row]) -> str:
         ("", f"{fewer} SGD", "1000x", f"{convex[1]:.0f}x", convex[1] / 1000),
         ("QPRSGD", f"{less}, ring", "90 %", f"{ring:.1f} %", 10 / (100 - ring)),
         ("", f"{less}, gossip", "90 %", f"{gossip:.1f} %", 10 / (100 - gossip)),
+        *_scaling_claims(rows),
+        *_timed_claims(rows),
     ]
     cells = [
         [*line, "yes" if share >= 1 else "**not quite**" if share >= 2 / 3 else "**no**"]
         for *line, share in lines
     ]
+    if not find(rows, kind="time"):
+        cells.append(["QPRSGD", FASTER, UP_TO, "not measured", ""])
     return table(["paper", "claim", "theirs", "ours", "reached"], cells)
 
 
 def page(rows: Sequence[Row]) -> list[str]:
     """Returns the paragraphs and tables of the page."""
     return [
-        "# The two papers, and their methods on CIFAR-10",
-        source(rows),
+        "# The two papers",
+        ABOUT,
+        "## Qsparse-local-SGD",
+        QSPARSE_TEXT,
+        table(CODE_HEAD, QSPARSE_CODE),
+        QSPARSE_NOTES,
+        "## QPRSGD",
+        QPRSGD_TEXT,
+        table(CODE_HEAD, QPRSGD_CODE),
+        QPRSGD_NOTES,
+        "## Which mode runs which method",
+        MODES,
         "## Their claims beside our figures",
+        SECOND_HAND,
         claims(rows),
+        source([row for row in rows if row.get("method") != "IsoLoCo"]),
         DIFFERENCES,
+        *mlp_sections.bits(rows),
+        *mlp_sections.time(rows),
+        *mlp_sections.scaling(rows),
         "## CIFAR-10",
         cifar(rows),
+        source([row for row in rows if "epochs" in row]),
         CIFAR,
     ]

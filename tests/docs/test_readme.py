@@ -28,7 +28,8 @@ print(f"seen {seen}, saved {model.state_dict()['weight'][0, 0]}.")
 
 @pytest.mark.network
 def test_its_commands_train_one_model_on_two_machines(machines) -> None:  # noqa: F811
-    key, first, second = re.findall(r"^thinwire .*", README.read_text(), re.MULTILINE)
+    section = README.read_text().split("\n## Two machines\n")[1].split("\n## ")[0]
+    key, first, second = re.findall(r"^thinwire .*", section, re.MULTILINE)
     (machines.folder / "train.py").write_text(SCRIPT)
     assert ended(machines.start("attic", key)).code == 0
     started = machines.start("attic", first), machines.start("cellar", second)

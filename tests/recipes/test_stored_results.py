@@ -13,7 +13,10 @@ from tests.recipes import RECIPES
 
 
 def test_every_stored_file_has_a_page_and_no_other_page_has_results() -> None:
-    assert {file.stem for file in stored.FOLDER.iterdir()} == pages.PAGES.keys()
+    texts = [stored.FOLDER.joinpath(f"{name}.md").read_text("utf-8") for name in pages.PAGES]
+    pictures = {"headline.png", *re.findall(r"\(([\w-]+\.png)\)", "".join(texts))}
+    files = {f"{name}.{kind}" for name in pages.PAGES for kind in ("json", "md")}
+    assert {file.name for file in stored.FOLDER.iterdir()} == files | pictures
     assert [*ROOT.glob("bench/**/RESULTS*"), *RECIPES.glob("**/RESULTS*")] == []
 
 
@@ -51,7 +54,8 @@ def test_the_page_of_the_peers_has_the_size_of_its_model() -> None:
 def test_every_experiment_has_stored_a_result() -> None:
     commands = " ".join(row["command"] for name in pages.PAGES for row in stored.rows_of(name))
     scripts = [f for f in ROOT.glob("bench/*.py") if "__main__" in f.read_text(encoding="utf-8")]
-    assert [f.name for f in scripts if f"bench.{f.stem}" not in commands] == ["pages.py"]
+    unused = {f.name for f in scripts if f"bench.{f.stem}" not in commands}
+    assert unused == {"pages.py", "repeat.py"}
 
 
 def test_the_search_ends_between_two_worse_values_and_scores_each_once() -> None:
@@ -85,3 +89,11 @@ def test_no_benchmark_changes_the_import_path() -> None:
     # With bench/ on it, transformers takes bench/kernels.py for the library of that name.
     files = sorted(ROOT.glob("bench/**/*.py"))
     assert [file for file in files if "sys.path" in file.read_text(encoding="utf-8")] == []
+
+
+def test_benchmarks_import_each_other_by_their_full_names() -> None:
+    files = sorted(ROOT.glob("bench/**/*.py"))
+    for file in files:
+        text = file.read_text(encoding="utf-8")
+        imported = re.findall(r"^ *(?:import|from) (\w+)", text, re.MULTILINE)
+        assert {*imported} & {each.stem for each in files} == set(), file

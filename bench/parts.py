@@ -1,0 +1,157 @@
+"""The parts of `python -m bench.repeat`: which commands measure which page, and for how long."""
+
+from __future__ import annotations
+
+import re
+import sys
+from typing import NamedTuple
+
+from bench import stored
+
+DATA = {
+    "mnist": "the four IDX files of MNIST",
+    "cifar10": "train/ and test/, as recipes/cifar10/train.py describes them",
+    "text": "the datasets that bench/suite/fine_tuning_jobs.py names",
+    "nanogpt": "a clone of karpathy/nanoGPT in which data/shakespeare_char/prepare.py has run",
+}
+"""What each folder under `--data` holds."""
+QUIET = "a quiet host"
+LAB = "root, a quiet host"
+
+
+class Part(NamedTuple):
+    """Some figures of a page.
+
+    Args:
+        page: its name in bench/results.
+        minutes: roughly, on two cores.
+        needs: what it takes beside its data.
+        commands: what follows `python -m`. `{mnist}` stands for that folder of `DATA`.
+        job: that of its rows, if several parts run one module.
+        python: the interpreter that runs it.
+    """
+
+    page: str
+    minutes: int
+    needs: str
+    commands: list[str]
+    job: str | None = None
+    python: str = sys.executable
+
+    def rows(self) -> list[stored.Row]:
+        """Returns the stored rows that its modules have measured."""
+        modules = modules_in(" ".join(self.commands))
+        rows = [row for row in stored.rows_of(self.page) if modules_in(row["command"]) & modules]
+        return rows if self.job is None else stored.find(rows, job=self.job)
+
+    def outdated(self) -> int:
+        """Returns how many of its rows come from an earlier version of the default method."""
+        return sum(map(stored.is_outdated, self.rows()))
+
+    def folders(self) -> set[str]:
+        """Returns the keys of `DATA` that it reads."""
+        return set(re.findall(r"\{(\w+)\}", " ".join(self.commands)))
+
+
+def modules_in(command: str) -> set[str]:
+    return set(re.findall(r"\bbench\.[\w.]+", command))
+
+
+def _headline(job: str, minutes: int, options: str = "") -> Part:
+    # A host's speed varies, so the baselines are timed again, too.
+    return Part("headline", minutes, LAB, [f"bench.headline.run {job} --again {options}"], job)
+
+
+IMAGES = "--mnist {mnist} --cifar {cifar10}"
+PARTS = {
+    "lora": _headline("lora", 15),
+    "banking": _headline("banking", 5, "--data {text}/banking77"),
+    "unequal": _headline("unequal", 5, "--data {text}/banking77"),
+    "nanogpt": _headline("nanogpt", 7, "--clone {nanogpt}"),
+    "to-scale": Part("headline", 5, "", ["bench.headline.to_scale"]),
+    "overhead": Part("overhead", 10, QUIET, ["bench.overhead launches small full --pairs 1"]),
+    "join": Part("join", 20, LAB, ["bench.netlab.joined --slow-link", "bench.netlab.joined"]),
+    "links": Part(
+        "lines",
+        30,
+        LAB,
+        [
+            "bench.netlab.long_line",
+            "bench.netlab.plan_lines",
+            "bench.netlab.machines",
+            "bench.port",
+        ],
+    ),
+    "fine-tunings": Part(
+        "fine_tunings",
+        240,
+        "prodigyopt, lion-pytorch",
+        ["bench.suite.fine_tunings --text {text} --cifar {cifar10} --special-cases --seeds 0 1 2"],
+    ),
+    "suite": Part(
+        "suite",
+        180,
+        "",
+        [
+            "bench.suite.run --cifar {cifar10}",
+            "bench.suite.run --seeds 1 2 --tasks sparse-table unlike-all one-wide one-lora "
+            "one-lora-low one-fine-tuning one-fine-tuning-low",
+        ],
+    ),
+    "jobs": Part(
+        "jobs",
+        100,
+        "",
+        [
+            f"bench.suite.other_jobs {IMAGES} --seeds 0 1 2",
+            f"bench.suite.other_jobs {IMAGES} --ablate",
+            f"bench.suite.real_jobs {IMAGES}",
+        ],
+    ),
+    "budgets": Part("budgets", 30, "", ["bench.suite.budgets --seeds 0 1 2"]),
+    "optimizers": Part(
+        "optimizers",
+        20,
+        "timm, prodigyopt, schedulefree, opt_einsum",
+        [
+            "torch.distributed.run --standalone --local-addr 127.0.0.1 --nproc-per-node 2 "
+            "-m bench.optimizers"
+        ],
+    ),
+    "warm-up": Part("choices", 3, "", ["bench.short_runs"]),
+    "gossip": Part("choices", 2, "", ["bench.gossip_floor"]),
+    "peers": Part(
+        "peers", 25, f"{LAB}, torchft", ["bench.peers.run losses", "bench.peers.run times"]
+    ),
+    "mnist": Part("papers", 2, "", ["bench.papers.mnist --data {mnist}"]),
+    "cifar10": Part("papers", 120, "", ["bench.papers.cifar10 --data {cifar10}"]),
+    "scaling": Part("papers", 10, "", ["bench.papers.scaling --data {mnist}"]),
+    "bandwidth": Part("papers", 7, LAB, ["bench.papers.bandwidth --data {mnist}"]),
+    "faults": Part(
+        "faults",
+        60,
+        QUIET,
+        [
+            "bench.chaos",
+            "bench.rented --stories 12",
+            "bench.rented --waits",
+            "bench.hub_chaos",
+            "bench.hub_fuzz --messages 20000",
+            "bench.bucket_weeks --stories 2 --first 1 --rounds 288",
+            "bench.bounds --data {mnist}",
+        ],
+    ),
+    "memory": Part("real_size", 20, f"{QUIET}, 12 GB", ["bench.real_size", "bench.saving"]),
+    "gpu-model": Part("gpu_model", 5, QUIET, ["bench.gpu_model"]),
+    "gpu-host": Part(
+        "gpu_model",
+        5,
+        "the environment of `make cuda`, 16 GB",
+        ["tests.cuda.mock python -m bench.machine_memory"],
+        python=".venv-cuda/bin/python",
+    ),
+    "kernels": Part("kernels", 2, QUIET, ["bench.kernels"]),
+    "orthogonalization": Part(
+        "evening", 10, QUIET, ["bench.evening", "bench.evening --bands 0 32 128 1024"]
+    ),
+}
