@@ -4,7 +4,7 @@ Four workers learn the handwritten digits through a hub, each a process, until e
 many updates as asked for. In the chaotic run, every so many updates one of the workers (or, one
 time in five, the hub) is killed with SIGKILL and started again at once.
 
-    python bench/hub_chaos.py
+    python -m bench.hub_chaos
 
 Each run is one line of `--log`; a second call goes on where the first was stopped.
 """
@@ -20,8 +20,7 @@ from pathlib import Path
 from statistics import mean
 from typing import Any
 
-import stored_tables
-
+from bench import stored, stored_tables
 from thinwire.errors import TransportError
 from thinwire.hub.endpoint import HubEndpoint
 from thinwire_cli.demos.demo.train import save_digits
@@ -100,7 +99,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n")[0])
     parser.add_argument("--kills", type=int, default=KILLS)
     parser.add_argument("--rounds", type=int, default=500, help="updates of each worker")
-    parser.add_argument("--log", type=Path, default=Path("runs/hub_chaos.jsonl"))
+    commit = stored.origin()["commit"]
+    parser.add_argument("--log", type=Path, default=Path(f"runs/hub_chaos-{commit}.jsonl"))
     chosen = parser.parse_args()
     chosen.log.parent.mkdir(parents=True, exist_ok=True)
     lines = chosen.log.read_text().splitlines() if chosen.log.exists() else []
@@ -131,7 +131,7 @@ def main() -> None:
         "| seconds |"
     )
     if chosen == parser.parse_args([]):
-        stored_tables.record("faults", "hub", "python bench/hub_chaos.py", [head, *rows])
+        stored_tables.record("faults", "hub", "python -m bench.hub_chaos", [head, *rows])
     else:
         print("\n".join([head, *rows]))
     if not equal or abs(apart) > spread:

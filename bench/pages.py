@@ -1,45 +1,27 @@
-"""Writes every page in bench/results from its stored rows, and the README's picture.
+"""Writes every page in bench/results from its stored rows, and draws their pictures.
 
-python bench/pages.py      # after a measurement, or after a page's text was changed
+python -m bench.pages      # after a measurement, or after a page's text was changed
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
-sys.path += [
-    str(Path(__file__).parent / name) for name in ("suite", "scoreboard", "papers", "headline")
-]
-import budgets_page
-import cifar_line
-import evening
-import fine_tunings_page
-import headline_page
-import in_time
-import jobs_page
-import optimizers
-import overhead
-import papers_page
-import peers_page
-import scoreboard_page
-import stored
-import stored_tables
-import suite_page
+from bench import evening, optimizers, overhead, stored, stored_tables
+from bench.headline import headline_page
+from bench.papers import papers_page
+from bench.peers import peers_page
+from bench.suite import budgets_page, fine_tunings_page, jobs_page, suite_page
 
 PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "headline": headline_page.page,
     "peers": peers_page.page,
-    "scoreboard": scoreboard_page.page,
     "papers": papers_page.page,
     "suite": suite_page.page,
     "budgets": budgets_page.page,
     "jobs": jobs_page.page,
     "fine_tunings": fine_tunings_page.page,
-    "in_time": in_time.page,
-    "cifar_line": cifar_line.page,
     "optimizers": optimizers.page,
     "overhead": overhead.page,
     "evening": evening.page,
@@ -48,11 +30,13 @@ PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
 
 
 def main() -> None:
-    from headline_picture import draw
+    from bench.headline import headline_picture
+    from bench.papers import papers_pictures
 
     for name, page in PAGES.items():
         stored.write_page(name, page(stored.rows_of(name)))
-    draw(stored.rows_of("headline"), stored.FOLDER / "headline.png")
+    headline_picture.draw(stored.rows_of("headline"), stored.FOLDER / "headline.png")
+    papers_pictures.draw(stored.rows_of("papers"), stored.FOLDER)
 
 
 if __name__ == "__main__":

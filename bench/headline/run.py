@@ -1,9 +1,9 @@
 """The README's two commands from the first step to the saved file, beside one machine and DDP.
 
-    sudo python bench/headline/run.py lora --seeds 0 1 2
-    sudo python bench/headline/run.py banking --data BANKING77
-    sudo python bench/headline/run.py unequal --data BANKING77
-    sudo python bench/headline/run.py nanogpt --clone DIR
+    sudo python -m bench.headline.run lora --seeds 0 1 2
+    sudo python -m bench.headline.run banking --data BANKING77
+    sudo python -m bench.headline.run unequal --data BANKING77
+    sudo python -m bench.headline.run nanogpt --clone DIR
 
 DIR is a clone of karpathy/nanoGPT in which data/shakespeare_char/prepare.py has run. BANKING77
 holds that dataset's train.csv and test.csv. Stored runs are left out, unless --again is given.
@@ -21,15 +21,12 @@ import sys
 import tempfile
 from pathlib import Path
 
-sys.path += [str(Path(__file__).parents[1] / name) for name in ("", "netlab")]
-import jobs
-import stored
-from headline_page import ALONE, DDP, MUON, NAME, RATE, THINWIRE, TRIP
-from lab import PORT, Lab
-
+from bench import stored
+from bench.headline.headline_page import ALONE, DDP, MUON, NAME, RATE, THINWIRE, TRIP, UNTRAINED
+from bench.netlab import jobs
+from bench.netlab.lab import PORT, Lab
 from thinwire_cli.signals import run_program
 
-HERE = Path(__file__).resolve().parent
 MODELS = {
     "lora": "HuggingFaceTB/SmolLM2-135M",
     "banking": "sentence-transformers/all-MiniLM-L6-v2",
@@ -43,8 +40,8 @@ LORA = {
     DDP: ["--accumulation=1", "--ddp"],
 }
 NANOGPT = {THINWIRE: ["--batch_size=6"], ALONE: ["--batch_size=12"]}
-UNCHANGED = {THINWIRE: [], ALONE: []}
-METHODS = {"lora": LORA, "banking": UNCHANGED, "unequal": UNCHANGED, "nanogpt": NANOGPT}
+BANKING = {THINWIRE: [], ALONE: [], UNTRAINED: ["--untrained"]}
+METHODS = {"lora": LORA, "banking": BANKING, "unequal": BANKING, "nanogpt": NANOGPT}
 """What each method adds to its script's arguments."""
 SCORES = ("loss", "printed", "accuracy")
 NANOGPT_ON_CPU = {
@@ -89,13 +86,16 @@ def measure(method: str, script: list[str], files: Path | None, batch: str) -> s
                 sys.stderr.write(log.read_text())
         found = [json.loads((folder / "found.json").read_text()) for folder in folders]
         assert len({each["model"] for each in found if "model" in each}) == 1, "the models differ"
+        scores = {name: round(found[0][name], 4) for name in SCORES if name in found[0]}
+        if method == UNTRAINED:
+            return scores
         seconds = max(each["saved"] for each in found) - min(each["began"] for each in found)
         forecasts = jobs.forecasts_in(log.read_text())
         told = re.findall(r"and was ([\d.]+) times as fast", log.read_text())
         return {
             **({"told": float(told[0])} if told else {}),
             **({"forecast": float(forecasts[0])} if forecasts else {}),
-            **{name: round(found[0][name], 4) for name in SCORES if name in found[0]},
+            **scores,
             "seconds": round(seconds, 1),
             "bytes": sum(lab.counters(lab.names[0])),
             "warnings": jobs.warnings_in(log.read_text()),
@@ -106,7 +106,7 @@ def script_of(asked: argparse.Namespace, seed: int) -> list[str]:
     job = asked.job
     if job == "nanogpt":
         options = [f"--{name}={value}" for name, value in NANOGPT_ON_CPU.items()]
-        return [str(HERE / "timed_nanogpt.py"), "config/train_shakespeare_char.py", *options]
+        return ["-m", "bench.headline.timed_nanogpt", "config/train_shakespeare_char.py", *options]
     from huggingface_hub import snapshot_download
 
     # The hosts have no way to the hub.
@@ -115,26 +115,26 @@ def script_of(asked: argparse.Namespace, seed: int) -> list[str]:
     if asked.samples:
         options.append(f"--samples={asked.samples}")
     if job == "lora":
-        return [str(HERE / "timed_finetune.py"), *options]
+        return ["-m", "bench.headline.timed_finetune", *options]
     if job == "unequal":
         options += UNEQUAL
-    return [str(HERE / "timed_banking.py"), f"--data={asked.data.resolve()}", *options]
+    return ["-m", "bench.headline.timed_banking", f"--data={asked.data.resolve()}", *options]
 
 
 def measure_all(asked: argparse.Namespace) -> None:
     jobs.compile_kernels()
     stored.origin()
-    command = f"python bench/headline/run.py {asked.job}"
+    command = f"python -m bench.headline.run {asked.job}"
     # nanoGPT has no DataLoader, so its batch is divided by hand.
     batch = "keep" if asked.job == "nanogpt" else "split"
     for seed in asked.seeds:
         for method, arguments in METHODS[asked.job].items():
             key = {"job": asked.job, "method": method, "seed": seed}
-            is_stored = stored.find(stored.rows_of(NAME, asked.out), **key)
+            is_stored = stored.find(stored.reusable(NAME, asked.out), **key)
             if method in asked.methods and (asked.again or not is_stored):
                 found = measure(method, [*script_of(asked, seed), *arguments], asked.clone, batch)
                 stored.store(NAME, command, key, found, asked.out)
-    print("`python bench/pages.py` writes the page, and the README's picture")
+    print("`python -m bench.pages` writes the page, and the README's picture")
 
 
 def main() -> int:
@@ -145,7 +145,9 @@ def main() -> int:
     parser.add_argument("--samples", type=int, help="shortens the job, for a trial with --out")
     parser.add_argument("--clone", type=Path, help="of nanoGPT")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
-    parser.add_argument("--methods", nargs="+", choices=LORA, default=list(LORA))
+    parser.add_argument(
+        "--methods", nargs="+", choices=LORA | BANKING, default=list(LORA | BANKING)
+    )
     parser.add_argument("--out", type=Path, default=stored.FOLDER, help="the folder of the results")
     asked = parser.parse_args()
     if asked.job == "nanogpt" and (asked.clone is None or asked.seeds != [0]):

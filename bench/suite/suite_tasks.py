@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import copy
 import math
-import sys
 from collections.abc import Callable
-from dataclasses import astuple, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 from pydoc_data.topics import topics
@@ -14,12 +13,10 @@ from pydoc_data.topics import topics
 import torch
 from torch import Tensor, nn
 
-sys.path += [str(Path(__file__).parents[2] / "recipes" / name) for name in ("gpt", "cifar10")]
-import cifar_data
-import cifar_model
-import gpt_data
-from gpt_model import GPT, Shape
-from gpt_muon import MuonAndAdamW
+from recipes.cifar10 import cifar_data, cifar_model
+from recipes.gpt import gpt_data
+from recipes.gpt.gpt_model import GPT, Shape
+from recipes.gpt.gpt_muon import MuonAndAdamW
 
 SHAPE = Shape(layers=2, heads=2, width=64, context=32)
 WIDE = Shape(layers=1, heads=8, width=512, context=32)
@@ -163,19 +160,11 @@ def with_adapters(seed: int) -> nn.Module:
     return model
 
 
-def decode(data: Path, folder: Path) -> None:
-    """Writes CIFAR-10 as tensors, which `images` reads much faster than 60,000 files."""
-    for part in ("train", "test"):
-        torch.save(astuple(cifar_data.load(data / part)), folder / f"{part}.pt")
-
-
 def images(folder: Path) -> Task:
     """Returns the task of four epochs of CIFAR-10 with the small ResNet, 128 images a step."""
 
     @cache
     def load(part: str) -> cifar_data.Images:
-        if (file := folder / f"{part}.pt").is_file():
-            return cifar_data.Images(*torch.load(file))
         return cifar_data.load(folder / part)
 
     def model(seed: int) -> nn.Module:

@@ -2,27 +2,21 @@
 
 from __future__ import annotations
 
-import importlib
-import importlib.util
-import math
 import re
-import sys
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from bench import ROOT, pages, stored, tuning
 from tests.recipes import RECIPES
-
-pytest.importorskip("PIL")
-ROOT = RECIPES.parent
-sys.path.append(str(ROOT / "bench"))
-stored, pages, tuning = map(importlib.import_module, ("stored", "pages", "tuning"))
-standings = importlib.import_module("standings")
 
 
 def test_every_stored_file_has_a_page_and_no_other_page_has_results() -> None:
-    assert {file.stem for file in stored.FOLDER.iterdir()} == pages.PAGES.keys()
+    texts = [stored.FOLDER.joinpath(f"{name}.md").read_text("utf-8") for name in pages.PAGES]
+    pictures = {"headline.png", *re.findall(r"\(([\w-]+\.png)\)", "".join(texts))}
+    files = {f"{name}.{kind}" for name in pages.PAGES for kind in ("json", "md")}
+    assert {file.name for file in stored.FOLDER.iterdir()} == files | pictures
     assert [*ROOT.glob("bench/**/RESULTS*"), *RECIPES.glob("**/RESULTS*")] == []
 
 
@@ -49,19 +43,19 @@ def test_the_readme_has_the_stored_figures() -> None:
     assert re.findall(r"(\d+) s\b", picture) == [f"{each.seconds:.0f}" for each in results]
 
 
-def test_the_pages_of_the_peers_have_the_sizes_of_their_models() -> None:
-    suite = importlib.import_module("suite_tasks")
+def test_the_page_of_the_peers_has_the_size_of_its_model() -> None:
+    pytest.importorskip("PIL")
+    from bench.suite import suite_tasks as suite
+
     gpt = suite.GPT(suite.Shape(**pages.peers_page.SHAPE), 0)
     assert sum(p.numel() for p in gpt.parameters()) == pages.peers_page.PARAMETERS
-    tasks = suite.tasks(Path())
-    for name, race in standings.RACES.items():
-        assert sum(p.numel() for p in tasks[name].model(0).parameters()) == race.parameters
 
 
 def test_every_experiment_has_stored_a_result() -> None:
     commands = " ".join(row["command"] for name in pages.PAGES for row in stored.rows_of(name))
     scripts = [f for f in ROOT.glob("bench/*.py") if "__main__" in f.read_text(encoding="utf-8")]
-    assert [f.name for f in scripts if f"bench/{f.name}" not in commands] == ["pages.py"]
+    unused = {f.name for f in scripts if f"bench.{f.stem}" not in commands}
+    assert unused == {"pages.py", "repeat.py"}
 
 
 def test_the_search_ends_between_two_worse_values_and_scores_each_once() -> None:
@@ -69,33 +63,6 @@ def test_the_search_ends_between_two_worse_values_and_scores_each_once() -> None
     assert tuning.climb(range(9), 6, lambda n: asked.append(n) or -abs(n - 3)) == 3
     assert sorted(asked) == [2, 3, 4, 5, 6, 7]
     assert tuning.climb(range(9), 6, lambda n: n) == 8
-
-
-def test_the_standings_say_what_is_extrapolated_and_what_was_not_reached() -> None:
-    def row(kind, line, method, size, steps, **found):
-        setting = {"method": method, "lr": 0.1, "size": size, "outer": 0}
-        return {"task": "t", "kind": kind, "line": line, **setting, "steps": steps, **found}
-
-    local, diloco = "post-local SGD", "torchft DiLoCo"
-    rows = [
-        {"task": "t", "kind": "tuned", "method": "DDP", "quality": -2.0},
-        row("run", "", "DDP", 0, 100, loss=2.0),
-        row("probe", "slow", "DDP", 0, 10, seconds=5.0, bytes=70),
-        *(row("run", "", local, 8, n, loss=v) for n, v in ((100, 2.5), (400, 1.5))),
-        row("probe", "slow", local, 8, 8, seconds=8.0, bytes=1),
-        row("run", "slow", local, 8, 200, seconds=20.0, bytes=25, loss=2.0),
-        *(row("run", "", diloco, 8, n, loss=v) for n, v in ((100, math.nan), (400, 2.1))),
-        row("probe", "slow", diloco, 8, 8, seconds=0.1, bytes=1),
-        row("run", "slow", "thinwire", 0, 50, seconds=4.0, bytes=1, loss=2.2),
-        row("run", "slow", "thinwire", 0, 200, seconds=9.0, bytes=4, loss=1.8),
-    ]
-    found = standings.fastest(rows, "t", "slow")
-    assert [(e.method, *map(round, e[1:4]), e.how) for e in found.values()] == [
-        ("thinwire", 100, 6, 2, "between two whole runs"),
-        (local, 200, 20, 25, "whole run"),
-        ("DDP", 100, 50, 700, "extrapolated"),
-        (diloco, 0, 0, 0, "not reached"),
-    ]
 
 
 def test_a_row_replaces_the_one_with_its_key_and_names_its_origin(tmp_path: Path) -> None:
@@ -109,10 +76,24 @@ def test_a_row_replaces_the_one_with_its_key_and_names_its_origin(tmp_path: Path
 @pytest.mark.exhaustive
 @pytest.mark.slow
 def test_the_suite_trains_a_task_with_ddp_and_with_workers() -> None:
-    spec = importlib.util.spec_from_file_location("suite_run", ROOT / "bench" / "suite" / "run.py")
-    spec.loader.exec_module(suite := importlib.util.module_from_spec(spec))
+    from bench.suite import run as suite
+
     task = replace(suite.tasks(Path())["gpt-adamw"], steps=32)
     runs = suite.Run("ddp", 1, H=1), suite.Run("isoloco", 2)
     dense, thin = (suite.train(task, run, seed=0) for run in runs)
     assert max(dense["loss"], thin["loss"]) < 6
     assert thin["fewer_bytes"] > 50
+
+
+def test_no_benchmark_changes_the_import_path() -> None:
+    # With bench/ on it, transformers takes bench/kernels.py for the library of that name.
+    files = sorted(ROOT.glob("bench/**/*.py"))
+    assert [file for file in files if "sys.path" in file.read_text(encoding="utf-8")] == []
+
+
+def test_benchmarks_import_each_other_by_their_full_names() -> None:
+    files = sorted(ROOT.glob("bench/**/*.py"))
+    for file in files:
+        text = file.read_text(encoding="utf-8")
+        imported = re.findall(r"^ *(?:import|from) (\w+)", text, re.MULTILINE)
+        assert {*imported} & {each.stem for each in files} == set(), file
