@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import json
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -53,7 +54,9 @@ def run_pair(job: str, joined: bool) -> dict[str, float]:
         for folder, process in running.items():
             if process.wait(TIMEOUT):
                 sys.exit((folder / "log").read_text())
-        return json.loads(Path(root, "0", "times.json").read_text())
+        counts = re.findall(r"ended after (\d+) rounds", Path(root, "0", "log").read_text())
+        times = json.loads(Path(root, "0", "times.json").read_text())
+        return times | {"round_count": sum(map(int, counts))}
 
 
 def measure(job: str, pairs: int) -> dict[str, float]:
@@ -69,6 +72,7 @@ def measure(job: str, pairs: int) -> dict[str, float]:
         row["steady"] = joined["step_in_forwards"] / plain["step_in_forwards"]
         row["host"] = joined["forward"] / plain["forward"]
         row["step_cost"] = (row["steady"] - 1) * plain["step"]
+        row["round_cost"] = (row["rounds"] + row["waiting"]) * plain["run"] / joined["round_count"]
         print(job, {name: round(value, 3) for name, value in row.items()}, flush=True)
         rows.append(row | {"loss": joined["loss"], "plain_loss": plain["loss"]})
     return {name: round(median(row[name] for row in rows), 4) for name in rows[0]}
@@ -94,6 +98,7 @@ def page(rows: list[stored.Row]) -> list[str]:
             f"{row['host']:.2f}",
             f"{row['steady']:.2f}",
             f"{1e3 * row['step_cost']:.1f} ms",
+            f"{1e3 * row['round_cost']:.0f} ms" if "round_cost" in row else "",
         ]
         for row in rows
     ]
@@ -113,7 +118,9 @@ def page(rows: list[stored.Row]) -> list[str]:
         "A forward pass is the same work in both runs, so the next table corrects each step by its "
         "own forward pass. It leaves out anything by which thinwire slows that pass, such as an "
         "overlapped round.",
-        stored.table(["job", "forward pass", "corrected step", "a step adds"], costs),
+        stored.table(
+            ["job", "forward pass", "corrected step", "a step adds", "a round adds"], costs
+        ),
         "\n".join(f"- `{job}`: {text}." for job, text in JOBS.items()),
         stored.source(rows),
     ]

@@ -24,9 +24,9 @@ FLOPS = 100e12
 """Of the simulation: a machine's steps, the tokens of each, and its GPU's operations a second."""
 
 ABOUT = f"""\
-The measured tables are whole runs of the README's commands with default settings. A machine is a
-network namespace with one CPU thread, and no step sleeps. The link has {RATE / 1e6:g} Mbit/s and a
-round trip of {1e3 * TRIP:g} ms. Two machines take half of the batch each.
+The measured tables are whole runs with default settings, whose machines start together.
+A machine is a network namespace with one CPU thread, and no step sleeps. The link has
+{RATE / 1e6:g} Mbit/s and a round trip of {1e3 * TRIP:g} ms. Two machines divide each step.
 
 **Seconds** run from the beginning of the first step until all machines have saved their file.
 **Traffic** is all that the first machine's interface counted, in both directions together, from the
@@ -46,7 +46,11 @@ A `Trainer` fine-tunes all of MiniLM, 23 M parameters, for one epoch of Banking7
 The command is the same on one machine and on two."""
 BANKING_NOTES = """\
 The classifier's head is new, so before training it guesses one of 77 classes. Banking77 is by
-Casanueva and others."""
+Casanueva and others.
+
+**The higher accuracy is no gain of the second machine.** After one epoch with AdamW this model is
+far from converged, and thinwire's orthogonalized updates probably learn faster, as
+[Muon does on one machine](peers.md). We have not run Muon here."""
 UNEQUAL = """\
 The same script trains the layers of BERT-Tiny, with 8 micro-batches in a step. Here steps do sleep:
 a micro-batch takes 40 ms on the first machine, and 120 ms on the second. No `--speed` is given."""
@@ -71,6 +75,7 @@ same data, and the traffic of a link in both directions together."""
 SCALE_NOTES = """\
 A star marks a run that warns that it will not pay. More tokens in a step help as much as a faster
 link does. At 1,000 Mbit/s a run chooses shorter rounds, which cost more compression and less loss.
+Each step and each round also has [the host's measured cost](overhead.md), that of `launches`.
 The time of compression on a GPU is [an estimate](gpu_model.md). The simulation says nothing about
 the loss; [small models show what slow links cost](budgets.md)."""
 

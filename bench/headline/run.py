@@ -16,7 +16,6 @@ import argparse
 import json
 import re
 import shutil
-import subprocess
 import sys
 import tempfile
 from pathlib import Path
@@ -25,6 +24,9 @@ from bench import stored
 from bench.headline.headline_page import ALONE, DDP, MUON, NAME, RATE, THINWIRE, TRIP, UNTRAINED
 from bench.netlab import jobs
 from bench.netlab.lab import PORT, Lab
+from thinwire.port.address import Address
+from thinwire_cli.invitation import VARIABLE
+from thinwire_cli.invite import invitation_in, key_of_listener
 from thinwire_cli.signals import run_program
 
 MODELS = {
@@ -51,32 +53,37 @@ NANOGPT_ON_CPU = {
 }  # fmt: skip
 
 
-def readme_commands(address: str) -> list[list[str]]:
-    """Returns the README's command for the key, and what it puts before each machine's script."""
+def launcher_of(host: int, batch: str) -> list[str]:
+    """Returns what the README puts before a machine's script."""
     readme = (stored.ROOT / "README.md").read_text(encoding="utf-8")
-    lines = re.findall(r"^thinwire (.*?)(?: python train.py| +#.*)$", readme, re.MULTILINE)
-    program = [sys.executable, "-m", "thinwire_cli"]
-    return [[*program, *line.replace("192.168.1.10", address).split()] for line in lines]
+    options = re.findall(r"thinwire (run .*?)python train.py +#", readme)[host].split()
+    numbers = ["--machine", f"{host}/2"] if batch == "keep" else []
+    return [sys.executable, "-m", "thinwire_cli", *options, *numbers]
+
+
+def invitation_of(folder: Path, host: str) -> str:
+    """Makes the listener's key ahead of it, so that both machines can start at once."""
+    run = folder / "thinwire-run-7077"
+    key_of_listener(run, Address(host, 7077), None)
+    return invitation_in(run).text
 
 
 def measure(method: str, script: list[str], files: Path | None, batch: str) -> stored.Row:
     """Runs a script on one host or on two, each in its own folder with a copy of some files."""
     hosts = range(2 if method in (THINWIRE, DDP) else 1)
     with tempfile.TemporaryDirectory() as top, Lab(2, RATE, trip=TRIP) as lab:
-        make_key, *launchers = readme_commands(lab.address(0))
-        subprocess.run(make_key, cwd=top, check=True, capture_output=True)
         folders = [Path(top, str(host)) for host in hosts]
         log = Path(top, "log")
         with jobs.together() as running:
             for host, folder in enumerate(folders):
                 folder.mkdir()
-                shutil.copy(Path(top, "run.key"), folder)
                 if files is not None:
                     shutil.copytree(files, folder, dirs_exist_ok=True)
                 command = ["ip", "netns", "exec", lab.names[host], "env", f"--chdir={folder}"]
                 environment = {"XDG_CACHE_HOME": str(folder), "GLOO_SOCKET_IFNAME": "eth0"}
                 if method == THINWIRE:
-                    command += [batch if word == "split" else word for word in launchers[host]]
+                    command += launcher_of(host, batch)
+                    environment[VARIABLE] = invitation_of(folders[0], lab.address(0))
                 if method == DDP:
                     environment |= jobs.variables(host, 2, lab.address(0), PORT)
                 running.append(jobs.start([*command, sys.executable, *script], environment, log))

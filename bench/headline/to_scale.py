@@ -24,7 +24,10 @@ ADAPTERS = {135e6: 4.9e6, 1e9: 11e6, 7e9: 40e6}
 
 def simulate(trained: float, step: float, mbit: float) -> stored.Row:
     """Returns the speed-up of two machines that each take half of one machine's batch."""
-    machine = Hardware(mbit, step, TRIP / 2, coding_seconds=CODING_ON_GPU * trained)
+    # That job's tensors are tiny, so its costs are the host's, which a GPU does not shorten.
+    (host,) = stored.find(stored.rows_of("overhead"), job="launches")
+    coding = CODING_ON_GPU * trained + host["round_cost"]
+    machine = Hardware(mbit, step + host["step_cost"], TRIP / 2, coding_seconds=coding)
     cluster = play(Scenario(trained, (machine, machine), STEPS))
     check(cluster)
     scripts = [each.scripts[0] for each in cluster.machines]

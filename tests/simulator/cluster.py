@@ -31,6 +31,7 @@ from thinwire.compress import staged
 from thinwire.replica.model_files import Exported
 from thinwire.runtime import pacer
 from thinwire.script.joined.model import download, provider
+from thinwire.script.joined.split.plans import SharePlan
 
 _WARNING = re.compile(r"\[([a-z-]+)\]$")
 
@@ -104,7 +105,6 @@ class Cluster:
         self.models: dict[tuple[int, int | None], Samples] = {}
         self.troubled_steps: set[int] = set()
         self._updates: dict[tuple[int, int], Samples] = {}
-        self._authors: dict[tuple[int, int], Script] = {}
         self.is_closed = False
         self._random = random.Random(scenario.seed)
         self.bucket = self.new_store()
@@ -156,7 +156,7 @@ class Cluster:
             machine = self._writer()
             update = self._whole_update(name)
             machine.has_posted(name, update)
-            if self.scenario.window:
+            if self.scenario.window and update:  # A new listener lacks its earlier parts.
                 self._count_update(machine.scripts[-1], int(found[1]), update)
         elif name.startswith("lists/"):
             round = int(name.removeprefix("lists/"))
@@ -177,7 +177,6 @@ class Cluster:
         (said,) = metadata_in({script.rank: update}, script.protocol.fingerprint, round).values()
         samples = Counter(() if said.idle else script.windows.unsent)
         self._updates[round, frame_checksum(update)] = samples
-        self._authors[round, frame_checksum(update)] = script
 
     def _count_model(self, manifest: RoundManifest) -> None:
         run, round = manifest.of
@@ -186,10 +185,12 @@ class Cluster:
         else:
             updates = (self._updates[round, each] for each in manifest.sums)
             samples = sum(updates, self.models[run, manifest.after])
-            # The round after a dead script's last update is its round under way.
-            authors = [self._authors[round, each] for each in manifest.sums]
-            if any(each.saved is None and not each.process.is_alive for each in authors):
-                self.note_trouble()
+            # A machine may get its share a round after the fault, since its update came before.
+            plans = [each.manifest.shares for each in self.decided.get(round - 1, ())[-1:]]
+            takers = {m for each in plans if each for m in SharePlan(*each[-1]).takers}
+            struck = {s.rank for f in self.struck for s in self.machines[f.machine].scripts}
+            if takers & struck - {*manifest.ranks}:
+                self.troubled_steps.add(manifest.front[1])
         self.models[run, manifest.digest] = samples
 
     def _whole_update(self, name: str) -> bytes:

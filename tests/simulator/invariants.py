@@ -94,9 +94,10 @@ class History:
 def _all_end(cluster: Cluster) -> Iterator[str]:
     starts = (0, 1) if cluster.scenario.window else (1,)  # It may come after the end.
     for machine in cluster.machines:
+        errors = [each for each in machine.errors if "has come too late" not in str(each)]
         if not machine.is_done:
             yield f"machine {machine.number} has not ended after {cluster.scheduler.now:.0f} s"
-        elif not cluster.struck and (machine.errors or len(machine.scripts) not in starts):
+        elif not cluster.struck and (errors or len(machine.scripts) not in starts):
             yield f"machine {machine.number} has failed or started again without any fault"
 
 
@@ -150,9 +151,12 @@ def _split_steps_hold(cluster: Cluster) -> Iterator[str]:
         if unexplained := sorted(missing - lost):
             yield f"the model of machine {script.rank} lacks samples of steps {unexplained}"
     together = [s for s in finished if s.optimizer is not None and not s.protocol.state.is_alone]
+    has_warned = any("no running machine has" in line.text for line in cluster.timeline.lines)
     for first, second in pairwise(together):
         is_same = torch.equal(first.saved["trained"], second.saved["trained"])
-        if first.protocol.fingerprint == second.protocol.fingerprint and not is_same:
+        # A machine that has finished alone may have taken its model with it.
+        is_lost = first.protocol.state.base != second.protocol.state.base and has_warned
+        if first.protocol.fingerprint == second.protocol.fingerprint and not (is_same or is_lost):
             yield f"machines {first.rank} and {second.rank} have saved different models"
 
 

@@ -15,7 +15,7 @@ from thinwire.errors import ConfigError
 from thinwire.port.address import SCHEME
 from thinwire.script.joined.channel import State, Status
 from thinwire_cli.join import registry as timing
-from thinwire_cli.join.heartbeat import BY_REQUEST, MAX_REASON, Heartbeat
+from thinwire_cli.join.heartbeat import BY_REQUEST, MAX_REASON, RECENT, Heartbeat
 from thinwire_cli.join.host import Admission, Command, Host
 from thinwire_cli.join.keeper import STOP_SIGNALS
 from thinwire_cli.join.numbering import take_number
@@ -175,6 +175,7 @@ class Launcher:
         admission = Admission(seed, 1 + self._system.random_bits(30), has_changed, self._machine)
         first = Heartbeat(
             error=last.error,
+            shares=[*last.shares, [last.step, 0.0]][-RECENT:] if last.share else last.shares,
             run=seed,
             start=start,
             incarnation=admission.incarnation,

@@ -22,6 +22,7 @@ from thinwire.bucket.membership import StoreLost
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.errors import ConfigError, TransportError
 from thinwire.runtime.round import Round
+from thinwire.script.joined.arrival import refuse_after_end
 from thinwire.script.joined.channel import RUNNING
 from thinwire.script.joined.peers import (
     holding,
@@ -196,6 +197,7 @@ class Alone:
     def bring_for_lost(self, state: RunState, step: int) -> StoreCoroutine[RoundManifest]:
         """Replaces a model that nobody has by the script's, or by the last that could be read."""
         run = self._run
+        refuse_after_end(run.membership.peers)
         if run.site.round is not None:
             run.site.end_empty_round()
             step = state.step

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from thinwire.base.log import LOG
 from thinwire.bucket.calls import Pause, StoreCoroutine, now
+from thinwire.errors import ConfigError
 from thinwire.script.joined.channel import RUNNING, Channel
 from thinwire.script.joined.environment import MachineId
 from thinwire.script.joined.peers import Peers, optimizer_folder, partners, training_alone
@@ -76,6 +77,8 @@ class Arrival:
         peers = self.channel.view().peers
         others = partners(peers, self.folder)
         if is_new and not others and not (yield from self.has_run()):
+            if not self.folder:  # With a later optimizer it has a model, and may finish, too.
+                refuse_after_end(peers)
             return []
         at_same_step = (m for m in others if peers[m].first_step == step or m in known)
         return sorted([self.identity.machine, *at_same_step])
@@ -106,3 +109,13 @@ class Arrival:
             if waited > reminder:
                 reminder = math.inf
                 LOG.info("waiting up to %.0f s for machine %d, which %s", timeout, machines[0], why)
+
+
+def refuse_after_end(peers: Peers) -> None:
+    """Raises a ConfigError if a machine without the run's model would repeat a finished run."""
+    for machine, peer in peers.items():
+        if peer.state == "finished" and peer.first_step >= 0:
+            raise ConfigError(
+                f"this machine has come too late: machine {machine} has finished the training "
+                "meanwhile. Take the model that its script has saved"
+            )

@@ -72,7 +72,8 @@ class StatusTracker:
         protocol.transfers.on_change = self._set_transfer
         protocol.uploads.on_change = self._set_upload
         self.begins(step)
-        self._follow_shares(protocol)
+        if protocol.state.shares:
+            self.trains(protocol.phase.folder, protocol.state.is_alone)
         self._wait_begins()
 
     def has_joined(self, protocol: JoinProtocol, runner: RoundRunner) -> None:

@@ -95,7 +95,9 @@ class TrainerWindows:
         trained = self._data.samples_trained
         count = self._trainer.args.gradient_accumulation_steps
         due = self.skipped * count
-        latest = self._data.last_passes[self._role]() if due else None
+        # A trainer that has resumed reads a copy of its loader, which has a role of its own.
+        is_read = due and self._role in self._data.last_passes
+        latest = self._data.last_passes[self._role]() if is_read else None
         unloaded = 0 if latest is None else latest.skip(due)
         dropped = unloaded + sum(1 for _ in islice(source, due - unloaded))
         self._has_dropped |= dropped > 0
