@@ -130,6 +130,15 @@ def test_a_machine_gets_its_share_of_a_run_with_split_steps(sample: Path) -> Non
     assert seen[:4] == read(sample)
 
 
+@samples("late-machine")
+def test_a_run_that_a_machine_has_joined_late_gives_its_model_and_shares(sample: Path) -> None:
+    rounds, model = newest_model(open_store(sample / "run"))
+    expected = read(sample)
+    assert [rounds, model["weight"][0].tolist()] == [expected["rounds"], near(expected["weight"])]
+    now = overview(open_run(str(sample / "run"), None))
+    assert [now.heartbeats[m].shares for m in range(now.machines)] == expected["shares"]
+
+
 @samples("records")
 def test_the_records_of_a_run_give_its_status_and_its_history(sample: Path) -> None:
     now = overview(registry := open_run(str(sample / "run"), None))

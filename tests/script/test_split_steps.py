@@ -159,3 +159,10 @@ def test_a_machine_that_was_too_slow_returns_at_the_data_of_its_step(tmp_path, k
     for step in range(180, 200):
         assert sorted(fast["seen"][step] + late["seen"][step]) == sorted(alone["seen"][step])
     assert fast["end"] == late["end"]
+
+
+@slow
+def test_the_log_says_if_a_part_takes_as_long_as_a_whole_step(tmp_path) -> None:
+    run = Run("bucket", 2, tmp_path)
+    run.values(split_jobs.paced, fixed=0.06, each=(0, 0), steps=100)
+    assert "splitting saves almost none" in run.logs[0] + run.logs[1]

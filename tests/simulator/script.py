@@ -317,7 +317,7 @@ class Script:
             self.protocol.metadata = self.windows.filled(
                 self.protocol.metadata,
                 self._machine.step_seconds,
-                runner.pacer.late_at(runner.begun),
+                runner.pacer.late_at(runner.begun - 1),
             )
         self._step_of_last_round = self.step
         self.attempts.append(Attempt(self.step))
@@ -347,6 +347,8 @@ class Script:
 
         def gives_up(has_posted: bool = False) -> None:
             give_up_round(has_posted)
+            if has_posted and self.windows is not None:
+                self.windows.unsent.clear()
             if self.attempts[-1].residual != "sent":
                 self.attempts[-1].residual = "dropped" if has_posted else "kept"
 

@@ -43,6 +43,7 @@ class SplitWindows:
         self._local: Samples = Counter()
         self._dealt: Samples = Counter()
         self._verdict = Verdict()
+        self._base = 0
 
     def deal(self, step: int) -> float:
         """Returns the fraction of a step that this machine computes."""
@@ -98,6 +99,9 @@ class SplitWindows:
         self.splitter.follow(protocol.state.shares)
         newest = protocol.state.shares[-1]
         runner.pacer.follow_ratio((1,) * len(newest.shares), newest.shares, protocol.rank)
+        if protocol.state.base != self._base and not newest.shares[protocol.rank]:
+            self._local.clear()
+        self._base = protocol.state.base
         if newest != self.plans[-1]:
             self.plans.append(newest)
 

@@ -81,7 +81,11 @@ def test_after_a_partition_both_say_which_model_is_kept_and_share_again() -> Non
 
 
 @pytest.mark.parametrize(
-    "seeds", [[*range(20), 179, 230], pytest.param(range(20, 5000), marks=pytest.mark.exhaustive)]
+    "seeds",
+    [
+        [*range(12), 179, 230, 482, 795, 871, 945],
+        pytest.param(range(12, 5000), marks=pytest.mark.exhaustive),
+    ],
 )
 def test_seeds_keep_all_invariants_while_machines_come_and_go(seeds) -> None:
     for seed in seeds:

@@ -190,8 +190,10 @@ class History:
         waiting = heartbeat.waiting
         if last is not None:
             seconds = heartbeat.time - last.time
-            # The speed is capped, since a trainer that skips steps would seem very fast.
-            speed = min(max(0, heartbeat.step - last.step) / seconds, 4 * heartbeat.speed)
+            # An interval of under one step would show either none or a far too quick one.
+            if heartbeat.speed * seconds >= 1:
+                # The speed is capped, since a trainer that skips steps would seem very fast.
+                speed = min(max(0, heartbeat.step - last.step) / seconds, 4 * heartbeat.speed)
             waiting = min(1.0, max(0.0, heartbeat.waited - last.waited) / seconds)
         has_stepped = last is None or heartbeat.step != last.step
         loss = _four_digits(fmean(self._losses)) if self._losses and has_stepped else None

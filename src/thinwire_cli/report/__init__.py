@@ -30,12 +30,13 @@ MOST_NAMED = 10
 
 def report(
     runs: Annotated[
-        list[str],
+        list[str] | None,
         typer.Argument(
             metavar="RUN...",
-            help="Logs (.jsonl), or folders of logs; or the PLACE of a run of joined machines.",
+            help="Logs (.jsonl), or folders of logs; or the PLACE of a run of joined machines, "
+            "by default as for `thinwire status`.",
         ),
-    ],
+    ] = None,
     output: Annotated[
         Path,
         typer.Option(
@@ -59,8 +60,8 @@ def report(
         raise ConfigError(f"{output}: the name must end in .html (a page) or .png (a picture)")
     check_writable(output)
     _check_matplotlib()
-    if len(runs) == 1 and (key is not None or _is_place(runs[0])):
-        _report_machines(runs[0], key, output)
+    if not runs or (len(runs) == 1 and (key is not None or _is_place(runs[0]))):
+        _report_machines(runs[0] if runs else None, key, output)
         return
     if key is not None:
         raise ConfigError("--key is for the PLACE of one run; give one, or leave it out")
@@ -103,7 +104,7 @@ def _is_place(text: str) -> bool:
     return looks_like_one(text) or "://" in place_of(text)
 
 
-def _report_machines(place: str, key: Path | None, output: Path) -> None:
+def _report_machines(place: str | None, key: Path | None, output: Path) -> None:
     from thinwire.base.files import write_atomically
     from thinwire_cli.output import echo
     from thinwire_cli.overview import overview

@@ -194,6 +194,13 @@ class Alone:
             if manifest := (yield from self._bring(state, step, last)):
                 return manifest
 
+    def has_better_partner(self, step: int) -> bool:
+        """Returns whether another machine's checkpoint should replace a lost model."""
+        peers = self._run.membership.peers
+        others = partners(peers, self._run.membership.folder)
+        is_better = any((peers[m].first_step, -m) > (step, -self._machine) for m in others)
+        return is_better and self._run.site.round is None
+
     def bring_for_lost(self, state: RunState, step: int) -> StoreCoroutine[RoundManifest]:
         """Replaces a model that nobody has by the script's, or by the last that could be read."""
         run = self._run

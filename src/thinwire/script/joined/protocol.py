@@ -169,7 +169,7 @@ class JoinProtocol(StoreRounds):
         state.origin = opened.settings.get("origin", "")
         state.probed = yield from probe_links(self.membership, worker, self.route_kind, self.driver)
         has_other_frozen = yield from self._make_parts(worker, own, opened.settings)
-        yield from self._get_model(worker, opened)
+        yield from self._get_model(opened)
         state.is_alone = False
         # If a new listener has got the claim, no later check would find the rest missing.
         if self.driver.outages and SETTINGS not in (yield Names("")):
@@ -238,7 +238,7 @@ class JoinProtocol(StoreRounds):
         self._alone = Alone(self._stored, self.driver)
         return bool(other_frozen)
 
-    def _get_model(self, worker: Worker, opened: OpenedRun) -> StoreCoroutine[None]:
+    def _get_model(self, opened: OpenedRun, may_defer: bool = True) -> StoreCoroutine[None]:
         """Gives the worker the run's newest model, unless its own is the more advanced one."""
         state = self.state
         step = self.metadata.step - 1
@@ -254,6 +254,9 @@ class JoinProtocol(StoreRounds):
         except ModelLost:
             if not state.shares:
                 raise
+            if may_defer and self._alone.has_better_partner(step):
+                yield from self._get_model(opened, may_defer=False)
+                return
             brought = yield from self._alone.bring_for_lost(state, step)
         self._follow(brought)
         state.has_kept_model = state.step == step

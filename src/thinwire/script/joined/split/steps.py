@@ -74,6 +74,7 @@ class SplitSteps:
         self._seen_parts = 0
         self._parts_per_step = 1
         self._weight: int | Tensor = 0
+        self._base = protocol.state.base
         self._idle_steps = 0
         self._trained = 0
         self._steps = splitter.plain_steps
@@ -214,7 +215,7 @@ class SplitSteps:
             return []
         runner = self._rounds.runner
         # The machine continues to read until it has the round's result.
-        steps = 1 + math.ceil(1.5 * runner.pacer.late_at(runner.begun))
+        steps = 1 + math.ceil(1.5 * runner.pacer.late_at(max(0, runner.begun - 1)))
         first = furthest.after(steps * self._parts_per_step)
         later = first.after(TIMED_STEPS * self._parts_per_step)
         return [first.epoch, first.at, later.epoch, later.at]
@@ -241,6 +242,9 @@ class SplitSteps:
         if state.shares:
             shares = state.shares[-1].shares
             self._rounds.runner.pacer.follow_ratio((1,) * len(shares), shares, data.machine)
+            if state.base != self._base and not shares[data.machine]:
+                self._weight = 0  # The model that has replaced its own has had these steps, too.
+            self._base = state.base
         if state.shares and self._leads:
             self._splitter.follow(state.shares)
             self._splitter.is_behind = (
@@ -256,7 +260,8 @@ class SplitSteps:
         baseline = self._baseline
         speed_up = self._speed_up
         # After a change of the shares, most of the steps that a forecast uses must be new ones.
-        is_steady = len(times.steps) > KEPT_STEPS / 2 or not (plans and plans[-1].number)
+        newest = plans[-1].number if plans else 0
+        is_steady = not newest or sum(step.plan == newest for step in times.steps) > KEPT_STEPS / 2
         is_known = speed_up.is_measured or not self._is_timing_due
         has_company = bool(plans) and len(plans[-1].members) > 1
         is_settled = self._verdict.is_balanced and is_steady and is_known and has_company
