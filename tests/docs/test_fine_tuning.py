@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shutil
 from pathlib import Path
 
 import pytest
@@ -18,7 +19,7 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 def wait_while_held(*_):
     time.sleep(0.1)
-    for _ in range(20):
+    for _ in range(30):
         time.sleep(0.1 * os.path.exists("../held"))
 
 register_optimizer_step_pre_hook(wait_while_held)
@@ -64,6 +65,9 @@ def test_the_guide_leads_through_a_preemption_to_one_adapter(machines) -> None: 
     assert re.search(r"0 training .* 1 training", ended(start(HOME, status, **invited)).text)
     rented.terminate()
     assert rented.wait(LIMIT) != 0
+    for saved in disks[RENTED].glob("out/checkpoint-*"):
+        if not any(each.stat().st_size for each in saved.glob("trainer_state.json")):
+            shutil.rmtree(saved)  # The signal has come amid a save.
     returned = start(RENTED, listen)
     assert any("continues the run" in line for line in returned.stdout)
     (folder / "held").unlink()

@@ -83,7 +83,7 @@ def test_after_a_partition_both_say_which_model_is_kept_and_share_again() -> Non
 @pytest.mark.parametrize(
     "seeds",
     [
-        [*range(12), 179, 230, 482, 795, 871, 945],
+        [*range(12), 179, 230, 482, 795, 871, 945, 1535],
         pytest.param(range(12, 5000), marks=pytest.mark.exhaustive),
     ],
 )

@@ -18,6 +18,7 @@ from thinwire.bucket.calls import (
 from thinwire.bucket.checkpoints import StoredCheckpoint
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.layout import RoundManifest
+from thinwire.bucket.manifests import ModelLost
 from thinwire.bucket.membership import StoreLost
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.errors import ConfigError, TransportError
@@ -151,6 +152,13 @@ class Alone:
                     _log_kept_model(own, theirs.step if theirs else 0)
                     self._has_logged_own = True
                 return manifest
+
+    def defend_model(self, state: RunState) -> StoreCoroutine[None]:
+        """Raises `ModelLost` if an older model has replaced this machine's while it was silent."""
+        last = yield from self._run.model.downloader.last_manifest()
+        theirs = most_advanced_of(last)
+        if last and theirs and (last.base or 0) != state.base and theirs.step < state.step:
+            raise ModelLost(f"the run has gone back from step {state.step} to {theirs.step}")
 
     def drop_model(self, kept: MostAdvanced, step: int) -> None:
         """Logs that this machine's model of some step gives way to another."""

@@ -19,6 +19,7 @@ class RunPosition:
         self._protocol = protocol
         self._runner = runner
         self._applied = 0
+        self._had_missed = False
         if state.shares and script_steps > state.step:
             # Its checkpoint is from between two rounds. The next one comes when the others' does.
             runner.set_local_steps(min(script_steps - state.step, runner.until_meeting - 1))
@@ -34,7 +35,9 @@ class RunPosition:
         if passed < 0:  # Else other ranks would find that it awaits a round of its time alone.
             runner.announce_wait(runner.applied - 1)
         if state.shares:
-            is_wrong = has_missed or passed < 1 or state.was_idle
+            # The round after a missed one may have begun under an outdated H.
+            is_wrong = has_missed or self._had_missed or passed < 1 or state.was_idle
+            self._had_missed = passed > 1
         else:  # A closing round has fewer than H steps.
             is_wrong = has_missed and 0 < steps < runner.position - runner.local
         if is_wrong and not runner.on_way:

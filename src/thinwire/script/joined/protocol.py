@@ -293,7 +293,9 @@ class JoinProtocol(StoreRounds):
                 if not state.shares:
                     raise
                 is_lost = isinstance(error, ModelLost)
-                self._alone.begin(state, "the run's model is lost" if is_lost else str(error))
+                self._alone.begin(
+                    state, "the run has lost its newest model" if is_lost else str(error)
+                )
                 self._alone.run_round(round, state, self.metadata)
             state.repeats_round = False
             state.was_idle = self.metadata.idle
@@ -568,14 +570,16 @@ class JoinProtocol(StoreRounds):
     def _load(self, checkpoint: StoredCheckpoint) -> StoreCoroutine[None]:
         state = self.state
         base = state.base
-        own = state.most_advanced
+        own_step = state.step
+        if state.shares and self.driver.has_joined:
+            yield from self._alone.defend_model(state)
         yield from super()._load(checkpoint)
         if state.base != base and self.driver.has_joined:
             # The model that has replaced the run's has had the samples of these local steps.
             self._site.drop_residual()
             self.metadata = replace(self.metadata, idle=True, trained=0)
-            if own is not None and state.most_advanced is not None:
-                self._alone.drop_model(state.most_advanced, own.step)
+            if state.most_advanced is not None and not self._alone.dropped_step:
+                self._alone.drop_model(state.most_advanced, own_step)
         self._follow_stages((yield from read_all_stages(self._manifests)))
         self._model.provider.start_cache(self._site.worker, self._manifests.last, None)
 
