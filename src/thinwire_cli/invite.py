@@ -50,16 +50,16 @@ def invite(
 
     It holds the run's key: whoever has it can read and change the model.
     """
-    found = invitation_in(folder or run_folder_here("give the listener's folder"))
+    found = invitation_in(folder or _run_folder_here())
     typer.echo(found.text if address is None else replace(found, address=Address.of(address)).text)
 
 
-def run_folder_here(way_out: str) -> Path:
+def _run_folder_here() -> Path:
     """Returns the one listener's folder in the working directory; else raises a ConfigError."""
     folders = sorted(path for path in Path().glob("thinwire-run-*") if path.is_dir())
     if len(folders) != 1:
         raise ConfigError(
-            f"{len(folders) or 'no'} folders here are named thinwire-run-PORT: {way_out}"
+            f"{len(folders) or 'no'} folders here are named thinwire-run-PORT: give the listener's"
         )
     return folders[0]
 

@@ -17,14 +17,15 @@ from thinwire.base.text import brief
 from thinwire.errors import ConfigError
 from thinwire.port.address import HOST_AND_PORT, SCHEME, Address
 from thinwire_cli.invitation import VARIABLE, Invitation, looks_like_one, take_from_environment
-from thinwire_cli.invite import ADDRESS_FILE, KEY_FILE, run_folder_here
+from thinwire_cli.invite import ADDRESS_FILE, KEY_FILE
 
 Place = Annotated[
-    str | None,
+    str,
     typer.Argument(
         metavar="PLACE",
-        help="What the machines give to --join: a folder, a URL, or a listener's HOST:PORT. By "
-        "default the invitation in THINWIRE_JOIN, or the folder thinwire-run-PORT here.",
+        envvar=VARIABLE,
+        help="What the machines give to --join: a folder, a URL, or a listener's HOST:PORT. "
+        "Or an invitation, which is safer in the variable.",
     ),
 ]
 Key = Annotated[Path | None, typer.Option(help="The run's key file, if it has one.")]
@@ -82,6 +83,8 @@ def may_be_host(text: str) -> bool:
 @contextmanager
 def place_and_key(text: str | None, key: Path | None) -> Iterator[tuple[str, Path | None]]:
     """Completes what the user has given by an invitation, or by the key in a listener's folder."""
+    if text == os.environ.get(VARIABLE):
+        text = None  # Even a damaged one is no place, which an error would repeat.
     if text is not None and looks_like_one(text):
         invitation: Invitation | None = Invitation.read(text)
         text = None
@@ -92,7 +95,8 @@ def place_and_key(text: str | None, key: Path | None) -> Iterator[tuple[str, Pat
         with invitation.key_file() as file:
             yield text or invitation.address.target, file
         return
-    text = text or str(run_folder_here(f"give the run's PLACE, or its invitation in {VARIABLE}"))
+    if text is None:
+        raise ConfigError(f"with --key, give the run's PLACE, and not only {VARIABLE}")
     where = place_of(text)
     folder = Path(f"thinwire-run-{Address.of(where).port}" if where.startswith(SCHEME) else where)
     if key is None and "://" not in where.removeprefix(SCHEME):

@@ -25,7 +25,7 @@ UNHEALTHY = 3
 
 
 def status(
-    place: Place = None,
+    place: Place,
     key: Key = None,
     watch: Annotated[
         bool, typer.Option("--watch", help="Show it again every few seconds, until the run ends.")
@@ -68,7 +68,7 @@ def status(
             registry.call(registry.poll)
 
 
-def stop(place: Place = None, key: Key = None) -> None:
+def stop(place: Place, key: Key = None) -> None:
     """Stop all machines of a run after a last round, and wait for them.
 
     Each script then gets SIGTERM, so that it can save, and each `thinwire run`

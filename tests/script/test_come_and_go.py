@@ -83,10 +83,11 @@ def test_a_late_machine_finishes_without_the_listener(machines, monkeypatch, com
     assert float(re.search(r"saved (\d\.\d+)", out)[1]) == pytest.approx(1, abs=0.05)
 
 
-def test_a_machine_alone_is_stopped_and_leaves_its_model(machines) -> None:  # noqa: F811
+def test_a_machine_alone_is_stopped_and_leaves_its_model(machines, monkeypatch) -> None:  # noqa: F811
     pytest.importorskip("grpc")
     first = machines.start(f"--listen 127.0.0.1:{(port := free_port())}", *PYTHON, "8", "0.2")
     line_with("stepped on 8", first.stdout)
+    monkeypatch.setenv("THINWIRE_JOIN", thinwire("invite"))
     assert "the run is stopped" in thinwire("stop")
     assert first.wait(200) == 0
     thinwire("export", f"thinwire-run-{port}", "out")

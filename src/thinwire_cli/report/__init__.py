@@ -16,7 +16,7 @@ from thinwire.base.warning import with_name
 from thinwire.errors import ConfigError
 from thinwire.runs.run import finite
 from thinwire.version import __version__
-from thinwire_cli.invitation import looks_like_one
+from thinwire_cli.invitation import VARIABLE, looks_like_one
 from thinwire_cli.output import size
 from thinwire_cli.place import Key, place_of
 from thinwire_cli.report.figures import panels, svg
@@ -30,13 +30,13 @@ MOST_NAMED = 10
 
 def report(
     runs: Annotated[
-        list[str] | None,
+        list[str],
         typer.Argument(
+            envvar=VARIABLE,
             metavar="RUN...",
-            help="Logs (.jsonl), or folders of logs; or the PLACE of a run of joined machines, "
-            "by default as for `thinwire status`.",
+            help="Logs (.jsonl), or folders of logs; or the PLACE of a run of joined machines.",
         ),
-    ] = None,
+    ],
     output: Annotated[
         Path,
         typer.Option(
@@ -60,8 +60,9 @@ def report(
         raise ConfigError(f"{output}: the name must end in .html (a page) or .png (a picture)")
     check_writable(output)
     _check_matplotlib()
-    if not runs or (len(runs) == 1 and (key is not None or _is_place(runs[0]))):
-        _report_machines(runs[0] if runs else None, key, output)
+    is_invited = runs == os.environ.get(VARIABLE, "").split()
+    if is_invited or (len(runs) == 1 and (key is not None or _is_place(runs[0]))):
+        _report_machines(None if is_invited else runs[0], key, output)
         return
     if key is not None:
         raise ConfigError("--key is for the PLACE of one run; give one, or leave it out")
