@@ -113,8 +113,9 @@ def page(rows: list[stored.Row]) -> list[str]:
         "last one with the save. *Launcher* is the share of a core that it and the listener take. "
         "The tokens are random, so the training loss shows only that no run diverges.",
         "**These cores are shared with other hosts, so the figures are rough.** A bare Python "
-        "loop takes either 25 or 47 ms on them, for seconds on end, and four pairs of `launches` "
-        "gave whole runs of 1.23 to 1.76. Joined runs had slow steps more often.",
+        "loop takes either 25 or 47 ms on them, for seconds on end, and seven pairs of `launches` "
+        "gave whole runs of 1.23 to 1.83. Joined runs had slow steps far more often, and we have "
+        "not found why.",
         "A forward pass is the same work in both runs, so the next table corrects each step by its "
         "own forward pass. It leaves out anything by which thinwire slows that pass, such as an "
         "overlapped round.",
