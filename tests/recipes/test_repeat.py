@@ -22,7 +22,6 @@ OUTDATED = {
     "orthogonalization",
     "peers",
     "suite",
-    "to-scale",
     "warm-up",
 }
 """`python -m bench.repeat PART --outdated` measures one again; then take it off this list."""

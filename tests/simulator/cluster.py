@@ -183,7 +183,7 @@ class Cluster:
         if manifest.base == round + 1:
             samples = Counter(self._writer().scripts[-1].windows.in_model)
         else:
-            updates = (self._updates[round, each] for each in manifest.sums)
+            updates = (self._updates.get((round, each), Counter()) for each in manifest.sums)
             samples = sum(updates, self.models[run, manifest.after])
             # A machine may get its share a round after the fault, since its update came before.
             plans = [each.manifest.shares for each in self.decided.get(round - 1, ())[-1:]]

@@ -153,12 +153,12 @@ class Alone:
                     self._has_logged_own = True
                 return manifest
 
-    def defend_model(self, state: RunState) -> StoreCoroutine[None]:
+    def defend_model(self, base: int, step: int) -> StoreCoroutine[None]:
         """Raises `ModelLost` if an older model has replaced this machine's while it was silent."""
         last = yield from self._run.model.downloader.last_manifest()
         theirs = most_advanced_of(last)
-        if last and theirs and (last.base or 0) != state.base and theirs.step < state.step:
-            raise ModelLost(f"the run has gone back from step {state.step} to {theirs.step}")
+        if last and theirs and (last.base or 0) != base and theirs.step < step:
+            raise ModelLost(f"the run has gone back from step {step} to {theirs.step}")
 
     def drop_model(self, kept: MostAdvanced, step: int) -> None:
         """Logs that this machine's model of some step gives way to another."""

@@ -570,9 +570,9 @@ class JoinProtocol(StoreRounds):
     def _load(self, checkpoint: StoredCheckpoint) -> StoreCoroutine[None]:
         state = self.state
         base = state.base
-        own_step = state.step
-        if state.shares and self.driver.has_joined:
-            yield from self._alone.defend_model(state)
+        own_step = state.step if self.driver.has_joined else self.metadata.step - 1
+        if state.shares and (self.driver.has_joined or state.is_alone):
+            yield from self._alone.defend_model(base, own_step)
         yield from super()._load(checkpoint)
         if state.base != base and self.driver.has_joined:
             # The model that has replaced the run's has had the samples of these local steps.
