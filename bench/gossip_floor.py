@@ -137,7 +137,7 @@ def main() -> None:
         "mixing": stored.table(["graph", "before", "after", "after, `correction=0.5`"], mixings),
     }
     for name, table in tables.items():
-        record("choices", name, "python -m bench.gossip_floor", table.splitlines())
+        record("papers", name, "python -m bench.gossip_floor", table.splitlines())
 
 
 if __name__ == "__main__":

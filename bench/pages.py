@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from bench import evening, optimizers, overhead, stored, stored_tables
+from bench import optimizers, overhead, stored, stored_tables
 from bench.headline import headline_page
 from bench.papers import papers_page
 from bench.peers import peers_page
 from bench.suite import budgets_page, fine_tunings_page, jobs_page, suite_page
 
-PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
+OF_RUNS: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "headline": headline_page.page,
     "peers": peers_page.page,
     "papers": papers_page.page,
@@ -24,9 +24,20 @@ PAGES: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "fine_tunings": fine_tunings_page.page,
     "optimizers": optimizers.page,
     "overhead": overhead.page,
-    "evening": evening.page,
-    **{name: partial(stored_tables.page, name) for name in stored_tables.TEXTS},
 }
+"""What makes a page from the rows of single runs. Stored tables follow on the same page."""
+
+
+def _page(name: str, rows: list[stored.Row]) -> list[str]:
+    parts = []
+    if name in OF_RUNS:
+        parts += OF_RUNS[name]([row for row in rows if "table" not in row])
+    if name in stored_tables.TEXTS:
+        parts += stored_tables.page(name, [row for row in rows if "table" in row])
+    return parts
+
+
+PAGES = {name: partial(_page, name) for name in (*OF_RUNS, *stored_tables.TEXTS)}
 
 
 def main() -> None:

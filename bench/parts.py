@@ -70,7 +70,7 @@ PARTS = {
     "nanogpt": _headline("nanogpt", 7, "--clone {nanogpt}"),
     "to-scale": Part("headline", 5, "", ["bench.headline.to_scale"]),
     "overhead": Part("overhead", 10, QUIET, ["bench.overhead launches small full --pairs 1"]),
-    "join": Part("join", 20, LAB, ["bench.netlab.joined --slow-link", "bench.netlab.joined"]),
+    "slow-link": Part("budgets", 10, LAB, ["bench.netlab.slow_link"]),
     "links": Part(
         "lines",
         30,
@@ -88,27 +88,17 @@ PARTS = {
         "prodigyopt, lion-pytorch",
         ["bench.suite.fine_tunings --text {text} --cifar {cifar10} --special-cases --seeds 0 1 2"],
     ),
-    "suite": Part(
-        "suite",
-        180,
-        "",
-        [
-            "bench.suite.run --cifar {cifar10}",
-            "bench.suite.run --seeds 1 2 --tasks sparse-table unlike-all one-wide one-lora "
-            "one-lora-low one-fine-tuning one-fine-tuning-low",
-        ],
-    ),
+    "suite": Part("suite", 20, "", ["bench.suite.run"]),
     "jobs": Part(
         "jobs",
-        100,
+        50,
         "",
         [
             f"bench.suite.other_jobs {IMAGES} --seeds 0 1 2",
             f"bench.suite.other_jobs {IMAGES} --ablate",
-            f"bench.suite.real_jobs {IMAGES}",
         ],
     ),
-    "budgets": Part("budgets", 30, "", ["bench.suite.budgets --seeds 0 1 2"]),
+    "budgets": Part("budgets", 15, "", ["bench.suite.budgets"]),
     "optimizers": Part(
         "optimizers",
         20,
@@ -118,8 +108,8 @@ PARTS = {
             "-m bench.optimizers"
         ],
     ),
-    "warm-up": Part("choices", 3, "", ["bench.short_runs"]),
-    "gossip": Part("choices", 2, "", ["bench.gossip_floor"]),
+    "warm-up": Part("suite", 3, "", ["bench.short_runs"]),
+    "gossip": Part("papers", 2, "", ["bench.gossip_floor"]),
     "peers": Part(
         "peers", 25, f"{LAB}, torchft", ["bench.peers.run losses", "bench.peers.run times"]
     ),
@@ -151,7 +141,6 @@ PARTS = {
         python=".venv-cuda/bin/python",
     ),
     "kernels": Part("kernels", 2, QUIET, ["bench.kernels"]),
-    "orthogonalization": Part(
-        "evening", 10, QUIET, ["bench.evening", "bench.evening --bands 0 32 128 1024"]
-    ),
+    "orthogonalization": Part("kernels", 1, QUIET, ["bench.orthogonalization"]),
+    "bands": Part("suite", 8, "", ["bench.orthogonalization --bands"]),
 }

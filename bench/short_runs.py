@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 from dataclasses import replace
-from pathlib import Path
 
 import torch
 
@@ -27,7 +26,7 @@ COMPRESSORS = (
 
 def cells(run: Run, **changed: object) -> list[str]:
     """Returns the loss and the saving after each number of rounds."""
-    gpt, found = tasks(Path())["gpt-adamw"], []
+    gpt, found = tasks()["gpt-adamw"], []
     for rounds in ROUNDS:
         scores = train(replace(gpt, steps=rounds * H), run, seed=0, **changed)
         found += [f"{scores['loss']:.2f}", f"{scores.get('fewer_bytes', 1):.0f}x"]
@@ -46,7 +45,7 @@ def main() -> None:
         ["`qsparse_local_sgd`", *cells(Run("qsparse_local_sgd", N, H))],
     ]
     head = ["method", *(c for n in ROUNDS for c in (f"loss after {n} rounds", "fewer bytes"))]
-    record("choices", "short", "python -m bench.short_runs", stored.table(head, lines).splitlines())
+    record("suite", "short", "python -m bench.short_runs", stored.table(head, lines).splitlines())
 
 
 if __name__ == "__main__":

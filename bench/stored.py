@@ -25,7 +25,8 @@ Row = dict[str, Any]
 RULE = 2
 """Raise it when the default method learns differently: pages then say which rows are older."""
 OF_DEFAULT = re.compile(
-    "isoloco|thinwire run|bench.(suite|headline|peers|optimizers|evening|overhead|netlab.joined)"
+    "isoloco|bench.(suite|headline|peers|optimizers|orthogonalization|overhead|netlab.slow_link"
+    "|rented|real_size|saving|gpu_model|machine_memory)"
 )
 """Finds the rows that depend on it, among those that name no method."""
 DEFAULT_METHOD = re.compile("thinwire|isoloco|joined|unequal|real", re.IGNORECASE)

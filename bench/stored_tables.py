@@ -1,7 +1,7 @@
-"""The pages that consist of stored tables, and the text around those.
+"""Tables that are stored as a whole, and the text around those.
 
-A script gives `record` a table in Markdown. Its cells are stored in bench/results/PAGE.json, and
-the page is written again. In a page's text, `{name}` stands for that table and its source.
+A script gives `record` a table in Markdown, whose cells are stored in bench/results/PAGE.json. In a
+page's text, `{name}` stands for that table and its source.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from bench.table_texts import TEXTS
 
 
 def record(name: str, table: str, command: str, lines: Sequence[str]) -> None:
-    """Prints a table, stores it in place of the last one, and writes its page.
+    """Prints a table, and stores it in place of the last one.
 
     Args:
         name: of the page.
@@ -25,7 +25,7 @@ def record(name: str, table: str, command: str, lines: Sequence[str]) -> None:
     rows = [[cell.strip() for cell in line.strip().split("|")[1:-1]] for line in lines]
     head, *cells = (row for row in rows if set(row) != {"---"})
     stored.store(name, command, {"table": table}, {"head": head, "cells": cells})
-    stored.write_page(name, page(name, stored.rows_of(name)))
+    print("`python -m bench.pages` writes the page", flush=True)
 
 
 def page(name: str, rows: Sequence[stored.Row]) -> list[str]:

@@ -1,4 +1,4 @@
-"""The text of each page that consists of stored tables; `python -m bench.pages` writes them."""
+"""The text around the stored tables of each page; `python -m bench.pages` writes them."""
 
 KERNELS = """
 # Kernels beside a memory copy and plain torch
@@ -16,6 +16,13 @@ Times are medians on one thread. `thinwire bench kernels` measures other sizes o
 "Two levels" is the quantizer of both presets.
 
 {kernels}
+
+## Orthogonalization
+
+GPT-2's shapes, 124 M parameters, on one thread in float32. The plain product multiplies each hidden
+matrix by a square one. The last column says on how many tokens forward and backward take as long.
+
+{orthogonalization}
 """
 
 REAL_SIZE = """
@@ -37,7 +44,7 @@ loopback.
 {rounds}
 
 `isoloco` is the default preset of `thinwire run`. Over half of its time goes into
-[orthogonalizing the update](evening.md).
+[orthogonalizing the update](kernels.md#orthogonalization).
 
 ## Peak memory in each group
 
@@ -118,184 +125,28 @@ an overlapped round under DDP, each rank's host receives the changed entries of 
 Times are for 100 M parameters, without the network and without entropy coding. The host's work on
 indices is measured: it encodes them if more than an eighth of the entries is kept, and else the
 device does. All else is calculated from byte counts and the constants in the script. A GPU's column
-is the time of its memory traffic alone, without that of [orthogonalization](evening.md).
+is the time of its memory traffic alone, without that of
+[orthogonalization](kernels.md#orthogonalization).
 
 {times}
 """
 
-SCRIPTS = """
-# Four public scripts in DDP mode
+BUDGETS = """
+## A real run
 
-Each script ran with the same command under DDP, and under `thinwire run` with no option. No script
-has an edit for thinwire, and no learning rate was tuned. There are two hosts with one rank each:
-network namespaces on one disk, joined by an unshaped link. One seed.
+[An unchanged `Trainer` script](../netlab/slow_link_script.py) fine-tunes all weights of
+EleutherAI's Pythia-14m, for one epoch of 600 windows of 64 tokens. A step has one window, so the
+machines are numbered, and shard the data. Steps sleep until they have taken 0.5 s, and
+rounds run on the two cores that all share. The link has 563 kbit/s: a budget of 0.02, as for 1 B
+parameters with steps of a second at 20 Mbit/s.
 
-Each thinwire run was killed with SIGKILL about halfway, some steps after a checkpoint, and then
-resumed by the script's own code. DiT has no such code, so it ran through, as all DDP runs did.
-**Bytes** are what a host's interface counted in the busier direction, with start-up and the
-scripts' own collectives. thinwire's include the second start and the repeated steps.
-
-{scripts}
-
-The thinwire runs had the machine to themselves. `H="auto"` depends on measured times, so a rerun
-may choose another H. nanoGPT reseeds when it resumes, so its two runs are scored on different
-batches.
-
-## The commands
-
-`HOSTS` is `--nnodes 2 --nproc_per_node 1 --node_rank R --master_addr ADDRESS --master_port PORT`.
-The part in brackets was added to resume. Where a script insists on CUDA, it was edited for the CPU,
-alike for both runs.
-
-**karpathy/nanoGPT, 3adf61e1**, on Tiny Shakespeare. For the CPU: no `set_device`, no `cuda` device,
-no `device_ids`.
-
-```sh
-thinwire run torchrun HOSTS train.py config/train_shakespeare_char.py --out_dir=OUT --device=cpu \\
-  --backend=gloo --dtype=float32 --compile=False --n_layer=4 --n_head=4 --n_embd=128 \\
-  --block_size=64 --batch_size=6 --gradient_accumulation_steps=4 --dropout=0.0 --max_iters=400 \\
-  --lr_decay_iters=400 --eval_interval=200 --eval_iters=50 --log_interval=1 \\
-  --always_save_checkpoint=True [--init_from=resume]
-```
-
-**huggingface/pytorch-image-models (timm), aa4b5850**, on CIFAR-10 (Krizhevsky, Nair and Hinton) as
-JPEG files: 20,000 pictures to train, and 4,000 to test. For the CPU: no `device_ids`.
-
-```sh
-thinwire run torchrun HOSTS train.py --data-dir cifar10 --train-split train --val-split test \\
-  --model test_resnet --num-classes 10 --input-size 3 32 32 --crop-pct 1.0 --scale 0.7 1.0 \\
-  --color-jitter 0 -b 64 -vb 250 -j 1 --epochs 2 --warmup-epochs 0 --model-ema \\
-  --model-ema-decay 0.99 --device cpu --log-interval 10 --output OUT --experiment run \\
-  [--resume OUT/run/last.pth.tar]
-```
-
-**facebookresearch/DiT, ed81ce22**, on 6,400 of CIFAR-10's training pictures. For the CPU: Gloo, no
-CUDA calls, pixels in place of the VAE's latents, and a smaller model, `DiT-T/4`, of depth 4 and
-width 128. Its saved model was scored on 1,000 test pictures.
-
-```sh
-thinwire run torchrun HOSTS train.py --data-path cifar10-part --results-dir OUT --model DiT-T/4 \\
-  --image-size 32 --num-classes 10 --epochs 1 --global-batch-size 32 --num-workers 0 \\
-  --log-every 50 --ckpt-every 200
-```
-
-**TRL 1.20.0**, with transformers 5.27.1, fine-tunes EleutherAI/pythia-14m on passages of Tiny
-Shakespeare; no code was edited. In the model's file `embed_out.weight` was renamed to
-`lm_head.weight`, without which transformers does not resume the head. `sft.yaml` names model and
-data, and sets `use_cpu`, float32, no gradient checkpointing, `max_length: 64`, batches of 2,
-`max_steps: 80`, and an evaluation and a checkpoint every 40 steps.
-
-```sh
-thinwire run trl sft --config sft.yaml --output_dir OUT HOSTS \\
-  [--resume_from_checkpoint OUT/checkpoint-40]
-```
-"""
-
-JOIN = """
-# Two machines that share one port
-
-The machines are network namespaces on one host. No GPU and no rented machine was tried.
-
-## Three public scripts
-
-Each script ran across both machines in its **own** way, with all ports open and no fault. Then each
-machine ran it alone, **joined** by `thinwire run`. A firewall left one port open on machine 0, and
-none on machine 1. No script has an edit for thinwire. The link is unshaped; one seed.
-
-In the joined run, machine 1 was killed with SIGKILL after about a third of the steps. It was
-restarted at once by the same command, from the script's own checkpoint. These runs are shorter than
-a restart, so machine 0 trained alone for about 30 steps, and was then paused until the other
-trained again.
-
-{scripts}
-
-**Loss** is that of machine 0's last evaluation. nanoGPT and torchtitan draw the batches for it from
-their held-out text; torchtitan's depend on the number of ranks. Its joined loss is that of one
-machine's own weights; the other scored 2.959.
-
-**Bytes** are what machine 0's interface counted in the busier direction. Most of a joined run's are
-from the start and from the restart of machine 1.
-
-These runs measure loss and traffic. For the files that the machines save, see
-[Programs that work](../../docs/programs.md#judged-by-their-files).
-
-## Beside the fastest machine alone
-
-An MLP of 0.15 M parameters learns from 600 batches. To imitate a GPU, a step sleeps until its
-passes have taken 0.1 s, divided by the machine's speed. The link has 100 Mbit/s and a round trip of
-50 ms. With so small a model, a round costs latency and compression, but hardly any bandwidth.
-The clock runs on the fastest machine, from the end of its first step to the end of its last round,
-plus one step. All machines of a run have saved the same model. One seed.
-
-{speed}
-
-"Known" says [how the speeds were found](../../docs/speeds.md#how-speeds-are-found). The script that
-counts steps takes 600 on the fastest machine, so a second machine can only add data. The slower
-script then still has its remaining steps to take, which are not timed here.
-
-### A slow link
-
-[An unchanged `Trainer` script](../netlab/joined_trainer.py) fine-tunes all weights of EleutherAI's
-Pythia-14m, for one epoch of 600 windows of 64 tokens. Steps sleep until they have taken 0.5 s, and
-rounds run on the two cores that all share. Two equal machines have a link of 563 kbit/s: a
-[budget](../../docs/slow-links.md#the-budget) of 0.02, as for 1 B parameters with steps of a second
-at 20 Mbit/s. Seconds are from the first step to the saved model. The forecast is the first one in
+Seconds are from the first step to the saved model. The forecast is the first one in
 the run's own log, and bytes are those of the first machine's interface, in one direction. One seed.
 
 {slow}
 
 That first forecast rests on a probe of one direction at a time. With both directions full, TCP Reno
 carries only about five sixths of the link's rate. A forecast allows only for a tenth.
-
-## The commands
-
-For a script's own run, `HOSTS` is `--nnodes 2 --node_rank R --master_addr ADDRESS --master_port
-PORT`. For a joined run it names only a port on 127.0.0.1, and each machine has its own `OUT` and
-one of these two lines before its command. The part in brackets was added to resume.
-
-```sh
-thinwire run --listen 0.0.0.0:7077 --join FOLDER --key run.key --machine 0/2 ...
-thinwire run --join ADDRESS:7077 --key run.key --machine 1/2 ...
-```
-
-All train on Tiny Shakespeare, from random weights. The edits for the CPU are alike for both runs.
-
-**karpathy/nanoGPT, 3adf61e1.** For the CPU: no `set_device`, no `cuda` device, no `device_ids`. It
-divides its accumulation among its ranks, so for equal batches `G` is 2 in its own run, else 1.
-
-```sh
-torchrun --nproc_per_node 1 HOSTS train.py config/train_shakespeare_char.py --out_dir=OUT \\
-  --device=cpu --backend=gloo --dtype=float32 --compile=False --n_layer=4 --n_head=4 --n_embd=128 \\
-  --block_size=64 --batch_size=6 --gradient_accumulation_steps=G --dropout=0.0 --max_iters=300 \\
-  --lr_decay_iters=300 --eval_interval=100 --eval_iters=30 --log_interval=1 \\
-  --always_save_checkpoint=True [--init_from=resume]
-```
-
-**TRL 1.20.0**, with transformers 5.27.1, trains a Llama of 2 layers and width 128, with
-torchtitan's test tokenizer. For the CPU: one line lets Accelerate 1.16.0 use FSDP there.
-`sft.yaml` names model
-and data, and sets FSDP of version 2, `use_cpu`, float32, no gradient checkpointing,
-`max_length: 64`, batches of 1, a learning rate of 0.001, one epoch of 640 passages, an evaluation
-at its end, and a checkpoint every 40 steps.
-
-```sh
-trl sft --config sft.yaml --output_dir OUT --nproc_per_node 2 HOSTS \\
-  [--resume_from_checkpoint OUT/checkpoint-40]
-```
-
-**pytorch/torchtitan, v0.2.2**, which resumes by itself. For the CPU: `cpu` as its device, no memory
-statistics, no `device_ids`, plain sums for Gloo, and the debug model cut to 2 layers, width 128 and
-8 heads. To score equally many tokens, `V` is 4 in its own run, and 8 joined.
-
-```sh
-torchrun --nproc_per_node 2 HOSTS -m torchtitan.train --job.dump_folder OUT \\
-  --job.config_file torchtitan/models/llama3/train_configs/debug_model.toml \\
-  --training.dataset_path TRAIN --training.steps 150 --training.seq_len 64 \\
-  --training.local_batch_size 1 --training.mixed_precision_param float32 \\
-  --activation_checkpoint.mode none --debug.seed 0 --checkpoint.enable --checkpoint.interval 50 \\
-  --validation.enable --validation.dataset c4_test --validation.dataset_path HELD_OUT \\
-  --validation.seq_len 64 --validation.freq 150 --validation.steps V
-```
 """
 
 LINES = """
@@ -441,17 +292,26 @@ Bits a byte of a small GPT, after 160 local steps of AdamW:
 {GPT}
 """
 
-CHOICES = """
-# Choices in the methods
-
+SUITE = """
 ## How much the first rounds send
 
-Four workers train [the suite's](suite.md) GPT of 117,376 parameters from scratch, with AdamW, H = 8
-and one seed. All methods have the learning rate of the suite's longer runs. Both presets compress
+Four workers train the GPT from scratch, with AdamW, H = 8
+and one seed. All methods have the learning rate of the longer runs above. Both presets compress
 with `TopK(density=0.05, thinning=0.75) >> TwoLevel()`.
 
 {short}
 
+## Orthogonalization in bands
+
+Two workers train a GPT with one block of width 512, for 320 steps of 512 tokens, with
+`isoloco(H=8)` and one seed. A band of 1024 rows holds a whole matrix. The default takes a quarter,
+which is 128 rows here, and [saves time](kernels.md#orthogonalization). Wider models were not
+compared.
+
+{bands}
+"""
+
+PAPERS = """
 ## Where gossip comes to rest
 
 Eight workers minimize a quadratic of 256 entries, with H = 5 exact steps of 0.1 and one seed. Each
@@ -468,12 +328,12 @@ With 8 bits and curvatures that differ, by whether workers mix before or after t
 """
 
 TEXTS = {
-    "choices": CHOICES,
+    "suite": SUITE,
+    "budgets": BUDGETS,
+    "papers": PAPERS,
     "kernels": KERNELS,
     "real_size": REAL_SIZE,
     "gpu_model": GPU_MODEL,
-    "scripts": SCRIPTS,
-    "join": JOIN,
     "lines": LINES,
     "faults": FAULTS,
 }

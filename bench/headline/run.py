@@ -41,7 +41,7 @@ LORA = {
     MUON: ["--muon"],
     DDP: ["--accumulation=1", "--ddp"],
 }
-NANOGPT = {THINWIRE: ["--batch_size=6"], ALONE: ["--batch_size=12"]}
+NANOGPT = {THINWIRE: [], ALONE: []}
 BANKING = {THINWIRE: [], ALONE: [], UNTRAINED: ["--untrained"]}
 METHODS = {"lora": LORA, "banking": BANKING, "unequal": BANKING, "nanogpt": NANOGPT}
 """What each method adds to its script's arguments."""
@@ -49,7 +49,7 @@ SCORES = ("loss", "printed", "accuracy")
 NANOGPT_ON_CPU = {
     "device": "cpu", "compile": False, "eval_iters": 20, "log_interval": 1, "block_size": 64,
     "n_layer": 4, "n_head": 4, "n_embd": 128, "max_iters": 2000, "lr_decay_iters": 2000,
-    "dropout": 0.0,
+    "dropout": 0.0, "batch_size": 12,
 }  # fmt: skip
 
 
@@ -132,7 +132,7 @@ def measure_all(asked: argparse.Namespace) -> None:
     jobs.compile_kernels()
     stored.origin()
     command = f"python -m bench.headline.run {asked.job}"
-    # nanoGPT has no DataLoader, so its batch is divided by hand.
+    # nanoGPT has no DataLoader, so its steps cannot be split.
     batch = "keep" if asked.job == "nanogpt" else "split"
     for seed in asked.seeds:
         for method, arguments in METHODS[asked.job].items():

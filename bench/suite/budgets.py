@@ -1,6 +1,6 @@
 """What `H="auto"` chooses on links of several budgets, and what two machines then learn.
 
-    python -m bench.suite.budgets --seeds 0 1 2          # about half an hour of one core
+    python -m bench.suite.budgets                        # a quarter of an hour of one core
     python -m bench.suite.budgets --tasks one-lora
 
 Results go to bench/results/budgets.json, and budgets.md is generated from them. Runs that are
@@ -11,14 +11,13 @@ from __future__ import annotations
 
 import argparse
 from dataclasses import replace
-from pathlib import Path
 
 from torch import nn
 
 from bench import stored
 from bench.suite import run
-from bench.suite.budgets_page import BESIDE_ONE, BUDGETS, CODING, EPOCH, LATENCY, MACHINES, page
-from bench.suite.suite_page import TASKS
+from bench.suite.budgets_page import BESIDE_ONE, BUDGETS, CODING, EPOCH, LATENCY, MACHINES
+from bench.suite.suite_page import COSTLY, TASKS
 from bench.suite.suite_tasks import Task
 from thinwire.algorithm import pacing
 from thinwire.algorithm.forecast import forecast, planned_rounds
@@ -31,7 +30,7 @@ from thinwire.compress.staged import in_stage
 from thinwire.replica.summary import expected_bytes
 
 NAME, COMMAND = "budgets", "python -m bench.suite.budgets"
-BESIDE_DDP = [name for name in TASKS if name not in (*run.COSTLY, *BESIDE_ONE)]
+BESIDE_DDP = [name for name in TASKS if name not in (*COSTLY, *BESIDE_ONE)]
 
 
 def chosen(
@@ -75,7 +74,7 @@ def main() -> None:
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("--tasks", nargs="*", choices=names, default=names)
     asked = run.begin_measuring(p)
-    known = run.tasks(Path())
+    known = run.tasks()
     for name in asked.tasks:
         for seed in asked.seeds:
             for bits in (0, *BUDGETS):
@@ -84,7 +83,7 @@ def main() -> None:
                     found = measure(name, known[name], bits, seed)
                     found["loss"] = float(f"{found['loss']:.5g}")
                     stored.store(NAME, COMMAND, key, found, asked.out)
-    stored.write_page(NAME, page(stored.rows_of(NAME, asked.out)), asked.out)
+    print("`python -m bench.pages` writes the page")
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from statistics import mean
 
 from bench import stored
-from bench.suite.suite_page import OF_ONE, TASKS
+from bench.suite.suite_page import TASKS
 
 BUDGETS = (100, 1, 0.1, 0.02)
 """Bits a parameter that the link carries in a step; the first is a fast link."""
@@ -15,9 +15,9 @@ CODING, LATENCY = 0.25, 0.05
 """Of a round, in steps; as on a GPU."""
 BESIDE_ONE = {
     "pythia": "Pythia-14m, fine-tuned",
-    "one-fine-tuning-low": OF_ONE["one-fine-tuning-low"],
-    "one-fine-tuning": OF_ONE["one-fine-tuning"],
-    "one-lora": OF_ONE["one-lora"],
+    "one-fine-tuning-low": "fine-tuning, a tenth of the rate",
+    "one-fine-tuning": "fine-tuning",
+    "one-lora": "LoRA",
     "gpt-adamw": "GPT, from scratch",
 }
 
@@ -61,13 +61,12 @@ def page(rows: Sequence[stored.Row]) -> list[str]:
         f"latency is {LATENCY:g}. Two workers then train [the suite's tasks](suite.md) with that "
         "schedule, in one process. So the losses are measured, and the times are the rule's "
         "forecast for a link with its full rate in both directions at once; "
-        "[a real run](join.md#a-slow-link) checks one.",
+        "[a real run](#a-real-run) checks one.",
         "## Beside one machine alone",
         f"One machine takes an epoch of {EPOCH} steps, and each of two takes half of them. A cell "
-        "has the held-out loss beside one machine's, with the lowest and the highest of three "
-        "seeds, or without a range for one seed; "
+        "has the held-out loss beside one machine's, for one seed; "
         "then the time over that machine's, of which the limit is 0.5. The rule was tuned on "
-        "Pythia, the fine-tuning and the GPT, with these seeds. The adapters of LoRA are so small "
+        "Pythia, the fine-tuning and the GPT, with this seed. The adapters of LoRA are so small "
         "that they keep more entries than the slowest link carries.",
         table(BESIDE_ONE),
         "These are Pythia's schedules, as (first round, H, overlap, sparsity):",

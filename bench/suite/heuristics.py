@@ -24,8 +24,6 @@ def logged_warnings() -> Iterator[set[str]]:
     class Collector(logging.Handler):
         def emit(self, record: logging.LogRecord) -> None:
             names.update(re.findall(r"\[([a-z-]+)\]$", record.getMessage()))
-            # A task of suite.md ends without a last round, which the command would run.
-            names.discard("unsent-steps")
 
     log = logging.getLogger("thinwire")
     log.addHandler(collector := Collector())

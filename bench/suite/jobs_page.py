@@ -1,4 +1,4 @@
-"""The page of other_jobs.py and real_jobs.py."""
+"""The page of other_jobs.py."""
 
 from __future__ import annotations
 
@@ -43,11 +43,8 @@ Rows = Sequence[stored.Row]
 
 def losses(rows: Rows, job: str, method: str, divisor: int = 1, off: str = "") -> dict[int, float]:
     """Returns the loss of each seed."""
-    usual = stored.find(rows, job=job, method=method, divisor=divisor, off="")
-    if off:
-        unchanged = [row for row in usual if off not in row.get("acted", [off])]
-        usual = unchanged + stored.find(rows, job=job, method=method, divisor=divisor, off=off)
-    return {row["seed"]: row["loss"] or math.inf for row in usual}
+    found = stored.find(rows, job=job, method=method, divisor=divisor, off=off)
+    return {row["seed"]: row["loss"] or math.inf for row in found}
 
 
 def ratio(own: dict[int, float], other: dict[int, float]) -> str:
@@ -92,19 +89,6 @@ def _ablations(rows: Rows) -> list[list[str]]:
     return lines
 
 
-def _real_runs(rows: Rows) -> list[list[str]]:
-    return [
-        [
-            f"`{row['job']}`",
-            row["setting"],
-            f"{row['steps']:,}",
-            f"{row['loss']:.4g}",
-            ", ".join(row["warnings"]) or "none",
-        ]
-        for row in sorted(stored.find(rows, method="real"), key=lambda row: row["line"])
-    ]
-
-
 def page(rows: Rows) -> list[str]:
     default = stored.find(rows, method="thinwire", off="")
     warned = sorted({f"`{name}` in `{row['job']}`" for row in default for name in row["warnings"]})
@@ -118,7 +102,7 @@ def page(rows: Rows) -> list[str]:
         "and the highest. A cell without a range has one seed. Jobs with a star served to tune the "
         f"method, mostly with other seeds. Warnings in these runs: {', '.join(warned) or 'none'}. "
         "The real command [warns of runs of under 64 steps, and of precise regressions]"
-        "(../../docs/join.md#jobs-that-stay-behind), as [its own runs](#by-the-real-command) show.",
+        "(../../docs/join.md#jobs-that-stay-behind).",
         "## The batch size",
         "With a quarter of the batch, each machine takes as many steps as one alone. With the "
         "script's own batch it takes a quarter of them. DDP has the same batch as thinwire. "
@@ -148,17 +132,9 @@ def page(rows: Rows) -> list[str]:
                 for data, title in NON_IID.items()
             ],
         ),
-        "## By the real command",
-        "[Plain scripts](../suite/real_jobs.py) behind `thinwire run`, with one seed and the "
-        "default schedule, on one computer. Speeds are set by `--speed`."
-        " Steps are those of the fastest machine. All machines share two cores, which "
-        "accounts for the warnings about speed.",
-        stored.table(["job", "run", "steps", "held-out loss", "warnings"], _real_runs(rows)),
         "## Each heuristic switched off",
         "The loss without a heuristic, over the loss with all, for one seed. The jobs above have "
-        "the script's batch, and the non-IID ones a quarter. [The suite's tasks](suite.md) have "
-        "four workers, and overlapped rounds of 8 steps. The boost increases the outer step size, "
-        "and the brake reduces it. The lines of the suite's tasks and of `long` were measured "
-        "with other constants for the outer step size; their rows name the commit.",
+        "the script's batch, and the non-IID ones a quarter. The boost increases the outer step "
+        "size, and the brake reduces it.",
         stored.table(["job", *(f"no {each}" for each in HEURISTICS)], _ablations(rows)),
     ]

@@ -1,7 +1,7 @@
 """Jobs of many kinds on four machines, beside one machine and DDP; and each heuristic switched off.
 
     python -m bench.suite.other_jobs --mnist DIR --cifar DIR --seeds 0 1 2    # half an hour
-    python -m bench.suite.other_jobs --mnist DIR --cifar DIR --ablate         # an hour
+    python -m bench.suite.other_jobs --mnist DIR --cifar DIR --ablate         # as long
     python -m bench.suite.other_jobs --jobs linear siren
 
 Results go to bench/results/jobs.json, and jobs.md is generated from them. Runs that are stored
@@ -25,7 +25,6 @@ from bench.suite.heuristics import HEURISTICS, logged_warnings
 from bench.suite.jobs import Job
 from bench.suite.jobs_page import BUDGET, MACHINES, page
 from bench.suite.non_iid_jobs import non_iid_jobs
-from bench.suite.suite_tasks import Task
 
 NAME = "jobs"
 COMMAND = "python -m bench.suite.other_jobs"
@@ -56,22 +55,12 @@ class Measurement:
             self._thinwire(MACHINES, divided, HEURISTICS if ablates else ("correction",))
             return
         self._row("ddp", 1, partial(train, MACHINES))
-        self._thinwire(1, partial(with_thinwire, job, self._seed, 1), HEURISTICS if ablates else ())
+        off = HEURISTICS if ablates and self._name != "long" else ()
+        self._thinwire(1, partial(with_thinwire, job, self._seed, 1), off)
         if self._name in DEPEND_ON_BATCH:
             self._row("ddp", MACHINES, partial(train, MACHINES, MACHINES))
         if self._name != "long":
             self._thinwire(MACHINES, divided, ())
-
-    def of_task(self, task: Task) -> None:
-        """Switches each heuristic off in a task of suite.md, with overlapped rounds of 8 steps."""
-        keeps_batch = self._name.startswith("one-")
-        how = run.Run("joined" if keeps_batch else "isoloco", MACHINES, late=8)
-        divisor = 1 if keeps_batch else MACHINES
-
-        def train(outer: tw.Outer) -> float:
-            return run.train(task, how, self._seed, outer=outer)["loss"]
-
-        self._thinwire(divisor, train, HEURISTICS)
 
     def _thinwire(
         self, divisor: int, train: Callable[[tw.Outer], float], off: Iterable[str]
@@ -111,21 +100,16 @@ def main() -> None:
     p.add_argument("--mnist", type=Path, default=Path("mnist"), help="the folder of its IDX files")
     p.add_argument("--cifar", type=Path, default=Path("cifar10"), help="see recipes/cifar10")
     p.add_argument("--jobs", nargs="*", help="by default all")
-    p.add_argument("--ablate", action="store_true", help="switch heuristics off, also in suite.md")
+    p.add_argument("--ablate", action="store_true", help="switch each heuristic off")
     asked = run.begin_measuring(p)
     known = jobs.jobs(asked.mnist) | non_iid_jobs(asked.mnist, asked.cifar)
-    tasks = run.tasks(asked.cifar) if asked.ablate else {}
-    names = [*known, *(name for name in tasks if not name.endswith("-long"))]
+    names = list(known)
     if unknown := set(asked.jobs or ()) - set(names):
         p.error(f"no such jobs: {', '.join(sorted(unknown))}. Choose from {', '.join(names)}")
     gc.freeze()  # Each new optimizer searches all objects.
     for seed in asked.seeds:
         for name in names if asked.jobs is None else asked.jobs:
-            measurement = Measurement(name, seed, asked.out)
-            if name in known:
-                measurement.of_job(known[name], asked.ablate)
-            else:
-                measurement.of_task(tasks[name])
+            Measurement(name, seed, asked.out).of_job(known[name], asked.ablate)
     stored.write_page(NAME, page(stored.rows_of(NAME, asked.out)), asked.out)
 
 

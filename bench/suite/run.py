@@ -1,7 +1,7 @@
 """Tasks with their DDP settings unchanged: DDP beside both presets, with 2, 4 and 16 workers.
 
-    python -m bench.suite.run --cifar DIR              # about two hours of one core
-    python -m bench.suite.run --tasks lora linear-sgd --workers 2 4
+    python -m bench.suite.run                          # twenty minutes of one core
+    python -m bench.suite.run --tasks lora linear-sgd
 
 Results go to bench/results/suite.json, and suite.md is generated from them. Runs that are stored
 already are left out, so several processes can share the tasks.
@@ -19,17 +19,14 @@ import torch
 
 import thinwire as tw
 from bench import stored
-from bench.suite import suite_tasks, suite_unequal
-from bench.suite.suite_page import page
+from bench.suite import suite_tasks
+from bench.suite.suite_page import COSTLY, DEFAULT_RUNS, TASKS
 from bench.suite.suite_pretrained import pythia
 from bench.suite.suite_small import small_tasks
 from bench.suite.suite_tasks import Task
 from thinwire.base.busiest import ddp_link
 
 NAME, COMMAND = "suite", "python -m bench.suite.run"
-WORKERS = (2, 4, 16)
-COSTLY = ("gpt-muon", "gpt-constant", "resnet-sgd", "pythia")
-"""The tasks that the default does not run with 16 workers."""
 STAGES = ((4, 0), (16, 0), (16, 16))
 """The values of H and late that show what `H="auto"` may choose, beside (8, 0) and (8, 8)."""
 
@@ -43,37 +40,29 @@ class Run(NamedTuple):
     late: int = 0
 
 
-def tasks(cifar: Path) -> dict[str, Task]:
+def tasks() -> dict[str, Task]:
     """Returns all tasks by name; none reads its data before it runs."""
-    of_ddp = {**small_tasks(), **suite_tasks.tasks(cifar), "pythia": pythia()}
+    of_ddp = {**small_tasks(), **suite_tasks.tasks(), "pythia": pythia()}
     return {**of_ddp, **suite_tasks.tasks_of_one_machine()}
 
 
-def runs_of(name: str, task: Task, seed: int) -> Iterator[Run]:
-    """Yields the runs of a task. Seeds after the first repeat only DDP and the default."""
-    if name.endswith("-long"):
-        return
-    if name.startswith("one-"):
-        yield from (Run("alone", 1, 1), Run("joined", 4), Run("joined", 4, late=8))
-        yield from (Run("unequal", len(speeds)) for speeds in suite_unequal.SPEEDS)
-        return
-    yield from (Run("ddp", N, 1) for N in (WORKERS if task.has_statistics else (1,)))
-    counts = WORKERS[:-1] if name in COSTLY else WORKERS
-    yield from (Run("isoloco", N, late=late) for N in counts for late in (0, 8))
-    if seed == 0:
-        yield from (Run("qsparse_local_sgd", N) for N in WORKERS if task.falls and name != "pythia")
-        stages = STAGES if name in ("gpt-adamw", "fine-tuning") else ()
-        yield from (Run("isoloco", 4, H, late) for H, late in stages)
+def runs_of(name: str, task: Task) -> Iterator[Run]:
+    """Yields the runs of a task."""
+    yield Run("ddp", 1, 1)
+    for workers, late in DEFAULT_RUNS:
+        if workers <= 4 or name not in COSTLY:
+            yield Run("isoloco", workers, late=late)
+    if task.falls:
+        yield Run("qsparse_local_sgd", 4)
+    if name in ("gpt-adamw", "fine-tuning"):
+        yield from (Run("isoloco", 4, H, late) for H, late in STAGES)
 
 
 def train(task: Task, run: Run, seed: int, step_ratio: int = 1, **changed: Any) -> dict[str, float]:
     """Returns the scores of a run in this process; `changed` replaces settings of its preset."""
-    if run.method == "unequal":
-        return {**suite_unequal.train(task, run.workers, run.H, seed), "before": task.before(seed)}
     if run.method in ("alone", "joined"):
         run = run._replace(method="isoloco" if run.workers > 1 else "ddp")
-        found = train(suite_tasks.on_machines(task, run.workers), run, seed, run.workers, **changed)
-        return {**found, "before": task.before(seed)}
+        return train(suite_tasks.on_machines(task, run.workers), run, seed, run.workers, **changed)
     first, N, draws = task.model(seed), run.workers, torch.Generator().manual_seed(seed)
     models = [copy.deepcopy(first) for _ in range(1 if run.method == "ddp" else N)]
     inner = [task.optimizer(model) for model in models]
@@ -118,22 +107,17 @@ def begin_measuring(p: argparse.ArgumentParser) -> argparse.Namespace:
 
 def main() -> None:
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    p.add_argument("--cifar", type=Path, default=Path("cifar10"), help="see recipes/cifar10")
-    p.add_argument("--tasks", nargs="*", choices=tasks(Path()), help="by default all")
-    p.add_argument("--workers", nargs="+", type=int, choices=WORKERS, default=WORKERS)
-    p.add_argument("--late", nargs="+", type=int, help="only runs that are so many steps late")
+    p.add_argument("--tasks", nargs="+", choices=TASKS, default=list(TASKS))
     asked = begin_measuring(p)
-    known = tasks(asked.cifar)
-    for name in known if asked.tasks is None else asked.tasks:
+    known = tasks()
+    for name in asked.tasks:
         for seed in asked.seeds:
-            for run in runs_of(name, known[name], seed):
+            for run in runs_of(name, known[name]):
                 key = {"task": name, **run._asdict(), "seed": seed}
-                wanted = run.workers in (1, *asked.workers)
-                wanted &= asked.late is None or run.late in asked.late
-                if wanted and not stored.find(stored.reusable(NAME, asked.out), **key):
+                if not stored.find(stored.reusable(NAME, asked.out), **key):
                     found = {n: float(f"{v:.5g}") for n, v in train(known[name], run, seed).items()}
                     stored.store(NAME, COMMAND, key, found, asked.out)
-    stored.write_page(NAME, page(stored.rows_of(NAME, asked.out)), asked.out)
+    print("`python -m bench.pages` writes the page")
 
 
 if __name__ == "__main__":

@@ -7,19 +7,16 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache
-from pathlib import Path
 from pydoc_data.topics import topics
 
 import torch
 from torch import Tensor, nn
 
-from recipes.cifar10 import cifar_data, cifar_model
 from recipes.gpt import gpt_data
 from recipes.gpt.gpt_model import GPT, Shape
 from recipes.gpt.gpt_muon import MuonAndAdamW
 
 SHAPE = Shape(layers=2, heads=2, width=64, context=32)
-WIDE = Shape(layers=1, heads=8, width=512, context=32)
 Batch = tuple[Tensor, Tensor]
 
 
@@ -32,13 +29,11 @@ class Task:
         optimizer: returns the optimizer of a model.
         batch: returns the batch of all workers together.
         loss: of a model on a batch.
-        score: returns "loss" on held-out data, and perhaps "accuracy".
+        score: returns "loss" on held-out data.
         steps: of the optimizer.
         warm_up: the share of them in which the rate rises; it then falls linearly to 0.
         clip: the longest gradient; None for no limit.
-        has_statistics: whether it has BatchNorm, so that DDP's result depends on the workers.
         falls: False keeps the rate constant after the warm-up.
-        name: under which a process of its own finds it, if it is a script for one machine.
     """
 
     model: Callable[[int], nn.Module]
@@ -49,13 +44,7 @@ class Task:
     steps: int
     warm_up: float = 0.05
     clip: float | None = 1.0
-    has_statistics: bool = False
     falls: bool = True
-    name: str = ""
-
-    def before(self, seed: int) -> float:
-        """Returns the loss of a seed's first model."""
-        return self.score(self.model(seed))["loss"]
 
     def rate(self, step: int) -> float:
         """Returns the factor on the peak learning rate."""
@@ -160,51 +149,16 @@ def with_adapters(seed: int) -> nn.Module:
     return model
 
 
-def images(folder: Path) -> Task:
-    """Returns the task of four epochs of CIFAR-10 with the small ResNet, 128 images a step."""
-
-    @cache
-    def load(part: str) -> cifar_data.Images:
-        return cifar_data.load(folder / part)
-
-    def model(seed: int) -> nn.Module:
-        torch.manual_seed(seed)
-        return cifar_model.ResNet().to(memory_format=torch.channels_last)
-
-    def batch(draws: torch.Generator) -> Batch:
-        train = load("train")
-        return train.batch(torch.randint(len(train), (128,), generator=draws), draws)
-
-    def score(model: nn.Module) -> dict[str, float]:
-        return dict(zip(("loss", "accuracy"), cifar_model.score(model, load("test")), strict=True))
-
-    return Task(
-        model=model,
-        optimizer=lambda model: torch.optim.SGD(
-            model.parameters(), 0.2, momentum=0.9, nesterov=True, weight_decay=5e-4, foreach=True
-        ),
-        batch=batch,
-        loss=lambda model, x, y: nn.functional.cross_entropy(model(x), y),
-        score=score,
-        steps=1560,
-        warm_up=0.1,
-        clip=None,
-        has_statistics=True,
-    )
-
-
-def tasks(cifar: Path) -> dict[str, Task]:
-    """Returns the tasks of text and images by name; none reads its data before it runs."""
+def tasks() -> dict[str, Task]:
+    """Returns the tasks of text by name; none reads its data before it runs."""
     return {
         "gpt-adamw": language(code, 4e-3, 800),
         "gpt-constant": replace(language(code, 4e-3, 800), falls=False),
         "gpt-muon": language(code, 8e-3, 800, muon=True),
-        "resnet-sgd": images(cifar),
         "fine-tuning": replace(
             language(prose, 2e-3, 200), model=lambda _: copy.deepcopy(pretrained())
         ),
         "lora": replace(language(prose, 8e-3, 200), model=with_adapters),
-        "gpt-adamw-long": language(code, 4e-3, 3200),
     }
 
 
@@ -217,14 +171,11 @@ def tasks_of_one_machine() -> dict[str, Task]:
     def whole(_: int) -> nn.Module:
         return copy.deepcopy(pretrained())
 
-    made = {
+    return {
         "one-lora": tuning(8e-3, with_adapters),
-        "one-lora-low": tuning(8e-4, with_adapters),
         "one-fine-tuning": tuning(2e-3, whole),
         "one-fine-tuning-low": tuning(2e-4, whole),
-        "one-wide": replace(language(code, 1e-3, 256), model=lambda seed: GPT(WIDE, seed)),
     }
-    return {name: replace(task, name=name) for name, task in made.items()}
 
 
 def on_machines(task: Task, N: int) -> Task:

@@ -78,7 +78,7 @@ def test_a_row_replaces_the_one_with_its_key_and_names_its_origin(tmp_path: Path
 def test_the_suite_trains_a_task_with_ddp_and_with_workers() -> None:
     from bench.suite import run as suite
 
-    task = replace(suite.tasks(Path())["gpt-adamw"], steps=32)
+    task = replace(suite.tasks()["gpt-adamw"], steps=32)
     runs = suite.Run("ddp", 1, H=1), suite.Run("isoloco", 2)
     dense, thin = (suite.train(task, run, seed=0) for run in runs)
     assert max(dense["loss"], thin["loss"]) < 6

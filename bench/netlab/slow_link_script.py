@@ -1,6 +1,6 @@
 """Fine-tunes a pretrained language model on Python's documentation, with Hugging Face's Trainer.
 
-joined.py runs it. It knows nothing of thinwire; a callback stretches each step to STEP_SECONDS.
+slow_link.py runs it. It knows nothing of thinwire; a callback stretches steps to STEP_SECONDS.
 """
 
 import hashlib

@@ -1,8 +1,8 @@
 """What orthogonalizing an update costs at GPT-2's 124 M parameters, and the loss of its bands.
 
-    python -m bench.evening                   # a minute of one core
-    python -m bench.evening --device cuda
-    python -m bench.evening --bands 0 32 128 1024 --seeds 0 1     # the loss; two minutes a run
+    python -m bench.orthogonalization                   # a minute of one core
+    python -m bench.orthogonalization --device cuda     # only prints
+    python -m bench.orthogonalization --bands           # the loss; eight minutes
 
 One block of the model is timed, since all twelve are alike, and the output layer once.
 """
@@ -21,12 +21,15 @@ from torch import nn
 import thinwire as tw
 from bench import stored
 from bench.real_size import shapes_of
+from bench.stored_tables import record
 from thinwire.base.flat import Spans, pieces
 from thinwire.method import orthogonalize
 from thinwire.method.matrices import TILE
 from thinwire.method.update import Coefficients, Trained, shaped_update
 
-NAME, PRODUCT = "evening", "one plain matrix product"
+COMMAND = "python -m bench.orthogonalization"
+PRODUCT = "one plain matrix product"
+BANDS = (0, 32, 128, 1024)
 TOKENS, CONTEXT, WIDTH, BLOCKS, WORDS = 1024, 1024, 768, 12, 50257
 
 
@@ -103,59 +106,39 @@ def loss_with(band: int, seed: int) -> float:
         return train(task, Run("isoloco", 2), seed, outer=outer)["loss"]
 
 
-def page(rows: list[stored.Row]) -> list[str]:
-    """Returns the paragraphs and tables of the page."""
-    timed, trained = ([row for row in rows if key in row] for key in ("seconds", "loss"))
-    times = [
-        [r["way"], r["device"], f"{r['seconds']:.3g}", f"{r['products']:.1f}", f"{r['tokens']:,}"]
-        for r in sorted(timed, key=lambda row: (row["device"], row["seconds"]))
+def table_of_times(device: torch.device) -> list[str]:
+    a_token = local_step(device) / TOKENS
+    ways = outer_steps(device)
+    lines = [
+        [way, f"{took:.3g}", f"{took / ways[PRODUCT]:.1f}", f"{round(took / a_token, -1):,.0f}"]
+        for way, took in ways.items()
     ]
-    losses = [
-        [str(band or "none, the same step sizes"),
-         ", ".join(f"{row['loss']:.3f}" for row in stored.find(trained, band=band))]
-        for band in sorted({row["band"] for row in trained})
-    ]  # fmt: skip
-    return [
-        "# What orthogonalizing an update costs",
-        "GPT-2's shapes, 124 M parameters; on a CPU one thread and float32. The plain product "
-        "multiplies each hidden matrix by a square one. The last column says on how many tokens "
-        "forward and backward take as long.",
-        stored.table(["", "device", "seconds a round", "products", "as long as tokens"], times),
-        stored.source(timed),
-        "## The loss with smaller bands",
-        "Two workers train [the suite's](suite.md) GPT with one block of width 512, for 320 steps "
-        "of 512 tokens, with `isoloco(H=8)`. A band of 1024 rows holds a whole matrix. `Evened` "
-        "takes a quarter, which is 128 rows here, and at most 256. Wider models were not compared.",
-        stored.table(["rows of a band", "held-out loss, seed by seed"], losses),
-        stored.source(trained),
-    ]
+    head = ["", "seconds a round", "products", "as long as tokens"]
+    return stored.table(head, lines).splitlines()
 
 
-def store_times(device: torch.device) -> None:
-    a_token, ways = local_step(device) / TOKENS, outer_steps(device)
-    for way, took in ways.items():
-        found = {"seconds": round(took, 4), "products": round(took / ways[PRODUCT], 2)}
-        found["tokens"] = int(round(took / a_token, -1))
-        command = f"python -m bench.evening --device {device.type}"
-        stored.store(NAME, command, {"way": way, "device": device.type}, found)
+def table_of_losses() -> list[str]:
+    lines = [
+        [str(band or "none, the same step sizes"), f"{loss_with(band, seed=0):.3f}"]
+        for band in BANDS
+    ]
+    return stored.table(["rows of a band", "held-out loss"], lines).splitlines()
 
 
 def main() -> None:
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("--device", type=torch.device, default="cpu")
-    p.add_argument("--bands", nargs="+", type=int, default=[], help="train with so many rows")
-    p.add_argument("--seeds", nargs="+", type=int, default=[0])
+    p.add_argument("--bands", action="store_true", help="train with bands of several sizes")
     asked = p.parse_args()
     torch.set_num_threads(1)
     torch.set_flush_denormal(True)
     stored.origin()
-    for seed in asked.seeds:
-        for band in asked.bands:
-            key, found = {"band": band, "seed": seed}, {"loss": round(loss_with(band, seed), 4)}
-            stored.store(NAME, "python -m bench.evening --bands ROWS --seeds SEED", key, found)
-    if not asked.bands:
-        store_times(asked.device)
-    stored.write_page(NAME, page(stored.rows_of(NAME)))
+    if asked.bands:
+        record("suite", "bands", f"{COMMAND} --bands", table_of_losses())
+    elif asked.device.type == "cpu":
+        record("kernels", "orthogonalization", COMMAND, table_of_times(asked.device))
+    else:
+        print("\n".join(table_of_times(asked.device)))
 
 
 if __name__ == "__main__":
