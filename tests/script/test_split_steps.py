@@ -123,7 +123,7 @@ def test_a_pass_that_only_looks_like_training_loses_no_sample(tmp_path) -> None:
 @slow
 def test_a_machine_cannot_return_to_a_split_run_without_the_option(tmp_path) -> None:
     run = Run("bucket", 2, tmp_path)
-    run.values(split_jobs.looks_like_training)
+    run.values(split_jobs.unusual, kind="plain")
     (ended,) = run.start(split_jobs.unusual, [1], kind="one flag")
     assert "Add --batch split" in ended.error
 

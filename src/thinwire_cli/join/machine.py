@@ -17,7 +17,7 @@ from thinwire.base.log import LOG, show_log
 from thinwire.base.traffic import Traffic
 from thinwire.port import open_place
 from thinwire.port.address import Address
-from thinwire.script.joined.channel import FolderChannel
+from thinwire.script.joined.channel import RESTART, FolderChannel
 from thinwire_cli.invitation import VARIABLE
 from thinwire_cli.invite import WILDCARD_HOSTS, reachable, show_invitation
 from thinwire_cli.join import slurm
@@ -225,7 +225,13 @@ class _RealCommand:
         self.channel.publish_traffic(*traffic.on_link())
         traffic.on_count = self.channel.publish_traffic
         try:
-            return self._child.run(self._host.words, environment)
+            code = self._child.run(self._host.words, environment)
+            if self.channel.has(RESTART) and not self.channel.is_stopping():
+                # The heartbeats go on, so the other machines wait as for a slow start.
+                LOG.info("the command starts again before its first step, to shard its data")
+                self._child = Child(self.channel)
+                code = self._child.run(self._host.words, environment)
+            return code
         finally:
             traffic.on_count = None
 

@@ -11,7 +11,7 @@ from thinwire.base.system import Thread
 from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
-from thinwire.script.joined.channel import ClusterView, Peer, State, Status, transfer_of
+from thinwire.script.joined.channel import RESTART, ClusterView, Peer, State, Status, transfer_of
 from thinwire_cli.join import registry as timing
 from thinwire_cli.join.hangs import HangWatch
 from thinwire_cli.join.heartbeat import ENDED, Heartbeat
@@ -134,12 +134,16 @@ class Supervisor:
 
     def _run(self) -> None:
         has_failed = False
+        has_restarted = False
         while self._heartbeat.state not in ENDED or (self._may_write and self._has_urgent_news):
             self._system.wait(self._wake, self._sleep_seconds)
             self._wake.clear()
             now = self._system.monotonic()
             self._measure(now)
             self.shutdown.kill_if_overdue(now)
+            if not has_restarted and self._channel.has(RESTART):
+                has_restarted = True
+                self._command.kill()  # Its `run` sees the flag, and starts it again.
             if self._final is None:
                 self.shutdown.obey_stop(self._heartbeat, self._status, now)
             # The progress of a transfer can wait for the next poll.

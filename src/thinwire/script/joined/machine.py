@@ -19,13 +19,14 @@ from thinwire.bucket.driver import followed
 from thinwire.errors import ConfigError
 from thinwire.port.address import SCHEME
 from thinwire.script.joined.channel import launcher_channel
-from thinwire.script.joined.data.loaders import MachineData, MachineShape
+from thinwire.script.joined.data.loaders import InitialPlans, MachineData, MachineShape
 from thinwire.script.joined.data.shards import StepRatioPlan
 from thinwire.script.joined.environment import Environment, MachineId
 from thinwire.script.joined.phases import TRAFFIC, Phase, open_driver, own_training
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.rendezvous import exchange_shapes
 from thinwire.script.joined.speeds.first import SpeedInfo, fixed_H, plans_at_start
+from thinwire.script.joined.split.cuts import Cut
 
 SPANS_MACHINES = (
     "this command spans several machines, but with --join or --listen each machine runs its own. "
@@ -123,14 +124,14 @@ def shapes_of_machines(batch: int, accumulates: int, cut: str) -> list[MachineSh
     return open_driver().drive(shapes)
 
 
-def plans_of_run(
-    data: MachineData, shapes: Sequence[MachineShape], has_loader: bool
-) -> list[StepRatioPlan]:
+def initial_plans(data: MachineData, shapes: Sequence[MachineShape], cut: Cut) -> InitialPlans:
     """Returns the run's plans so far, once all machines have a shape."""
+    equal = (1,) * data.machines
     if data.machines == 1:
-        return [StepRatioPlan((1,))]
+        return InitialPlans([StepRatioPlan(equal)])
     if data.is_elastic:
-        return [StepRatioPlan((1,) * data.machines, shares=(1,) * data.machines)]
+        return InitialPlans([StepRatioPlan(equal, shares=equal)])
     data.H = fixed_H()
-    plans = plans_at_start(data.machine, shapes, data.work(shapes), has_loader, data.splitter.cut)
+    has_loader = data.roles.likeliest_training_loader() is not None
+    plans = plans_at_start(data.machine, shapes, data.work(shapes), has_loader, cut)
     return open_driver().drive(plans)

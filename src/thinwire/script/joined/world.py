@@ -47,6 +47,7 @@ from thinwire.script.joined.phases import (
 from thinwire.script.joined.plain_steps import PlainSteps
 from thinwire.script.joined.recipe import TrainingRecipe, check_recipe
 from thinwire.script.joined.reporter import Reporter
+from thinwire.script.joined.split.first_step import confirm_split, fall_back
 from thinwire.script.joined.split.plans import SharePlan
 from thinwire.script.joined.state import IN_DATA, OPTIMIZER, RUN, SPEED, StateInStore, training_in
 from thinwire.script.joined.train_mode import TrainModeWatch
@@ -113,6 +114,8 @@ class JoinedWorld(World):
         self._numbers: list[int] = []
         # Call sites that step no module, as in an adversarial attack with an optimizer per batch.
         self._without_model: set[object] = set()
+        if not data.is_elastic:
+            data.splitter.fall_back = partial(fall_back, data)
         ON_ROUNDS.append(_refuse_others)
         atexit.register(self._warn_if_untrained, 1)
         atexit.register(self._explain_early_failure)
@@ -313,6 +316,7 @@ class JoinedWorld(World):
         """
         data = self._data
         data.shapes()
+        confirm_split(data)
         if not data.splits_steps or self.reporter is None:
             return True
         members = of_first_rank(partial(self._find_company, optimizer, number), *own_ranks())

@@ -213,9 +213,9 @@ def machine_data() -> MachineData:
     from thinwire.script.joined.data.loaders import MachineData
 
     def plans(*args: Any) -> Any:
-        from thinwire.script.joined.machine import plans_of_run
+        from thinwire.script.joined.machine import initial_plans
 
-        return plans_of_run(*args)
+        return initial_plans(*args)
 
     def shapes(batch: int, accumulates: int, cut: str) -> Any:
         from thinwire.script.joined.machine import shapes_of_machines

@@ -64,6 +64,13 @@ class MachineShape(NamedTuple):
         return self.ranks * (self.batch or 1) * self.accumulates
 
 
+class InitialPlans(NamedTuple):
+    """The plans that a machine finds at its start, and the run's reason if they split no step."""
+
+    plans: list[StepRatioPlan]
+    why_sharded: str = ""
+
+
 class DataPosition(NamedTuple):
     """A machine's position in its training data. The machines compare it in each round.
 
@@ -94,6 +101,7 @@ class OpenPass(Protocol):
     role: LoaderRole
     trains: bool
     epoch: int
+    cut: Cut | None
 
     def is_training_pass(self) -> bool | None: ...
 
@@ -127,8 +135,7 @@ class MachineData:
         sharding_enabled: if False, each machine reads all its data, in an order of its own.
         shapes: takes this machine's batch size, batches per step and cut, and returns the shapes
             with which all machines have started. Its first call waits for the other machines.
-        plans: takes this object, those shapes and whether there is a loader, and returns the run's
-            plans so far.
+        plans: takes this object, those shapes and their cut, and returns the run's plans so far.
         wants_split: whether the command has `--batch split`.
         is_elastic: whether machines come and go, so that `machines` is only their limit.
 
@@ -147,6 +154,7 @@ class MachineData:
         absent_machines: the machines that had stopped as of the last round.
         shard_rotations: the `Shard.turn` of each loader's last training pass, by source line.
         plans: the run's plans; empty until `shapes` was called.
+        first_shapes: those for which the initial plan is chosen.
         plan_position: the epoch of the last training batch and its position, as in a plan.
         H: the steps per round if the command has fixed them; otherwise 0.
         lengths_given: counts the calls of `length`.
@@ -165,7 +173,7 @@ class MachineData:
         machines: int,
         sharding_enabled: bool,
         shapes: Callable[[int, int, str], Sequence[MachineShape]],
-        plans: Callable[[MachineData, Sequence[MachineShape], bool], list[StepRatioPlan]],
+        plans: Callable[[MachineData, Sequence[MachineShape], Cut], InitialPlans],
         wants_split: bool = False,
         is_elastic: bool = False,
     ) -> None:
@@ -176,6 +184,7 @@ class MachineData:
         self.H = 0
         self._dataset_size = 0
         self.plans: list[StepRatioPlan] = []
+        self.first_shapes: Sequence[MachineShape] = ()
         self.plan_position = (0, 0)
         self.lengths_given = 0
         self.has_promised_length = False
@@ -221,10 +230,11 @@ class MachineData:
         if not (all(s.batch for s in shapes) and groups_fit([s.samples for s in shapes])):
             shapes = [MachineShape(s.ranks) for s in shapes]
         self._dataset_size = role.size if role is not None and shapes[0].batch else 0
-        has_loader = self.roles.likeliest_training_loader() is not None
-        for plan in self._initial_plans(self, shapes, has_loader):
+        self.first_shapes = shapes
+        initial = self._initial_plans(self, shapes, self.splitter.cut)
+        for plan in initial.plans:
             self.add_plan(plan)
-        self._take_choice(why_sharded)
+        self._take_choice(why_sharded or initial.why_sharded)
         # Equal accumulation can be ignored, but only at equal speeds. Machines of unequal speed end
         # an epoch together only if each one's shard consists of whole steps.
         has_equal_accumulation = len({s.accumulates for s in shapes}) == 1
@@ -267,7 +277,8 @@ class MachineData:
                 "say so. Add --batch split, or start a new run"
             )
         if self.wants_split and not self.splits_steps:
-            log_fallback(why_sharded or TOO_SLOW, self.machines)
+            self.splitter.cut = Cut("nothing", why=why_sharded or TOO_SLOW)
+            log_fallback(self.splitter.cut.why, self.machines)
 
     def is_split(self, role: LoaderRole) -> bool:
         """Returns whether a training loader is split, and not sharded; may wait for others."""

@@ -61,6 +61,7 @@ class LoaderPass(Iterator[Any]):
     Attributes:
         trains: whether training was seen to follow its batches.
         epoch: the value of `Activity.epochs` when it was created.
+        cut: how its steps are split; None if it is sharded, or that is not known yet.
     """
 
     def __init__(self, data: MachineData, loader: Any, source: Any, skips: int) -> None:
@@ -111,8 +112,8 @@ class LoaderPass(Iterator[Any]):
         self._rotation = 0
         if data.absent_machines:
             self._rotation = data.shard_rotations.get(self.role.source_line, 0) + 1
-        # If steps are split: how, and what cuts the batches unless a trainer deals whole ones.
-        self._cut: Cut | None = None
+        self.cut: Cut | None = None
+        # None if a trainer deals whole batches.
         self._cutter: BatchCutter | None = None
         self._stream_indices = 0
         self._counts_at_start = self._activity.counts
@@ -200,7 +201,7 @@ class LoaderPass(Iterator[Any]):
         is_likely = self._is_stateful and role is self._data.roles.likeliest_training_loader()
         if self._is_expected or is_likely:
             self._choose_cut()
-        is_split = self._cut is not None
+        is_split = self.cut is not None
         if not role.is_stream and (self._is_expected or self._is_stateful):
             reader.start(self._seeds if self._is_expected else None, iterator_state, is_split)
         is_guess = self._is_expected and not self._is_certain and not is_split
@@ -216,12 +217,12 @@ class LoaderPass(Iterator[Any]):
     def _choose_cut(self) -> None:
         """Finds out whether this pass is split if it trains, and how."""
         data = self._data
-        if self._cut is not None or not (self.is_sharded and data.is_split(self.role)):
+        if self.cut is not None or not (self.is_sharded and data.is_split(self.role)):
             return
-        self._cut = data.splitter.cut_for(self.role, is_final=True)
-        if self._cut.unit == "batch":
+        self.cut = data.splitter.cut_for(self.role, is_final=True)
+        if self.cut.unit == "batch":
             first = Slot(self.epoch, 0, self._full_length)
-            self._cutter = BatchCutter(data.splitter, self._cut, self.role, first)
+            self._cutter = BatchCutter(data.splitter, self.cut, self.role, first)
             self._cutter.is_cutting = self._may_cut_at_once()
 
     def _may_cut_at_once(self) -> bool:
@@ -305,7 +306,7 @@ class LoaderPass(Iterator[Any]):
 
     def _find_repeats(self) -> None:
         """Keeps the copies of a batch on one machine, if a stream repeats each, as in GRPO."""
-        if not (self._is_expected and self.is_sharded) or self._cut is not None:
+        if not (self._is_expected and self.is_sharded) or self.cut is not None:
             return
         # A group has at least one batch more than is repeated, so this reads no further.
         repeats = self._reader.count_repeats()
@@ -413,7 +414,7 @@ class LoaderPass(Iterator[Any]):
         role = self.role
         was_read_without_training = role.pass_trained.get(self._stack) is False
         self._choose_cut()
-        has_shard = self.is_sharded and self._cut is None
+        has_shard = self.is_sharded and self.cut is None
         if was_read_without_training and self._resumed_from is not None and has_shard:
             data.roles.warn(
                 role,
@@ -435,8 +436,8 @@ class LoaderPass(Iterator[Any]):
             data.record_sharded_loader(role, self._full_length, self._drop_last)
             data.samples_trained += self._unconfirmed_samples
             self._probe_dataset()
-        if self._cut is not None:
-            data.splitter.announce(self._cut)
+        if self.cut is not None:
+            data.splitter.announce(self.cut)
         if self._cutter is not None:
             self._cutter.confirm()
         if self.is_sharded and role.is_stream and not self._is_in_order:
@@ -478,7 +479,7 @@ class LoaderPass(Iterator[Any]):
             data.samples_trained += samples
             self._warn_if_stream_repeats()
             is_early = self.epoch == 0 and self._fetches <= DIGESTED_BATCHES
-            if is_early and self._is_compared and self._cut is None:
+            if is_early and self._is_compared and self.cut is None:
                 data.digests.append(digest_of(batch))
         if self._fetches + self._skips == self._length:
             activity.on_epoch_end(immediately=False)
@@ -488,7 +489,7 @@ class LoaderPass(Iterator[Any]):
         role = self.role
         if self._cutter is not None:
             return self._cutter.arrives(batch)
-        if self._cut is not None and self._cut.unit == "window":
+        if self.cut is not None and self.cut.unit == "window":
             return 0  # They are counted when the window is dealt.
         if role.is_stream:
             return samples_in(batch, role.batch_size)
@@ -581,7 +582,7 @@ class LoaderPass(Iterator[Any]):
         # The batches of a stream cannot be compared between machines of different shapes.
         is_comparable = not role.is_stream or len(set(self._data.shapes())) == 1
         # With split steps, a trainer may have skipped some.
-        if self._resumed_from is None and not (self._cut and role.declared):
+        if self._resumed_from is None and not (self.cut and role.declared):
             own_steps = self._activity.counts.steps - self._steps_at_start
             steps = own_steps * max(shard.steps) // shard.steps[shard.machine]
         else:
@@ -671,7 +672,7 @@ class LoaderPass(Iterator[Any]):
         """Continues from a saved position, even from one that was saved without thinwire."""
         if "began" not in state:
             self._start(state)
-            if self._cut is not None:
+            if self.cut is not None:
                 self._skips = math.ceil(
                     state.get("samples_yielded", 0) / (self.role.batch_size or 1)
                 )

@@ -3,6 +3,7 @@
     machines/speeds/2     what machine 2 knew about its speed at the start; see `SpeedInfo`
     machines/probes/2     the result of its benchmark, if one was needed
     machines/plans/0      the initial `StepRatioPlan`; each rebalancing adds an object
+    machines/plans/why    why steps are not split, although the command has asked for it
 
 Each object is created once and never overwritten. So all machines follow the same plans, including
 those that rejoin.
@@ -29,7 +30,7 @@ from thinwire.bucket.layout import SETTINGS
 from thinwire.errors import ConfigError
 from thinwire.resolve import resolve
 from thinwire.runs.machine import processor
-from thinwire.script.joined.data.loaders import MachineShape
+from thinwire.script.joined.data.loaders import InitialPlans, MachineShape
 from thinwire.script.joined.data.roles import is_first_rank
 from thinwire.script.joined.data.shards import StepRatioPlan, groups_fit
 from thinwire.script.joined.speeds import probe
@@ -42,6 +43,8 @@ from thinwire.script.joined.speeds.ratio import (
 )
 from thinwire.script.joined.split.cuts import Cut
 from thinwire.script.joined.split.shares import shares_for
+
+WHY_SHARDED = "machines/plans/why"
 
 
 class SpeedInfo(NamedTuple):
@@ -117,8 +120,10 @@ def fixed_H() -> int:
 
 def plans_at_start(
     machine: int, shapes: Sequence[MachineShape], work: Workload, has_loader: bool, cut: Cut
-) -> StoreCoroutine[list[StepRatioPlan]]:
-    """Returns the run's plans, after creating the initial one if there is none.
+) -> StoreCoroutine[InitialPlans]:
+    """Returns the run's plans, after choosing the initial one if there is none.
+
+    A plan that splits steps is stored only at the first step; see split/first_step.py.
 
     Args:
         machine: this machine's index. All machines have already stored their `SpeedInfo`.
@@ -138,15 +143,17 @@ def plans_at_start(
         )  # fmt: skip
     plans = yield from _read_plans([], work)
     if plans:
-        return plans
+        why = yield from get(WHY_SHARDED)
+        return InitialPlans(plans, (why or b"").decode(errors="replace"))
 
     if cut.unit != "nothing":
         # Shares can change in any round, so no estimate of the speeds is needed.
         shares = shares_for([each.user_speed or 1.0 for each in known], cut)
         how = "typed" if any(each.user_speed for each in known) else ""
         if max(shares) < sum(shares):
-            plan = StepRatioPlan((1,) * len(shares), how, shares=shares)
-            return (yield from store_plans([plan], work))
+            return InitialPlans([StepRatioPlan((1,) * len(shares), how, shares=shares)])
+    elif options.get("batch") == "split":
+        yield Create(WHY_SHARDED, cut.why.encode())
 
     step_times = [1.0] * len(shapes)
     source = ""
@@ -176,7 +183,8 @@ def plans_at_start(
         step_times = [each / min(step_times) for each in step_times]
     speeds = speeds_of(step_times, 1.0 if source == "typed" else EQUAL_IF_ESTIMATED)
     steps = step_ratio_for(speeds, work, exclude_slow=source == "typed")
-    return (yield from store_plans([StepRatioPlan(steps, source)], work))
+    plans = yield from store_plans([StepRatioPlan(steps, source)], work)
+    return InitialPlans(plans, cut.why)
 
 
 def _have_same_hardware(known: Sequence[SpeedInfo]) -> bool:

@@ -97,6 +97,8 @@ class StepSplitter:
         count: of all parts so far.
         began_at: when the present training got its first part; 0 before.
         has_summed_loss: whether the loss of a cut batch seems to be a sum over its samples.
+        fall_back: takes a reason, and has the command start again with shards if it still can.
+            None after the first step.
         on_micro_batch: callbacks for the start of a window's first forward pass, and for the end of
             each backward pass in it.
     """
@@ -119,6 +121,7 @@ class StepSplitter:
         self.count = 0
         self.began_at = 0.0
         self.has_summed_loss = False
+        self.fall_back: Callable[[str], None] | None = None
         self.on_micro_batch: list[Callable[[], None]] = []
         self._modules: Modules | None = None
         self._furthest: Slot | None = None
@@ -188,7 +191,9 @@ class StepSplitter:
         return cut.unit == "window" or (cut.unit == "batch" and not self._keeps_batches)
 
     def keep_batches(self, why: str) -> None:
-        """Cuts no further batch. The script knows its epochs' length, so they cannot be sharded."""
+        """Falls back to shards; if it is too late for that, cuts no further batch."""
+        if self.fall_back is not None:
+            self.fall_back(why)
         self._keeps_batches = True
         self.warn_of_whole_steps(why)
 
