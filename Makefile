@@ -79,7 +79,8 @@ docs: .venv-docs/ready ## build the manual, build/docs/site/index.html; fails on
 lint: .venv/ready
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	$(BIN)/mypy
+	@if $(BIN)/python -c "import sys; sys.exit(sys.version_info >= (3, 15))"; then $(BIN)/mypy; \
+	else echo "types are not checked: mypy needs the NumPy of constraints.txt, and so Python 3.14 or older"; fi
 
 warm: .venv/ready ## compile the kernels, which takes one core a minute
 	$(BIN)/thinwire doctor --warm

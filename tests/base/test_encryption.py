@@ -58,6 +58,7 @@ def test_no_two_encryptions_share_a_key_even_of_the_same_bytes():
     assert len({sealed[4:36] for sealed in made}) == len({s[START:] for s in made}) == 100
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_forked_process_draws_other_random_bytes():
     read, write = os.pipe()
     if (child := os.fork()) == 0:

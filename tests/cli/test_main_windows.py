@@ -12,7 +12,7 @@ from tests.unpatched import users_environment
 
 HIDE = """
 import os, signal, sys
-import psutil  # It asks for the system's name, and so loads its part for Linux.
+import asyncio, psutil  # They ask for the system's name, and so load their parts for Linux.
 for name in ("resource", "fcntl", "termios", "pwd", "grp"):
     sys.modules[name] = None
 for module, names in (

@@ -151,6 +151,7 @@ def test_a_setting_that_one_side_lacks_is_a_difference() -> None:
             read_description(text)
 
 
+@pytest.mark.filterwarnings("ignore:Validating sparse tensor invariants")
 def test_a_model_comes_from_a_checkpoint_or_a_function(tmp_path: Path, monkeypatch) -> None:
     net = torch.nn.Linear(3, 2)
     torch.save(net.state_dict(), tmp_path / "net.pt")

@@ -18,6 +18,7 @@ import warnings
 from collections.abc import Iterable, Iterator
 from importlib import import_module
 from pathlib import Path
+from types import GenericAlias
 from typing import Any
 
 import torch
@@ -91,6 +92,8 @@ def _promised_bases(kind: type) -> list[type]:
 
 
 def _argument_lines(place: str, function: Any) -> Iterator[str]:
+    if isinstance(function, GenericAlias):  # Only newer Pythons give it a signature.
+        return
     try:
         parameters = inspect.signature(function).parameters.values()
     except ValueError:  # A class with a built-in constructor has no signature.

@@ -17,6 +17,8 @@ import json, os, sys, time, torch
 from torch import nn
 
 kind = sys.argv[1]
+if "LOCAL_RANK" in os.environ:
+    torch.distributed.init_process_group("gloo")
 torch.manual_seed(0)
 x, seen = torch.randn(96, 8), []
 loader = torch.utils.data.DataLoader(range(96), 8, shuffle=True)
@@ -24,7 +26,6 @@ steps = len(loader)
 model = nn.Sequential(nn.Linear(8, 8), nn.BatchNorm1d(8) if kind == "BatchNorm" else nn.Tanh())
 wrapped = model
 if "LOCAL_RANK" in os.environ:
-    torch.distributed.init_process_group("gloo")
     wrapped = nn.parallel.DistributedDataParallel(model)
 optimizer = torch.optim.AdamW(model.parameters(), 0.02)
 schedule = torch.optim.lr_scheduler.LinearLR(optimizer, 1.0, 0.0, steps)

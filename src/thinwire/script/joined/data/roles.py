@@ -16,7 +16,6 @@ from __future__ import annotations
 import inspect
 import linecache
 import math
-import os
 import re
 import sys
 from dataclasses import dataclass, field, replace
@@ -406,10 +405,10 @@ def _signature(role: LoaderRole) -> tuple[object, ...]:
 
 
 def is_first_rank() -> bool:
-    """Returns whether this process is its machine's rank 0, also before it has a process group."""
+    """Returns whether this process is its machine's rank 0, or has no process group."""
     if dist.is_available() and dist.is_initialized():
         return dist.get_rank() == 0
-    return os.environ.get("LOCAL_RANK", "0") == "0"
+    return True
 
 
 def local_ranks() -> int:
