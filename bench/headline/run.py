@@ -79,6 +79,7 @@ def measure(method: str, script: list[str], files: Path | None, batch: str) -> s
                 folder.mkdir()
                 if files is not None:
                     shutil.copytree(files, folder, dirs_exist_ok=True)
+                    (folder / "bench.py").unlink(missing_ok=True)  # nanoGPT's hides our package.
                 command = ["ip", "netns", "exec", lab.names[host], "env", f"--chdir={folder}"]
                 environment = {"XDG_CACHE_HOME": str(folder), "GLOO_SOCKET_IFNAME": "eth0"}
                 if method == THINWIRE:
