@@ -88,7 +88,7 @@ PARTS = {
         "prodigyopt, lion-pytorch",
         ["bench.suite.fine_tunings --text {text} --cifar {cifar10} --special-cases --seeds 0 1 2"],
     ),
-    "suite": Part("suite", 20, "", ["bench.suite.run"]),
+    "suite": Part("suite", 25, "", ["bench.suite.run"]),
     "jobs": Part(
         "jobs",
         50,
@@ -98,7 +98,7 @@ PARTS = {
             f"bench.suite.other_jobs {IMAGES} --ablate",
         ],
     ),
-    "budgets": Part("budgets", 15, "", ["bench.suite.budgets"]),
+    "budgets": Part("budgets", 10, "", ["bench.suite.budgets"]),
     "optimizers": Part(
         "optimizers",
         20,
@@ -132,7 +132,7 @@ PARTS = {
         ],
     ),
     "memory": Part("real_size", 20, f"{QUIET}, 12 GB", ["bench.real_size", "bench.saving"]),
-    "gpu-model": Part("gpu_model", 5, QUIET, ["bench.gpu_model"]),
+    "gpu-model": Part("gpu_model", 5, "", ["bench.gpu_model"]),
     "gpu-host": Part(
         "gpu_model",
         5,

@@ -113,7 +113,7 @@ def source(rows: Sequence[Row]) -> str:
     text = f"Measured by {run} at commit {', '.join(commits)}, on {'; '.join(machines)}."
     if not any(map(is_outdated, rows)):
         return text
-    note = "Figures of the default method come from an earlier rule, with larger outer steps."
+    note = "Figures of the default method come from an earlier rule."
     return f"{text} **{note}**"
 
 

@@ -26,7 +26,8 @@ FLOPS = 100e12
 ABOUT = f"""\
 The measured tables are whole runs with default settings, whose machines start together.
 A machine is a network namespace with one CPU thread, and no step sleeps. The link has
-{RATE / 1e6:g} Mbit/s and a round trip of {1e3 * TRIP:g} ms. Two machines divide each step.
+{RATE / 1e6:g} Mbit/s and a round trip of {1e3 * TRIP:g} ms. The script's command is the same on
+one machine and, with thinwire, on two.
 
 **Seconds** run from the beginning of the first step until all machines have saved their file.
 **Traffic** is all that the first machine's interface counted, in both directions together, from the
@@ -42,8 +43,7 @@ another occasion, one machine took 162 s.
 DDP does not send the model at its start either. AdamW has the script's learning rate in all three
 rows. Muon has the better of that rate and three times as much, so only it was tuned."""
 BANKING = """\
-A `Trainer` fine-tunes all of MiniLM, 23 M parameters, for one epoch of Banking77 in batches of 32.
-The command is the same on one machine and on two."""
+A `Trainer` fine-tunes all of MiniLM, 23 M parameters, for one epoch of Banking77 in batches of 32."""
 BANKING_NOTES = """\
 The classifier's head is new, so before training it guesses one of 77 classes. Banking77 is by
 Casanueva and others.
@@ -58,15 +58,16 @@ UNEQUAL_NOTES = "The limit is a speed-up of 1.33."
 NANOGPT = """\
 The README of [nanoGPT](https://github.com/karpathy/nanoGPT), at commit 3adf61e1, gives a command
 for a CPU, and its loss after 2,000 steps: **1.88**. Its model has 0.80 M parameters, and learns
-Tiny Shakespeare. We ran it without an edit, and on two machines with `--batch_size=6`."""
+Tiny Shakespeare. We ran that command on one machine and on two. It has no `DataLoader`, so its steps
+cannot be split: the machines are numbered, and each takes all steps, on other data."""
 NANOGPT_NOTES = """\
 The script prints an estimate from 20 random batches, and keeps the checkpoint with the best one.
 "Held-out loss" scores that file on all of the validation text. Since the file may be from an
-earlier step, these seconds run to the end of the script. thinwire's lower loss probably comes from
-its orthogonalized updates: on another GPT, [Muon gains more on one machine](peers.md).
+earlier step, these seconds run to the end of the script. thinwire's lower loss comes from twice
+the data, and probably from orthogonalization: [Muon gains more on one machine](peers.md).
 
-**The second machine saved no time here,** though the log forecast a speed-up of 1.45. A forecast
-assumes that half of a batch takes half of the time, and leaves out the script's evaluations."""
+**With a fixed number of steps that cannot be split, a second machine costs time.** The log's
+forecast for numbered machines compares with one machine that trains on as much data."""
 SCALE = f"""\
 **Every cell is simulated.** Join mode's own protocol runs in virtual time, through a listener, with
 a round trip of {1e3 * TRIP:g} ms. Each of two machines takes {STEPS} steps of {TOKENS:,} tokens on

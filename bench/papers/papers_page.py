@@ -113,8 +113,9 @@ DIFFERENCES = f"""\
 - **On MNIST** the setting is the paper's as far as we know it: softmax regression, 15 workers, 40
   entries, H = 8. Bits are counted as in the paper, as the mean of five seeds. All methods share one
   step size; TopK-SGD gains more than the others if each is tuned (`recipes/mnist`).
-- **QPRSGD's** models, bit widths and bandwidths are not known to us. Ours sends 8 bits with H = 5,
-  which is a 20th of DDP's bytes, and so bounds the speed-up at about 20. Its communication is that
+- **QPRSGD's** models, bit widths and bandwidths are not known to us. Ours sends 8 bits. With the
+  preset's H = 5 that is a 20th of DDP's bytes, which bounds the speed-up at about 20.
+  Its communication is that
   on CIFAR-10; its time and its scaling are those of the MLP below.
 - **A linear speed-up** is a claim about the rate of convergence, where the noise of the gradients
   dominates. Steps to one target on one task show how far it carries, and cannot refute it."""

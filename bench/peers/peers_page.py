@@ -39,6 +39,7 @@ METHOD = """\
 - **thinwire** is `tw.DistributedDataParallel`, as in DDP mode, with DDP's rate and no option.
 - **Peers are tuned** on the first seed: DDP's and DiLoCo's learning rate, and DiLoCo's outer rate
   and momentum. H and PowerSGD's rank were not tuned, and PowerSGD has DDP's rate.
+  A smaller H lowers DiLoCo's loss: with Muon and H = 8 it is 2.747, for twice the bytes.
 - **No peer sends its first model.** DDP and DiLoCo have one bucket, and send float32.
 - **Streaming** has two fragments, each overlapped with two steps and mixed half and half. Its
   replicas differ at the end, so the first one is scored. torchft's quantization needs a GPU."""

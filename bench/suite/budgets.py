@@ -1,6 +1,6 @@
 """What `H="auto"` chooses on links of several budgets, and what two machines then learn.
 
-    python -m bench.suite.budgets                        # a quarter of an hour of one core
+    python -m bench.suite.budgets                        # ten minutes of one core
     python -m bench.suite.budgets --tasks one-lora
 
 Results go to bench/results/budgets.json, and budgets.md is generated from them. Runs that are

@@ -104,7 +104,8 @@ def page(rows: Rows) -> list[str]:
         "The real command [warns of runs of under 64 steps, and of precise regressions]"
         "(../../docs/join.md#jobs-that-stay-behind).",
         "## The batch size",
-        "With a quarter of the batch, each machine takes as many steps as one alone. With the "
+        "With a quarter of the batch, as with split steps, each machine takes as many steps as "
+        "one alone. With the "
         "script's own batch it takes a quarter of them. DDP has the same batch as thinwire. "
         "The long job runs only with its own.",
         stored.table(
@@ -118,8 +119,7 @@ def page(rows: Rows) -> list[str]:
             [[title.replace("*", r"\*"), *_of_batch(rows, job)] for job, title in JOBS.items()],
         ),
         "Three seeds are few for the experts and the LSTM, whose losses vary severalfold with the "
-        "seed, also on one machine. The ratios of the experts and of the two CNNs are so near 1.10 "
-        "that other seeds can put them on either side of it.",
+        "seed, also on one machine.",
         "## Non-IID data",
         "[Small classifiers](../suite/non_iid_jobs.py) with a quarter of the batch, over one "
         "machine that has all data. Each machine has two to four classes, or draws its shares of "

@@ -109,6 +109,8 @@ def main() -> None:
     gc.freeze()  # Each new optimizer searches all objects.
     for seed in asked.seeds:
         for name in names if asked.jobs is None else asked.jobs:
+            if seed and name == "long":
+                continue  # It takes minutes.
             Measurement(name, seed, asked.out).of_job(known[name], asked.ablate)
     stored.write_page(NAME, page(stored.rows_of(NAME, asked.out)), asked.out)
 

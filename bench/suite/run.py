@@ -1,6 +1,6 @@
 """Tasks with their DDP settings unchanged: DDP beside both presets, with 2, 4 and 16 workers.
 
-    python -m bench.suite.run                          # twenty minutes of one core
+    python -m bench.suite.run                          # 25 minutes of one core
     python -m bench.suite.run --tasks lora linear-sgd
 
 Results go to bench/results/suite.json, and suite.md is generated from them. Runs that are stored

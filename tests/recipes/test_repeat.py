@@ -11,22 +11,8 @@ from bench import pages, repeat, stored
 from bench.parts import DATA, PARTS, Part, modules_in
 from thinwire.errors import ConfigError, ThinwireError
 
-OUTDATED = {
-    "budgets",
-    "cifar10",
-    "jobs",
-    "join",
-    "memory",
-    "nanogpt",
-    "optimizers",
-    "orthogonalization",
-    "peers",
-    "suite",
-    "warm-up",
-}
+OUTDATED = {"faults", "gpu-host", "gpu-model", "memory"}
 """`python -m bench.repeat PART --outdated` measures one again; then take it off this list."""
-BY_HAND = {("join", "scripts"), ("scripts", "scripts")}
-"""The page and name of each table whose commands run in clones of other projects."""
 STEP = """
 import os, pathlib, sys
 file = pathlib.Path(sys.argv[1])
@@ -46,7 +32,7 @@ def test_every_stored_row_belongs_to_a_part() -> None:
         repeated = [row for part in PARTS.values() if part.page == page for row in part.rows()]
         others = [row for row in stored.rows_of(page) if row not in repeated]
         left |= {(page, row.get("table", row["command"])) for row in others}
-    assert left == BY_HAND
+    assert left == set()
 
 
 def test_every_part_names_modules_and_folders_that_exist() -> None:

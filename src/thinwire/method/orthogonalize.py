@@ -36,7 +36,7 @@ OUTLIER = 3.0
 BAND = 128
 BANDS = 4
 """A tile is cut into bands of so many rows, but into no more than so many. Four take a quarter of
-the work at the same loss; sixteen cost loss (bench/results/evening.md)."""
+the work for about 1 % of loss; sixteen cost 4 % (bench/results/suite.md)."""
 
 
 def orthogonalize(

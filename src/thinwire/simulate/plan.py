@@ -86,7 +86,7 @@ BUFFERS = 32 << 20
 memory that is kept for reuse, and the transport's windows. Measured."""
 AS_TOKENS = 512
 """Evening is matrix products, like a local step, and takes about as long as one on so many tokens.
-That is an estimate for a GPU; a CPU takes a shortcut, and needs less (bench/results/evening.md)."""
+That is an estimate for a GPU; a CPU takes a shortcut, and needs less (bench/results/kernels.md)."""
 COPIES = 6
 """Temporaries of evening, each of the size of a batch of matrices."""
 
@@ -581,7 +581,7 @@ def options() -> tuple[Option, ...]:
             "Qsparse 5 %",
             "tw.qsparse_local_sgd(H={H})",
             qsparse_local_sgd(),
-            "a higher loss than the default on five tasks: bench/results/suite.md",
+            "a higher loss than the default on most tasks: bench/results/suite.md",
         ),
         Option(
             "Qsparse 5 %, gather",
