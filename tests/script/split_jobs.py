@@ -107,6 +107,16 @@ def unusual(me, kind):
     return list(map(len, seen))
 
 
+def draws_its_batches(me):
+    enter_split(me, batch="keep", H=None)
+    model, optimizer = made()
+    for _ in range(60):
+        optimizer.zero_grad()
+        entropy(model, torch.randint(SIZE, (8,))).backward()
+        optimizer.step()
+    follower().end(60.0)
+
+
 def looks_like_training(me, speeds=(None, None)):
     enter_split(me, speed=speeds[me.rank])
     model, _ = made()

@@ -113,6 +113,12 @@ def test_the_log_says_what_was_chosen_and_why(tmp_path, kind, sizes, words) -> N
     assert run.logs[0].count(words) == 1
 
 
+def test_a_script_without_a_loader_is_told_that_it_ends_no_sooner(tmp_path) -> None:
+    run = Run("bucket", 2, tmp_path)
+    run.values(split_jobs.draws_its_batches)
+    assert run.logs[0].count("each machine takes all 60. It ends sooner") == 1
+
+
 def test_a_pass_that_only_looks_like_training_loses_no_sample(tmp_path) -> None:
     run = Run("bucket", 2, tmp_path)
     for seen in run.values(split_jobs.looks_like_training):

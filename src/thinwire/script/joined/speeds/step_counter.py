@@ -124,8 +124,12 @@ class StepCounter:
                 self._is_shortened = is_shortened
                 self._tell_missing_steps()
         runner = self._rounds.runner
-        if self._may_advise and latest is not None and runner.pacer.last_step:
-            self._advise_on_batch_size(latest, self.last_step or runner.pacer.last_step)
+        if self._may_advise and runner.pacer.last_step:
+            steps = self.last_step or runner.pacer.last_step
+            if latest is not None:
+                self._advise_on_batch_size(latest, steps)
+            elif not data.activity.has_loader:
+                self._advise_without_loader(steps)
         own = self._steps[data.machine]
         if not own:
             return runner.until_meeting, 1  # It waits in that round until the run has ended.
@@ -153,6 +157,15 @@ class StepCounter:
         """Tells the method how many times this run's steps one machine would take."""
         factor = batch_factor(self._data.work().samples, self._steps)
         self._rounds.worker.set_step_ratio(factor if self._is_shortened else 1.0)
+
+    def _advise_without_loader(self, steps: int) -> None:
+        """Logs that a script which draws its own batches ends no sooner, whatever the forecast."""
+        self._may_advise = False
+        data = self._data
+        factor = batch_factor(data.work().samples, self._steps)
+        note = note_on_fixed_steps(steps, factor, can_split=False)
+        if note and data.sharding_enabled and self.speed == 1 and not data.wants_split:
+            LOG.info("%s", note)
 
     def _advise_on_batch_size(self, latest: OpenPass, steps: int) -> None:
         """Logs what sharding means for this run, once its length is known."""
