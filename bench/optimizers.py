@@ -184,7 +184,7 @@ def page(rows: list[stored.Row]) -> list[str]:
         "# Optimizers",
         f"{stored.source(rows)} With {', '.join(versions)}; one seed.",
         f"**{len(rows) - len(far)} of {len(rows)} optimizers end within 15 % of their own loss "
-        f"under DDP.** Of the other {len(far)}, {sum(map(bool, far))} get a warning. The median is "
+        f"under DDP.** A warning names {sum(map(bool, far))} of the rest. The median is "
         f"{100 * (median(ratios) - 1):+.1f} %.",
         f"Two workers train an MLP of 6,922 parameters for {STEPS} steps, with `isoloco`, a fixed "
         f"H = 8 and a weight decay of {DECAY}. The rate is the best of {len(RATES)} for DDP, which "

@@ -12,7 +12,8 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -93,15 +94,28 @@ def store(
         found: its results.
         folder: of the results.
     """
+    with _changing(name, folder) as rows:
+        rows[:] = [row for row in rows if not find([row], **key)]
+        rows.append({**key, **found, "command": command, **origin()})
+    print(json.dumps({**key, **found}), file=sys.stderr, flush=True)
+
+
+def discard_outdated(name: str, **wanted: Any) -> None:
+    """Removes the outdated rows with these values, such as trials that a new search has skipped."""
+    with _changing(name, FOLDER) as rows:
+        rows[:] = [row for row in rows if not (is_outdated(row) and find([row], **wanted))]
+
+
+@contextmanager
+def _changing(name: str, folder: Path) -> Iterator[list[Row]]:
     folder.mkdir(parents=True, exist_ok=True)
     with (folder / f"{name}.json").open("a+", encoding="utf-8") as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         file.seek(0)
-        rows = [row for row in json.loads(file.read() or "[]") if not find([row], **key)]
-        rows.append({**key, **found, "command": command, **origin()})
+        rows = json.loads(file.read() or "[]")
+        yield rows
         file.truncate(0)
         file.write("[\n" + ",\n".join(sorted(map(json.dumps, rows))) + "\n]\n")
-    print(json.dumps({**key, **found}), file=sys.stderr, flush=True)
 
 
 def source(rows: Sequence[Row]) -> str:

@@ -43,7 +43,8 @@ another occasion, one machine took 162 s.
 DDP does not send the model at its start either. AdamW has the script's learning rate in all three
 rows. Muon has the better of that rate and three times as much, so only it was tuned."""
 BANKING = """\
-A `Trainer` fine-tunes all of MiniLM, 23 M parameters, for one epoch of Banking77 in batches of 32."""
+A `Trainer` fine-tunes all of MiniLM, 23 M parameters, for one epoch of Banking77 in batches
+of 32."""
 BANKING_NOTES = """\
 The classifier's head is new, so before training it guesses one of 77 classes. Banking77 is by
 Casanueva and others.
@@ -58,8 +59,8 @@ UNEQUAL_NOTES = "The limit is a speed-up of 1.33."
 NANOGPT = """\
 The README of [nanoGPT](https://github.com/karpathy/nanoGPT), at commit 3adf61e1, gives a command
 for a CPU, and its loss after 2,000 steps: **1.88**. Its model has 0.80 M parameters, and learns
-Tiny Shakespeare. We ran that command on one machine and on two. It has no `DataLoader`, so its steps
-cannot be split: the machines are numbered, and each takes all steps, on other data."""
+Tiny Shakespeare. We ran that command on one machine and on two. It has no `DataLoader`, so its
+steps cannot be split: the machines are numbered, and each takes all steps, on other data."""
 NANOGPT_NOTES = """\
 The script prints an estimate from 20 random batches, and keeps the checkpoint with the best one.
 "Held-out loss" scores that file on all of the validation text. Since the file may be from an
