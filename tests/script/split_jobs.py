@@ -110,10 +110,12 @@ def unusual(me, kind):
 def draws_its_batches(me):
     enter_split(me, batch="keep", H=None)
     model, optimizer = made()
-    for _ in range(60):
+    step, max_steps = 0, 60
+    while step < max_steps:
         optimizer.zero_grad()
         entropy(model, torch.randint(SIZE, (8,))).backward()
         optimizer.step()
+        step += 1
     follower().end(60.0)
 
 

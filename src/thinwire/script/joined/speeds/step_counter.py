@@ -128,7 +128,7 @@ class StepCounter:
             steps = self.last_step or runner.pacer.last_step
             if latest is not None:
                 self._advise_on_batch_size(latest, steps)
-            elif not data.activity.has_loader:
+            elif not data.activity.counts.fetches:
                 self._advise_without_loader(steps)
         own = self._steps[data.machine]
         if not own:
