@@ -1,4 +1,4 @@
-"""Chaos: 50 random kills of workers and hub; the run ends as the calm one does, ledger equal.
+"""Chaos: 200 random kills of workers and hub; the run ends as the calm one does, ledger equal.
 
 Four workers learn the handwritten digits through a hub, each a process, until each has given as
 many updates as asked for. In the chaotic run, every so many updates one of the workers (or, one
@@ -27,7 +27,7 @@ from thinwire_cli.demos.demo.train import save_digits
 from thinwire_cli.demos.hub import accuracy_of, demo_settings, final_model
 from thinwire_cli.demos.hub.processes import HubJob, LocalHub, WorkerJob
 
-N, SEEDS, KILLS = 4, range(3), 50
+N, SEEDS, KILLS = 4, range(3), 200
 HUB_SHARE = 0.2
 
 
@@ -121,11 +121,15 @@ def main() -> None:
     equal = all(r["sent"] == r["acknowledged"] == r["applied"] for r in (*calm, *wild))
     rows = [
         f"| {r['seed']} | {r['kills']} | {r['killed']['workers']} / {r['killed']['hub']} | "
-        f"{r['sent']} | {r['acknowledged']} | {r['applied']} | {r['accuracy']:.2%} |"
+        f"{r['sent']} | {r['acknowledged']} | {r['applied']} | {r['accuracy']:.2%} | "
+        f"{r['seconds']:.0f} |"
         for pair in zip(calm, wild, strict=True)
         for r in pair
     ]
-    head = "| seed | kills | of workers / of the hub | sent | acknowledged | applied | accuracy |"
+    head = (
+        "| seed | kills | kills of workers / of the hub | sent | acknowledged | applied | accuracy "
+        "| seconds |"
+    )
     if chosen == parser.parse_args([]):
         stored_tables.record("faults", "hub", "python -m bench.hub_chaos", [head, *rows])
     else:
