@@ -11,7 +11,7 @@ from bench import pages, repeat, stored
 from bench.parts import DATA, PARTS, Part, modules_in
 from thinwire.errors import ConfigError, ThinwireError
 
-OUTDATED = {"gpu-host"}
+OUTDATED: set[str] = set()
 """`python -m bench.repeat PART --outdated` measures one again; then take it off this list."""
 STEP = """
 import os, pathlib, sys
