@@ -41,6 +41,12 @@ class Process(Protocol):
         ...
 
 
+def require_fork() -> None:
+    """Raises a ThinwireError on a system where a `Launcher` cannot work."""
+    if not hasattr(os, "fork"):
+        raise ThinwireError("this command starts several processes, and needs Linux or macOS")
+
+
 class Launcher:
     """Starts processes in one of three ways; after `close` none is left.
 
@@ -48,8 +54,7 @@ class Launcher:
     """
 
     def __init__(self) -> None:
-        if not hasattr(os, "fork"):
-            raise ThinwireError("this command starts several processes, and needs Linux or macOS")
+        require_fork()
         self._running: dict[int, Process] = {}
         self._pipes: list[Any] = []
 

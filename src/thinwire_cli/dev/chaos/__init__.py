@@ -20,7 +20,7 @@ from thinwire.errors import ConfigError, ThinwireError
 from thinwire.runs import RunLog
 from thinwire_cli.dev.chaos.hosts import check_allowed
 from thinwire_cli.dev.chaos.scenario import KINDS, Scenario, draw_scenario
-from thinwire_cli.launcher import Launcher, environment
+from thinwire_cli.launcher import Launcher, environment, require_fork
 from thinwire_cli.output import Bars, bars, document, echo, logged, write_json
 
 GRACE = 5.0
@@ -73,6 +73,7 @@ def chaos(
     kinds = _kinds(kind)
     if namespaces:
         check_allowed()
+    require_fork()  # First, since no installation would help.
     for package, extra in (("sklearn", "demo"), ("torchft", "elastic")):
         if importlib.util.find_spec(package) is None:
             raise ConfigError(f"chaos needs {package}: pip install 'thinwire[{extra}]'")
