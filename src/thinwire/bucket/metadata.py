@@ -52,6 +52,7 @@ class RoundMetadata:
         speed: its `--speed`, if steps are split.
         idle: whether it has had no share in these steps, so that its update has no weight.
         dropped: the step of a model that it has trained alone, and has just given up.
+        asks_for_shards: whether its split steps save no time, so that all should vote on a restart.
     """
 
     samples: int = 0
@@ -80,6 +81,7 @@ class RoundMetadata:
     speed: float = 0.0
     idle: bool = False
     dropped: int = 0
+    asks_for_shards: bool = False
 
     def seal(self, run: int, round: int, rank: int) -> bytes:
         """Returns its frame."""

@@ -17,7 +17,7 @@ from thinwire.base.log import LOG, show_log
 from thinwire.base.traffic import Traffic
 from thinwire.port import open_place
 from thinwire.port.address import Address
-from thinwire.script.joined.channel import RESTART, FolderChannel
+from thinwire.script.joined.channel import RESTART, FolderChannel, Status
 from thinwire_cli.invitation import VARIABLE
 from thinwire_cli.invite import WILDCARD_HOSTS, reachable, show_invitation
 from thinwire_cli.join import slurm
@@ -228,7 +228,8 @@ class _RealCommand:
             code = self._child.run(self._host.words, environment)
             if self.channel.has(RESTART) and not self.channel.is_stopping():
                 # The heartbeats go on, so the other machines wait as for a slow start.
-                LOG.info("the command starts again before its first step, to shard its data")
+                LOG.info("the command starts again from step 0, to shard its data")
+                self.channel.report(Status())
                 self._child = Child(self.channel)
                 code = self._child.run(self._host.words, environment)
             return code

@@ -6,7 +6,7 @@
     stopping        exists once either has seen a signal to stop
     halted          exists after the last round that `thinwire stop` asks for
     notified        exists for a few steps after SIGUSR1 or SIGUSR2, which may mean "save and exit"
-    restart         the script has not trained yet, and must start again with sharded data
+    restart         the script has saved nothing yet, and must start again with sharded data
     begun, trained  the last training that a process of the command has begun, and has finished
     trains.123      the process with this number has rounds
     signalled.123   its own handler has been called

@@ -131,6 +131,12 @@ def has_rounds(optimizer: int, held: int) -> StoreCoroutine[bool]:
     return SETTINGS in (yield Names(phase.folder.lstrip("/")))
 
 
+def discard_first_phase(optimizer: int) -> StoreCoroutine[None]:
+    """Announces a second phase that begins at step 0, for a command that has started again."""
+    first = yield from _read(optimizer, 0)
+    yield from _announce((first or Phase(optimizer))._replace(number=1))
+
+
 TRAFFIC = Traffic(bandwidth_limit())
 """What this process has exchanged with the run's store."""
 

@@ -47,7 +47,7 @@ from thinwire.script.joined.phases import (
 from thinwire.script.joined.plain_steps import PlainSteps
 from thinwire.script.joined.recipe import TrainingRecipe, check_recipe
 from thinwire.script.joined.reporter import Reporter
-from thinwire.script.joined.split.first_step import confirm_split, fall_back
+from thinwire.script.joined.split.fallback import can_restart, confirm_split, fall_back
 from thinwire.script.joined.split.plans import SharePlan
 from thinwire.script.joined.state import IN_DATA, OPTIMIZER, RUN, SPEED, StateInStore, training_in
 from thinwire.script.joined.train_mode import TrainModeWatch
@@ -116,6 +116,7 @@ class JoinedWorld(World):
         self._without_model: set[object] = set()
         if not data.is_elastic:
             data.splitter.fall_back = partial(fall_back, data)
+            data.splitter.restartable = self._restartable
         ON_ROUNDS.append(_refuse_others)
         atexit.register(self._warn_if_untrained, 1)
         atexit.register(self._explain_early_failure)
@@ -137,6 +138,14 @@ class JoinedWorld(World):
             self._new[optimizer] = follower.passes
             if has_begun:  # The models of an earlier fold say nothing of what the script does now.
                 self._activity.models.clear()
+
+    def _restartable(self) -> int:
+        follower = self.follower
+        # An optimizer that has ended, or has had another phase, has left a further number.
+        are_all_new = self._numbers == list(range(len(follower.rounds)))
+        have_phases = all(_keeper(rounds).has_phases for rounds in follower.rounds)
+        is_safe = are_all_new and not follower.saves.may_have_saved
+        return len(self._numbers) if is_safe and have_phases and can_restart() else 0
 
     def _loaded_steps(self, optimizer: Optimizer) -> int:
         """Returns the steps in an optimizer's state, but not those that its hooks have taken."""
@@ -434,7 +443,7 @@ class JoinedWorld(World):
         if loaded and SCRIPT_STEPS_KEY not in loaded and rank == 0:
             log_warning("partial-resume", CHECKPOINT_OF_DDP_MODE)
         protocol.metadata = RoundMetadata(step=script_steps + 1)
-        protocol.origin = loaded.get(RUN, "" if script_steps or phase.number else None)
+        protocol.origin = loaded.get(RUN, "" if script_steps or phase.step else None)
         if self._data.splits_steps:
             protocol.state.shares = list(self._data.splitter.plans)
             protocol.state.is_alone = was_alone

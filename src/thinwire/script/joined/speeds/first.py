@@ -3,6 +3,7 @@
     machines/speeds/2     what machine 2 knew about its speed at the start; see `SpeedInfo`
     machines/probes/2     the result of its benchmark, if one was needed
     machines/plans/0      the initial `StepRatioPlan`; each rebalancing adds an object
+    machines/plans/voted  replaces the initial plan, if the machines have voted for shards
     machines/plans/why    why steps are not split, although the command has asked for it
 
 Each object is created once and never overwritten. So all machines follow the same plans, including
@@ -33,6 +34,7 @@ from thinwire.runs.machine import processor
 from thinwire.script.joined.data.loaders import InitialPlans, MachineShape
 from thinwire.script.joined.data.roles import is_first_rank
 from thinwire.script.joined.data.shards import StepRatioPlan, groups_fit
+from thinwire.script.joined.phases import discard_first_phase
 from thinwire.script.joined.speeds import probe
 from thinwire.script.joined.speeds.ratio import (
     EQUAL_IF_ESTIMATED,
@@ -41,9 +43,12 @@ from thinwire.script.joined.speeds.ratio import (
     speeds_of,
     step_ratio_for,
 )
+from thinwire.script.joined.split.choice import NO_GAIN
 from thinwire.script.joined.split.cuts import Cut
 from thinwire.script.joined.split.shares import shares_for
+from thinwire.script.joined.split.vote import result_of_vote
 
+VOTED_PLAN = "machines/plans/voted"
 WHY_SHARDED = "machines/plans/why"
 
 
@@ -123,7 +128,7 @@ def plans_at_start(
 ) -> StoreCoroutine[InitialPlans]:
     """Returns the run's plans, after choosing the initial one if there is none.
 
-    A plan that splits steps is stored only at the first step; see split/first_step.py.
+    A plan that splits steps is stored only at the first step; see split/fallback.py.
 
     Args:
         machine: this machine's index. All machines have already stored their `SpeedInfo`.
@@ -142,6 +147,14 @@ def plans_at_start(
             "It holds for a new run", options["speed"],
         )  # fmt: skip
     plans = yield from _read_plans([], work)
+    has_split = bool(plans and plans[0].shares)
+    if has_split and (optimizers := (yield from result_of_vote(machine, len(shapes)))):
+        for optimizer in range(optimizers):
+            yield from discard_first_phase(optimizer)
+        yield Create(WHY_SHARDED, NO_GAIN.encode())
+        plan = yield from _sharded_plan(machine, shapes, known, work, has_loader)
+        yield Create(VOTED_PLAN, _encoded(plan))
+        plans = yield from _read_plans([], work)
     if plans:
         why = yield from get(WHY_SHARDED)
         return InitialPlans(plans, (why or b"").decode(errors="replace"))
@@ -155,11 +168,27 @@ def plans_at_start(
     elif options.get("batch") == "split":
         yield Create(WHY_SHARDED, cut.why.encode())
 
+    if SETTINGS in (yield Names("")):
+        # An earlier release started this run without a plan, and already sharded its data.
+        plan = StepRatioPlan((1,) * len(shapes))
+    else:
+        plan = yield from _sharded_plan(machine, shapes, known, work, has_loader)
+    plans = yield from store_plans([plan], work)
+    return InitialPlans(plans, cut.why)
+
+
+def _sharded_plan(
+    machine: int,
+    shapes: Sequence[MachineShape],
+    known: Sequence[SpeedInfo],
+    work: Workload,
+    has_loader: bool,
+) -> StoreCoroutine[StepRatioPlan]:
+    """Returns the step ratio for what is known of the speeds, after a benchmark if need be."""
+    options = command_options()["join"]
     step_times = [1.0] * len(shapes)
     source = ""
-    if SETTINGS in (yield Names("")):
-        pass  # An earlier release started this run without a plan, and already sharded its data.
-    elif any(each.user_speed for each in known):
+    if any(each.user_speed for each in known):
         step_times = [1 / (each.user_speed or 1.0) for each in known]
         source = "typed"
     elif work.H or (options["own_data"] and has_loader):
@@ -183,8 +212,7 @@ def plans_at_start(
         step_times = [each / min(step_times) for each in step_times]
     speeds = speeds_of(step_times, 1.0 if source == "typed" else EQUAL_IF_ESTIMATED)
     steps = step_ratio_for(speeds, work, exclude_slow=source == "typed")
-    plans = yield from store_plans([StepRatioPlan(steps, source)], work)
-    return InitialPlans(plans, cut.why)
+    return StepRatioPlan(steps, source)
 
 
 def _have_same_hardware(known: Sequence[SpeedInfo]) -> bool:
@@ -215,10 +243,13 @@ def store_plans(
     plans: Sequence[StepRatioPlan], work: Workload
 ) -> StoreCoroutine[list[StepRatioPlan]]:
     """Stores the last of these plans unless another machine was first; returns the run's plans."""
-    # Earlier releases read a plan without shares, and refuse one that has some.
-    fields = plans[-1] if plans[-1].shares else plans[-1][:-1]
-    yield Create(f"machines/plans/{len(plans) - 1}", json.dumps(fields).encode())
+    yield Create(f"machines/plans/{len(plans) - 1}", _encoded(plans[-1]))
     return (yield from _read_plans(plans[:-1], work))
+
+
+def _encoded(plan: StepRatioPlan) -> bytes:
+    # Earlier releases read a plan without shares, and refuse one that has some.
+    return json.dumps(plan if plan.shares else plan[:-1]).encode()
 
 
 def _read_plans(
@@ -235,6 +266,9 @@ def _read_plans(
         data = yield from get(name)
         if data is None:
             return plans
+        if not plans and (voted := (yield from get(VOTED_PLAN))):
+            name = VOTED_PLAN
+            data = voted
         try:
             plans.append(parse_plan(json.loads(data), work))
         except (ValueError, TypeError):

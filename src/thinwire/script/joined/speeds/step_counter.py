@@ -126,10 +126,8 @@ class StepCounter:
         runner = self._rounds.runner
         if self._may_advise and runner.pacer.last_step:
             steps = self.last_step or runner.pacer.last_step
-            if latest is not None:
+            if latest is not None or not data.activity.counts.fetches:
                 self._advise_on_batch_size(latest, steps)
-            elif not data.activity.counts.fetches:
-                self._advise_without_loader(steps)
         own = self._steps[data.machine]
         if not own:
             return runner.until_meeting, 1  # It waits in that round until the run has ended.
@@ -158,32 +156,26 @@ class StepCounter:
         factor = batch_factor(self._data.work().samples, self._steps)
         self._rounds.worker.set_step_ratio(factor if self._is_shortened else 1.0)
 
-    def _advise_without_loader(self, steps: int) -> None:
-        """Logs that a script which draws its own batches ends no sooner, whatever the forecast."""
-        self._may_advise = False
-        data = self._data
-        factor = batch_factor(data.work().samples, self._steps)
-        note = note_on_fixed_steps(steps, factor, can_split=False)
-        if note and data.sharding_enabled and self.speed == 1 and not data.wants_split:
-            LOG.info("%s", note)
-
-    def _advise_on_batch_size(self, latest: OpenPass, steps: int) -> None:
+    def _advise_on_batch_size(self, latest: OpenPass | None, steps: int) -> None:
         """Logs what sharding means for this run, once its length is known."""
         self._may_advise = False
         data = self._data
-        if not latest.is_sharded or self.speed != 1 or data.splits_steps:
+        # Without a loader, each machine draws its own batches.
+        is_sharded = data.sharding_enabled if latest is None else latest.is_sharded
+        if not is_sharded or self.speed != 1 or data.splits_steps:
             return
         factor = batch_factor(data.work().samples, self._steps)
         may_split = not data.wants_split and len(set(data.shapes())) == 1
-        can_split = may_split and data.splitter.cut_for(latest.role).unit != "nothing"
-        if data.counts_epochs:
+        role = None if latest is None else latest.role
+        can_split = may_split and data.splitter.cut_for(role).unit != "nothing"
+        if data.counts_epochs and latest is not None:
             if can_split and (advice := advice_for(steps, factor)):
                 LOG.info("%s", advice)
             if warning := warning_for(steps, factor):
                 log_warning("short-run", "%s", warning)
             return
         # A plain loop may have computed its steps from the loader's length.
-        is_fixed = data.has_trainer or not data.roles.length_was_used
+        is_fixed = latest is None or data.has_trainer or not data.roles.length_was_used
         note = note_on_fixed_steps(steps, factor, can_split)
         if note and is_fixed and not data.wants_split:
             LOG.info("%s", note)

@@ -12,7 +12,9 @@ data/ finds the loader that trains, and gives all machines the same batches in t
     plans.py      which share each machine has, from which step on
     splitter.py   this machine's part of each step, under the run's plans
     batches.py    cuts the batches of one pass; script/libraries/windows/ splits trainers' windows
-    first_step.py starts the command again with shards, if its first passes show the need
+    fallback.py   starts the command again with shards, if split steps turn out not to work
+    gain.py       finds that split steps save no time
+    vote.py       lets all machines agree on a restart after that
     shares.py     computes the shares for the machines' speeds
     timer.py      times this machine's steps, and derives the time of a whole step
     speed_up.py   compares the run with its fastest machine alone

@@ -12,6 +12,7 @@ from thinwire.script.joined.data.roles import is_first_rank
 from thinwire.script.joined.split.cuts import NO_LOADER, Cut
 from thinwire.script.joined.split.plans import SharePlan
 
+NO_GAIN = "a part of a step has proved to take nearly as long as all of it"
 TOO_SLOW = "by --speed the fastest machine is done with a whole step before another with its part"
 
 

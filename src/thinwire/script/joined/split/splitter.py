@@ -95,10 +95,13 @@ class StepSplitter:
         cut: how the present training is split.
         parts: the latest ones that the script has received.
         count: of all parts so far.
+        created_at: about when the script began.
         began_at: when the present training got its first part; 0 before.
         has_summed_loss: whether the loss of a cut batch seems to be a sum over its samples.
         fall_back: takes a reason, and has the command start again with shards if it still can.
             None after the first step.
+        restartable: returns how many optimizers train, if a restart would lose nothing but their
+            steps; else 0.
         on_micro_batch: callbacks for the start of a window's first forward pass, and for the end of
             each backward pass in it.
     """
@@ -119,9 +122,11 @@ class StepSplitter:
         self.cut = Cut("nothing")
         self.parts = deque([Part()], KEPT_PARTS)
         self.count = 0
+        self.created_at = REAL.monotonic()
         self.began_at = 0.0
         self.has_summed_loss = False
         self.fall_back: Callable[[str], None] | None = None
+        self.restartable: Callable[[], int] = lambda: 0
         self.on_micro_batch: list[Callable[[], None]] = []
         self._modules: Modules | None = None
         self._furthest: Slot | None = None

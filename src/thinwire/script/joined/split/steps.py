@@ -19,6 +19,7 @@ from thinwire.internals.torch import has_compiled
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.split.balancer import TIMED_STEPS, judged, next_plans
+from thinwire.script.joined.split.gain import GainCheck
 from thinwire.script.joined.split.plans import SharePlan
 from thinwire.script.joined.split.shares import StepTime, Verdict
 from thinwire.script.joined.split.speed_up import SpeedUp
@@ -29,16 +30,10 @@ MAX_WHOLE_STEPS = 64
 """After so many in a row, the script is taken to get its batches past the splitter."""
 MAX_PARTS_WITHOUT_LEADER = 64
 """If the optimizer that chooses the shares has not stepped for so many parts, another one does."""
-MAX_TIME_OF_PART = 0.9
-"""If a machine's part takes more of a whole step's time, splitting saves none."""
 SUMMED_LOSS = (
     "the loss seems to be a sum over the batch, and each machine has only a part of it. With SGD "
     "the model then moves 1/%d as far as on one machine. Multiply the learning rate by %d, or use "
     "the mean times the whole batch size"
-)
-SAVES_NO_TIME = (
-    "%.0f %% of a step takes %.0f %% of its time, so splitting saves almost none. If the script "
-    "counts epochs, a new run with --batch keep ends sooner; otherwise take fewer, larger steps"
 )
 
 
@@ -80,7 +75,7 @@ class SplitSteps:
         self._steps = splitter.plain_steps
         self._whole_steps = 0
         self._is_timing_due = False
-        self._has_judged_gain = False
+        self._gain = GainCheck(data, rounds, resumes=protocol.metadata.step > 1)
         rounds.after_step.append(self._step_begins)
         splitter.on_micro_batch.append(self._timer.mark_micro_batch)
         rounds.on_detach.callback(splitter.on_micro_batch.remove, self._timer.mark_micro_batch)
@@ -127,6 +122,7 @@ class SplitSteps:
         self._counts = counts
         self._steps += 1
         self._timer.step_ends(step)
+        self._gain.step_ends()
 
     def _take_parts(self, backward_passes: int) -> tuple[float, SharePlan]:
         """Returns the fraction of the last step that this machine has had, and its plan."""
@@ -182,6 +178,7 @@ class SplitSteps:
             plan=self._splitter.plans[-1].number,
             strain=[*streak] if streak.rounds else [],
             unread=self._unread(),
+            asks_for_shards=self._gain.asks_for_shards,
         )
 
     def _step_time(self) -> StepTime:
@@ -193,7 +190,7 @@ class SplitSteps:
         seconds, fraction = self._times.quick()
         whole, is_measured = self._times.whole()
         if is_measured and len(steps) == KEPT_STEPS and fraction < 1 and not self.is_idle:
-            self._judge_gain(fraction, seconds / whole)
+            self._gain.judge(fraction, seconds, whole)
         self._was_timed |= any(plan.how == "timing" for plan in plans)
         # A batch of another size would be compiled anew.
         self._is_timing_due = not (is_measured or self._was_timed or has_compiled())
@@ -201,12 +198,6 @@ class SplitSteps:
         run_seconds = seconds * run_steps if self._is_timing_due else 0
         whole = self.steps_alone * self._baseline.of_script(whole)
         return StepTime(seconds, fraction, whole, is_measured, run_seconds)
-
-    def _judge_gain(self, fraction: float, share_of_time: float) -> None:
-        is_futile = fraction < 0.75 and share_of_time > MAX_TIME_OF_PART
-        if is_futile and not self._has_judged_gain and self._rounds.worker.site.rank == 0:
-            log_warning("whole-steps", SAVES_NO_TIME, 100 * fraction, 100 * min(1, share_of_time))
-        self._has_judged_gain = True
 
     def _unread(self) -> list[int]:
         """Returns the slots that `next_plans` needs; [] if no plan can be made."""
@@ -231,6 +222,7 @@ class SplitSteps:
         if plans := self._protocol.state.shares:
             H = H_at(self._rounds.H, self._rounds.worker.round - 1)
             self._verdict = judged(metadata, plans[-1], self._splitter.cut, H)
+        self._gain.read(metadata)
         fractions = self._data.fractions
         covered = sum(fractions[machine] for machine in metadata)
         self._speed_up.after_round((StepTime(*each.split) for each in metadata.values()), covered)
@@ -250,6 +242,7 @@ class SplitSteps:
             self._splitter.is_behind = (
                 not data.has_trainer and self._rounds.script_steps < state.step
             )
+        self._gain.round_is_applied()
         self._tell_time_alone()
 
     def _tell_time_alone(self) -> None:
