@@ -52,7 +52,6 @@ def kill_one(local: LocalHub, draw: random.Random) -> str:
 
 def run(seed: int, kills: int, rounds: int) -> dict[str, Any]:
     draw, killed = random.Random(seed), {"hub": 0, "workers": 0}
-    began = time.monotonic()
     with tempfile.TemporaryDirectory(prefix="thinwire-chaos-") as folder:
         data = f"{folder}/digits.npz"
         save_digits(data, seed)
@@ -91,7 +90,6 @@ def run(seed: int, kills: int, rounds: int) -> dict[str, Any]:
             "acknowledged": acknowledged,
             "applied": status["applied"],
             "accuracy": accuracy_of(final_model(Path(folder) / "state"), data, seed),
-            "seconds": round(time.monotonic() - began, 1),
         }
 
 
@@ -121,15 +119,11 @@ def main() -> None:
     equal = all(r["sent"] == r["acknowledged"] == r["applied"] for r in (*calm, *wild))
     rows = [
         f"| {r['seed']} | {r['kills']} | {r['killed']['workers']} / {r['killed']['hub']} | "
-        f"{r['sent']} | {r['acknowledged']} | {r['applied']} | {r['accuracy']:.2%} | "
-        f"{r['seconds']:.0f} |"
+        f"{r['sent']} | {r['acknowledged']} | {r['applied']} | {r['accuracy']:.2%} |"
         for pair in zip(calm, wild, strict=True)
         for r in pair
     ]
-    head = (
-        "| seed | kills | kills of workers / of the hub | sent | acknowledged | applied | accuracy "
-        "| seconds |"
-    )
+    head = "| seed | kills | of workers / the hub | sent | acknowledged | applied | accuracy |"
     if chosen == parser.parse_args([]):
         stored_tables.record("faults", "hub", "python -m bench.hub_chaos", [head, *rows])
     else:

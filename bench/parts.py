@@ -65,7 +65,7 @@ def _headline(job: str, minutes: int, options: str = "") -> Part:
 IMAGES = "--mnist {mnist} --cifar {cifar10}"
 PARTS = {
     "lora": _headline("lora", 15),
-    "banking": _headline("banking", 5, "--data {text}/banking77"),
+    "banking": _headline("banking", 15, "--data {text}/banking77"),
     "unequal": _headline("unequal", 5, "--data {text}/banking77"),
     "nanogpt": _headline("nanogpt", 7, "--clone {nanogpt}"),
     "to-scale": Part("headline", 5, "", ["bench.headline.to_scale"]),
