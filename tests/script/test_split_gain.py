@@ -7,11 +7,12 @@ import sys
 from pathlib import Path
 
 import pytest
-import torch
-from thinwire.base.store import open_store
+from safetensors.torch import load_file
 
-from tests.cli.test_run_join import machines  # noqa: F401
+from tests.cli.test_run_join import line_with, machines  # noqa: F401
+from tests.ports import free_port
 from tests.script.test_come_and_go import TWO_RANKS
+from thinwire.base.store import open_store
 from thinwire.bucket.driver import Driver
 from thinwire.script.joined.split import vote
 from thinwire.script.joined.split.gain import restart_pays
@@ -62,8 +63,9 @@ else:
     for rows in loader:
         model.zero_grad()
         loss_of(rows).backward()
-        for optimizer in optimizers:
-            optimizer.step()
+        optimizers[0].step()
+        if kind == "optimizers":
+            optimizers[1].step()
         schedule.step()
         if kind == "saves" and len(seen) == 10:
             torch.save(model.state_dict(), "checkpoint.pt")
@@ -77,13 +79,15 @@ if wrapped is not model:
 
 def trained(machines, python, kinds, batches):  # noqa: F811
     Path("train.py").write_text(SCRIPT)
-    started = [
-        machines.start(f"--join run --machine {n}/2 --batch split", *python, "train.py", kind)
-        for n, kind in enumerate(kinds)
-    ]
+    pytest.importorskip("grpc")
+    address = f"127.0.0.1:{free_port()}"
+    started = []
+    for n, place in enumerate([f"run --listen {address}", address]):
+        options = f"--join {place} --key key --machine {n}/2 --batch split"
+        started.append(machines.start(options, *python, "train.py", kinds[n]))
+        line_with("this is machine", started[-1].stderr)
     outputs, logs = zip(*(each.communicate(timeout=300) for each in started), strict=True)
     assert [each.returncode for each in started] == [0, 0], logs
-    print(*logs)
     found = [json.loads(output.splitlines()[-1]) for output in outputs]
     for each in found:
         assert len(each["seen"]) == batches
@@ -113,8 +117,10 @@ def test_the_run_starts_again_with_shards(machines, python, kinds) -> None:  # n
         assert log.count("the command starts again") == 1
         (warning,) = re.findall(r".*\[(?:whole-steps|machine-away|different-\w+)\]", log)
         assert "not split, since a part of a step has proved" in warning
-    subprocess.run([*PYTHON, "-m", "thinwire_cli", "export", "run", "model.pt"], check=True)
-    assert found["end"] in [each.tolist() for each in torch.load("model.pt").values()]
+    subprocess.run(
+        [*PYTHON, "-m", "thinwire_cli", "export", "run", "model", "--key", "key"], check=True
+    )
+    assert found["end"] in [each.tolist() for each in load_file("model/model.safetensors").values()]
 
 
 @pytest.mark.slow

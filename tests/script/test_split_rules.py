@@ -138,6 +138,22 @@ def test_a_whole_batch_is_only_bounded_until_larger_ones_were_timed() -> None:
     assert times.whole() == (pytest.approx(10.0), True)
 
 
+@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("fixed", [0.0, 1000.0])
+@pytest.mark.parametrize("is_grouped", [False, True])
+def test_two_timed_steps_suffice_for_padded_batches(seed, fixed, is_grouped) -> None:
+    draw = random.Random(seed)
+    times, whole = StepTimes(), []
+    for plan, own in [(0, 16)] * 16 + [(1, 28)] * 2 + [(2, 16)] * 24:
+        lengths = [min(64, int(draw.lognormvariate(2.7, 0.5))) for _ in range(32)]
+        lengths = lengths[:1] * 32 if is_grouped else lengths
+        width = max(lengths[:own])
+        times.add_widths([[width], [max(lengths[own:])]])
+        times.add(Step(own / 32, plan, plan == 1, seconds=fixed + own * width, width=width))
+        whole.append(fixed + 32 * max(lengths))
+    assert times.whole() == (pytest.approx(sum(whole) / len(whole), rel=0.05), True)
+
+
 @pytest.mark.parametrize(
     ("batch", "own_data", "words"),
     [("32", False, "give --batch split"), ("split", True, "--own-data")],

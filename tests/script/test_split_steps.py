@@ -143,6 +143,12 @@ def test_shares_follow_the_speeds_and_each_sample_trains_once(tmp_path) -> None:
     assert machines[0]["end"] == machines[1]["end"]
 
 
+@slow
+def test_the_machines_learn_the_padding_of_a_whole_batch(tmp_path) -> None:
+    for whole, own in Run("bucket", 2, tmp_path).values(split_jobs.padded):
+        assert (whole, own) == (16, [4, 16])
+
+
 @exhaustive
 def test_the_forecast_and_the_last_line_know_a_step_s_fixed_cost(tmp_path) -> None:
     run = Run("bucket", 2, tmp_path)

@@ -52,6 +52,7 @@ class RoundMetadata:
         speed: its `--speed`, if steps are split.
         idle: whether it has had no share in these steps, so that its update has no weight.
         dropped: the step of a model that it has trained alone, and has just given up.
+        widths: the `Part.width` of its latest batches in this round, unless all are equal.
         asks_for_shards: whether its split steps save no time, so that all should vote on a restart.
     """
 
@@ -81,6 +82,7 @@ class RoundMetadata:
     speed: float = 0.0
     idle: bool = False
     dropped: int = 0
+    widths: list[int] = field(default_factory=list)
     asks_for_shards: bool = False
 
     def seal(self, run: int, round: int, rank: int) -> bytes:

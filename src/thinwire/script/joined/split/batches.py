@@ -81,7 +81,10 @@ class BatchCutter:
         if part.fraction < 1:
             self.cut_batches += 1
         if self.is_cutting:
-            self._arrived.append(part._replace(weight=_tokens_in(batch) or part.weight))
+            width = _width_of(batch, int(part.weight))
+            self._arrived.append(
+                part._replace(weight=_tokens_in(batch) or part.weight, width=width)
+            )
         if len(self._arrived) > self._read_ahead:
             self._splitter.record(self._arrived.popleft())
         return int(part.weight)
@@ -96,6 +99,17 @@ def _picked(batch: Any, positions: list[int]) -> Any:
     if isinstance(batch, Tensor | ndarray):
         return batch[positions]
     return [batch[position] for position in positions]
+
+
+def _width_of(batch: Any, samples: int) -> int:
+    """Returns the entries of one sample in those tensors of a batch that have a row for each."""
+    values = list(batch.values()) if isinstance(batch, Mapping) else batch
+    tensors = values if isinstance(values, list | tuple) else [values]
+    return sum(
+        each.numel() // samples
+        for each in tensors
+        if isinstance(each, Tensor) and each.dim() and each.size(0) == samples > 0
+    )
 
 
 def _tokens_in(batch: Any) -> int:

@@ -61,11 +61,13 @@ class Part(NamedTuple):
         fraction: of its items.
         weight: the micro-batches, samples or tokens over which the loss is a mean.
         plan: the one that has dealt it; None if none has.
+        width: the entries of each sample of a batch, with its padding; 0 if unknown.
     """
 
     fraction: float = 1.0
     weight: int | Tensor = 1
     plan: SharePlan | None = None
+    width: int = 0
 
 
 class Loop(NamedTuple):

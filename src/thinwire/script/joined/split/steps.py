@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Mapping
 from dataclasses import replace
 from itertools import islice
+from statistics import fmean
 
 from torch import Tensor
 from torch.optim import SGD
@@ -23,6 +25,7 @@ from thinwire.script.joined.split.gain import GainCheck
 from thinwire.script.joined.split.plans import SharePlan
 from thinwire.script.joined.split.shares import StepTime, Verdict
 from thinwire.script.joined.split.speed_up import SpeedUp
+from thinwire.script.joined.split.splitter import Part
 from thinwire.script.joined.split.timer import KEPT_STEPS, MIN_STEPS, Step, StepTimer, StepTimes
 from thinwire.script.rounds import ScriptRounds
 
@@ -69,6 +72,7 @@ class SplitSteps:
         self._seen_parts = 0
         self._parts_per_step = 1
         self._weight: int | Tensor = 0
+        self._widths: deque[int] = deque(maxlen=KEPT_STEPS)
         self._base = protocol.state.base
         self._idle_steps = 0
         self._trained = 0
@@ -115,17 +119,22 @@ class SplitSteps:
             is_beside_round=bool(self._rounds.runner.on_way),
         )
         if data.splits_steps:
-            fraction, plan = self._take_parts(counts.backward - self._counts.backward)
-            is_for_timing = plan.how == "timing"
-            step = step._replace(fraction=fraction, plan=plan.number, is_for_timing=is_for_timing)
+            parts = self._take_parts(counts.backward - self._counts.backward)
+            plan = parts[0].plan or self._splitter.plans[-1]
+            step = step._replace(
+                fraction=fmean([part.fraction for part in parts]),
+                width=fmean([part.width for part in parts]),
+                plan=plan.number,
+                is_for_timing=plan.how == "timing",
+            )
             self._check(step, plan)
         self._counts = counts
         self._steps += 1
         self._timer.step_ends(step)
         self._gain.step_ends()
 
-    def _take_parts(self, backward_passes: int) -> tuple[float, SharePlan]:
-        """Returns the fraction of the last step that this machine has had, and its plan."""
+    def _take_parts(self, backward_passes: int) -> list[Part]:
+        """Returns this machine's parts of the last step, the newest first."""
         splitter = self._splitter
         # A script that resumes has skipped some parts, and one that keeps its batches has no new.
         self._parts_per_step = max(1, min(splitter.count - self._seen_parts, backward_passes))
@@ -140,8 +149,8 @@ class SplitSteps:
         else:
             self._weight = sum((part.weight for part in parts), self._weight)
         self._trained = self._data.samples_trained
-        fraction = sum(part.fraction for part in parts) / len(parts)
-        return fraction, parts[0].plan or splitter.plans[-1]
+        self._widths.extend(part.width for part in parts)
+        return parts
 
     def _check(self, step: Step, plan: SharePlan) -> None:
         splitter = self._splitter
@@ -169,6 +178,8 @@ class SplitSteps:
         lacks_share = self._data.machine not in self._splitter.plans[-1].takers
         is_idle = not weight and (self._idle_steps > 0 or lacks_share)
         self._weight = self._idle_steps = self._trained = 0
+        widths = list(self._widths) if len({*self._widths}) > 1 else []
+        self._widths.clear()
         streak = self._verdict.streak
         return replace(
             metadata,
@@ -178,6 +189,7 @@ class SplitSteps:
             plan=self._splitter.plans[-1].number,
             strain=[*streak] if streak.rounds else [],
             unread=self._unread(),
+            widths=widths,
             asks_for_shards=self._gain.asks_for_shards,
         )
 
@@ -190,7 +202,7 @@ class SplitSteps:
         seconds, fraction = self._times.quick()
         whole, is_measured = self._times.whole()
         if is_measured and len(steps) == KEPT_STEPS and fraction < 1 and not self.is_idle:
-            self._gain.judge(fraction, seconds, whole)
+            self._gain.judge(fraction, self._times.usual_seconds(), whole)
         self._was_timed |= any(plan.how == "timing" for plan in plans)
         # A batch of another size would be compiled anew.
         self._is_timing_due = not (is_measured or self._was_timed or has_compiled())
@@ -222,6 +234,7 @@ class SplitSteps:
         if plans := self._protocol.state.shares:
             H = H_at(self._rounds.H, self._rounds.worker.round - 1)
             self._verdict = judged(metadata, plans[-1], self._splitter.cut, H)
+        self._times.add_widths([each.widths for each in metadata.values() if not each.idle])
         self._gain.read(metadata)
         fractions = self._data.fractions
         covered = sum(fractions[machine] for machine in metadata)

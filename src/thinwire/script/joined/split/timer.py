@@ -3,12 +3,17 @@
 Half of a step takes more than half of the time: the optimizer's work stays, and a small batch may
 not fill a GPU. In a window the micro-batches are timed by themselves. For a batch, the run lets one
 machine take nearly all of a few steps, and a line goes through both times.
+
+A batch of sequences is padded to its longest one. So times vary far too much for a few steps to
+show their mean, and a whole batch has more padding than its parts. The line therefore gives the
+time by a step's entries, and the machines tell each other how wide their parts were.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from itertools import product
 from statistics import fmean, median
 from typing import Any, NamedTuple
 
@@ -18,13 +23,16 @@ from thinwire.base.streams import has_streams, mark
 from thinwire.base.system import REAL
 
 KEPT_STEPS = 32
+KEPT_WIDTHS = 256
 MIN_STEPS = 3
 """Fewer steps say too little."""
 PAUSE_FACTOR = 2.5
 """A step that takes so many times as long as usual has had a pause, as for a checkpoint."""
 NEARLY_WHOLE = 0.9
 MIN_FIXED_SHARE = -0.3
-"""It can be negative, since a larger batch is padded to a longer sequence."""
+"""It can be negative, since a larger batch may leave the cache, or have hidden padding."""
+MIN_DISTANCE = 0.05
+"""Two steps whose sizes are closer say nothing of the line's slope."""
 
 
 class Step(NamedTuple):
@@ -38,6 +46,7 @@ class Step(NamedTuple):
         is_beside_round: whether an overlapped round may have slowed it.
         seconds: what it has taken.
         in_micro_batches: the seconds of its passes, if it has a window.
+        width: the mean `Part.width` of its batches.
     """
 
     fraction: float
@@ -47,6 +56,7 @@ class Step(NamedTuple):
     is_beside_round: bool = False
     seconds: float = 0.0
     in_micro_batches: float = 0.0
+    width: float = 0.0
 
 
 class StepTimes:
@@ -65,6 +75,24 @@ class StepTimes:
         self._fixed_share: float | None = None
         self._usual = 0.0
         self._pauses_in_a_row = 0
+        self._whole_widths: deque[int] = deque(maxlen=KEPT_WIDTHS)
+        self._whole_width = 0.0
+
+    def add_widths(self, widths: Sequence[Sequence[int]]) -> None:
+        """Takes each machine's widths of its parts of the same batches."""
+        if all(widths) and len({len(each) for each in widths}) == 1:
+            self._whole_widths.extend(map(max, zip(*widths, strict=True)))
+            self._whole_width = fmean(self._whole_widths)
+
+    def _sized(self, steps: Iterable[Step]) -> list[Step]:
+        """Returns the typical steps, with their fractions of a mean whole step's entries."""
+        whole = self._whole_width
+        if whole:
+            steps = [
+                each._replace(fraction=each.fraction * (each.width or whole) / whole)
+                for each in steps
+            ]
+        return _typical(steps)
 
     def add(self, step: Step) -> None:
         """Takes a step whose times are known."""
@@ -89,12 +117,20 @@ class StepTimes:
         self._timed = []
         if not timed:
             return
-        small, short = _means(self.steps)
-        large, long = _means(timed)
-        # On the other machines, those steps were smaller than usual.
-        if large - small > (1 - small) / 3:
-            slope = max(0.0, long - short) / (large - small)
-            self._fixed_share = max(MIN_FIXED_SHARE, 1 - slope / (long + slope * (1 - large)))
+        usual = median(each.fraction for each in self.steps)
+        if fmean(each.fraction for each in timed) - usual <= (1 - usual) / 3:
+            return  # On the other machines, those steps were smaller than usual.
+        timed = self._sized(timed)
+        slopes = [
+            (one.seconds - other.seconds) / (one.fraction - other.fraction)
+            for one, other in product(timed, self._sized(self.steps))
+            if abs(one.fraction - other.fraction) >= MIN_DISTANCE
+        ]
+        if slopes:
+            size, seconds = _means(timed)
+            slope = max(0.0, median(slopes))
+            whole = max(seconds + slope * (1 - size), slope / (1 - MIN_FIXED_SHARE))
+            self._fixed_share = 1 - slope / whole
 
     def quick(self) -> tuple[float, float]:
         """Returns the seconds of a step that no other program holds up, and its fraction."""
@@ -102,16 +138,20 @@ class StepTimes:
         rates = sorted(each.seconds / each.fraction for each in self.steps)
         return rates[len(rates) // 4] * fraction, fraction
 
+    def usual_seconds(self) -> float:
+        """Returns the mean time of those steps from which `whole` is derived."""
+        return _means(self._sized(self.steps))[1]
+
     def whole(self) -> tuple[float, bool]:
         """Returns the seconds of a whole step, and False if those are only an upper bound."""
-        steps = _typical(self.steps)
+        steps = self._sized(self.steps)
         fraction, seconds = _means(steps)
         if in_micro_batches := fmean(each.in_micro_batches for each in steps):
             return seconds + in_micro_batches * (1 / fraction - 1), True
         if self._fixed_share is None:
-            return seconds / fraction, fraction >= NEARLY_WHOLE
+            return seconds / fraction, _means(_typical(self.steps))[0] >= NEARLY_WHOLE
         share = self._fixed_share + (1 - self._fixed_share) * fraction
-        return seconds / max(share, fraction**2), True
+        return seconds / max(share, min(1.0, fraction) ** 2), True
 
 
 def _typical(steps: Iterable[Step]) -> list[Step]:
@@ -121,9 +161,8 @@ def _typical(steps: Iterable[Step]) -> list[Step]:
     return [each for each in quiet if each.seconds <= 2 * usual * each.fraction]
 
 
-def _means(steps: Iterable[Step]) -> tuple[float, float]:
-    typical = _typical(steps)
-    return fmean(each.fraction for each in typical), fmean(each.seconds for each in typical)
+def _means(steps: Sequence[Step]) -> tuple[float, float]:
+    return fmean(each.fraction for each in steps), fmean(each.seconds for each in steps)
 
 
 class StepTimer:
