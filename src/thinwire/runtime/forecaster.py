@@ -36,6 +36,14 @@ MAX_DELAY = 30.0
 KEPT_TIMES = 16
 
 
+class Elapsed(NamedTuple):
+    """A run's steps so far, the seconds since its first batch, and the pauses among those."""
+
+    steps: int = 0
+    seconds: float = 0.0
+    paused: float = 0.0
+
+
 class Baseline:
     """What the script would need on this machine alone, without thinwire.
 
@@ -43,19 +51,18 @@ class Baseline:
         whole_seconds: of a step of the user's own command; 0 while that is being measured. With
             None, one machine takes the steps of all, one after another.
         paused: the seconds so far of evaluations and checkpoints, which no second machine shortens.
-        steps: those that the script has taken with these rounds.
+        elapsed: as of the last round, if the forecast is to include that part of the run.
     """
 
     def __init__(self) -> None:
         self.whole_seconds: float | None = None
         self.paused = 0.0
-        self.steps = 0
+        self.elapsed = Elapsed()
         self._own_times = deque([0.0], KEPT_TIMES)
         self._own_total = OWN_TIME.seconds
 
     def step_ends(self) -> None:
         """Notes how long thinwire's hooks have taken since the last step."""
-        self.steps += 1
         self._own_times.append(OWN_TIME.seconds - self._own_total)
         self._own_total = OWN_TIME.seconds
 
@@ -87,14 +94,6 @@ class Situation(NamedTuple):
     alone_seconds: float
 
 
-class _Start(NamedTuple):
-    """A run before its first forecast: its steps, their seconds, and the pauses among those."""
-
-    steps: int = 0
-    seconds: float = 0.0
-    paused: float = 0.0
-
-
 class Forecaster:
     """Logs a run's forecast, and checks it against the rounds that follow.
 
@@ -108,7 +107,7 @@ class Forecaster:
         self._route = route
         self._rival = rival
         self._first: Situation | None = None
-        self._start = _Start()
+        self._start = Elapsed()
         self._logged = 0.0
         self._has_warned = False
         self._next_round = 0
@@ -163,14 +162,13 @@ class Forecaster:
         earlier = seconds_so_far if is_split else 0.0
         if not rest.steps or (has_end and earlier + seconds < MIN_SECONDS):
             return
-        baseline = self._baseline
-        if self._first is None and is_split and has_end and baseline.steps and not taken:
-            self._start = _Start(baseline.steps, seconds_so_far, baseline.paused)
+        if self._first is None and has_end and not taken:
+            self._start = self._baseline.elapsed
         self._first = first
         alone = rest.steps * now.alone_seconds + pauses
         pays = alone / seconds >= MIN_SPEEDUP
         # The slow first rounds lower the speed-up, but they are over, and no reason to give up.
-        start = self._start if pays else _Start()
+        start = self._start if pays else Elapsed()
         alone += start.steps * now.alone_seconds + start.paused
         speedup = alone / (start.seconds + seconds)
         if not pays and not self._has_warned:

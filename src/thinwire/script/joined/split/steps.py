@@ -18,6 +18,7 @@ from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning
 from thinwire.bucket.metadata import RoundMetadata
 from thinwire.internals.torch import has_compiled
+from thinwire.runtime.forecaster import Elapsed
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.protocol import JoinProtocol
 from thinwire.script.joined.split.balancer import TIMED_STEPS, judged, next_plans
@@ -275,8 +276,11 @@ class SplitSteps:
         baseline.paused = times.paused
         if data.activity.counts.eval_forwards == self._counts.eval_forwards:
             self._ended_at = REAL.monotonic()  # A last round may come long after the last step.
+        elapsed = Elapsed(self._steps, self._ended_at - self._began_at, times.paused)
+        if not self._splitter.plain_steps:  # Steps alone say nothing of what a newcomer adds.
+            baseline.elapsed = elapsed
         # Any other machine has not taken the run's steps.
         keeps_pace = self._rounds.runner.pacer.speed == 1 and data.fractions[data.machine]
         if (summary := self._rounds.worker.summary) is not None:
-            text = speed_up.in_words(self._steps, self._ended_at - self._began_at, times.paused)
+            text = speed_up.in_words(*elapsed)
             summary.speed_up = text if keeps_pace else ""
