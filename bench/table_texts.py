@@ -253,7 +253,8 @@ The first step of each start is left out. These scenarios ran one at a time, on 
 ## A hub and its workers are killed
 
 Four workers learn digits through a hub, with 500 updates each. Each kill is a SIGKILL, and the
-process is restarted at once. "Sent", "acknowledged" and "applied" count updates.
+process is restarted at once. "Sent", "acknowledged" and "applied" count updates. A worker that is
+killed after its last update takes one more step, and sends that, too.
 
 {hub}
 
