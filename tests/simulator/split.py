@@ -108,7 +108,8 @@ class SplitWindows:
     def filled(self, metadata: RoundMetadata, seconds: float, late: int) -> RoundMetadata:
         """Returns a round's metadata, given the last step's time and the round's overlap."""
         newest = self.splitter.plans[-1]
-        fraction, _, plan = self.splitter.parts[-1]
+        part = self.splitter.parts[-1]
+        fraction, plan = part.fraction, part.plan
         local, self._local = self._local, Counter()
         self.unsent.update(local)
         return replace(
