@@ -30,8 +30,7 @@ RESTART_TIMEOUT = 60.0
 
 def can_restart() -> bool:
     """Returns whether a launcher can restart the command, and would repeat no earlier training."""
-    channel = launcher_channel()
-    return channel is not None and not channel.is_stopping() and not own_training().number
+    return launcher_channel() is not None and not own_training().number
 
 
 def fall_back(data: MachineData, why: str) -> None:
@@ -60,6 +59,8 @@ def confirm_split(data: MachineData) -> None:
 
 def vote_on_restart(data: MachineData, optimizers: int) -> None:
     """Offers to restart so many optimizers, or vetoes with 0; returns unless all machines agree."""
+    if (channel := launcher_channel()) is not None and channel.is_stopping():
+        optimizers = 0  # The script may be about to save.
     if training_driver().drive(unless_stopped(cast_vote(data.machine, data.machines, optimizers))):
         _restart()
 

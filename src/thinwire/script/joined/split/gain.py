@@ -1,6 +1,7 @@
-"""Gives up split steps that prove to save no time, where shards would; otherwise warns.
+"""Falls back to shards if split steps save no time and shards would; otherwise warns.
 
-a machine times its part → its round metadata asks for shards → all vote → all restart
+The machine that has timed a whole step asks for shards in its round metadata. All machines then
+vote at their next step, and restart if they agree.
 """
 
 from __future__ import annotations
