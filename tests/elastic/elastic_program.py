@@ -1,11 +1,13 @@
 """A worker of an elastic group: `elastic_program.py ADDRESS NAME H ROUNDS [LATE FRAGMENTS [KEY]]`.
 
-In the place of ROUNDS may stand a file in which the last round will be written.
+In the place of ROUNDS may stand a file in which the last round will be written. The worker that
+has the variable MORE_ROUNDS writes it, once it has joined.
 """
 
 from __future__ import annotations
 
 import hashlib
+import os
 import sys
 from pathlib import Path
 
@@ -30,6 +32,11 @@ def main(
         model, inner, H=H, compressor=tw.TopK(density=0.1), exchange=tw.Gather(), group=group,
         late=late, fragments=fragments,
     )  # fmt: skip
+    if more := os.environ.get("MORE_ROUNDS"):
+        # The others wait for this worker, so none can pass the last round before it is written.
+        part = Path(rounds).with_suffix(".part")
+        part.write_text(str(optimizer.round + int(more)))
+        part.replace(rounds)
     said = -1
     while optimizer.round < last(rounds):
         if late and optimizer.round > said:

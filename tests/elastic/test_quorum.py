@@ -108,22 +108,21 @@ def test_rounds_that_are_late_outlive_a_worker_and_take_it_in_again(
     files, last = [tmp_path / str(n) for n in range(4)], tmp_path / "last"
     workers: list[subprocess.Popen[bytes]] = []
 
-    def start(number: int, address: str, file: Path) -> None:
+    def start(number: int, address: str, file: Path, **variables: str) -> None:
         arguments = [address, f"w{number}", "4", str(last), "3", "2"]
         with file.open("w") as out:
             workers.append(
                 subprocess.Popen(
                     [forked.python(), "-u", PROGRAM, *arguments], stdout=out, stderr=out,
-                    env={**environment(), "RUST_LOG": "off"},
+                    env={**environment(), "RUST_LOG": "off", **variables},
                 )
             )  # fmt: skip
 
-    def await_round(file: Path) -> int:
+    def await_round(file: Path) -> None:
         until = time.monotonic() + 120
-        while not (done := re.findall(r"^round (\d+)$", file.read_text(), re.MULTILINE)):
+        while not re.search(r"^round \d+$", file.read_text(), re.MULTILINE):
             assert time.monotonic() < until, file.read_text()
             time.sleep(0.1)
-        return int(done[-1])
 
     with Lighthouse(min_replicas=3, wait=10.0, bind="127.0.0.1:0") as lighthouse:
         address = f"http://127.0.0.1:{lighthouse.address.rpartition(':')[2]}"
@@ -132,11 +131,10 @@ def test_rounds_that_are_late_outlive_a_worker_and_take_it_in_again(
                 start(number, address, files[number])
             await_round(files[3])
             workers[3].kill()
-            start(3, address, again := tmp_path / "again")
-            end = await_round(again) + 40
-            last.with_suffix(".new").write_text(str(end))
-            last.with_suffix(".new").rename(last)
+            start(3, address, again := tmp_path / "again", MORE_ROUNDS="40")
             codes = [worker.wait(timeout=200) for worker in (*workers[:3], workers[4])]
+        except subprocess.TimeoutExpired:
+            pytest.fail("\n".join(file.read_text()[-1500:] for file in (*files[:3], again)))
         finally:
             for worker in workers:
                 worker.kill()
