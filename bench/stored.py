@@ -56,10 +56,13 @@ def is_outdated(row: Row) -> bool:
 
 def reusable(name: str, folder: Path = FOLDER) -> list[Row]:
     """Returns the stored rows that a script need not measure again."""
-    rows = [row for row in rows_of(name, folder) if not is_outdated(row)]
-    if os.environ.get(AGAIN):
-        return find(rows, commit=origin()["commit"])
-    return rows
+    return [row for row in rows_of(name, folder) if _is_reusable(row)]
+
+
+def _is_reusable(row: Row) -> bool:
+    if os.environ.get(AGAIN) and row.get("commit") != origin()["commit"]:
+        return False
+    return not is_outdated(row)
 
 
 def find(rows: Sequence[Row], **wanted: Any) -> list[Row]:
@@ -100,10 +103,10 @@ def store(
     print(json.dumps({**key, **found}), file=sys.stderr, flush=True)
 
 
-def discard_outdated(name: str, **wanted: Any) -> None:
-    """Removes the outdated rows with these values, such as trials that a new search has skipped."""
-    with _changing(name, FOLDER) as rows:
-        rows[:] = [row for row in rows if not (is_outdated(row) and find([row], **wanted))]
+def discard_skipped(name: str, folder: Path = FOLDER, **wanted: Any) -> None:
+    """Removes an earlier search's trials with these values, which a new one has not repeated."""
+    with _changing(name, folder) as rows:
+        rows[:] = [row for row in rows if _is_reusable(row) or not find([row], **wanted)]
 
 
 @contextmanager

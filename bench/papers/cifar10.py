@@ -119,7 +119,7 @@ def main() -> None:
             lr = climb(RATES, 0.2, lambda lr, method=method: accuracy(method, SHORT, lr))
             for seed in asked.seeds:
                 accuracy(method, EPOCHS, lr, seed)
-            stored.discard_outdated(NAME, method=method, epochs=SHORT)
+            stored.discard_skipped(NAME, method=method, epochs=SHORT)
     print("`python -m bench.pages` writes the page")
 
 

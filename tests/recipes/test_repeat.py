@@ -63,6 +63,21 @@ def test_a_repetition_keeps_only_the_rows_of_its_commit(tmp_path: Path, monkeypa
     assert [row["seed"] for row in stored.reusable("a", tmp_path)] == [1]
 
 
+def test_a_repeated_search_keeps_no_trial_of_the_earlier_one(tmp_path: Path, monkeypatch) -> None:
+    def search(commit: str, method: str, rates: list[float]) -> None:
+        monkeypatch.setattr(stored, "origin", lambda: {"commit": commit})
+        for lr in rates:
+            stored.store("a", "", {"method": method, "lr": lr}, {}, tmp_path)
+        stored.discard_skipped("a", tmp_path, method=method)
+
+    monkeypatch.setenv(stored.AGAIN, "1")
+    search("old", "DDP", [0.1, 0.2])
+    search("old", "QSGD", [0.1])
+    search("new", "DDP", [0.2, 0.4])
+    trials = [(row["method"], row["lr"]) for row in stored.rows_of("a", tmp_path)]
+    assert trials == [("DDP", 0.2), ("DDP", 0.4), ("QSGD", 0.1)]
+
+
 def test_a_repetition_continues_with_the_command_that_failed(tmp_path: Path, monkeypatch) -> None:
     (tmp_path / "step.py").write_text(STEP)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
