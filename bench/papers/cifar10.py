@@ -106,11 +106,7 @@ def main() -> None:
         key = {"method": method, "epochs": epochs, "lr": lr, "seed": seed}
         if not stored.find(stored.reusable(NAME), **key):
             found = measure(**key, images=Path(folder, f"{epochs}"))
-            # A whole run replaces the stored one, even if that had another learning rate.
-            replaced = (
-                key if epochs == SHORT else {"method": method, "epochs": epochs, "seed": seed}
-            )
-            stored.store(NAME, COMMAND, replaced, key | found)
+            stored.store(NAME, COMMAND, key, found)
         return stored.find(stored.reusable(NAME), **key)[0]["accuracy"]
 
     with tempfile.TemporaryDirectory() as folder:
@@ -119,7 +115,11 @@ def main() -> None:
             lr = climb(RATES, 0.2, lambda lr, method=method: accuracy(method, SHORT, lr))
             for seed in asked.seeds:
                 accuracy(method, EPOCHS, lr, seed)
-            stored.discard_skipped(NAME, method=method, epochs=SHORT)
+                if method == "DDP":
+                    # Short runs can favour too high a rate, and a weak baseline flatters all rows.
+                    accuracy(method, EPOCHS, lr / 2, seed)
+            for epochs in (SHORT, EPOCHS):
+                stored.discard_skipped(NAME, method=method, epochs=epochs)
     print("`python -m bench.pages` writes the page")
 
 

@@ -126,10 +126,12 @@ are the work of Alex Krizhevsky, Vinod Nair and Geoffrey Hinton; ours were JPEG 
 with the first row and not with published accuracies.
 
 - **Learning rate:** each method's best among powers of two, in runs of {SHORT} epochs that are
-  scored on held-out training images. All else is the preset's own. The rows "Qsparse" and
+  scored on held-out training images. Such short runs can favour too high a rate, so DDP alone also
+  has a whole run at half of it, and its better one counts.
+  All else is the preset's own. The rows "Qsparse" and
   "Qsparse, asynchronous" have today's compressor, and SignTopK is the paper's.
-- **Accuracy** is that of the file that rank 0 saves, on the test images. There is one seed, so half
-  a point means nothing. In gossip it is rank 0's own model, not the mean of all.
+- **Accuracy** is that of the file that rank 0 saves, on the test images. There is one seed, so
+  a point means little. In gossip it is rank 0's own model, not the mean of all.
 - **Link** is the bytes on rank 0's link until the test accuracy first reaches {TARGET:g} %, between
   two epochs' scores. Local SGD, TopK-SGD and the asynchronous method go through a master, which is
   rank 0. DDP's bytes are those of a ring all-reduce, calculated.
@@ -146,9 +148,16 @@ def to_target(row: Row) -> tuple[float, float]:
     return float("nan"), float("nan")
 
 
+def best_runs(rows: Sequence[Row], method: str) -> list[Row]:
+    """Returns a method's whole runs, one for each seed, at the rate with the best accuracy."""
+    runs = find(rows, method=method, epochs=EPOCHS)
+    by_rate = [find(runs, lr=lr) for lr in sorted({run["lr"] for run in runs})]
+    return max(by_rate, key=lambda seeds: mean(run["accuracy"] for run in seeds), default=[])
+
+
 def means(rows: Sequence[Row], method: str) -> tuple[float, float, float]:
     """Returns a method's accuracy, and its link and uplink at the target; NaN if it has not run."""
-    each = [(r["accuracy"], *to_target(r)) for r in find(rows, method=method, epochs=EPOCHS)]
+    each = [(r["accuracy"], *to_target(r)) for r in best_runs(rows, method)]
     accuracy, link, uplink = map(mean, zip(*each or [[float("nan")] * 3], strict=True))
     return accuracy, link, uplink
 
@@ -157,7 +166,7 @@ def cifar(rows: Sequence[Row]) -> str:
     _, ddp_link, ddp_uplink = means(rows, "DDP")
     lines = []
     for method, options in METHODS.items():
-        for row in find(rows, method=method, epochs=EPOCHS)[:1]:
+        for row in best_runs(rows, method)[:1]:
             accuracy, link, uplink = means(rows, method)
             lines.append([
                 method, f"`{options}`" if options else "", f"{row['lr']:g}", f"{accuracy:.1f} %",

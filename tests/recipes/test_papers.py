@@ -62,3 +62,12 @@ def test_the_readme_has_the_commands_of_the_page() -> None:
     assert readme == page
     assert len(page) == 2
     assert all(preset in tw.PRESETS and (ROOT / script).exists() for preset, _, script in page)
+
+
+def test_the_baseline_counts_at_its_better_learning_rate() -> None:
+    run = {"method": "DDP", "epochs": papers_page.EPOCHS}
+    rows = [
+        {**run, "lr": lr, "accuracy": accuracy, "curve": [[papers_page.TARGET, sent, sent]]}
+        for lr, accuracy, sent in [(0.4, 82, 9), (0.4, 74, 9), (0.2, 79, 4), (0.2, 81, 6)]
+    ]
+    assert papers_page.means(rows, "DDP") == (80, 5, 5)
