@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from thinwire.base.units import format_seconds
 
 if TYPE_CHECKING:
-    from thinwire.script.joined.channel import Transfer
+    from thinwire.join_mode.machine.channel import Transfer
     from thinwire_cli.join.heartbeat import Heartbeat
     from thinwire_cli.join.registry import Registry
 
@@ -268,7 +268,7 @@ def _ago(seconds: float | None) -> str:
 
 def _transfers(heartbeat: Heartbeat) -> list[Transfer]:
     """Returns the long transfers of a machine that is alive."""
-    from thinwire.script.joined.channel import RUNNING, Transfer
+    from thinwire.join_mode.machine.channel import RUNNING, Transfer
 
     both = (heartbeat.transfer, heartbeat.upload) if heartbeat.state in RUNNING else ()
     return [Transfer(*data) for data in both if data]

@@ -120,6 +120,14 @@ def run(
             "without any, up to 16 machines may come and go.",
         ),
     ] = None,
+    machines: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            help="On the first machine: wait until N machines are there, and begin together. A "
+            "script whose steps cannot be split needs this, and its data is then sharded.",
+        ),
+    ] = None,
     batch: Annotated[
         str | None,
         typer.Option(
@@ -193,11 +201,18 @@ def run(
     if invitation is not None and join is None and listen is None:
         join = invitation.address.target
     joining = None
-    if own_data or restart or (join, listen, machine, speed, batch) != (None,) * 5:
+    if own_data or restart or (join, listen, machine, machines, speed, batch) != (None,) * 6:
         from thinwire_cli.join.options import check, parse_join_options
 
         joining = parse_join_options(
-            join, listen, machine, own_data, command, key is not None, invitation is not None
+            join,
+            listen,
+            machine,
+            own_data,
+            command,
+            key is not None,
+            invitation is not None,
+            machines,
         )
         joining = replace(joining, speed=speed, restarts=restart)
         if batch is not None:
@@ -220,7 +235,7 @@ def run(
 
     typed = [
         ("--key", key),
-        ("--batch", batch),
+        ("--batch", batch if machines is None else None),  # The run tells the others.
         ("--preset", preset),
         ("--H", H),
         *(("--set", v) for v in values or ()),

@@ -31,9 +31,10 @@ from thinwire.base.location import locate
 from thinwire.base.store import open_store
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.reader import newest_model
-from thinwire.script.joined import opening, protocol
-from thinwire.script.joined.environment import Environment, MachineId
-from thinwire.script.joined.phases import Phase
+from thinwire.join_mode.machine.identity import MachineId
+from thinwire.join_mode.rounds import opening, protocol
+from thinwire.join_mode.rounds.environment import Environment
+from thinwire.join_mode.state.phases import Phase
 from thinwire_cli import main
 
 URL = "likes3://b/run"

@@ -9,8 +9,8 @@ import pytest
 
 from thinwire.algorithm import forecast, pacing, waits
 from thinwire.compress import THINNING
+from thinwire.join_mode.plans import planner, ratio, streak
 from thinwire.method import damping, matrices, missing_steps, non_iid, orthogonalize
-from thinwire.script.joined.speeds import ratio, review, streak
 
 ROOT = Path(__file__).parents[2]
 QUOTED = {
@@ -44,7 +44,7 @@ QUOTED = {
     "speeds": [
         f"consistently {100 * (streak.MIN_SPEEDUP - 1):g} % faster",
         f"The largest ratio is {ratio.MAX_SLOWDOWN}:1",
-        f"has cost {review.MIN_SAVED_MS_IN_LOCKSTEP / 1000:g} seconds",
+        f"has cost {planner.MIN_SAVED_MS_IN_LOCKSTEP / 1000:g} seconds",
         f" {100 * (1 - ratio.EQUAL_IF_ESTIMATED):g} % in an estimate",
         f" {100 * (1 - ratio.EQUAL_IF_MEASURED):g} % in a measurement",
         f"and {1000 * ratio.NOISE_SECONDS:g} ms a step",

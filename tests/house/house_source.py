@@ -30,6 +30,7 @@ ROOMS = (
     ("optimizer", "presets", "resolve"),
     ("simulate",),
     ("hub", "runs", "snapshots", "elastic", "bucket", "trainers"),
+    ("join_mode",),
     ("script",),
     ("names", "moved", "flat", "ledger", "value", "huggingface", "lightning", "accelerate"),
     ("door",),

@@ -39,9 +39,10 @@ LIVE = (
     "base.command", "script.shared.takeover", "script.startup.sitecustomize",
     "script.startup.thinwire_startup",
     "runtime.clock", "runtime.pacer", "runtime.progress",
-    "replica.machines", "script.joined.data.generators", "script.joined.machine",
-    "script.joined.data.lineage", "script.joined.ddp", "script.joined.reporter",
-    "script.joined.speeds.first", "script.joined.speeds.probe",
+    "replica.machines", "script.joined.watch.generators", "script.joined.watch.lineage",
+    "script.joined.optimizers.ddp", "script.joined.progress.reporter",
+    "script.joined.process.machine", "script.joined.process.first_plan",
+    "script.joined.process.probe",
     "kernels.meanwhile", "version",
 )  # fmt: skip
 """What lives: it reads the clock that it hands to the hub's core as an argument, dials a hub from
@@ -212,6 +213,54 @@ def test_the_follower_of_scripts_has_no_circle_and_no_arrow_up() -> None:
     assert len(pairs) > 50
     assert [(a, b) for a, b in pairs if level(b) > level(a)] == []
     assert [p for p in pairs if {m.split(".")[1] for m in p} == {"shared", "joined"}] == []
+
+
+ROOMS_OF_JOIN_MODE = {
+    "join_mode": ("machine", "plans", "state", "membership", "model", "rounds"),
+    "script.joined": (
+        "launcher", "watch", "split", "data", "process", "progress", "optimizers", "world",
+    ),
+}  # fmt: skip
+"""Lowest first, as each package's docstring lists them."""
+
+
+@pytest.mark.parametrize("package", ROOMS_OF_JOIN_MODE)
+def test_the_rooms_of_join_mode_import_in_one_direction(package: str) -> None:
+    def levels(modules: Iterable[str]) -> dict[str, int]:
+        inside = {m: m.removeprefix(f"{package}.") for m in modules if m.startswith(f"{package}.")}
+        rooms = ROOMS_OF_JOIN_MODE[package]
+        return {module: rooms.index(rest.split(".")[0]) for module, rest in inside.items()}
+
+    imported = {module_of(path): own_imports(path) for path in files()}
+    own = levels(imported)
+    arrows = [(a, b, up - own[a]) for a in own for b, up in levels(imported[a]).items()]
+    assert len(arrows) > 50
+    assert [(a, b) for a, b, rise in arrows if rise > 0] == []
+    TopologicalSorter({module: levels(imported[module]) for module in own}).prepare()
+
+
+def test_the_protocol_of_join_mode_knows_no_script_loader_or_trainer() -> None:
+    paths = [path for path in files() if room_of(module_of(path)) == "join_mode"]
+    rooms = {room_of(module) for path in paths for module in own_imports(path)}
+    assert not rooms & {"script", "trainers"}
+    foreign = ("torch.utils.data", "transformers", "lightning", "accelerate")
+    assert [
+        m for p in paths for m in imports(tree_of(p), "thinwire") if m.startswith(foreign)
+    ] == []
+
+
+def test_no_two_classes_of_join_mode_share_a_name() -> None:
+    homes = (
+        "join_mode.",
+        "script.joined.",
+        "script.libraries.windows.",
+        "cli.join.",
+        "bucket.metadata",
+    )
+    trees = (tree_of(path) for path in files() if module_of(path).startswith(homes))
+    names = Counter(n.name for tree in trees for n in tree.body if isinstance(n, ast.ClassDef))
+    assert len(names) > 100
+    assert [name for name, count in names.items() if count > 1] == []
 
 
 def test_rooms_form_no_circle() -> None:

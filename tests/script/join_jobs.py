@@ -25,8 +25,8 @@ from tests.groups import field_jobs
 from tests.optimizers import classifier, noise
 from thinwire.base.command import VARIABLE
 from thinwire.base.ending import has_failed
+from thinwire.join_mode.rounds import opening
 from thinwire.script import prefix
-from thinwire.script.joined import opening
 from thinwire.script.libraries.torch import follower, machine_data
 
 ROWS, BATCH = 1440, 8
@@ -188,7 +188,7 @@ def one_slow_link(me, sizes):
     """Has 2 M parameters, and steps of 0.2 s; only the last machine's link is slow."""
     from thinwire.base.traffic import Throttle
     from thinwire.runtime.pacer import Pacer
-    from thinwire.script.joined.phases import TRAFFIC
+    from thinwire.script.joined.process.store import TRAFFIC
 
     machine, _ = enter(me, sizes, H=None)
     Pacer.step_seconds = Pacer.quick_step_seconds = 0.2

@@ -15,7 +15,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 from tests.optimizers import KINDS, classifier, noise
 from tests.script.join_jobs import BATCH, ROWS, Stream, X, Y, enter, saved, step, wrapped
 from thinwire.runtime.pacer import Pacer
-from thinwire.script.joined.speeds import probe
+from thinwire.script.joined.process import probe
 from thinwire.script.libraries.torch import follower
 
 STEPS = 160

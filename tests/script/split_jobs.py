@@ -125,30 +125,11 @@ def looks_like_training(me, speeds=(None, None)):
     return epoch(model, None, shuffled(8))
 
 
-def padded(me):
-    """Each batch has one long sequence, so only one of its two parts is as wide as all of it."""
-    enter_split(me, H=None)
-    model, optimizer = made()
-
-    def collate(rows):
-        width = 16 if any(row % 16 == 0 for row in rows) else 4
-        return {"rows": torch.tensor(rows), "tokens": torch.zeros(len(rows), width - 1)}
-
-    for batch in DataLoader(range(16 * 40), 16, collate_fn=collate):
-        optimizer.zero_grad()
-        entropy(model, batch["rows"] % len(X)).backward()
-        optimizer.step()
-    times = follower().rounds[0].state_keeper.step_counter._split._times
-    follower().end(60.0)
-    return times._whole_width, sorted({step.width for step in times.steps})
-
-
 def paced(me, fixed, each, steps):
     """A step sleeps for `fixed` seconds, and on machine m for `each[m]` more for each sample."""
     from thinwire.runtime import forecaster
-    from thinwire.script.joined.split import balancer
 
-    forecaster.MIN_SECONDS = balancer.MIN_SECONDS_FOR_TIMING = 0.1
+    forecaster.MIN_SECONDS = 0.1
     enter_split(me, H=None)
     model, optimizer = made()
     times = []

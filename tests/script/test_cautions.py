@@ -12,7 +12,7 @@ import torch
 from torch.nn import functional
 
 from tests.ports import free_port
-from thinwire.script.joined.speeds.batch_size import warning_for
+from thinwire.script.joined.data.batch_size import warning_for
 from thinwire.script.precision import LossFall
 
 FALLS = [2.0] * 36 + [0.001] * 500

@@ -3,6 +3,7 @@
 import re
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -14,7 +15,7 @@ from thinwire_cli.invite import invitation_in
 pytestmark = pytest.mark.network
 SCRIPT = """
 import os, sys, time, torch
-from thinwire.script.joined import protocol
+from thinwire.join_mode.rounds import protocol
 
 protocol.OFFLINE_AFTER = 2.0
 batch, pause = int(sys.argv[1]), float(sys.argv[2])
@@ -57,11 +58,68 @@ def test_alone_it_computes_the_plain_script_s_bits(machines) -> None:  # noqa: F
     assert not re.search(r"\[[a-z-]+\]$", log, re.MULTILINE), log
 
 
-def test_steps_of_one_sample_are_refused_with_the_commands(machines) -> None:  # noqa: F811
-    refused = machines.start("--join run", *PYTHON, "1", "0")
+def invited(machines, monkeypatch, options, command):  # noqa: F811
+    """Starts a listener, and a machine that has only its invitation."""
+    pytest.importorskip("grpc")
+    monkeypatch.delenv("THINWIRE_JOIN", raising=False)
+    first = machines.start(f"--listen 127.0.0.1:{free_port()} --join run {options}", *command)
+    line_with("this is machine", first.stderr)
+    monkeypatch.setenv("THINWIRE_JOIN", invitation_in(Path("run")).text)
+    return first, partial(machines.start, "", *command)
+
+
+def ended(*started):
+    outputs, logs = zip(*(each.communicate(timeout=200) for each in started), strict=True)
+    assert [each.returncode for each in started] == [0] * len(started), logs
+    assert len({each.splitlines()[-1] for each in outputs}) == 1, "all have saved one model"
+    return outputs, logs
+
+
+def test_steps_of_one_sample_need_only_the_number_of_machines(machines, monkeypatch) -> None:  # noqa: F811
+    refused, _ = invited(machines, monkeypatch, "", (*PYTHON, "1", "0"))
     out, log = refused.communicate(timeout=200)
     assert (refused.returncode, out) == (1, "")
-    assert re.search(r"thinwire run .*--machine 0/2.*thinwire run .*--machine 1/2", log, re.DOTALL)
+    assert "add --machines 2" in log
+    first, start = invited(machines, monkeypatch, "--machines 2", (*PYTHON, "1", "0"))
+    line_with("waiting for all 2 machines", first.stderr)
+    outputs, logs = ended(first, start())
+    assert [each.count("stepped on 1") for each in outputs] == [150, 150]
+    assert "this is machine 1 of 2" in logs[1]
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize(("options", "steps", "size"), [("", 300, 4), ("--batch keep", 150, 8)])
+def test_the_first_machine_chooses_for_all(machines, monkeypatch, options, steps, size) -> None:  # noqa: F811
+    first, start = invited(machines, monkeypatch, f"--machines 2 {options}", (*PYTHON, "8", "0"))
+    outputs, _ = ended(first, start())
+    assert [each.count(f"stepped on {size}") for each in outputs] == [steps, steps]
+
+
+WITHOUT_LOADER = """
+import os, time, torch
+
+torch.manual_seed(0)
+model = torch.nn.Linear(8, 1)
+optimizer = torch.optim.AdamW(model.parameters(), 0.02)
+for step in range(200):
+    rows = torch.randn(8, 8)
+    optimizer.zero_grad()
+    (model(rows)[:, 0] - rows[:, 0]).square().mean().backward()
+    optimizer.step()
+    print(f"stepped on {rows.sum()}", flush=True)
+    time.sleep(0.01 if os.path.exists("run/lists/2") else 0.3)
+print(f"saved {model.state_dict()['weight'][0, 0]}.")
+"""
+
+
+def test_a_script_without_a_loader_takes_whole_steps_on_each_machine(machines, monkeypatch) -> None:  # noqa: F811
+    Path("train.py").write_text(WITHOUT_LOADER)
+    first, start = invited(machines, monkeypatch, "", PYTHON)
+    outputs, logs = ended(first, start())
+    for log in logs:
+        assert log.count("each machine takes whole steps on batches of its own. To end sooner") == 1
+    assert len({*outputs[0].splitlines()} & {*outputs[1].splitlines()}) <= 2
+    assert float(re.search(r"saved (\d\.\d+)", outputs[0])[1]) == pytest.approx(1, abs=0.05)
 
 
 @pytest.mark.parametrize(

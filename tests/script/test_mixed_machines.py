@@ -4,12 +4,10 @@ import os
 import shutil
 import zlib
 
-from thinwire.bucket.metadata import RoundMetadata
-from thinwire.script.joined.channel import ClusterView, FolderChannel, Status
-from thinwire.script.joined.data import lineage
-from thinwire.script.joined.data.generators import HOST_RNGS, IsolatedRNGState
-from thinwire.script.joined.speeds.batch_size import advice_for
-from thinwire.script.joined.speeds.stragglers import Stragglers
+from thinwire.join_mode.machine.channel import ClusterView, FolderChannel, Status
+from thinwire.script.joined.data.batch_size import advice_for
+from thinwire.script.joined.watch import lineage
+from thinwire.script.joined.watch.generators import HOST_RNGS, IsolatedRNGState
 
 
 def test_the_bytes_of_a_seeded_state_are_the_same_with_any_python_and_numpy() -> None:
@@ -29,16 +27,6 @@ def test_each_helper_of_a_rank_has_a_name_of_its_own(tmp_path, monkeypatch) -> N
     _, of_torchrun = started(1, {})
     name, of_rank = started(2, of_torchrun | {"RANK": "0"})
     assert [name, started(3, of_rank)[0], started(4, of_rank)[0]] == ["0", "0/1", "0/2"]
-
-
-def test_a_straggler_is_waited_for_again_once_it_is_quick() -> None:
-    stragglers = Stragglers()
-    found = []
-    for seconds in (4.0, 4.0, 4.0, 4.0, 0.1):
-        metadata = {0: RoundMetadata(seconds=0.1), 1: RoundMetadata(seconds=seconds)}
-        stragglers.after_round(metadata, (16, 1))
-        found.append(1 in stragglers.machines)
-    assert found == [False, False, True, True, False]
 
 
 def test_only_a_run_that_lacks_steps_is_advised_to_split_them() -> None:

@@ -20,8 +20,8 @@ from thinwire.bucket.link_probe import probe_link
 from thinwire.script import precision
 from thinwire.script.checks import verdict
 from thinwire.script.checks.weights import sketch_of
-from thinwire.script.joined import board
-from thinwire.script.joined.forward_watch import ForwardWatch
+from thinwire.script.joined.process import board
+from thinwire.script.joined.progress.forward_watch import ForwardWatch
 
 
 def test_a_probe_leaves_out_the_time_of_a_reconnect() -> None:

@@ -15,8 +15,8 @@ from tests.script import save_jobs as jobs
 from tests.script.ddp_runs import THINWIRE_RUN
 from thinwire.base.store import open_store
 from thinwire.bucket.driver import Driver
-from thinwire.script.joined.channel import FolderChannel
-from thinwire.script.joined.trainings import Training, begin_training, find_training
+from thinwire.join_mode.machine.channel import FolderChannel
+from thinwire.join_mode.state.trainings import Training, begin_training, find_training
 
 pytestmark = pytest.mark.network
 both_modes = pytest.mark.parametrize("mode", ["join", "ddp"])

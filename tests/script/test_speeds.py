@@ -14,23 +14,14 @@ from hypothesis import strategies as st
 from tests.groups.ways import Job, Run
 from tests.script import speed_jobs as jobs
 from tests.script.join_jobs import BATCH, ROWS
-from thinwire.bucket.metadata import RoundMetadata
-from thinwire.script.joined.data.shards import (
-    Shard,
-    ShardingSampler,
-    StepRatioPlan,
-    shard_lengths,
-    shards_by_start,
-)
-from thinwire.script.joined.speeds import probe
-from thinwire.script.joined.speeds.first import SpeedInfo, parse_plan
-from thinwire.script.joined.speeds.ratio import (
-    MAX_SLOWDOWN,
-    Workload,
-    relative_times,
-    step_ratio_for,
-)
-from thinwire.script.joined.speeds.review import next_plan, verdict_of
+from thinwire.join_mode.membership.rendezvous import SpeedInfo
+from thinwire.join_mode.plans.plan import Plan
+from thinwire.join_mode.plans.planner import beginning_at
+from thinwire.join_mode.plans.ratio import MAX_SLOWDOWN, Workload, relative_times, step_ratio_for
+from thinwire.join_mode.plans.shards import Shard, shard_lengths, shards_by_start
+from thinwire.join_mode.plans.stored import parse_plan
+from thinwire.script.joined.data.sampler import ShardingSampler
+from thinwire.script.joined.process import probe
 
 network, rare = pytest.mark.network, pytest.mark.exhaustive
 QUARTER = (0.1, 0.4)
@@ -83,9 +74,9 @@ def test_a_ratio_fits_a_fixed_H_and_pads_a_short_epoch_little() -> None:
 def test_plans_that_change_amid_an_epoch_cover_it_and_keep_machines_level(sizes, blocks, seed):
     draw, work, total = random.Random(seed), Workload(sizes), 6 * blocks
     ratios = [tuple(draw.randint(1, 4) for _ in sizes) for _ in range(3)]
-    plans, rows, times = [StepRatioPlan(ratios[0])], Counter(), set()
+    plans, rows, times = [Plan.of_all("batch", ratios[0])], Counter(), set()
     for steps in ratios[1:]:
-        plans.append(next_plan(plans[-1], steps, [0, draw.randint(1, total)], work))
+        plans.append(beginning_at(plans[-1], steps, (0, draw.randint(1, total)), work))
     for machine, size in enumerate(sizes):
         splits, source = (
             shards_by_start(Shard(machine, (*sizes,)), (*plans,), 0),
@@ -103,27 +94,6 @@ def test_plans_that_change_amid_an_epoch_cover_it_and_keep_machines_level(sizes,
         rows.update(size * batch + n for batch in own for n in range(size))
     assert set(rows) == set(range(total))
     assert len(times) == 1
-
-
-def test_a_verdict_needs_lasting_evidence_of_time_that_matters() -> None:
-    def rounds_until(*seconds, unread=()):
-        streak = []
-        for number in range(1, 200):
-            shared = {"strain": streak, "unread": list(unread)}
-            notes = {m: RoundMetadata(seconds=own, **shared) for m, own in enumerate(seconds)}
-            verdict = verdict_of(notes, (1, 1), Workload([8, 8]), 8)
-            if verdict.steps:
-                return number, verdict.steps
-            streak = [*verdict.streak]
-        return None
-
-    assert rounds_until(0.1, 0.4) == (1, (4, 1))
-    assert rounds_until(0.1, 0.15) == (6, (3, 2))
-    assert rounds_until(0.1, 0.108) is rounds_until(0.001, 0.004) is rounds_until(0.1, 0) is None
-    assert rounds_until(0.1, 9.0) == (1, (16, 1))
-    # Without a loader, a few slow seconds must not part the scripts' step counts.
-    assert rounds_until(0.125, 0.25, unread=(0, 0)) == (20, (2, 1))
-    assert rounds_until(0.1, 0.4, unread=(0, 0)) == (1, (4, 1))
 
 
 @given(st.binary(max_size=40) | st.sampled_from([b"[-1]", b"[NaN]", b'["x"]', b"{}", b"7"]))

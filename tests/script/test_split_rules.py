@@ -11,12 +11,12 @@ from torch import nn
 
 from tests.script.split_jobs import X, entropy, in_batch_negatives, made
 from thinwire.errors import ConfigError
-from thinwire.script.joined.data.deal import dealt
+from thinwire.join_mode.plans.deal import Cut, dealt
+from thinwire.join_mode.plans.shares import shares_for
 from thinwire.script.joined.split.coupling import compares_samples, is_summed
-from thinwire.script.joined.split.cuts import Cut, Recipe, choose_cut
-from thinwire.script.joined.split.shares import shares_for
+from thinwire.script.joined.split.cuts import Recipe, choose_cut
 from thinwire.script.joined.split.splitter import Loop
-from thinwire.script.joined.split.timer import Step, StepTimes
+from thinwire.script.joined.split.timer import StepTimes, TimedStep
 from thinwire.script.libraries.windows.accelerate import loop_in
 from thinwire_cli.join.options import JoinOptions, check
 
@@ -28,7 +28,7 @@ def test_each_item_goes_to_one_machine_and_each_machine_gets_enough() -> None:
         multiple = draw.choice((1, 2))
         least = multiple * draw.randint(1, 4)
         items = least * len(shares) + draw.randrange(40)
-        cut = Cut("batch", items, least, multiple)
+        cut = Cut("sample", items, least, multiple)
         parts = [cut.taken(shares, machine, step, items) for machine in range(len(shares))]
         assert sorted(chain(*parts)) == list(range(items))
         assert min(map(len, parts)) >= least
@@ -49,34 +49,34 @@ def test_no_machine_steps_on_nothing() -> None:
 
 
 def test_no_machine_keeps_one_end_of_a_sorted_batch() -> None:
-    taken = (Cut("batch", 6).taken((1, 1, 1), 0, step, 6) for step in range(3))
+    taken = (Cut("sample", 6).taken((1, 1, 1), 0, step, 6) for step in range(3))
     assert sorted(chain(*taken)) == list(range(6))
 
 
 @pytest.mark.parametrize(
     ("recipe", "unit"),
     [
-        (Recipe(1, 8), "window"),
-        (Recipe(4, 2, coupled_by="a loss", has_batch_norm=True), "window"),
-        (Recipe(1, 4, prefers_batch=True), "window"),
-        (Recipe(4, 4, prefers_batch=True), "batch"),
-        (Recipe(16, has_batch_norm=True), "batch"),
-        (Recipe(15, has_batch_norm=True), "nothing"),
-        (Recipe(64, coupled_by="a loss"), "nothing"),
-        (Recipe(16, 2, has_groups=True), "nothing"),
-        (Recipe(1), "nothing"),
-        (Recipe(0), "nothing"),
+        (Recipe(1, 8), "micro-batch"),
+        (Recipe(4, 2, coupled_by="a loss", has_batch_norm=True), "micro-batch"),
+        (Recipe(1, 4, prefers_batch=True), "micro-batch"),
+        (Recipe(4, 4, prefers_batch=True), "sample"),
+        (Recipe(16, has_batch_norm=True), "sample"),
+        (Recipe(15, has_batch_norm=True), "batch"),
+        (Recipe(64, coupled_by="a loss"), "batch"),
+        (Recipe(16, 2, has_groups=True), "batch"),
+        (Recipe(1), "batch"),
+        (Recipe(0), "batch"),
     ],
 )
 def test_two_machines_split_only_what_keeps_the_loss(recipe, unit) -> None:
     cut = choose_cut(recipe, 2)
-    assert (cut.unit, bool(cut.why)) == (unit, unit == "nothing")
+    assert (cut.unit, bool(cut.why)) == (unit, unit == "batch")
 
 
 def test_shares_keep_shapes_steady_unless_that_costs_time() -> None:
-    assert 64 % sum(shares_for([1, 0.43], Cut("batch", 64))) == 0
-    assert shares_for([1, 0.6], Cut("window", 4)) == (5, 3)
-    assert shares_for([1, 0.1, 1], Cut("batch", 32, least=8)) == (1, 0, 1)
+    assert 64 % sum(shares_for([1, 0.43], Cut("sample", 64))) == 0
+    assert shares_for([1, 0.6], Cut("micro-batch", 4)) == (5, 3)
+    assert shares_for([1, 0.1, 1], Cut("sample", 32, least=8)) == (1, 0, 1)
 
 
 def against_prototypes(model, rows):
@@ -125,33 +125,15 @@ def test_a_loop_that_counts_micro_batches_keeps_them_all(tmp_path, line, loop) -
 def test_a_whole_window_has_more_micro_batches_and_the_same_rest() -> None:
     times = StepTimes()
     for seconds in (3.0, 3.0, 3.0, 20.0, 3.0):
-        times.add(Step(0.25, seconds=seconds, in_micro_batches=2.0))
+        times.add(TimedStep(0.25, seconds=seconds, in_micro_batches=2.0))
     assert (times.whole(), times.paused) == ((9.0, True), 17.0)
 
 
-def test_a_whole_batch_is_only_bounded_until_larger_ones_were_timed() -> None:
+def test_a_whole_batch_is_only_bounded_unless_the_machine_has_trained_alone() -> None:
     times = StepTimes()
-    times.add(Step(0.5, seconds=6.0))
+    times.add(TimedStep(0.5, seconds=6.0))
     assert times.whole() == (12.0, False)
-    times.add(Step(0.875, plan=1, is_for_timing=True, seconds=9.0))
-    times.add(Step(0.5, plan=2, seconds=6.0))
-    assert times.whole() == (pytest.approx(10.0), True)
-
-
-@pytest.mark.parametrize("seed", range(8))
-@pytest.mark.parametrize("fixed", [0.0, 1000.0])
-@pytest.mark.parametrize("is_grouped", [False, True])
-def test_two_timed_steps_suffice_for_padded_batches(seed, fixed, is_grouped) -> None:
-    draw = random.Random(seed)
-    times, whole = StepTimes(), []
-    for plan, own in [(0, 16)] * 16 + [(1, 28)] * 2 + [(2, 16)] * 24:
-        lengths = [min(64, int(draw.lognormvariate(2.7, 0.5))) for _ in range(32)]
-        lengths = lengths[:1] * 32 if is_grouped else lengths
-        width = max(lengths[:own])
-        times.add_widths([[width], [max(lengths[own:])]])
-        times.add(Step(own / 32, plan, plan == 1, seconds=fixed + own * width, width=width))
-        whole.append(fixed + 32 * max(lengths))
-    assert times.whole() == (pytest.approx(sum(whole) / len(whole), rel=0.05), True)
+    assert times.whole(seconds_alone=10.0) == (10.0, True)
 
 
 @pytest.mark.parametrize(

@@ -144,21 +144,11 @@ def test_shares_follow_the_speeds_and_each_sample_trains_once(tmp_path) -> None:
 
 
 @slow
-def test_the_machines_learn_the_padding_of_a_whole_batch(tmp_path) -> None:
-    for whole, own in Run("bucket", 2, tmp_path).values(split_jobs.padded):
-        assert (whole, own) == (16, [4, 16])
-
-
-@exhaustive
-def test_the_forecast_and_the_last_line_know_a_step_s_fixed_cost(tmp_path) -> None:
+def test_without_steps_alone_the_last_line_gives_a_bound_and_the_way_out(tmp_path) -> None:
     run = Run("bucket", 2, tmp_path)
-    first, _ = run.values(split_jobs.paced, fixed=0.06, each=(0.01, 0.01), steps=150)
-    reached = 149 * 0.22 / (first["times"][-1] - first["times"][0])
-    told = (
-        re.findall(r"forecast: ([\d.]+)", run.logs[0])[0],
-        re.findall(r"was ([\d.]+)", first["last"])[0],
-    )
-    assert list(map(float, told)) == pytest.approx([reached, reached], rel=0.15)
+    first, _ = run.values(split_jobs.paced, fixed=0.06, each=(0, 0), steps=40)
+    assert {len(rows) for rows in first["seen"][1:]} == {8}, "no step serves only to be timed"
+    assert re.search(r"was at most [\d.]+ times.*give --batch keep", first["last"])
 
 
 @exhaustive
@@ -171,10 +161,3 @@ def test_a_machine_that_was_too_slow_returns_at_the_data_of_its_step(tmp_path, k
     for step in range(180, 200):
         assert sorted(fast["seen"][step] + late["seen"][step]) == sorted(alone["seen"][step])
     assert fast["end"] == late["end"]
-
-
-@slow
-def test_the_log_says_if_a_part_takes_as_long_as_a_whole_step(tmp_path) -> None:
-    run = Run("bucket", 2, tmp_path)
-    run.values(split_jobs.paced, fixed=0.06, each=(0, 0), steps=100)
-    assert "splitting saves almost none" in run.logs[0] + run.logs[1]

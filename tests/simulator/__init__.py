@@ -3,16 +3,17 @@
     python -m tests.simulator 17          # the timeline of seed 17
     python -m tests.simulator 0 5000      # checks these seeds
 
-The code under test is the product's own: `JoinProtocol` with its driver, the rounds and their
-compression, the choice of H, and the launcher with its heartbeats. Simulated are what lies below
-and above it:
+The code under test is the product's own: `JoinProtocol` with its driver, the planner, the rounds
+and their compression, the choice of H, and the launcher with its heartbeats. Simulated are what
+lies below and above it:
 
     scheduler.py    processes, threads and clocks
     network.py      links with a bandwidth and a latency
     stores.py       a bucket, and a listener with its clients
     machine.py      a machine: its disk, its restart loop, its port
     script.py       a training script, whose small model stands for a large one
+    data.py         its loader, or its trainer's micro-batches
 
 scenario.py chooses sizes and faults from a seed, cluster.py plays them, and invariants.py judges.
-Not covered: several ranks in a machine, phases, data loaders, and plans for unequal speeds.
+Not covered: several ranks in a machine, and phases.
 """

@@ -13,12 +13,12 @@ from contextlib import contextmanager
 from typing import NamedTuple
 from unittest import mock
 
+from tests.simulator.data import Samples
 from tests.simulator.machine import Machine
 from tests.simulator.network import Link, Network
 from tests.simulator.scenario import Fault, Scenario
 from tests.simulator.scheduler import Scheduler
 from tests.simulator.script import PARAMETERS, Script
-from tests.simulator.split import Samples
 from tests.simulator.stores import UPDATE, Objects, Weights
 from thinwire.algorithm import waits
 from thinwire.base.log import LOG
@@ -28,10 +28,9 @@ from thinwire.bucket.driver import Driver
 from thinwire.bucket.layout import RoundManifest, frame_checksum
 from thinwire.bucket.metadata import metadata_in
 from thinwire.compress import staged
+from thinwire.join_mode.model import download, provider
 from thinwire.replica.model_files import Exported
 from thinwire.runtime import pacer
-from thinwire.script.joined.model import download, provider
-from thinwire.script.joined.split.plans import SharePlan
 
 _WARNING = re.compile(r"\[([a-z-]+)\]$")
 
@@ -175,7 +174,7 @@ class Cluster:
 
     def _count_update(self, script: Script, round: int, update: bytes) -> None:
         (said,) = metadata_in({script.rank: update}, script.protocol.fingerprint, round).values()
-        samples = Counter(() if said.idle else script.windows.unsent)
+        samples = Counter(() if said.update.is_idle else script.windows.unsent)
         self._updates[round, frame_checksum(update)] = samples
 
     def _count_model(self, manifest: RoundManifest) -> None:
@@ -187,7 +186,7 @@ class Cluster:
             samples = sum(updates, self.models[run, manifest.after])
             # A machine may get its share a round after the fault, since its update came before.
             plans = [each.manifest.shares for each in self.decided.get(round - 1, ())[-1:]]
-            takers = {m for each in plans if each for m in SharePlan(*each[-1]).takers}
+            takers = {m for each in plans if each for m, share in enumerate(each[-1][0]) if share}
             struck = {s.rank for f in self.struck for s in self.machines[f.machine].scripts}
             if takers & struck - {*manifest.ranks}:
                 self.troubled_steps.add(manifest.front[1])

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Iterator
 from itertools import pairwise, product
 
 import torch
 
 from tests.simulator.cluster import Cluster, Decided
+from tests.simulator.data import READ_AHEAD
 from tests.simulator.machine import Machine
 from tests.simulator.script import Attempt, Script
 from thinwire.base.schedules import H_at, Stages
@@ -43,6 +45,7 @@ def violations(cluster: Cluster) -> Iterator[str]:
         yield from _split_steps_hold(cluster)
         return
     yield from _one_model(cluster, history)
+    yield from _shards_cover_each_epoch(cluster)
     for machine in cluster.machines:
         yield from _updates_count_once(cluster, history, machine)
         yield from _data_is_accounted_for(cluster, history, machine)
@@ -139,6 +142,8 @@ def _split_steps_hold(cluster: Cluster) -> Iterator[str]:
     manifests = [each.manifest for decided in cluster.decided.values() for each in decided]
     stages = [stage for manifest in manifests for stage in manifest.stages or ()]
     reach = max([8, *(H + math.ceil(1.5 * late) for _, H, late, *_ in stages)])
+    if scenario.epoch:  # A loader's workers have cut further batches by then.
+        reach += READ_AHEAD
     lost = {near for step in cluster.troubled_steps for near in range(step - reach, step + reach)}
     for script in finished:
         samples = script.windows.in_model
@@ -158,6 +163,22 @@ def _split_steps_hold(cluster: Cluster) -> Iterator[str]:
         is_lost = first.protocol.state.base != second.protocol.state.base and has_warned
         if first.protocol.fingerprint == second.protocol.fingerprint and not (is_same or is_lost):
             yield f"machines {first.rank} and {second.rank} have saved different models"
+
+
+def _shards_cover_each_epoch(cluster: Cluster) -> Iterator[str]:
+    scenario = cluster.scenario
+    if not scenario.epoch or cluster.struck or not cluster.is_done:
+        return
+    seen = Counter(each for m in cluster.machines for each in m.scripts[-1].shards.seen)
+    every = product(range(scenario.epochs), range(scenario.epoch))
+    if missing := [each for each in every if not seen[each]]:
+        yield f"no machine has had the batches {missing}"
+    # Only the last group of an epoch is padded.
+    last = max(sum(plan.shares) for plan in cluster.machines[0].scripts[-1].shards.plans)
+    if twice := [
+        each for each, count in seen.items() if count > 1 and each[1] < scenario.epoch - last
+    ]:
+        yield f"several machines have had the batches {twice}"
 
 
 def _has_lost_store(cluster: Cluster) -> bool:
@@ -180,6 +201,8 @@ def _updates_count_once(cluster: Cluster, history: History, machine: Machine) ->
 def _data_is_accounted_for(cluster: Cluster, history: History, machine: Machine) -> Iterator[str]:
     """Each batch is in the model, died with its script, or came after the run had ended."""
     steps = cluster.scenario.steps
+    if cluster.scenario.epoch:  # How many steps its epochs take depends on the plans.
+        steps = max((script.step for script in machine.scripts), default=0)
     for script in machine.scripts:
         counted = history.last_counted_step(machine, script)
         has_reason = script.saved is None or script.got_sigterm or script.ended_at_step is not None

@@ -15,13 +15,13 @@ from tests.simulator.script import Script, ScriptCheckpoint
 from tests.simulator.stores import UPDATE, BucketStore, Client, Listener, Objects, PortStore
 from thinwire.base.store import Store
 from thinwire.errors import ConfigError, ThinwireError
+from thinwire.join_mode.machine.channel import STOPPING, Channel, ClusterView, Status
 from thinwire.port.address import Address
 from thinwire.port.connection import SILENCE
 from thinwire.port.messages import Follow
-from thinwire.script.joined.channel import STOPPING, Channel, ClusterView, Status
 from thinwire_cli.join.host import Admission, Claim
 from thinwire_cli.join.launcher import Launcher
-from thinwire_cli.join.options import JoinOptions
+from thinwire_cli.join.options import JoinOptions, registry_for
 from thinwire_cli.join.port_keeper import PortKeeper
 from thinwire_cli.join.registry import Registry
 from thinwire_cli.join.resize import settle_size
@@ -250,10 +250,11 @@ class Machine:
         N = scenario.numbers
         options = JoinOptions(
             "/run", Address.of("0.0.0.0:7077"), 0 if scenario.is_elastic else self.number, N,
-            own_data=False, restarts=scenario.restarts, is_elastic=scenario.is_elastic,
+            own_data=False, restarts=scenario.restarts,
+            numbering="elastic" if scenario.is_elastic else "user",
         )  # fmt: skip
         store = self.disk.folder if self.listens else self.open_store(process)
-        registry = Registry(store, N, process, scenario.is_elastic)
+        registry = registry_for(options, store, process)
         if not self.listens:
             options = replace(options, where=str(store), listen=None)
             return Launcher(options, registry, self).run(None)

@@ -88,7 +88,9 @@ class Scenario:
         status_interval: seconds between two looks of a launcher. The real 0.1 is slow to simulate.
         restarts: whether the launchers have `--restart`.
         straggler: a machine with the smallest share of the steps, whose slow spells are extreme.
-        window: the micro-batches of a step, if the machines split them; else 0.
+        window: the micro-batches or samples of a step, if the machines split them; else 0.
+        epoch: the batches of the script's loader; 0 without one. Unless steps are split, it is
+            sharded, and the script takes as many epochs as equal machines need for `steps`.
         is_elastic: whether they are started without numbers.
         seed: of the random numbers that processes draw.
     """
@@ -109,6 +111,7 @@ class Scenario:
     restarts: bool = False
     straggler: int | None = None
     window: int = 0
+    epoch: int = 0
     is_elastic: bool = False
     seed: int = 0
 
@@ -116,6 +119,11 @@ class Scenario:
     def numbers(self) -> int:
         """How many machines the run can have."""
         return MAX_ELASTIC_MACHINES if self.is_elastic else len(self.machines)
+
+    @property
+    def epochs(self) -> int:
+        """Those of a sharded loader."""
+        return max(1, round(self.steps * len(self.machines) / self.epoch))
 
     def crossing_seconds(self) -> float:
         """Returns how long the trained parameters take on the slowest link, in float32."""
@@ -139,13 +147,25 @@ CROSSING_SECONDS = (0.3, 3.0, 3.0, 30.0, 30.0, 300.0)
 
 
 def from_seed(seed: int) -> Scenario:
-    """Returns the scenario of a seed. Some have `--restart`, and of those some a deadlock."""
+    """Returns the scenario of a seed. Some have a loader and unequal speeds, some `--restart`."""
     scenario = replace(_drawn(seed), restarts=seed % 4 == 2)
     if seed % 16 == 2:
         machine = seed // 16 % len(scenario.machines)
         deadlock = Fault("deadlock", machine, step=scenario.steps // 2, counts="all")
         scenario = replace(scenario, faults=(*scenario.faults, deadlock))
+    if _has_loader(seed):
+        draw = random.Random(f"loader {seed}")
+        machines = (
+            replace(each, step_seconds=each.step_seconds * draw.choice((1, 1, 2, 3)))
+            for each in scenario.machines
+        )
+        epoch = len(scenario.machines) * scenario.steps // draw.choice((1, 2, 3))
+        scenario = replace(scenario, machines=tuple(machines), epoch=epoch)
     return scenario
+
+
+def _has_loader(seed: int) -> bool:
+    return seed % 10 in (3, 4)
 
 
 def elastic_from_seed(seed: int) -> Scenario:
@@ -173,6 +193,7 @@ def elastic_from_seed(seed: int) -> Scenario:
         same_frozen=True,
         window=draw.choice((4, 5, 8)),
         is_elastic=seed % 8 > 0,
+        epoch=11 + seed % 17 if _has_loader(seed) else 0,
     )
     faults = [_fault(draw, scenario) for _ in range(draw.choice((0, 0, 1, 1, 2)))]
     for kind, seconds in (("departure", 0.0), ("partition", 120 + draw.random() * duration / 2)):

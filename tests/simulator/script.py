@@ -12,29 +12,31 @@ import torch
 from torch import nn
 
 import thinwire as tw
+from tests.simulator.data import BATCH, Samples, ShardedData, SplitData
 from tests.simulator.network import Link
 from tests.simulator.scheduler import Process
-from tests.simulator.split import Samples, SplitWindows
 from thinwire.base.schedules import H_at
 from thinwire.bucket.cache import DiskCache
+from thinwire.bucket.calls import Offline, unless_stopped
 from thinwire.bucket.driver import Driver, followed
-from thinwire.bucket.metadata import RoundMetadata
+from thinwire.bucket.metadata import RoundMetadata, ScriptProgress, StepReport, UpdateInfo
 from thinwire.bucket.rounds import DEFAULT_STORE_TIMEOUT
-from thinwire.script.joined.arrival import Arrival
-from thinwire.script.joined.channel import Channel
-from thinwire.script.joined.data.loaders import MachineShape
-from thinwire.script.joined.environment import Environment, MachineId
-from thinwire.script.joined.peers import is_model_wanted
-from thinwire.script.joined.phases import Phase, has_rounds
-from thinwire.script.joined.position import RunPosition
-from thinwire.script.joined.protocol import JoinProtocol
-from thinwire.script.joined.rendezvous import exchange_shapes
-from thinwire.script.joined.run_state import goes_further
-from thinwire.script.joined.speeds.first import SpeedInfo
-from thinwire.script.joined.speeds.ratio import MAX_SLOWDOWN
-from thinwire.script.joined.speeds.stragglers import Stragglers
-from thinwire.script.joined.split.plans import SharePlan
-from thinwire.script.joined.status import StatusTracker
+from thinwire.join_mode.machine.channel import Channel
+from thinwire.join_mode.machine.identity import MachineId
+from thinwire.join_mode.membership.arrival import Arrival
+from thinwire.join_mode.membership.peers import must_join
+from thinwire.join_mode.membership.rendezvous import SpeedInfo, exchange_shapes
+from thinwire.join_mode.plans.dealer import Dealer
+from thinwire.join_mode.plans.plan import Plan
+from thinwire.join_mode.plans.ratio import MAX_SLOWDOWN, Workload
+from thinwire.join_mode.plans.shape import MachineShape
+from thinwire.join_mode.plans.stored import store_plans
+from thinwire.join_mode.rounds.environment import Environment
+from thinwire.join_mode.rounds.planning import Planning
+from thinwire.join_mode.rounds.protocol import JoinProtocol
+from thinwire.join_mode.rounds.status import StatusTracker
+from thinwire.join_mode.state.phases import Phase, has_rounds
+from thinwire.join_mode.state.run_state import goes_further
 from thinwire_cli.join.host import Admission
 
 if TYPE_CHECKING:
@@ -42,7 +44,6 @@ if TYPE_CHECKING:
 
 WIDTH = 64
 PARAMETERS = WIDTH * WIDTH
-BATCH = 8
 LEARNING_RATE = 0.01
 _GRADIENTS = torch.randn(97, WIDTH, WIDTH, generator=torch.Generator().manual_seed(0))
 
@@ -55,6 +56,7 @@ class ScriptCheckpoint:
     weights: dict[str, torch.Tensor]
     origin: str
     samples: Samples
+    position: tuple[int, int]
 
 
 @dataclass
@@ -98,7 +100,8 @@ class Script:
         self.link_at_first_step: Link | None = None
         self.saved: dict[str, torch.Tensor] | None = None
         self.optimizer: tw.LocalSGD | None = None
-        self.windows: SplitWindows | None = None
+        self.windows: SplitData | None = None
+        self.shards: ShardedData | None = None
         self._machine = machine
         self._scenario = scenario = machine.scenario
         self._channel = channel
@@ -111,6 +114,7 @@ class Script:
         )
         self.rank = admission.machine
         self._is_alone = False
+        self._was_cut_off = False
         self._tracker = StatusTracker(channel, process)
         self._tracker.reports = True
         self._loaded = machine.disk.checkpoint
@@ -133,11 +137,18 @@ class Script:
         )
         if self._scenario.window:
             loaded = self._loaded.samples if self._loaded else Counter()
-            self.windows = SplitWindows(self._identity, self._scenario.window, loaded)
-        while self.step < self._scenario.steps and not self.got_sigterm:
+            self.windows = SplitData(self._identity, self._scenario, loaded)
+        elif self._scenario.epoch:
+            position = self._loaded.position if self._loaded else (0, 0)
+            self.shards = ShardedData(self._identity, self._scenario, position)
+            self.shards.start(self._driver().drive)
+        has_data = True
+        while not self.got_sigterm and (has_data := self._fetch()):
             fraction = self.windows.deal(self.step) if self.windows else 1.0
             self._machine.compute_step(self.process, fraction)
             has_gradient = True
+            if self.optimizer is not None and self.protocol.state.is_alone:
+                self._continue_alone()
             if self.optimizer is None and self._needs_rounds():
                 self._warm_up()
                 has_gradient = self._join()
@@ -150,9 +161,16 @@ class Script:
         if self.got_sigterm:
             self._save_checkpoint()
         self._end()
-        if self.step == self._scenario.steps:
+        if not has_data or (self.shards is None and self.step == self._scenario.steps):
             self.saved = self._weights()
         return 0
+
+    def _fetch(self) -> bool:
+        return self.step < self._scenario.steps if self.shards is None else self.shards.fetch()
+
+    @property
+    def data(self) -> SplitData | ShardedData | None:
+        return self.windows or self.shards
 
     def close(self) -> None:
         """Keeps its worker from logging whenever it is freed."""
@@ -204,20 +222,30 @@ class Script:
         if self.windows is None:
             return True
         if self._is_alone:
-            return is_model_wanted(self._channel.view(), "")
+            return must_join(self._channel.view(), "", self._was_cut_off)
         arrival = Arrival(self._identity, self._channel, "", partial(has_rounds, 0, 1))
         drive = self._driver().drive
         if self._identity.is_elastic:
             drive(arrival.await_first_machine())
         self._tracker.begins(self.step)
         self._tracker.trains("", is_alone=False)
-        members = drive(arrival.company(self.step, 4 * self._scenario.parameters))
+        members = drive(arrival.first_members(self.step, 4 * self._scenario.parameters))
+        dealer = self.windows.dealer
         if members and self._identity.is_elastic:
-            takers = members[: self.windows.cut.capacity]
-            self.windows.splitter.plans = [SharePlan.equal(takers, self._identity.machines)]
+            takers = members[: dealer.cut.capacity]
+            dealer.plans = [Plan.equal(dealer.cut.unit, takers, self._identity.machines)]
         self._is_alone = not members
         self._tracker.trains("", self._is_alone)
         return bool(members)
+
+    def _continue_alone(self) -> None:
+        """Ends the rounds of a machine that has left the store."""
+        self._was_cut_off = self.protocol.state.was_cut_off
+        self._end()
+        self.close()
+        self.optimizer = None
+        self._is_alone = True
+        self._tracker.trains("", is_alone=True)
 
     def _join(self) -> bool:
         """Returns False if other weights have replaced those of a split step's gradient."""
@@ -228,29 +256,37 @@ class Script:
             open_cache=self._open_cache,
             route_kind="bucket" if self._scenario.listener is None else "listener",
         )
-        protocol = self.protocol = JoinProtocol(self._identity, Phase(), environment)
+        protocol = self.protocol = JoinProtocol(self._identity, Phase(), environment, self._plans())
         protocol.skip_first_checksum()
-        protocol.metadata = RoundMetadata(step=self.step + 1)
+        protocol.metadata = RoundMetadata(script=ScriptProgress(self.step + 1))
         protocol.origin = self._origin if self._loaded or self._is_alone else None
         if self.windows is not None:
-            protocol.state.shares = list(self.windows.splitter.plans)
             protocol.state.is_alone = self._is_alone
             self.windows.watch(protocol, self._machine.models)
         self._tracker.status.step = self.step
         self._tracker.joins(protocol, self.step)
         inner = torch.optim.SGD([self._model.trained], lr=LEARNING_RATE)
         settings = tw.isoloco(self._scenario.H)
-        self.optimizer = tw.LocalSGD(self._model, inner, group=protocol, **settings)
+        try:
+            self.optimizer = tw.LocalSGD(self._model, inner, group=protocol, **settings)
+        except Offline:
+            if not self._is_alone:
+                raise
+            self._was_cut_off = True
+            dealer = self.windows.dealer
+            dealer.plans = [dealer.plans[-1].only_for(self.rank)]
+            self._tracker.trains("", is_alone=True)
+            return True
         runner = self.optimizer.runner
         self._origin = protocol.state.origin
-        self._position = RunPosition(protocol, runner, self.step)
+        self._position = protocol.position_of(runner, self.step)
         runner.on_begin.append(self._round_begins)
         runner.on_applied.append(lambda _: self._take_run_state())
         self._watch_residual()
-        if self.windows is not None:
-            self.windows.follow(protocol, runner)
-        if self._scenario.straggler is not None:
-            self._watch_stragglers(self._scenario.straggler)
+        if self.data is not None:
+            self.data.follow(protocol, runner, self._store_plans)
+        elif self._scenario.straggler is not None:
+            self._plan_for_straggler(protocol)
         self._take_run_state()
         self._tracker.has_joined(protocol, runner)
         state = protocol.state
@@ -258,16 +294,20 @@ class Script:
             return True
         if not runner.applied:
             self.windows.in_model = Counter(self._machine.models[protocol.fingerprint, None])
-        # Machines that begin together have the same first gradient, and so has their mean.
+        # Machines that begin together have the same first gradients, and so has their mean.
+        if not self._is_alone:
+            self.windows.forget_read_ahead()
         self.windows.deal(self.step)
         return not (runner.applied or state.began_with_other_weights)
 
     def _step(self, has_gradient: bool) -> None:
-        self.step += 1
+        weight = self.shards.step_weight(self.optimizer.runner) if self.shards else 1
+        self.step += weight
         status = self._tracker.status
         status.taken += 1
         status.step = self.step
-        status.steps = self._scenario.steps
+        status.steps = 0 if self.shards else self._scenario.steps
+        status.step_weight = weight
         self._tracker.wait_ends()
         optimizer = self.optimizer
         gradient = _GRADIENTS[(self._first_gradient + self.step) % len(_GRADIENTS)]
@@ -277,13 +317,18 @@ class Script:
             return
         if self.windows is not None:
             is_repeat = self.protocol.state.repeats_round and not optimizer.runner.on_way
-            if has_gradient and not (is_repeat or self.windows.splitter.is_idle or self._has_ended):
+            if has_gradient and not (is_repeat or self.windows.is_idle or self._has_ended):
                 self.windows.train(has_rounds=True)
             else:
                 gradient = 0 * gradient
         advanced = self.protocol.state.most_advanced
         H = H_at(optimizer.H, optimizer.round)
-        if self._has_ended and goes_further(self.protocol.rank, self.step, advanced, H):
+        is_slower = self.shards is not None and self.shards.is_slower
+        if (
+            self._has_ended
+            and not is_slower
+            and goes_further(self.protocol.rank, self.step, advanced, H)
+        ):
             # This script trains for longer than the one that has finished.
             self._has_ended = self.protocol.state.has_ended = False
             self.ended_at_step = None
@@ -291,8 +336,9 @@ class Script:
             # Not by `optimizer.step()`, whose checks of the script would double a seed's time.
             with optimizer.worker.moving():
                 self._model.trained.data.add_(gradient, alpha=-LEARNING_RATE)
-            optimizer.runner.expect_end(self._scenario.steps - self.step + 1)
-            optimizer.runner.local_step_done()
+            if self.shards is None:
+                optimizer.runner.expect_end(self._scenario.steps - self.step + 1)
+            optimizer.runner.local_step_done(weight)
             if self._has_ended:
                 self._return_to_global_model()
         if self.windows is not None:  # As a trainer does, it skips to the run's step.
@@ -306,19 +352,20 @@ class Script:
             worker.write_agreed()
 
     def _round_begins(self) -> None:
-        self.protocol.metadata = RoundMetadata(
-            samples=BATCH * (self.step - self._step_of_last_round),
-            step=self.step,
-            rates=[LEARNING_RATE],
-            seconds=0.0 if self._scenario.straggler is None else self._machine.step_seconds,
+        seconds = self._machine.step_seconds
+        metadata = RoundMetadata(
+            update=UpdateInfo(BATCH * (self.step - self._step_of_last_round)),
+            script=ScriptProgress(self.step, [LEARNING_RATE]),
+            report=StepReport(seconds=0.0 if self._scenario.straggler is None else seconds),
         )
         if self.windows is not None:
+            metadata = self.windows.filled(metadata, seconds)
+        elif self.shards is not None:
             runner = self.optimizer.runner
-            self.protocol.metadata = self.windows.filled(
-                self.protocol.metadata,
-                self._machine.step_seconds,
-                runner.pacer.late_at(runner.begun - 1),
-            )
+            H = H_at(self.optimizer.H, runner.begun)
+            ahead = H / 4 + 1.5 * runner.pacer.late_at(runner.begun - 1)
+            metadata = self.shards.filled(metadata, seconds, ahead)
+        self.protocol.metadata = metadata
         self._step_of_last_round = self.step
         self.attempts.append(Attempt(self.step))
         if self._machine.hardware.coding_seconds:
@@ -326,13 +373,25 @@ class Script:
             with round.took.running(), round.coding.running():
                 self.process.sleep(self._machine.hardware.coding_seconds)
 
-    def _watch_stragglers(self, slowest: int) -> None:
-        """Does what `StepCounter` does, as if that machine's share could shrink no further."""
-        stragglers = Stragglers()
-        steps = [MAX_SLOWDOWN] * self._identity.machines
-        steps[slowest] = 1
-        self.protocol.membership.stragglers = stragglers.machines
-        self.protocol.on_metadata.append(lambda metadata: stragglers.after_round(metadata, steps))
+    def _plans(self) -> list[Plan]:
+        if self.data is not None:
+            return self.data.dealer.plans
+        shares = [1] * self._identity.machines
+        if self._scenario.straggler is not None:  # As if its share could shrink no further.
+            shares = [MAX_SLOWDOWN] * len(shares)
+            shares[self._scenario.straggler] = 1
+        return [Plan.of_all("batch", shares)]
+
+    def _store_plans(self, plans: list[Plan]) -> None:
+        self._driver().drive(unless_stopped(store_plans(plans)))
+
+    def _plan_for_straggler(self, protocol: JoinProtocol) -> None:
+        dealer = Dealer(self.rank)
+        dealer.follow(self._plans())
+        work = Workload([BATCH] * self._identity.machines)
+        runner = self.optimizer.runner
+        planning = Planning(protocol, runner, dealer, lambda: work, self._store_plans)
+        runner.on_applied.append(lambda _: planning.round_is_applied())
 
     def _watch_residual(self) -> None:
         """Notes what each round tells the worker to do with its update."""
@@ -360,7 +419,8 @@ class Script:
             self.optimizer.runner.pacer.adopt(state.stages)
         if self.windows is not None:
             self._position.correct()
-            self.windows.take_shares(self.protocol, self.optimizer.runner)
+        if self.data is not None:
+            self.data.round_is_applied(self.protocol)
         if state.has_ended and not self._has_ended:
             self.ended_at_step = self.step
         self._has_ended = state.has_ended
@@ -386,4 +446,6 @@ class Script:
         if self.optimizer is not None:
             weights["trained"] = self.optimizer.agreed.view(WIDTH, WIDTH)
         samples = Counter(self.windows.in_model if self.windows else ())
-        self._machine.disk.checkpoint = ScriptCheckpoint(self.step, weights, self._origin, samples)
+        position = self.shards.position if self.shards else (0, 0)
+        checkpoint = ScriptCheckpoint(self.step, weights, self._origin, samples, position)
+        self._machine.disk.checkpoint = checkpoint

@@ -10,7 +10,7 @@ from tests.simulator.invariants import History, check
 from tests.simulator.scenario import Fault, Hardware, Scenario
 from thinwire.base.link import Link
 from thinwire.base.schedules import Stages
-from thinwire.script.joined import protocol
+from thinwire.join_mode.rounds import protocol
 from thinwire.simulate.plan import Job
 from thinwire_cli.plan.joined import joined_plan
 

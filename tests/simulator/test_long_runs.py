@@ -11,8 +11,8 @@ from tests.simulator.invariants import History
 from tests.simulator.scenario import Fault, Hardware, Scenario
 from tests.simulator.test_faults import RUN, checked, log_of
 from thinwire.base.schedules import Stage
+from thinwire.join_mode.state.run_state import STAGES_IN_MANIFEST
 from thinwire.runtime.pacer import Pacer
-from thinwire.script.joined.run_state import STAGES_IN_MANIFEST
 
 SLOW = Hardware(mbit=1000, step_seconds=4.0)
 LONG = {"machines": (SLOW, SLOW), "steps": 240, "status_interval": 2.0}

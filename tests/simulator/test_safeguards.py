@@ -12,7 +12,7 @@ from tests.simulator.invariants import check, violations
 from tests.simulator.scenario import Fault, Hardware, Scenario, from_seed
 from thinwire.bucket.manifests import Manifests
 from thinwire.bucket.rounds import StoreRounds
-from thinwire.script.joined.protocol import JoinProtocol
+from thinwire.join_mode.rounds.protocol import JoinProtocol
 
 
 class Safeguard(NamedTuple):

@@ -11,11 +11,8 @@ from tests.simulator.scenario import QUICK_SEEDS, FaultKind, from_seed
 SEEDS = 5000
 AT_ONCE = 20
 """The seeds of one exhaustive test."""
-FOUND_A_FAULT = (211, 637, 908, 941, 988, 1027, 1427, 3589)
+FOUND_A_FAULT = (211, 637, 908, 941, 988, 1027, 1427, 3589, 3922)
 """Further seeds that are worth their time in each run of the tests."""
-OPEN_FAULTS = {
-    3922: "a script that deadlocks before its first step is never taken for hung",
-}
 
 
 @pytest.mark.parametrize("seed", [*range(QUICK_SEEDS), *FOUND_A_FAULT])
@@ -27,15 +24,7 @@ def test_a_seed_keeps_all_invariants(seed: int) -> None:
 @pytest.mark.parametrize("first", range(QUICK_SEEDS, SEEDS, AT_ONCE))
 def test_further_seeds_keep_all_invariants(first: int) -> None:
     for seed in range(first, first + AT_ONCE):
-        if seed not in OPEN_FAULTS:
-            check(play(from_seed(seed)))
-
-
-@pytest.mark.slow
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="see OPEN_FAULTS")
-@pytest.mark.parametrize("seed", OPEN_FAULTS)
-def test_a_seed_with_an_open_fault_keeps_all_invariants(seed: int) -> None:
-    check(play(from_seed(seed)))
+        check(play(from_seed(seed)))
 
 
 def test_the_quick_seeds_have_every_fault_with_a_listener_and_with_a_bucket() -> None:

@@ -11,8 +11,6 @@ from tests.simulator.scenario import Fault, Hardware, Scenario, elastic_from_see
 
 pytestmark = pytest.mark.slow
 STEPS = 400
-OPEN_FAULTS = (1222, 1251, 1640, 2697, 2806, 3455, 3458, 3987, 4666)
-"""After a fault, up to a further round of samples is left out or repeated."""
 
 
 def split(seconds: tuple[float, ...], window: int, mbit: float = 200, **more) -> Cluster:
@@ -86,16 +84,10 @@ def test_after_a_partition_both_say_which_model_is_kept_and_share_again() -> Non
     "seeds",
     [
         [*range(12), 179, 230, 482, 795, 871, 945, 1535, 3807],
+        [1222, 1251, 1640, 2697, 2806, 3455, 3458, 3987, 4666],
         pytest.param(range(12, 5000), marks=pytest.mark.exhaustive),
     ],
 )
 def test_seeds_keep_all_invariants_while_machines_come_and_go(seeds) -> None:
-    for seed in sorted({*seeds} - {*OPEN_FAULTS}):
+    for seed in seeds:
         check(play(elastic_from_seed(seed)))
-
-
-@pytest.mark.exhaustive
-@pytest.mark.xfail(strict=True, raises=AssertionError, reason="see OPEN_FAULTS")
-@pytest.mark.parametrize("seed", OPEN_FAULTS)
-def test_a_seed_with_an_open_fault_has_each_sample_once(seed: int) -> None:
-    check(play(elastic_from_seed(seed)))

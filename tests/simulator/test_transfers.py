@@ -10,7 +10,7 @@ from tests.simulator.cluster import Cluster, play
 from tests.simulator.invariants import History, check
 from tests.simulator.scenario import Fault, Hardware, Scenario
 from thinwire.bucket.driver import Driver
-from thinwire.script.joined.model import requests, upload
+from thinwire.join_mode.model import requests, upload
 
 PARAMETERS = 1e9
 MODEL = 4 * PARAMETERS

@@ -16,15 +16,15 @@
 
 The format of a new run depends on the features that it needs:
 
-- Format 10 is used under `thinwire run --join`. Each update's object ends with round metadata
+- Format 11 is used under `thinwire run --join`. Each update's object ends with round metadata
   (metadata.py). `machines/` holds each machine's heartbeat, its ranks and batches, and the plans
   for the ratio of the machines' steps. Checkpoints and frozen tensors are stored in chunks
   (chunks.py), and a run need not have any: `wants/` holds the requests for them, and `start` the
   running statistics of round 0. `replaced/` names the frozen tensors with which machines have
   started in place of the run's. A large update has pieces, such as `rounds/123/2.5e0c1d2f-0`.
   `links/` holds the machines' probes of their links, and the stages of the first rounds.
-  If steps are split, each machine's shape names its cut. `run.json` then has the first step and
-  the first shares, and each manifest the later shares.
+  If steps are split, each machine's shape names its cut, and `run.json` has the first step and
+  the first shares. Each manifest has the latest plans, and the planner's state.
 - Format 5 is used if the run's first worker has several ranks. From this format on, an update may
   consist of one part for each rank, and large objects may be stored in pieces.
 - Any other run uses format 3 if its model has running statistics, such as BatchNorm's, and
@@ -35,8 +35,9 @@ Workers also add statistics, and updates in parts, to a run of an earlier format
 `rest/` and `frozen/tensors` are tensor files (base/tensor_file.py); releases before format 10 wrote
 archives of `torch.save` there, in runs of any format.
 
-Earlier releases wrote other formats in join mode. Format 9 has no fingerprints of frozen tensors.
-Format 8 has no `links/`, and no stage limits the
+Earlier releases wrote other formats in join mode. The manifests of format 10 lack the planner's
+state, and have plans only if steps are split; today's machines add both. Format 9 has no
+fingerprints of frozen tensors. Format 8 has no `links/`, and no stage limits the
 density; today's machines add both to such a run. Format 7 always has `state/0`, and stores models
 and updates whole; today's machines add chunks to such a run. Format 6 has an older heartbeat in
 place of `machines/records`, and no plans. In format 5 the round metadata does not describe the
@@ -59,7 +60,7 @@ from isal.isal_zlib import crc32
 from thinwire.errors import ConfigError
 from thinwire.wire.frame import HEADER
 
-FORMAT = 10
+FORMAT = 11
 WITH_CHUNKS = 8
 WITH_PARTS = 5
 WITH_NOTES = 4
@@ -140,9 +141,10 @@ class RoundManifest:
         front: the most advanced machine, if the run has round metadata; see `MostAdvanced`.
         stages: the schedule that H="auto" has chosen so far.
         total: in join mode, the bytes of all updates that have counted so far, with this round's.
-        shares: if steps are split, the latest `SharePlan`s.
+        shares: in join mode, the latest `Plan`s.
         base: the first round that can be replayed. In the one before it, a machine's whole model
             has replaced the run's, and no update was posted.
+        planner: the rest of the `Assignment` to which those plans belong.
     """
 
     ranks: list[int]
@@ -157,6 +159,7 @@ class RoundManifest:
     total: int | None = None
     shares: list[Any] | None = None
     base: int | None = None
+    planner: list[Any] | None = None
 
     @staticmethod
     def read(text: bytes | None, run: int, round: int, place: str) -> RoundManifest | None:

@@ -1,14 +1,14 @@
 """Round metadata: what a machine of `thinwire run --join` sends beside its update.
 
 It is the last frame in the update's object, so the checksums of a round manifest cover it. Workers
-of `tw.Bucket` send none. `script/joined/protocol.py` writes it, and acts on it.
+of `tw.Bucket` send none. `join_mode/rounds/protocol.py` writes it, and acts on it.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
-from dataclasses import dataclass, field, fields
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple
 
 from thinwire.errors import FrameError
 from thinwire.exchange.beside import largest_of
@@ -21,78 +21,143 @@ BLOCK_ENDED = 2
 """A script is at the end of such a block, where it waits for the other machines."""
 
 
-@dataclass(frozen=True)
-class RoundMetadata:
-    """What one machine says in a round.
+class Sender(NamedTuple):
+    """The machine that has posted an update.
 
     Args:
-        samples: how many are behind its update; 0 if it cannot tell.
-        step: how many steps its script has taken.
-        rates: the script's learning rate for each group of parameters.
-        seconds: what a local step takes.
-        times: the `Times` of its pacer.
-        sparsity: in round 0, the `Stage.sparsity` of its update.
+        incarnation: names this start of the machine, as its heartbeat does.
+        stop: whether `thinwire stop` was called, which makes this round the last.
+        dropped: the step of a model that it has trained alone, and has just given up.
+    """
+
+    incarnation: int = 0
+    stop: bool = False
+    dropped: int = 0
+
+
+class UpdateInfo(NamedTuple):
+    """How an update counts.
+
+    Args:
+        weight: the samples or tokens behind it; 0 if its machine cannot tell.
+        is_idle: whether its machine has had no share in these steps, so that it counts for nothing.
+        times: the `Times` of its machine's pacer.
+        sparsity: in round 0, its `Stage.sparsity`.
+    """
+
+    weight: int = 0
+    is_idle: bool = False
+    times: Sequence[int] = ()
+    sparsity: int = 0
+
+
+class ScriptProgress(NamedTuple):
+    """How far a machine's script is.
+
+    Args:
+        step: how many steps it has taken.
+        rates: its learning rate for each group of parameters.
+        lead: if it takes fewer steps than others, by how much `step` may be ahead of theirs.
+        last_step: at which its trainer ends, if other machines are slower.
         block: `IN_BLOCK`, `BLOCK_ENDED`, or 0.
-        data: its `DataPosition`, if a loader is sharded.
+        epoch: numbers that are equal on machines whose epochs end together; empty if unknown.
+        saved: the position of the last epoch's end after which it has read its model.
+    """
+
+    step: int = 0
+    rates: Sequence[float | None] = ()
+    lead: int = 0
+    last_step: int = 0
+    block: int = 0
+    epoch: Sequence[int] = ()
+    saved: int = 0
+
+
+class DataEvidence(NamedTuple):
+    """What the other machines compare of a machine's data.
+
+    Args:
+        position: its `DataPosition`, if a loader is sharded.
         trained: the samples that such loaders have given it since its last round.
         sketch: without such a loader, bits that are equal for equal samples, behind a first 1.
         hashes: a number that depends on PYTHONHASHSEED.
-        incarnation: names this start of the machine, as its heartbeat does.
-        stop: whether `thinwire stop` was called, which makes this round the last.
-        plan: the number of the newest plan of steps that it knows; see `script/joined/speeds`.
-        slower: if it takes fewer steps than others, by how much `step` may be ahead of theirs.
-        last: the step at which its trainer ends, if other machines are slower.
-        strain: the evidence that another plan would be faster.
-        unread: the epoch and the position from which another plan could hold; empty if it cannot.
-        epoch: numbers that are equal on machines whose epochs end together; empty if unknown.
-        saved: the position of the last epoch's end after which its script has read its model.
         probe: a `Probe` of its dataset, in the first round after that has begun to train.
         digests: those of its first training batches that no earlier round has carried.
-        split: its `StepTime`, if its command has `--batch split`.
-        speed: its `--speed`, if steps are split.
-        idle: whether it has had no share in these steps, so that its update has no weight.
-        dropped: the step of a model that it has trained alone, and has just given up.
-        widths: the `Part.width` of its latest batches in this round, unless all are equal.
-        asks_for_shards: whether its split steps save no time, so that all should vote on a restart.
     """
 
-    samples: int = 0
-    step: int = 0
-    rates: list[float | None] = field(default_factory=list)
-    seconds: float = 0.0
-    times: list[int] = field(default_factory=list)
-    sparsity: int = 0
-    block: int = 0
-    data: list[int] = field(default_factory=list)
+    position: Sequence[int] = ()
     trained: int = 0
     sketch: int = 0
     hashes: int = 0
-    incarnation: int = field(default=0, metadata={"key": "life"})
-    stop: bool = False
+    probe: Sequence[list[float] | None] = ()
+    digests: Sequence[int] = ()
+
+
+class StepReport(NamedTuple):
+    """What a machine tells the planner.
+
+    Args:
+        plan: the number of the plan that has dealt its latest step.
+        seconds: of a quick step under that plan; 0 if that is not known yet.
+        fraction: of a whole step that it has computed in this time.
+        whole: the seconds that its script would need for a step alone; 0 if unknown.
+        is_measured: False if `whole` only assumes that time is proportional to samples.
+        speed: its `--speed`; 0 without one.
+        unread: the epoch and the position from which another plan could hold; empty if none can.
+    """
+
     plan: int = 0
-    slower: int = 0
-    last: int = 0
-    strain: list[int] = field(default_factory=list)
-    unread: list[int] = field(default_factory=list)
-    epoch: list[int] = field(default_factory=list)
-    saved: int = 0
-    probe: list[list[float] | None] = field(default_factory=list)
-    digests: list[int] = field(default_factory=list)
-    split: list[float] = field(default_factory=list)
+    seconds: float = 0.0
+    fraction: float = 1.0
+    whole: float = 0.0
+    is_measured: bool = False
     speed: float = 0.0
-    idle: bool = False
-    dropped: int = 0
-    widths: list[int] = field(default_factory=list)
-    asks_for_shards: bool = False
+    unread: Sequence[int] = ()
+
+
+class RoundMetadata(NamedTuple):
+    """What one machine says in a round. It is stored as one flat JSON object."""
+
+    sender: Sender = Sender()
+    update: UpdateInfo = UpdateInfo()
+    script: ScriptProgress = ScriptProgress()
+    data: DataEvidence = DataEvidence()
+    report: StepReport = StepReport()
 
     def seal(self, run: int, round: int, rank: int) -> bytes:
         """Returns its frame."""
-        stored = {key: getattr(self, name) for key, name in _FIELD_OF_KEY.items()}
-        text = json.dumps({k: value for k, value in stored.items() if value}, separators=(",", ":"))
+        stored = {
+            _STORED_KEYS.get(name, name): value
+            for part, usual in zip(self, RoundMetadata(), strict=True)
+            for name, value in part._asdict().items()
+            if value not in (getattr(usual, name), [])
+        }
+        text = json.dumps(stored, separators=(",", ":"))
         return seal(Kind.HELLO, Address(run, round, rank, WATCH_PART), text.encode())
 
+    def as_idle(self) -> RoundMetadata:
+        """Returns it for an update whose samples are in the model already."""
+        return self._replace(
+            update=self.update._replace(is_idle=True), data=self.data._replace(trained=0)
+        )
 
-_FIELD_OF_KEY = {each.metadata.get("key", each.name): each.name for each in fields(RoundMetadata)}
+
+_STORED_KEYS = {
+    "incarnation": "life",
+    "weight": "samples",
+    "is_idle": "idle",
+    "lead": "slower",
+    "last_step": "last",
+    "position": "data",
+    "is_measured": "measured",
+    "unread": "from",
+}
+"""The keys of the fields that are not stored under their names."""
+
+
+def _part_of(stored: Mapping[str, Any], default: Any) -> Any:
+    keys = {name: _STORED_KEYS.get(name, name) for name in default._fields}
+    return default._replace(**{name: stored[key] for name, key in keys.items() if key in stored})
 
 
 def frames_in(data: bytes) -> tuple[bytes, bytes, bytes]:
@@ -113,8 +178,8 @@ def read_metadata(frame: bytes, run: int, round: int, rank: int) -> RoundMetadat
     _, body = unseal(frame, Address(run, round, rank, WATCH_PART), Kind.HELLO)
     try:
         # Other releases send keys that this one does not need.
-        stored = json.loads(bytes(body)).items()
-        return RoundMetadata(**{_FIELD_OF_KEY[k]: v for k, v in stored if k in _FIELD_OF_KEY})
+        stored = dict(json.loads(bytes(body)).items())
+        return RoundMetadata(*(_part_of(stored, default) for default in RoundMetadata()))
     except (ValueError, TypeError, AttributeError) as error:
         raise FrameError(f"the metadata of machine {rank}, round {round}: {error}") from None
 
@@ -130,7 +195,9 @@ def largest_times(metadata: Mapping[int, RoundMetadata], own: list[int]) -> list
 
     A round may hold the update of an incarnation with an earlier release, whose numbers differ.
     """
-    notes = [each.times for each in metadata.values() if len(each.times) == len(own)]
+    notes = [
+        [*each.update.times] for each in metadata.values() if len(each.update.times) == len(own)
+    ]
     return largest_of(notes or [own])
 
 
@@ -138,10 +205,11 @@ def weights_of(metadata: Mapping[int, RoundMetadata]) -> tuple[float, ...]:
     """Returns a factor for each update, by its samples; none if these are equal or not known.
 
     Example:
-        >>> weights_of({0: RoundMetadata(samples=8), 1: RoundMetadata(samples=24)})
+        >>> weights_of({m: RoundMetadata(update=UpdateInfo(n)) for m, n in enumerate((8, 24))})
         (0.5, 1.5)
     """
-    samples = [0 if each.idle else each.samples for each in metadata.values()]
-    if len(set(samples)) < 2 or any(each.samples < 1 for each in metadata.values()):
+    updates = [each.update for each in metadata.values()]
+    samples = [0 if each.is_idle else each.weight for each in updates]
+    if len(set(samples)) < 2 or any(each.weight < 1 for each in updates):
         return ()
     return tuple(n * len(samples) / sum(samples) for n in samples)

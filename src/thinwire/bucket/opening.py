@@ -159,7 +159,7 @@ def compare(run: Run, own: Run, place: str) -> None:
         {**r, "thinwire": r["thinwire"].removesuffix(MARK), "tensors": unwrapped(r["tensors"])}
         for r in (run, own)
     )
-    if _is_of_join_mode(run):  # script/joined/model/frozen.py compares the frozen tensors.
+    if _is_of_join_mode(run):  # join_mode/model/frozen.py compares the frozen tensors.
         for side in (theirs, ours):
             side["tensors"] = [t for t in side["tensors"] if t[3] != "frozen"]
     if (found := difference(theirs, ours, 1)) is not None:

@@ -1,6 +1,6 @@
 """The steps of a round over a store of objects, from which two protocols are built.
 
-`BucketProtocol` (protocol.py) serves `tw.Bucket`, and `JoinProtocol` (script/joined/protocol.py)
+`BucketProtocol` (protocol.py) serves `tw.Bucket`, and `JoinProtocol` (join_mode/rounds/protocol.py)
 serves `thinwire run --join`. layout.py names the objects, and manifests.py decides a round. Of a
 worker with several ranks, only the first runs these coroutines; site.py has the others do their
 part.

@@ -93,13 +93,13 @@ PATCHES = {
             "`__init__` of `Optimizer` and DDP; `Module.eval`, `train`",
             "notice training and evaluations",
             "script.libraries.torch:install_join_mode "
-            "script.joined.train_mode:start script.joined.train_mode:stepped",
+            "script.joined.watch.train_mode:start script.joined.watch.train_mode:stepped",
         ),
         Patch(
             "DDP's `_pre_forward`, `_post_forward` and `join_hook`",
             "let a rank evaluate alone, or run out of inputs",
             "internals.torch:around_ddp_forward script.libraries.torch:_patch_ddp "
-            "script.joined.ddp:post_hook script.joined.ddp:in_forward",
+            "script.joined.optimizers.ddp:post_hook script.joined.optimizers.ddp:in_forward",
         ),
         Patch(
             "the trainer's `training_step`, `log` and loaders; Lightning's `setup_data`",
@@ -125,7 +125,7 @@ PATCHES = {
         Patch(
             "the script's handlers of signals to stop",
             "tell a preempted machine from a finished one",
-            "script.joined.reporter:_wrap_signal_handlers",
+            "script.joined.progress.reporter:_wrap_signal_handlers",
         ),
         Patch(
             "DeepSpeed's setup, step, gathering, saving and loading; its loader's length",

@@ -6,7 +6,7 @@ rank has begun to count, so a run with the finished schedule takes the same step
 there are no times of rounds, so a probe of the link stands in for them.
 
 Workers that come and go may have missed numbers. With late="auto" each chooses alone. With
-H="auto" the writer of a round's manifest chooses for all; see script/joined/protocol.py.
+H="auto" the writer of a round's manifest chooses for all; see join_mode/rounds/protocol.py.
 """
 
 from __future__ import annotations

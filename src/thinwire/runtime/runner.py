@@ -79,6 +79,7 @@ class RoundRunner:
         self._note: Callable[[int], list[int] | None] | None = None
         self._noted: list[int] | None = None
         self.local = self.since_meeting = 0
+        self._extra_steps = 0
         now = group.system.monotonic
         self.clock = RoundClock(now)
         self.pacer = Pacer(worker, now, group.route_kind)
@@ -117,6 +118,10 @@ class RoundRunner:
     def set_local_steps(self, steps: int) -> None:
         """Continues as if this many local steps had been taken since the last round began."""
         self.local = steps
+
+    def lengthen_round(self, steps: int) -> None:
+        """Gives the next round to begin so many more local steps than its H; fewer if negative."""
+        self._extra_steps = steps
 
     def count_from(self, rounds: int, steps: int, pace: int = 0) -> None:
         """Continues as if the run's first `rounds` rounds had had `steps` local steps in all."""
@@ -272,6 +277,8 @@ class RoundRunner:
         # A round that began amid a long step may have steps left when the next one is due.
         while self.on_way and (self.on_way[0].left <= 0 or (over and self.on_way[0].is_delayed)):
             yield from self._apply_oldest()
+        if self._extra_steps > 0:  # A round that was just applied may have lengthened the next.
+            over = over and self.local >= self._steps_of_round()
         take_lead(worker, self.applied, [round.part for round in self.on_way])
         if not over and worker.settings.exchange.sync_mode == "scheduled":
             state = worker.state
@@ -389,7 +396,7 @@ class RoundRunner:
 
     def _steps_of_round(self) -> int:
         """Returns the local steps after which the next round is due."""
-        return steps_of(range(self.begun, self.begun + 1), self.worker)
+        return steps_of(range(self.begun, self.begun + 1), self.worker) + self._extra_steps
 
     def _applies_timed_round(self) -> bool:
         """Whether to apply the round now: it has ended, or the next step reaches `at_most`."""
@@ -433,6 +440,7 @@ class RoundRunner:
         self.counted.reach(self.run_rounds, worker)
         self.counted.count(self.local, called)
         self.local = 0
+        self._extra_steps = 0
         self.on_way.append(round)
         for call in tuple(self.on_begin):
             call()

@@ -16,7 +16,7 @@ import psutil
 
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
-from thinwire.script.joined.channel import NOTIFIED, STOPPING, FolderChannel
+from thinwire.join_mode.machine.channel import NOTIFIED, STOPPING, FolderChannel
 from thinwire_cli.join import keeper
 
 _KEEPER = (

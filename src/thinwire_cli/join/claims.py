@@ -1,4 +1,4 @@
-"""Keeps on this machine's disk which numbers it has had in elastic runs."""
+"""Keeps on this machine's disk which numbers it has had in runs that number their machines."""
 
 from __future__ import annotations
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from thinwire.script.joined.channel import RUNNING, Status
+from thinwire.join_mode.machine.channel import RUNNING, Status
 from thinwire_cli.join.heartbeat import Heartbeat
 
 HANG_TIMEOUT = 300.0
@@ -44,7 +44,10 @@ class HangWatch:
         waits = status.waits_since and all(each.round <= status.round + 2 for each in others)
         # Before its first step and after its last, a command may do anything.
         trains = status.taken and (status.holds or status.trains) and status.step != status.steps
-        if progress != self._progress or waits or status.moving_since or not trains:
+        is_left_behind = any(e.state == "finished" and e.step > status.step for e in others)
+        # Once the run is done, a script that has not even begun is of no use.
+        must_progress = trains or (is_left_behind and not status.taken)
+        if progress != self._progress or waits or status.moving_since or not must_progress:
             self._timeout = max(self._timeout, PAUSE_FACTOR * self.seconds)
             self._progress = progress
             self.seconds = 0.0
@@ -55,6 +58,5 @@ class HangWatch:
         self.is_hung = self.seconds > self._timeout
         # If all scripts stand still, they may just do something long.
         is_only_one = any(each.state in RUNNING and not each.is_hung for each in others)
-        is_left_behind = any(e.state == "finished" and e.step > status.step for e in others)
         has_lasted = self.seconds > KILL_FACTOR * self._timeout
         self.is_hopeless = has_lasted and (is_only_one or is_left_behind)

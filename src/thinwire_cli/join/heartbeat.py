@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple, get_args
 
 from thinwire.base.text import one_line
-from thinwire.script.joined.channel import State, Transfer, TransferKind
+from thinwire.join_mode.machine.channel import State, Transfer, TransferKind
 
 LIMIT = 1 << 14
 HISTORY_LIMIT = 1 << 16

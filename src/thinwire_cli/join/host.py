@@ -6,7 +6,8 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from thinwire.script.joined.channel import Channel
+from thinwire.join_mode.machine.channel import Channel
+from thinwire_cli.join.registry import DataOptions, Numbering
 
 
 class Claim(NamedTuple):
@@ -26,12 +27,16 @@ class Admission:
         incarnation: a random number that names this start.
         has_changed: whether the machine has last trained with another command.
         machine: its number.
+        machines, numbering, data: the run's, as its first machine has chosen them.
     """
 
     seed: int
     incarnation: int
     has_changed: bool
     machine: int
+    machines: int
+    numbering: Numbering
+    data: DataOptions
 
 
 class Command(Protocol):

@@ -116,7 +116,7 @@ class Keeper:
         command_pid: the command's process.
         monitor_pid: the signal monitor, a process in the command's group that reports each signal.
         report_fd: the pipe on which the monitor reports.
-        folder: the launcher's private folder; see `thinwire/script/joined/channel.py`.
+        folder: the launcher's private folder; see `thinwire/join_mode/machine/channel.py`.
     """
 
     def __init__(self, command_pid: int, monitor_pid: int, report_fd: int, folder: Path) -> None:

@@ -12,8 +12,8 @@ from thinwire.base.text import one_line
 from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
+from thinwire.join_mode.machine.channel import State, Status
 from thinwire.port.address import SCHEME
-from thinwire.script.joined.channel import State, Status
 from thinwire_cli.join import registry as timing
 from thinwire_cli.join.heartbeat import BY_REQUEST, MAX_REASON, RECENT, Heartbeat
 from thinwire_cli.join.host import Admission, Command, Host
@@ -172,7 +172,15 @@ class Launcher:
             self._send_only(last, start, "stopped", BY_REQUEST)
             return 0
 
-        admission = Admission(seed, 1 + self._system.random_bits(30), has_changed, self._machine)
+        admission = Admission(
+            seed,
+            1 + self._system.random_bits(30),
+            has_changed,
+            self._machine,
+            registry.N,
+            registry.numbering,
+            registry.data,
+        )
         first = Heartbeat(
             error=last.error,
             shares=[*last.shares, [last.step, 0.0]][-RECENT:] if last.share else last.shares,
@@ -201,7 +209,7 @@ class Launcher:
     def _admit(self, seed: int) -> int:
         """Takes this machine's number, and returns how often that has been started."""
         options = self._options
-        if not options.is_elastic or options.listen is not None:
+        if options.numbering == "user" or options.listen is not None:
             return self._registry.admit(self._machine)
         claim = take_number(self._registry, self._host.claims(seed), first=int(options.by_port))
         self._host.remember(seed, claim)

@@ -15,11 +15,10 @@ from typing import Any
 
 from thinwire.base.log import LOG, show_log
 from thinwire.base.traffic import Traffic
+from thinwire.join_mode.machine.channel import RESTART, FolderChannel, Status
 from thinwire.port import open_place
 from thinwire.port.address import Address
-from thinwire.script.joined.channel import RESTART, FolderChannel, Status
-from thinwire_cli.invitation import VARIABLE
-from thinwire_cli.invite import WILDCARD_HOSTS, reachable, show_invitation
+from thinwire_cli.invite import WILDCARD_HOSTS, show_invitation
 from thinwire_cli.join import slurm
 from thinwire_cli.join.child import Child
 from thinwire_cli.join.claims import read_claims, write_claim
@@ -32,8 +31,7 @@ from thinwire_cli.join.command import (
 )
 from thinwire_cli.join.host import Admission, Claim, Command
 from thinwire_cli.join.launcher import Launcher
-from thinwire_cli.join.options import JoinOptions
-from thinwire_cli.join.registry import Registry
+from thinwire_cli.join.options import JoinOptions, registry_for
 from thinwire_cli.join.resize import settle_size
 from thinwire_cli.join.serving import Server
 from thinwire_cli.join.shutdown import SAVE_TIMEOUT
@@ -63,7 +61,7 @@ def run_machine(
     traffic = Traffic(max_bandwidth)
     # A listener reads its own disk.
     store = open_place(options.where, key=key, traffic=None if options.listen else traffic)
-    registry = Registry(store, options.machines, is_elastic=options.is_elastic)
+    registry = registry_for(options, store)
     host = _RealHost(options, command, str(store), shared, variables, traffic)
     with ExitStack() as serving:
         port = None
@@ -116,7 +114,7 @@ class _RealHost:
 
     def environment(self, admission: Admission, folder: Path) -> dict[str, str]:
         """Returns the command's environment, given the folder of its channel."""
-        options = replace(self._options, machine=admission.machine)
+        options = self._options.as_admitted(admission)
         where = options.where
         if options.listen is not None:
             host = WILDCARD_HOSTS.get(options.listen.host, options.listen.host)
@@ -133,7 +131,7 @@ class _RealHost:
             "own_data": options.own_data,
             "batch": options.batch,
             "elastic": options.is_elastic,
-            "numbered": self._numbered_commands() if options.is_elastic else [],
+            "awaits_all": options.numbering == "fixed",
             "listens": options.listen is not None,
             "speed": options.speed,
             "command": digest(self.words, options.machine).hex()[:16],
@@ -155,37 +153,20 @@ class _RealHost:
         environment.setdefault("MLFLOW_RUN_CONTEXT", json.dumps(tags))
         return environment
 
-    def _numbered_commands(self) -> list[str]:
-        """Returns what two numbered machines would put before their commands."""
-        options = self._options
-        first = second = ["--join", self._place]
-        if options.listen is not None:
-            first = ["--listen", options.listen.target.removeprefix("0.0.0.0:")]
-            if Path(options.where) != Path(f"thinwire-run-{options.listen.port}").absolute():
-                first += ["--join", self._place]
-            second = ["--join", reachable(options.listen).target]
-        variable = ""
-        if options.by_port and "--key" not in self._shared:
-            variable = f"{VARIABLE}=... "
-            second = []
-        return [
-            shlex.join(["thinwire", "run", *first, "--machine", "0/2", *self._shared]),
-            variable + shlex.join(["thinwire", "run", *second, "--machine", "1/2", *self._shared]),
-        ]
-
-    def greet(self, machine: int) -> None:
+    def greet(self, admission: Admission) -> None:
         """Logs which machine this is, and how the others join a listener."""
-        options = self._options
+        options = self._options.as_admitted(admission)
+        machine = options.machine
         of_all = "" if options.is_elastic else f" of {options.machines}"
         LOG.info("this is machine %d%s, and the run is kept in %s", machine, of_all, self._place)
         if options.listen is not None and options.machines > 1:
-            self._invite(options.listen)
+            self._invite(options, options.listen)
 
-    def _invite(self, listen: Address) -> None:
-        options = self._options
+    def _invite(self, options: JoinOptions, listen: Address) -> None:
+        is_numbered = options.numbering == "user"
         other = 1 if options.machine == 0 else 0
-        words = [] if options.is_elastic else ["--machine", f"{other}/{options.machines}"]
-        if options.own_data:
+        words = ["--machine", f"{other}/{options.machines}"] if is_numbered else []
+        if options.own_data and is_numbered:
             words.append("--own-data")
         if "--key" not in self._shared:
             show_invitation(Path(options.where), [*words, *self._shared])
@@ -194,7 +175,7 @@ class _RealHost:
         host = socket.gethostname() if is_any_host else listen.host
         words = ["--join", f"{host}:{listen.port}", *words]
         to_change = []
-        if options.machines > 2 and not options.is_elastic:
+        if options.machines > 2 and is_numbered:
             to_change.append("its own number")
         if is_any_host:
             to_change.append("an address of this machine")
@@ -219,7 +200,7 @@ class _RealCommand:
         return self._child.stopped_by
 
     def run(self, admission: Admission) -> int:
-        self._host.greet(admission.machine)
+        self._host.greet(admission)
         environment = self._host.environment(admission, self.channel.folder)
         traffic = self._host.traffic
         self.channel.publish_traffic(*traffic.on_link())

@@ -11,7 +11,7 @@ from statistics import fmean
 from typing import NamedTuple
 
 from thinwire.base.text import one_line
-from thinwire.script.joined.channel import Status
+from thinwire.join_mode.machine.channel import Status
 from thinwire_cli.join.heartbeat import ENDED, RECENT, Event, Heartbeat, Point
 
 WINDOW_SECONDS = 60.0

@@ -10,8 +10,8 @@ from thinwire.base.store import Store
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.reader import STORE_TIMEOUT
 from thinwire.errors import ConfigError
-from thinwire.script.joined.channel import transfer_of
-from thinwire.script.joined.model import requests
+from thinwire.join_mode.machine.channel import transfer_of
+from thinwire.join_mode.model import requests
 from thinwire_cli.join import registry as timing
 from thinwire_cli.join.heartbeat import Heartbeat
 from thinwire_cli.join.registry import HEARTBEATS, WANTED, Registry

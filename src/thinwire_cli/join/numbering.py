@@ -1,4 +1,4 @@
-"""Gives a machine of an elastic run its number.
+"""Gives a machine its number, unless the user has.
 
 Each start creates the object `machines/starts/NUMBER/START`, which only one launcher can do. A
 machine remembers both on its disk, and later asks for the next start of that number. So of two
@@ -55,5 +55,5 @@ def take_number(registry: Registry, remembered: Sequence[Claim], first: int) -> 
             return Claim(machine, start + 1)
     raise ConfigError(
         f"the run in {registry.store} is full: it has {registry.N} machines. Stop one of them; a "
-        "larger run needs --machine I/N on all"
+        "larger run needs --machines N on its first machine"
     )

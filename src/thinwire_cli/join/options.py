@@ -1,4 +1,4 @@
-"""Parses `--join`, `--listen` and `--machine`, and rejects what cannot work with them."""
+"""Parses the options of join mode, and rejects what cannot work with them."""
 
 from __future__ import annotations
 
@@ -11,15 +11,19 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.base.location import shown
+from thinwire.base.store import Store
+from thinwire.base.system import REAL, System
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
 from thinwire.port.address import SCHEME, Address
 from thinwire_cli.invite import WILDCARD_HOSTS
 from thinwire_cli.join import slurm
+from thinwire_cli.join.host import Admission
+from thinwire_cli.join.registry import DataOptions, Numbering, Registry
 from thinwire_cli.place import may_be_host, place_of
 
 MAX_ELASTIC_MACHINES = 16
-"""A run without `--machine` admits so many at a time."""
+"""A run without `--machine` or `--machines` admits so many at a time."""
 _NUM_MACHINES_OPTION = re.compile(
     r"(?:\b(?:accelerate|trl)\b.* (?=--num.machines)|\b(?:deepspeed|fabric)\b.* (?=--num.nodes)"
     r"| (?=--nnodes))(\S+?[= ](?:\d+:)?(\d{1,9}))"
@@ -42,7 +46,7 @@ class JoinOptions:
             user did not set it.
         restarts: whether the launcher starts a command again that has failed, or hangs.
         batch: "split" if the machines divide each step, or "keep" if they shard the data.
-        is_elastic: whether the run numbers its machines itself, up to `machines`.
+        numbering: who gives the machines their numbers; see `Numbering`.
     """
 
     where: str
@@ -54,7 +58,22 @@ class JoinOptions:
     speed: float | None = None
     restarts: bool = False
     batch: str = "keep"
-    is_elastic: bool = False
+    numbering: Numbering = "user"
+
+    @property
+    def is_elastic(self) -> bool:
+        """Whether machines may come and go, up to `machines`."""
+        return self.numbering == "elastic"
+
+    def as_admitted(self, admission: Admission) -> JoinOptions:
+        """Returns these options with what the run has decided for this machine."""
+        options = replace(self, machine=admission.machine)
+        if admission.numbering != "fixed":
+            return options
+        batch, own_data = admission.data
+        return replace(
+            options, machines=admission.machines, numbering="fixed", batch=batch, own_data=own_data
+        )
 
     @property
     def by_port(self) -> bool:
@@ -69,6 +88,14 @@ class JoinOptions:
         return None
 
 
+def registry_for(options: JoinOptions, store: Store, system: System = REAL) -> Registry:
+    """Returns a reader that expects the run which these options describe."""
+    data = DataOptions()
+    if options.numbering == "fixed":
+        data = DataOptions(options.batch, options.own_data)
+    return Registry(store, options.machines, system, options.numbering, data)
+
+
 def parse_join_options(
     join: str | None,
     listen: str | None,
@@ -77,6 +104,7 @@ def parse_join_options(
     command: list[str],
     has_key: bool = False,
     has_invitation: bool = False,
+    machines: int | None = None,
 ) -> JoinOptions:
     """Parses the command-line options of these names; raises a ConfigError if they are invalid."""
     if join == "" or (join is None and listen is None):
@@ -85,6 +113,16 @@ def parse_join_options(
         raise ConfigError(f"--join {brief(join)} exists in one process only; give a folder")
     if machine is None and Path(command[0]).name == "srun":
         raise ConfigError(f"each machine needs its own `thinwire run`: {slurm.SRUN_HINT}")
+    if machines is not None:
+        if machine is not None:
+            raise ConfigError(
+                f"--machine {brief(machine)} names the number of machines already; leave out "
+                "either it or --machines"
+            )
+        if not 0 < machines < 1 << 16:
+            raise ConfigError(f"--machines {machines}: give the number of machines, such as 2")
+        options = parse_join_options(join, listen, f"0/{machines}", own_data, command, has_key)
+        return replace(options, batch="keep" if own_data else "split", numbering="fixed")
     # A job's machines cannot know an invitation, so with one Slurm only provides this machine.
     is_by_invitation = has_invitation or (listen is not None and not has_key)
     if machine is None and is_by_invitation and not has_invitation and slurm.has_nodes(os.environ):
@@ -97,7 +135,7 @@ def parse_join_options(
     if numbers is None:
         first = f"0/{MAX_ELASTIC_MACHINES}"
         options = parse_join_options(join, listen, first, own_data, command, has_key)
-        return replace(options, batch="split", is_elastic=True)
+        return replace(options, batch="split", numbering="elastic")
     number, N = _parse_machine(numbers)
     if listen is None:
         # With a key, this may be a listener's host name without its port. That does not apply to
@@ -139,8 +177,9 @@ def check(joining: JoinOptions, command: list[str], options: Mapping[str, Any]) 
         )
     if joining.is_elastic and (joining.own_data or joining.batch == "keep"):
         raise ConfigError(
-            f"{'--own-data' if joining.own_data else '--batch keep'} needs this machine's number, "
-            "counted from 0, and the number of machines, as in --machine 0/2"
+            f"{'--own-data' if joining.own_data else '--batch keep'} needs the number of machines: "
+            "give it beside --machines 2 on the first machine, which tells the others. Or number "
+            "each machine, as in --machine 0/2"
         )
     if joining.batch not in ("split", "keep"):
         raise ConfigError(f"--batch {brief(joining.batch)}: give --batch split, or --batch keep")

@@ -15,7 +15,7 @@ from collections.abc import Callable, Container
 from contextlib import suppress
 
 from thinwire.base.log import LOG
-from thinwire.script.joined.channel import RUNNING, State
+from thinwire.join_mode.machine.channel import RUNNING, State
 from thinwire_cli.join import registry as timing
 from thinwire_cli.join.heartbeat import BY_REQUEST, Heartbeat
 from thinwire_cli.join.host import Port

@@ -26,7 +26,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import count
-from typing import NamedTuple, TypeVar
+from typing import Literal, NamedTuple, TypeVar
 
 from thinwire.base.log import LOG
 from thinwire.base.store import EncryptedStore, Store, lasts
@@ -68,6 +68,18 @@ TRAINED = "run.json"
 """Exists once some machine has begun to train; see `bucket/layout.py`, which imports torch."""
 NEW_RUN = "For a new run, name another folder with --join"
 _NAME = re.compile(r"(\d{1,5})\.(\d{1,9})\.(\d{1,12})(?:\.(\d{1,9}))?")
+
+
+Numbering = Literal["user", "fixed", "elastic"]
+"""Who numbers a run's machines: the user, by `--machine`; the run, which has as many as
+`--machines` says; or the run, as they come and go."""
+
+
+class DataOptions(NamedTuple):
+    """What the first machine of a run with `--machines` chooses for all; see `JoinOptions`."""
+
+    batch: str = "split"
+    own_data: bool = False
 
 
 class OtherSize(ConfigError):
@@ -114,7 +126,9 @@ class Registry:
         store: where the run is kept.
         machines: how many it must have; None takes the run's number.
         system: has the clock.
-        is_elastic: whether it numbers its machines itself; with no `machines`, as the run says.
+        numbering: of its machines; with no `machines`, as the run says. A reader that expects an
+            elastic run also takes a fixed one, whose first machine has chosen that.
+        data: the options of a fixed run that this reader creates.
 
     Attributes:
         seed: the run's, once `open` has returned.
@@ -130,9 +144,12 @@ class Registry:
         store: Store,
         machines: int | None = None,
         system: System = REAL,
-        is_elastic: bool = False,
+        numbering: Numbering = "user",
+        data: DataOptions = DataOptions(),  # noqa: B008
     ) -> None:
-        self.is_elastic = is_elastic
+        self.numbering = numbering
+        self.data = data
+        self._takes_any_size = numbering == "elastic"
         self.store = store
         self.system = system
         self.N = machines or 0
@@ -144,6 +161,11 @@ class Registry:
         self.watched = 0.0
         self._polled_at: float | None = None
         self._has_reached_store = False
+
+    @property
+    def is_elastic(self) -> bool:
+        """Whether machines may come and go."""
+        return self.numbering == "elastic"
 
     # The run.
 
@@ -164,7 +186,7 @@ class Registry:
             raise ConfigError(f"{store} holds a run that did not begin with --join. {NEW_RUN}")
         if creates is None:
             is_exclusive = self.call(lambda: store.probe(f"{TRIED}/{machine}"))
-            if self.is_elastic and not is_exclusive:
+            if self.numbering != "user" and not is_exclusive:
                 raise ConfigError(
                     f"{store} has no conditional writes, so it cannot number machines. Give each "
                     "its number, as in --machine 0/2 --batch split"
@@ -193,8 +215,12 @@ class Registry:
         self.store.create(RUN, self._run_object(seed))
 
     def _run_object(self, seed: int) -> bytes:
-        run = {"machines": self.N, "seed": seed}
-        return json.dumps(run | {"elastic": True} if self.is_elastic else run).encode()
+        run: dict[str, object] = {"machines": self.N, "seed": seed}
+        if self.numbering == "elastic":
+            run["elastic"] = True
+        elif self.numbering == "fixed":
+            run["fixed"] = self.data
+        return json.dumps(run).encode()
 
     def wait_for_restore(self, machine: int) -> bool:
         """Returns whether a client brings a run to an empty listener, which may replace another."""
@@ -245,27 +271,43 @@ class Registry:
             run = json.loads(text)
             N = int(run["machines"])
             seed = int(run["seed"])
+            data = DataOptions(*run.get("fixed", ()))
         except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
             N = seed = 0
         if not 0 < N < MAX_MACHINES:
             raise ConfigError(
                 f"{store}: {RUN} is encrypted or damaged; give the run's --key. {NEW_RUN}"
             )
-        is_elastic = bool(run.get("elastic"))
-        if self.N and is_elastic != self.is_elastic:
-            how = f"has {N} numbered machines: give --machine I/{N}"
-            if is_elastic:
-                how = "numbers its machines itself: leave out --machine"
-            raise OtherSize(f"the run in {store} {how}. {NEW_RUN}")
-        self.is_elastic = is_elastic
-        if self.N not in (0, N):
-            raise OtherSize(
-                f"--machine gives {self.N} machines, but the run in {store} has {N} machines: "
-                f"give --machine I/{N}. To change the number, call `thinwire stop`, and start all "
-                f"machines with the new one. {NEW_RUN}"
-            )
+        numbering: Numbering = "elastic" if run.get("elastic") else "user"
+        if "fixed" in run:
+            numbering = "fixed"
+        if self.N and not (self._takes_any_size and numbering != "user"):
+            self._check_size(numbering, N, data)
+        self.numbering = numbering
+        self.data = data
         self.N = N
         return seed
+
+    def _check_size(self, numbering: Numbering, N: int, data: DataOptions) -> None:
+        """Raises `OtherSize` unless the stored run is as this reader expects."""
+        store = self.store
+        if numbering != self.numbering:
+            how = {
+                "user": f"has {N} numbered machines: give --machine I/{N}",
+                "fixed": f"numbers its {N} machines itself: leave out --machine",
+                "elastic": "numbers its machines as they come: leave out --machine and --machines",
+            }[numbering]
+            raise OtherSize(f"the run in {store} {how}. {NEW_RUN}")
+        option, value = ("--machine", f"I/{N}") if numbering == "user" else ("--machines", N)
+        if self.N != N:
+            raise OtherSize(
+                f"{option} gives {self.N} machines, but the run in {store} has {N} machines: "
+                f"give {option} {value}. To change the number, call `thinwire stop`, and start all "
+                f"machines with the new one. {NEW_RUN}"
+            )
+        if numbering == "fixed" and data != self.data:
+            given = "--own-data" if data.own_data else f"--batch {data.batch}"
+            raise OtherSize(f"the run in {store} has begun with {given}: give that. {NEW_RUN}")
 
     def _seed_of_heartbeats(self) -> int | None:
         """Returns the seed that the heartbeats name: in some stores old objects expire."""

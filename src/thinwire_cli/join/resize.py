@@ -32,7 +32,7 @@ def settle_size(registry: Registry, decides: bool) -> None:
     except OtherSize:
         old = Registry(registry.store, None, registry.system)
         old.seed = old.find() or 0
-        changes_kind = old.is_elastic != registry.is_elastic
+        changes_kind = (old.numbering, old.data) != (registry.numbering, registry.data)
         if (old.N != registry.N or changes_kind) and _is_at_rest(old, changes_kind):
             if decides:
                 _resize(old, registry)
@@ -57,7 +57,7 @@ def _resize(old: Registry, new: Registry) -> None:
     new.call(lambda: new.name_run(old.seed))
     # Last, since they have the seed while the run has no name. Their steps count other epochs.
     new.call(lambda: store.remove(f"{HEARTBEATS}/{name}" for name in sorted(old.names)))
-    if old.is_elastic or new.is_elastic:
+    if old.numbering != new.numbering or old.N == new.N:
         return  # It has not trained.
     log_warning(
         "old-run", "the run in %s has had %d machines, and continues with %d",

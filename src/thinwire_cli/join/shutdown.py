@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
-from thinwire.script.joined.channel import HALTED, STOPPING, Status, transfer_of
+from thinwire.join_mode.machine.channel import HALTED, STOPPING, Status, transfer_of
 from thinwire_cli.join.heartbeat import BY_REQUEST, Heartbeat
 from thinwire_cli.join.host import Command
 from thinwire_cli.join.registry import TRAINED, Registry

@@ -11,7 +11,14 @@ from thinwire.base.system import Thread
 from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
-from thinwire.script.joined.channel import RESTART, ClusterView, Peer, State, Status, transfer_of
+from thinwire.join_mode.machine.channel import (
+    RESTART,
+    ClusterView,
+    Peer,
+    State,
+    Status,
+    transfer_of,
+)
 from thinwire_cli.join import registry as timing
 from thinwire_cli.join.hangs import HangWatch
 from thinwire_cli.join.heartbeat import ENDED, Heartbeat
@@ -332,6 +339,8 @@ class Supervisor:
         except ConfigError:
             stored = -1  # A run of another size.
         if stored == registry.seed:
+            if not (self.why_restart or self._final):
+                self._may_write = True  # Another machine may have put back what this one could not.
             if self._sent_name not in registry.names:
                 self._sent = None
                 # Another machine has been the first to restore it.
@@ -350,11 +359,11 @@ class Supervisor:
             raise ConnectionError  # Its listener has yet to name a run.
 
     def _check_number(self) -> None:
-        """Gives up this machine's number if an elastic run has given it to another."""
+        """Gives up this machine's number if the run has given it to another."""
         seen = self._registry.seen.get(self._machine)
         if seen is None or seen.heartbeat.incarnation == self._heartbeat.incarnation:
             return
-        if self._registry.is_elastic and seen.version > self._version:
+        if self._registry.numbering != "user" and seen.version > self._version:
             self._restart(
                 f"another machine has the number {self._machine}, which was given out while one "
                 "of them was away. So the command starts again, under a new number"

@@ -20,7 +20,7 @@ from thinwire.algorithm.routes import MeasuredLink, Route, RouteKind
 from thinwire.algorithm.waits import Timing, probe_is_done, probe_sizes
 from thinwire.base.traffic import HEADERS
 from thinwire.base.units import format_seconds, format_size
-from thinwire.script.joined.model.provider import CHECKPOINT_INTERVAL, CHECKPOINT_MODELS
+from thinwire.join_mode.model.provider import CHECKPOINT_INTERVAL, CHECKPOINT_MODELS
 from thinwire.simulate.plan import DEFAULT, Job, cost, options
 from thinwire.simulate.plan_auto import joined_forecast, link_to_store
 

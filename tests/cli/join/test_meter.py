@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from thinwire.script.joined.channel import Status
+from thinwire.join_mode.machine.channel import Status
 from thinwire_cli.join.heartbeat import HISTORY_LIMIT, Heartbeat, read_events, read_history
 from thinwire_cli.join.meter import MAX_HISTORY_POINTS, History, Meter
 

@@ -15,7 +15,7 @@ from thinwire_cli.join.registry import Registry
 @pytest.fixture
 def take(tmp_path):
     def take(*remembered: Claim) -> Claim:
-        registry = Registry(open_place(str(tmp_path / "run")), 4, is_elastic=True)
+        registry = Registry(open_place(str(tmp_path / "run")), 4, numbering="elastic")
         registry.open(0, None)
         registry.poll()
         return take_number(registry, remembered, 0)

@@ -93,11 +93,6 @@ class SaveCheck:
         for model in map(unwrapped_module, rounds.models):
             rounds.remove_at_detach(after_state_dict(model, _AfterStateHook(followed)))
 
-    @property
-    def may_have_saved(self) -> bool:
-        """Whether the script has written its model to a file, or has read its `state_dict()`."""
-        return bool(self._saves)
-
     def add_global_model(self, checksums: frozenset[int], step: int) -> None:
         """Remembers the model of the newest round; it has no checksums if it is sharded."""
         self._global_step = step

@@ -1,1 +1,15 @@
-"""`thinwire run --join`: each machine runs its own command, and rounds join the machines."""
+"""Adapts a script to the protocol of join mode, which is in thinwire/join_mode/.
+
+Each room imports only those above it:
+
+    launcher.py   the channel to the machine's launcher
+    watch/        what the script is doing: training or evaluating, and with which loader
+    split/        what its steps can be split into, and this machine's part of a batch
+    data/         the passes over its loaders, which are split or sharded
+    process/      this process as a machine: its options, its store, and the start of its run
+    progress/     its steps, losses and signals, for the launcher
+    optimizers/   each optimizer's steps, alone or with rounds
+    world.py      decides which of those an optimizer takes
+
+Every process of a command imports the first four, so they import nothing heavy.
+"""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import atexit
 import inspect
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from types import FrameType
 from typing import Any, cast
@@ -18,8 +20,13 @@ from thinwire.base.ending import has_failed
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning, warn, warn_once
-from thinwire.bucket.metadata import RoundMetadata
+from thinwire.bucket.calls import Offline
+from thinwire.bucket.metadata import RoundMetadata, ScriptProgress
 from thinwire.errors import OWN_ROUNDS, ConfigError
+from thinwire.join_mode.membership.arrival import Arrival
+from thinwire.join_mode.plans.plan import Plan
+from thinwire.join_mode.state.phases import Phase, announce_phase, has_rounds
+from thinwire.join_mode.state.trainings import begin_training
 from thinwire.replica.held import params_of, steps_taken
 from thinwire.replica.parameters import Part, unwrapped_module
 from thinwire.replica.site import is_sharded
@@ -27,35 +34,43 @@ from thinwire.script.backward_steps import BackwardSteps
 from thinwire.script.checks.settings import post_checks
 from thinwire.script.follower import World
 from thinwire.script.in_step import Peers
-from thinwire.script.joined.arrival import Arrival
-from thinwire.script.joined.board import MachineBoard
-from thinwire.script.joined.channel import launcher_channel
-from thinwire.script.joined.data.activity import SavedPosition
-from thinwire.script.joined.data.checks import SampleCounts
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.data.roles import is_first_rank
-from thinwire.script.joined.ddp import DDPTracker, store_key
-from thinwire.script.joined.machine import own_identity, own_ranks, protocol_for, stop_threads
-from thinwire.script.joined.phases import (
-    Phase,
-    has_rounds,
+from thinwire.script.joined.data.sample_counts import SampleCounts
+from thinwire.script.joined.launcher import launcher_channel
+from thinwire.script.joined.optimizers.ddp import DDPTracker, store_key
+from thinwire.script.joined.optimizers.plain_steps import PlainSteps
+from thinwire.script.joined.optimizers.state import (
+    IN_DATA,
+    OPTIMIZER,
+    RUN,
+    SPEED,
+    StateInStore,
+    training_in,
+)
+from thinwire.script.joined.process.board import MachineBoard
+from thinwire.script.joined.process.fallback import confirm_split, fall_back
+from thinwire.script.joined.process.machine import (
+    own_identity,
+    own_ranks,
+    protocol_for,
+    stop_threads,
+)
+from thinwire.script.joined.process.recipe import TrainingRecipe, check_recipe
+from thinwire.script.joined.process.store import (
     newest_phase,
     of_first_rank,
     own_training,
     training_driver,
 )
-from thinwire.script.joined.plain_steps import PlainSteps
-from thinwire.script.joined.recipe import TrainingRecipe, check_recipe
-from thinwire.script.joined.reporter import Reporter
-from thinwire.script.joined.split.fallback import can_restart, confirm_split, fall_back
-from thinwire.script.joined.split.plans import SharePlan
-from thinwire.script.joined.state import IN_DATA, OPTIMIZER, RUN, SPEED, StateInStore, training_in
-from thinwire.script.joined.train_mode import TrainModeWatch
-from thinwire.script.joined.trainings import begin_training
+from thinwire.script.joined.progress.reporter import Reporter
+from thinwire.script.joined.split.choice import option_for_shards
+from thinwire.script.joined.watch.activity import SavedPosition
+from thinwire.script.joined.watch.roles import is_first_rank
+from thinwire.script.joined.watch.train_mode import TrainModeWatch
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY, WAS_LOADED
 from thinwire.script.manual_steps import MAX_PASSES_WITHOUT_STEP, ManualSteps
 from thinwire.script.models import models_of
-from thinwire.script.rounds import ScriptRounds
+from thinwire.script.rounds import ScriptRounds, requires_grad_inverted
 from thinwire.script.wrapped import ignored_by
 from thinwire.trainers.rollouts import callers
 from thinwire.trainers.site_join import OPEN_BLOCKS
@@ -77,7 +92,7 @@ CHECKPOINT_OF_ONE = (
 )
 FAILED_ON_CUT_BATCH = (
     "the script has failed at its first batches, which were cut to this machine's part. If it "
-    "needs batches of exactly %d samples, start a new run with --batch keep"
+    "needs batches of exactly %d samples, start a new run with %s"
 )
 MAX_WATCHED_OPTIMIZERS = 8
 """The most optimizers whose models are watched before the first step. Each one costs a search."""
@@ -116,7 +131,6 @@ class JoinedWorld(World):
         self._without_model: set[object] = set()
         if not data.is_elastic:
             data.splitter.fall_back = partial(fall_back, data)
-            data.splitter.restartable = self._restartable
         ON_ROUNDS.append(_refuse_others)
         atexit.register(self._warn_if_untrained, 1)
         atexit.register(self._explain_early_failure)
@@ -138,14 +152,6 @@ class JoinedWorld(World):
             self._new[optimizer] = follower.passes
             if has_begun:  # The models of an earlier fold say nothing of what the script does now.
                 self._activity.models.clear()
-
-    def _restartable(self) -> int:
-        follower = self.follower
-        # An optimizer that has ended, or has had another phase, has left a further number.
-        are_all_new = self._numbers == list(range(len(follower.rounds)))
-        have_phases = all(_keeper(rounds).has_phases for rounds in follower.rounds)
-        is_safe = are_all_new and not follower.saves.may_have_saved
-        return len(self._numbers) if is_safe and have_phases and can_restart() else 0
 
     def _loaded_steps(self, optimizer: Optimizer) -> int:
         """Returns the steps in an optimizer's state, but not those that its hooks have taken."""
@@ -245,9 +251,10 @@ class JoinedWorld(World):
 
     def _explain_early_failure(self) -> None:
         splitter = self._data.splitter
+        cut = self._data.dealer.cut
         cut_parts = sum(1 for part in splitter.parts if part.fraction < 1)
-        if has_failed() and splitter.cut.unit == "batch" and 0 < cut_parts <= 2:
-            LOG.info(FAILED_ON_CUT_BATCH, splitter.cut.items)
+        if has_failed() and cut.unit == "sample" and 0 < cut_parts <= 2:
+            LOG.info(FAILED_ON_CUT_BATCH, cut.items, option_for_shards())
 
     def _warn_if_untrained(self, least: int) -> None:
         # Gradients may also come from `torch.func`, without a backward pass.
@@ -303,9 +310,7 @@ class JoinedWorld(World):
             self._attach_after(cast(PlainSteps, plain), optimizer, models)
             return
         number = self.number_of(optimizer)
-        # These only stand for the script's steps, and no hook would count them.
-        can_defer = not isinstance(optimizer, ManualSteps | BackwardSteps)
-        if self.arrive(optimizer, number) or not can_defer:
+        if self.arrive(optimizer, number) or not _can_defer(optimizer):
             self._attach_newest(optimizer, number, models)
         else:
             self._activity.models.update(map(unwrapped_module, models))
@@ -326,15 +331,15 @@ class JoinedWorld(World):
         data = self._data
         data.shapes()
         confirm_split(data)
-        if not data.splits_steps or self.reporter is None:
+        if not (data.splits_steps or data.is_elastic) or self.reporter is None:
             return True
-        members = of_first_rank(partial(self._find_company, optimizer, number), *own_ranks())
+        members = of_first_rank(partial(self._find_first_members, optimizer, number), *own_ranks())
         if members and data.is_elastic and not self.follower.rounds:
-            takers = members[: data.splitter.cut.capacity]
-            data.splitter.plans = [SharePlan.equal(takers, data.machines)]
+            takers = members[: data.dealer.cut.capacity or None]
+            data.dealer.plans = [Plan.equal(data.plans[-1].unit, takers, data.machines)]
         return bool(members)
 
-    def _find_company(self, optimizer: Optimizer, number: int) -> list[int]:
+    def _find_first_members(self, optimizer: Optimizer, number: int) -> list[int]:
         data = self._data
         channel = launcher_channel()
         assert channel is not None
@@ -353,10 +358,12 @@ class JoinedWorld(World):
         self.reporter.begins(number, steps, is_first=True)
         self.reporter.tracker.trains(folder, is_alone=False)
         nbytes = sum(p.nbytes for p in training_in(optimizer))
-        members = drive(arrival.company(steps, nbytes, data.splitter.plans[-1].takers))
+        members = drive(arrival.first_members(steps, nbytes, data.plans[-1].takers))
         return members or ([data.machine] if self.follower.rounds else [])
 
-    def _defer(self, optimizer: Optimizer, number: int, trained: list[int]) -> None:
+    def _defer(
+        self, optimizer: Optimizer, number: int, trained: list[int], was_cut_off: bool = False
+    ) -> None:
         data = self._data
         channel = launcher_channel()
         assert channel is not None
@@ -364,7 +371,7 @@ class JoinedWorld(World):
         steps = self._steps_of(optimizer)
         origin = LOADED_STATES.pop(optimizer, {}).get(RUN) or _origin_of_elastic_run()
         phase = Phase(number, 0, steps, data.machine, trained, own_training().number)
-        plain = PlainSteps(optimizer, phase, origin, data, self.follower, channel)
+        plain = PlainSteps(optimizer, phase, origin, data, self.follower, channel, was_cut_off)
         plain.on_step = partial(self._stepped_alone, plain)
         plain.on_end = partial(self._ended_alone, phase)
         is_first = own_ranks()[0] == 0
@@ -372,7 +379,7 @@ class JoinedWorld(World):
             self._training_begins(steps)
         self._numbers.append(number)
         if not self.follower.rounds:
-            data.splitter.plans = [SharePlan.equal([data.machine], data.machines)]
+            data.dealer.plans = [Plan.equal(data.plans[-1].unit, [data.machine], data.machines)]
         self.reporter.begins(number, steps, is_first)
         self.reporter.tracker.trains(phase.folder, is_alone=True)
         self.follower.defer(optimizer, plain)
@@ -390,8 +397,13 @@ class JoinedWorld(World):
         first = {*(newest.trained or plain.phase.trained)}
         if rank == 0 and not (plain.trained == first == now):
             trained = sorted(plain.trained | first)
-            Phase(number, newest.number + 1, plain.steps, self._data.machine, trained).announce()
-        self._attach_newest(optimizer, number, models, was_alone=True)
+            _announce(Phase(number, newest.number + 1, plain.steps, self._data.machine, trained))
+        try:
+            self._attach_newest(optimizer, number, models, was_alone=True)
+        except Offline as error:
+            log_warning("unreachable", "%s, so this machine continues alone", error)
+            LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: plain.steps, RUN: plain.origin}
+            self._defer(optimizer, number, sorted(plain.trained), was_cut_off=True)
 
     def number_of(self, optimizer: Optimizer) -> int:
         """Returns an optimizer's number among all; a script that resumes may skip the first."""
@@ -414,23 +426,37 @@ class JoinedWorld(World):
             and (phase.number or optimizer in LOADED_STATES or self._loaded_steps(optimizer))
         ):
             phase = phase._replace(trained=own)  # So another choice of tensors is refused.
-        with phase.applied(params):
+        with _trained_as_in(phase, params):
             if not models or phase.trained != own:
                 models = models_of(optimizer)
             rounds = self.start_phase(models, optimizer, phase, was_alone)
         if not (rank or phase.number):
-            phase.announce()
+            _announce(phase)
         return cast(StateInStore, rounds.state_keeper)
 
     def start_phase(
-        self, models: list[Any], optimizer: Optimizer, phase: Phase, was_alone: bool = False
+        self,
+        models: list[Any],
+        optimizer: Optimizer,
+        phase: Phase,
+        was_alone: bool = False,
+        may_pause: bool = True,
     ) -> ScriptRounds:
-        """Starts rounds with the other machines, for what an optimizer trains of these models."""
+        """Starts rounds with the other machines, for what an optimizer trains of these models.
+
+        Args:
+            models: hold the tensors.
+            optimizer: is about to step.
+            phase: whose run it joins.
+            was_alone: whether it has just taken steps without rounds.
+            may_pause: False if the rounds cannot end before the training does.
+        """
         follower = self.follower
-        protocol = protocol_for(phase)
+        shapes = self._data.shapes()  # It waits for all, or a quick machine would train alone.
+        protocol = protocol_for(phase, self._data.plans)
+        protocol.may_pause = may_pause and _can_defer(optimizer) and self.reporter is not None
         rank, size = own_ranks()
-        # `shapes` waits for all machines, or one that is quick to start would train alone.
-        counted = self._data.shapes()[protocol.rank].ranks
+        counted = shapes[protocol.rank].ranks
         if counted != size and rank == 0:
             log_warning(
                 "machines-differ",
@@ -442,11 +468,9 @@ class JoinedWorld(World):
         loaded = LOADED_STATES.pop(optimizer, {})
         if loaded and SCRIPT_STEPS_KEY not in loaded and rank == 0:
             log_warning("partial-resume", CHECKPOINT_OF_DDP_MODE)
-        protocol.metadata = RoundMetadata(step=script_steps + 1)
+        protocol.metadata = RoundMetadata(script=ScriptProgress(step=script_steps + 1))
         protocol.origin = loaded.get(RUN, "" if script_steps or phase.step else None)
-        if self._data.splits_steps:
-            protocol.state.shares = list(self._data.splitter.plans)
-            protocol.state.is_alone = was_alone
+        protocol.state.is_alone = was_alone
         earlier = (r for r in follower.rounds if _keeper(r).phase.optimizer < phase.optimizer)
         has_buffers = not any(m in old.models for old in earlier for m in models)
         site = dist.group.WORLD if size > 1 else None
@@ -521,7 +545,7 @@ class JoinedWorld(World):
             self.reporter.training_ends()
 
     def before_step(self, rounds: ScriptRounds) -> bool:
-        """Moves an optimizer to a later phase if one is due, and returns whether it has."""
+        """Ends an optimizer's rounds if it is alone, or a later phase is due; returns if it has."""
         optimizer = rounds.inner
         old = _keeper(rounds)
         # A state that is loaded during training is ignored: the run's folder has the position.
@@ -529,6 +553,8 @@ class JoinedWorld(World):
         # New rounds need a step of every rank, so they wait for the next `join()` block.
         if rounds.is_stepping or not old.has_phases or any(b.has_idle_ranks for b in OPEN_BLOCKS):
             return False
+        if old.is_alone:
+            return self._continue_alone(rounds)
         phase = old.phase
         params = params_of(optimizer)
         replaced = old.were_replaced()
@@ -539,32 +565,69 @@ class JoinedWorld(World):
             grown = bool({*map(id, now)} & {*map(id, training_in(optimizer))} - moved)
         if not (replaced or grown or (old.next_phase and old.next_phase.fits(len(params)))):
             return False
-        if rounds.worker.site.rank == 0 and not old.is_alone:
+        if rounds.worker.site.rank == 0:
             trained = sorted({*phase.trained, *_indices_of(training_in(optimizer), params)})
             seed_machine = old.most_advanced.rank if old.most_advanced else phase.seed_machine
             if replaced:  # Perhaps no other machine has these weights.
                 seed_machine = rounds.worker.members.rank
-            Phase(
-                phase.optimizer, phase.number + 1, rounds.script_steps, seed_machine, trained
-            ).announce()
+            _announce(
+                Phase(phase.optimizer, phase.number + 1, rounds.script_steps, seed_machine, trained)
+            )
             why = "more tensors train" if grown else "the model has changed on other machines"
             LOG.info(
                 "step %d: %s, so the rounds begin anew, and the tensors that differ are sent once",
                 rounds.script_steps, "the script has replaced the weights" if replaced else why,
             )  # fmt: skip
-        if rounds.worker.summary is not None:
-            rounds.worker.summary.what = "a phase"
-            rounds.worker.summary.forget_start()  # A short phase is no run that was too short.
-        finish = (replaced or grown) and not old.run_has_ended
-        old.changes_phase = True
-        self.follower.release(rounds, finish, written=replaced)
-        LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: rounds.script_steps, RUN: old.origin}
-        if old.is_alone:
-            self._defer(optimizer, phase.optimizer, list(phase.trained))
-            return True
+        self._interrupt(
+            rounds, finish=(replaced or grown) and not old.run_has_ended, written=replaced
+        )
         new = self._attach_newest(optimizer, phase.optimizer, [])
         new.replaced_at = old.replaced_at
         return new.phase.number > phase.number
+
+    def _continue_alone(self, rounds: ScriptRounds) -> bool:
+        keeper = _keeper(rounds)
+        if not keeper.may_pause:
+            return False  # Its rounds go on, and only keep its own steps.
+        self._interrupt(rounds, finish=True, written=False)
+        phase = keeper.phase
+        self._defer(rounds.inner, phase.optimizer, list(phase.trained), keeper.was_cut_off)
+        return True
+
+    def _interrupt(self, rounds: ScriptRounds, finish: bool, written: bool) -> None:
+        """Ends an optimizer's rounds amid its training."""
+        if rounds.worker.summary is not None:
+            rounds.worker.summary.what = "a phase"
+            rounds.worker.summary.forget_start()  # A short phase is no run that was too short.
+        keeper = _keeper(rounds)
+        keeper.changes_phase = True
+        self.follower.release(rounds, finish, written=written)
+        LOADED_STATES[rounds.inner] = {SCRIPT_STEPS_KEY: rounds.script_steps, RUN: keeper.origin}
+
+
+def _can_defer(optimizer: Optimizer) -> bool:
+    """Returns False for what only stands for the script's steps, which no hook would count."""
+    return not isinstance(optimizer, ManualSteps | BackwardSteps)
+
+
+def _announce(phase: Phase) -> None:
+    training_driver().drive(announce_phase(phase))
+
+
+@contextmanager
+def _trained_as_in(phase: Phase, params: Sequence[Tensor]) -> Iterator[None]:
+    """Lets the tensors of a phase train during a block, and no others of the optimizer."""
+    trained = set(phase.trained)
+    other = [p for n, p in enumerate(params) if trained and p.requires_grad != (n in trained)]
+    grads = [(p, p.grad) for p in other if p.requires_grad]
+    for p, _ in grads:
+        p.grad = None  # A tensor with a gradient counts as training.
+    try:
+        with requires_grad_inverted(other):
+            yield
+    finally:
+        for p, grad in grads:
+            p.grad = grad
 
 
 def _keeper(rounds: ScriptRounds) -> StateInStore:

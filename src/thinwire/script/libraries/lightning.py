@@ -24,7 +24,7 @@ from thinwire.script.libraries.torch import (
 )
 
 if TYPE_CHECKING:
-    from thinwire.script.joined.data.roles import LoaderRole
+    from thinwire.script.joined.watch.roles import LoaderRole
     from thinwire.script.libraries.windows.lightning import FitWindows
     from thinwire.trainers.lightning.pace import Pace
 

@@ -37,8 +37,8 @@ from thinwire.script.shared import takeover
 if TYPE_CHECKING:
     from thinwire.script.follower import ScriptFollower
     from thinwire.script.joined.data.loaders import MachineData
-    from thinwire.script.joined.speeds.step_counter import StepCounter
-    from thinwire.script.joined.state import StateInStore
+    from thinwire.script.joined.optimizers.state import StateInStore
+    from thinwire.script.joined.optimizers.step_counter import StepCounter
     from thinwire.script.joined.world import JoinedWorld
     from thinwire.script.rounds import ScriptRounds
 
@@ -213,12 +213,12 @@ def machine_data() -> MachineData:
     from thinwire.script.joined.data.loaders import MachineData
 
     def plans(*args: Any) -> Any:
-        from thinwire.script.joined.machine import initial_plans
+        from thinwire.script.joined.process.machine import initial_plans
 
         return initial_plans(*args)
 
     def shapes(batch: int, accumulates: int, cut: str) -> Any:
-        from thinwire.script.joined.machine import shapes_of_machines
+        from thinwire.script.joined.process.machine import shapes_of_machines
         from thinwire.script.lost import install_excepthook
 
         install_excepthook()  # A script may call `len(loader)` before it has an optimizer.
@@ -235,9 +235,9 @@ def machine_data() -> MachineData:
 
 def install_join_mode() -> None:
     """Sets up join mode in this process: the log, the seed and the patches."""
-    from thinwire.script.joined.channel import launcher_channel
-    from thinwire.script.joined.data.generators import set_default_seed
-    from thinwire.script.joined.trainings import last_finished
+    from thinwire.join_mode.state.trainings import last_finished
+    from thinwire.script.joined.launcher import launcher_channel
+    from thinwire.script.joined.watch.generators import set_default_seed
 
     show_log()
     # The trainings of a sweep that sets no seed must not all be the same.
@@ -313,7 +313,7 @@ def _on_new_ddp(wrapper: Any) -> None:
 
 @functools.cache
 def _patch_ddp() -> None:
-    from thinwire.script.joined.ddp import MachineJoinHook
+    from thinwire.script.joined.optimizers.ddp import MachineJoinHook
 
     # A rank without inputs must take part in the rounds, and not only shadow DDP's collectives.
     @patch(nn.parallel.DistributedDataParallel, "join_hook")

@@ -13,12 +13,26 @@ import torch
 from torch.utils.data import get_worker_info
 
 from thinwire.base.log import LOG
-from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
-from thinwire.script.joined.data.activity import Activity, SavedPosition
-from thinwire.script.joined.data.content import Probe
-from thinwire.script.joined.data.generators import RNGSwitcher
-from thinwire.script.joined.data.roles import (
+from thinwire.join_mode.plans.deal import Cut
+from thinwire.join_mode.plans.dealer import Dealer
+from thinwire.join_mode.plans.plan import Plan
+from thinwire.join_mode.plans.ratio import Workload
+from thinwire.join_mode.plans.shape import MachineShape
+from thinwire.join_mode.plans.shards import (
+    ALL_BATCHES,
+    Shard,
+    groups_fit,
+    shard_lengths,
+    shards_by_start,
+)
+from thinwire.script.joined.data.batch_size import batch_factor
+from thinwire.script.joined.split.choice import TOO_SLOW, log_fallback, log_no_loader, why_not_split
+from thinwire.script.joined.split.splitter import StepSplitter
+from thinwire.script.joined.watch.activity import Activity, SavedPosition
+from thinwire.script.joined.watch.content import Probe
+from thinwire.script.joined.watch.generators import RNGSwitcher
+from thinwire.script.joined.watch.roles import (
     OWN_DATA_HINT,
     LoaderRole,
     LoaderRoles,
@@ -29,45 +43,14 @@ from thinwire.script.joined.data.roles import (
     sampler_chain,
     stack_of_script,
 )
-from thinwire.script.joined.data.shards import (
-    ALL_BATCHES,
-    Shard,
-    StepRatioPlan,
-    groups_fit,
-    shard_lengths,
-    shards_by_start,
-)
-from thinwire.script.joined.speeds.batch_size import batch_factor
-from thinwire.script.joined.speeds.ratio import MAX_SLOWDOWN, Workload
-from thinwire.script.joined.split.choice import TOO_SLOW, log_fallback, why_not_split
-from thinwire.script.joined.split.cuts import Cut
-from thinwire.script.joined.split.plans import SharePlan
-from thinwire.script.joined.split.splitter import StepSplitter
 
 TRAINER_MODULES = ("lightning.pytorch", "pytorch_lightning", "transformers.trainer")
-
-
-class MachineShape(NamedTuple):
-    """A machine's number of ranks, batch size per rank (0 if unknown), and batches per step.
-
-    With `--batch split`, `cut` is the `word` of the `Cut` that it proposes.
-    """
-
-    ranks: int
-    batch: int = 0
-    accumulates: int = 1
-    cut: str = ""
-
-    @property
-    def samples(self) -> int:
-        """A number proportional to the machine's samples per step."""
-        return self.ranks * (self.batch or 1) * self.accumulates
 
 
 class InitialPlans(NamedTuple):
     """The plans that a machine finds at its start, and the run's reason if they split no step."""
 
-    plans: list[StepRatioPlan]
+    plans: list[Plan]
     why_sharded: str = ""
 
 
@@ -140,7 +123,8 @@ class MachineData:
         is_elastic: whether machines come and go, so that `machines` is only their limit.
 
     Attributes:
-        splitter: deals the steps of loaders that are split, and not sharded.
+        dealer: has the run's plans, once `shapes` was called.
+        splitter: follows the loaders that are split, and not sharded.
         splits_steps: whether the loader that has trained last is one of those.
         samples_trained: the samples that this machine has trained on since the count was reset.
         completed_epochs: the number of training passes that have run to their end.
@@ -153,7 +137,6 @@ class MachineData:
         digests: those of the first training batches, until a round takes them.
         absent_machines: the machines that had stopped as of the last round.
         shard_rotations: the `Shard.turn` of each loader's last training pass, by source line.
-        plans: the run's plans; empty until `shapes` was called.
         first_shapes: those for which the initial plan is chosen.
         plan_position: the epoch of the last training batch and its position, as in a plan.
         H: the steps per round if the command has fixed them; otherwise 0.
@@ -163,6 +146,7 @@ class MachineData:
             step.
         has_trainer: whether Hugging Face's `Trainer` or Lightning runs the training loop.
         last_step: at which that trainer ends; 0 if that is not known.
+        leader_stepped_at: the count of steps when the optimizer that plans has last stepped.
         has_suggested_speeds: whether the log has already named the right values of `--speed`.
         on_epoch_end: callbacks that get each sharded training pass that has run to its end.
     """
@@ -183,13 +167,13 @@ class MachineData:
         self._initial_plans = plans
         self.H = 0
         self._dataset_size = 0
-        self.plans: list[StepRatioPlan] = []
         self.first_shapes: Sequence[MachineShape] = ()
         self.plan_position = (0, 0)
         self.lengths_given = 0
         self.has_promised_length = False
         self.has_trainer = False
         self.last_step = 0
+        self.leader_stepped_at = 0
         self.has_suggested_speeds = False
         self.counts_epochs: bool | None = None
         self.on_epoch_end: list[Callable[[OpenPass], None]] = []
@@ -198,8 +182,9 @@ class MachineData:
         self.roles = LoaderRoles(self.activity)
         self.wants_split = wants_split and self.sharding_enabled
         self.is_elastic = is_elastic
+        self.dealer = Dealer(machine, logs=is_first_rank)
         self.splitter = StepSplitter(
-            machine, 2 if is_elastic else machines, self.activity, is_elastic
+            self.dealer, 2 if is_elastic else machines, self.activity, is_elastic
         )
         self.splits_steps = False
         self.samples_trained = 0
@@ -231,10 +216,8 @@ class MachineData:
             shapes = [MachineShape(s.ranks) for s in shapes]
         self._dataset_size = role.size if role is not None and shapes[0].batch else 0
         self.first_shapes = shapes
-        initial = self._initial_plans(self, shapes, self.splitter.cut)
-        for plan in initial.plans:
-            self.add_plan(plan)
-        self._take_choice(why_sharded or initial.why_sharded)
+        initial = self._initial_plans(self, shapes, self.dealer.cut)
+        self._take_choice(initial.plans, why_sharded or initial.why_sharded)
         # Equal accumulation can be ignored, but only at equal speeds. Machines of unequal speed end
         # an epoch together only if each one's shard consists of whole steps.
         has_equal_accumulation = len({s.accumulates for s in shapes}) == 1
@@ -245,31 +228,32 @@ class MachineData:
 
     def _meet(self, role: LoaderRole | None) -> tuple[Sequence[MachineShape], str]:
         """Returns all machines' shapes, and why they cannot split steps; "" if they can."""
-        splitter = self.splitter
+        dealer = self.dealer
+        if self.is_elastic and role is None:
+            # Each machine draws its own batches, so it does not matter how many there are.
+            self.wants_split = False
+            self.sharding_enabled = False
+            log_no_loader()
+            return self._gather_shapes(0, 1, ""), ""
         if self.wants_split:
-            splitter.cut = splitter.cut_for(role)
-        word = splitter.cut.word if self.wants_split else ""
+            dealer.cut = self.splitter.cut_for(role)
+        word = dealer.cut.word if self.wants_split else ""
         if role is None:
             shapes = self._gather_shapes(0, 1, word)
         else:
             shapes = self._gather_shapes(role.batch_size, role.accumulates, word)
-        why = why_not_split(splitter.cut, shapes)
+        why = why_not_split(dealer.cut, shapes)
         if why:
-            splitter.require_shards(why)
-            splitter.cut = Cut("nothing", why=why)
+            self.splitter.require_shards(why)
+            dealer.cut = Cut("batch", why=why)
         return shapes, why
 
-    def _take_choice(self, why_sharded: str) -> None:
-        """Follows the run's first plan, which says whether its steps are split."""
-        self.splits_steps = bool(self.plans[0].shares)
-        if self.is_elastic:
-            self.splitter.follow([SharePlan.equal([self.machine], self.machines)])
-        elif self.splits_steps:
-            equal = SharePlan.equal(range(self.machines), self.machines)
-            self.splitter.follow([equal])
-            self.splitter.follow(
-                [equal._replace(shares=self.plans[0].shares, how=self.plans[0].how)]
-            )
+    def _take_choice(self, plans: Sequence[Plan], why_sharded: str) -> None:
+        """Follows the run's first plans, which say whether its steps are split."""
+        self.splits_steps = plans[0].splits_steps
+        if not self.is_elastic:  # So the log names shares that are not equal.
+            self.dealer.follow([Plan.of_all(plans[0].unit, (1,) * self.machines)])
+        self.dealer.follow(plans)
         self.splitter.training_begins()
         if self.splits_steps and not self.wants_split:
             raise ConfigError(
@@ -277,8 +261,8 @@ class MachineData:
                 "say so. Add --batch split, or start a new run"
             )
         if self.wants_split and not self.splits_steps:
-            self.splitter.cut = Cut("nothing", why=why_sharded or TOO_SLOW)
-            log_fallback(self.splitter.cut.why, self.machines)
+            self.dealer.cut = Cut("batch", why=why_sharded or TOO_SLOW)
+            log_fallback(self.dealer.cut.why, self.machines)
 
     def is_split(self, role: LoaderRole) -> bool:
         """Returns whether a training loader is split, and not sharded; may wait for others."""
@@ -286,7 +270,7 @@ class MachineData:
             return False
         if role.is_split is None:
             self.shapes(role)
-            role.is_split = bool(self.plans[0].shares) and self._may_split(role)
+            role.is_split = self.plans[0].splits_steps and self._may_split(role)
         if role.is_split:
             role.unverified_lengths.clear()  # Its length is the same, whether it trains or not.
         return role.is_split
@@ -294,18 +278,18 @@ class MachineData:
     def _may_split(self, role: LoaderRole) -> bool:
         if not role.declared:
             # Inside a trainer's split window, a further loader serves only this machine's part.
-            return not (self.has_trainer and self.splitter.cut.unit == "window")
+            return not (self.has_trainer and self.dealer.cut.unit == "micro-batch")
         cut = self.splitter.cut_for(role)
-        if cut.unit == "nothing":  # It belongs to a later training of the script.
+        if cut.unit == "batch":  # It belongs to a later training of the script.
             self.splitter.require_shards(cut.why)
             log_fallback(cut.why, self.machines)
-        return cut.unit != "nothing"
+        return cut.unit != "batch"
 
     @property
     def fractions(self) -> list[float]:
         """For each machine, the fraction of all samples that it trains on."""
-        if self.splits_steps:
-            return self.splitter.plans[-1].fractions
+        if self.splits_steps or self.is_elastic:
+            return self.plans[-1].fractions
         if self.sharded_loaders:
             return self.current_shard(list(self.sharded_loaders.values())[-1]).fractions
         return Shard(self.machine, self.work().samples, steps=self.plan.steps).fractions
@@ -316,8 +300,12 @@ class MachineData:
         return 1 if self.splits_steps else self.machines
 
     def work(self, shapes: Sequence[MachineShape] = ()) -> Workload:
-        """Returns what a plan must fit: the samples per step, the dataset's size, and H."""
-        return Workload([s.samples for s in shapes or self.shapes()], self._dataset_size, self.H)
+        """Returns what a plan must fit."""
+        samples = [shape.samples for shape in shapes or self.shapes()]
+        has_shards = bool(self.sharded_loaders)
+        return Workload(
+            samples, self._dataset_size, self.H, self.dealer.cut, has_shards, self.is_elastic
+        )
 
     def batches_of_epoch(self) -> tuple[int, int] | None:
         """Returns the remaining and the total batches of the epoch that trains, if there is one."""
@@ -325,30 +313,20 @@ class MachineData:
         return latest.remaining_and_total() if latest else None
 
     @property
-    def plan(self) -> StepRatioPlan:
-        """The plan that applied to the last training batch."""
-        return [plan for plan in self.plans if (plan.epoch, plan.at) <= self.plan_position][-1]
+    def plans(self) -> list[Plan]:
+        """The run's; empty until `shapes` was called."""
+        return self.dealer.plans
 
-    def add_plan(self, plan: StepRatioPlan) -> None:
-        """Appends a new plan of the run, and logs it."""
-        previous_steps = self.plans[-1].steps if self.plans else (1,) * self.machines
-        self.plans.append(plan)
-        if not is_first_rank():
-            return
-        is_unequal = {steps for steps in plan.steps if steps} != {1}
-        if is_unequal or max(previous_steps) > 1:
-            LOG.info(
-                "by their %s speeds, the machines take steps in the ratio %s",
-                "given" if plan.how == "typed" else plan.how, ":".join(map(str, plan.steps)),
-            )  # fmt: skip
-        newly_excluded = (m for m, n in enumerate(plan.steps) if previous_steps[m] and not n)
-        for machine in newly_excluded:
-            log_warning(
-                "slow-machine",
-                "machine %d is slow: by its %s speed, a step takes over %d times as long as on the "
-                "fastest. It would only hold up the others, so it takes no part, and gets their "
-                "model at the end. You may stop it", machine, plan.how, MAX_SLOWDOWN,
-            )  # fmt: skip
+    @property
+    def plan(self) -> Plan:
+        """The plan that applied to the last training batch of a sharded loader."""
+        return self.dealer.plan_at(*self.plan_position)
+
+    @property
+    def _plans_of_shards(self) -> tuple[Plan, ...]:
+        if self.plans[0].splits_steps:  # A further loader of such a run is sharded equally.
+            return (Plan.of_all("batch", (1,) * self.machines),)
+        return tuple(self.plans)
 
     @property
     def shards_all_loaders(self) -> bool:
@@ -365,7 +343,8 @@ class MachineData:
         """Returns this machine's shards in an epoch, keyed by the batch at which each starts."""
         if self.is_split(role) or self.is_elastic:
             return {0: ALL_BATCHES}
-        return shards_by_start(self._equal_speed_shard(role, rotation), tuple(self.plans), epoch)
+        shard = self._equal_speed_shard(role, rotation)
+        return shards_by_start(shard, self._plans_of_shards, epoch)
 
     def sharded_length(self, role: LoaderRole, epoch: int, batches: int, drop_last: bool) -> int:
         """Returns this machine's number of batches in an epoch, given the unsharded number."""

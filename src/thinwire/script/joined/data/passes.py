@@ -16,18 +16,23 @@ from weakref import ref
 import torch
 
 from thinwire.internals.torch import is_restoring_loader
+from thinwire.join_mode.plans.deal import Cut
+from thinwire.join_mode.plans.plan import Slot
+from thinwire.join_mode.plans.shards import Shard, shard_lengths
 from thinwire.script.closing.epochs import FETCHES, BatchCount
-from thinwire.script.joined.data.activity import SavedPosition
-from thinwire.script.joined.data.content import (
+from thinwire.script.joined.data.loaders import DataPosition, MachineData, drops_last, reading_ranks
+from thinwire.script.joined.data.sampler import ShardingSampler
+from thinwire.script.joined.split.batches import BatchCutter
+from thinwire.script.joined.watch.activity import SavedPosition
+from thinwire.script.joined.watch.content import (
     DIGESTED_BATCHES,
     Probe,
     digest_of,
     probe_dataset,
     samples_in,
 )
-from thinwire.script.joined.data.generators import IsolatedRNGState, Seeds, derive_seed
-from thinwire.script.joined.data.loaders import DataPosition, MachineData, drops_last, reading_ranks
-from thinwire.script.joined.data.roles import (
+from thinwire.script.joined.watch.generators import IsolatedRNGState, Seeds, derive_seed
+from thinwire.script.joined.watch.roles import (
     OWN_DATA_HINT,
     LoaderRole,
     is_first_rank,
@@ -35,11 +40,7 @@ from thinwire.script.joined.data.roles import (
     sampler_chain,
     stack_of_script,
 )
-from thinwire.script.joined.data.shards import Shard, ShardingSampler, shard_lengths
-from thinwire.script.joined.data.source import SAVED_HEAD_BATCHES, SourceReader
-from thinwire.script.joined.split.batches import BatchCutter
-from thinwire.script.joined.split.cuts import Cut
-from thinwire.script.joined.split.splitter import Slot
+from thinwire.script.joined.watch.source import SAVED_HEAD_BATCHES, SourceReader
 
 MAX_INTERLEAVED_BATCHES = 4
 """If other loaders yield more batches between two of this one's, the steps count as theirs."""
@@ -220,7 +221,7 @@ class LoaderPass(Iterator[Any]):
         if self.cut is not None or not (self.is_sharded and data.is_split(self.role)):
             return
         self.cut = data.splitter.cut_for(self.role, is_final=True)
-        if self.cut.unit == "batch":
+        if self.cut.unit == "sample":
             first = Slot(self.epoch, 0, self._full_length)
             self._cutter = BatchCutter(data.splitter, self.cut, self.role, first)
             self._cutter.is_cutting = self._may_cut_at_once()
@@ -467,7 +468,7 @@ class LoaderPass(Iterator[Any]):
         else:
             self._unconfirmed_samples = samples
         last = self._sampler.last_arrived
-        if len(data.plans) > 1 and last.is_own and last.number >= 0:
+        if len(data.plans) > 1 and self.cut is None and last.is_own and last.number >= 0:
             position = int(last.number / data.current_shard(role).batches_per_unit)
             data.plan_position = (self.epoch, position)
         if self._fetches == MAX_BATCHES_WITHOUT_STEP:
@@ -489,7 +490,7 @@ class LoaderPass(Iterator[Any]):
         role = self.role
         if self._cutter is not None:
             return self._cutter.arrives(batch)
-        if self.cut is not None and self.cut.unit == "window":
+        if self.cut is not None and self.cut.unit == "micro-batch":
             return 0  # They are counted when the window is dealt.
         if role.is_stream:
             return samples_in(batch, role.batch_size)

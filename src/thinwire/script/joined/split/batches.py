@@ -9,9 +9,10 @@ from typing import Any
 from numpy import ndarray
 from torch import Tensor
 
-from thinwire.script.joined.data.roles import LoaderRole, local_ranks
-from thinwire.script.joined.split.cuts import Cut
-from thinwire.script.joined.split.splitter import Part, Slot, StepSplitter
+from thinwire.join_mode.plans.deal import Cut
+from thinwire.join_mode.plans.plan import Slot
+from thinwire.script.joined.split.splitter import StepPart, StepSplitter
+from thinwire.script.joined.watch.roles import LoaderRole, local_ranks
 
 IGNORED_LABEL = -100
 """The default `ignore_index` of torch's cross-entropy."""
@@ -44,8 +45,8 @@ class BatchCutter:
         self.rests: deque[Any] = deque()
         self.cut_batches = 0
         self._trains = False
-        self._loading: deque[Part] = deque()
-        self._arrived: deque[Part] = deque()
+        self._loading: deque[StepPart] = deque()
+        self._arrived: deque[StepPart] = deque()
 
     def confirm(self) -> None:
         """Marks the pass as training."""
@@ -56,12 +57,12 @@ class BatchCutter:
     def selection(self, index: int, samples: int) -> Callable[[int], list[int]] | None:
         """Returns what selects this machine's samples of the batch that is loaded next, or None."""
         if not (self.is_cutting and samples and self._splitter.applies(self._cut)):
-            self._loading.append(Part(weight=samples))
+            self._loading.append(StepPart(weight=samples))
             return None
         slot = self._first._replace(at=index // self._per_slot)
-        select, plan = self._splitter.deal(self._cut, slot)
+        select, plan = self._splitter.dealer.deal(self._cut, slot)
         own = len(select(samples))
-        self._loading.append(Part(own / samples, own, plan))
+        self._loading.append(StepPart(own / samples, own, plan))
         return select
 
     def own_indices(self, index: int, batch: Any) -> Any:
@@ -77,14 +78,11 @@ class BatchCutter:
 
     def arrives(self, batch: Any) -> int:
         """Records a loaded batch, or None for one that is lost, and returns its samples."""
-        part = self._loading.popleft() if self._loading else Part(weight=self._cut.items)
+        part = self._loading.popleft() if self._loading else StepPart(weight=self._cut.items)
         if part.fraction < 1:
             self.cut_batches += 1
         if self.is_cutting:
-            width = _width_of(batch, int(part.weight))
-            self._arrived.append(
-                part._replace(weight=_tokens_in(batch) or part.weight, width=width)
-            )
+            self._arrived.append(part._replace(weight=_tokens_in(batch) or part.weight))
         if len(self._arrived) > self._read_ahead:
             self._splitter.record(self._arrived.popleft())
         return int(part.weight)
@@ -99,17 +97,6 @@ def _picked(batch: Any, positions: list[int]) -> Any:
     if isinstance(batch, Tensor | ndarray):
         return batch[positions]
     return [batch[position] for position in positions]
-
-
-def _width_of(batch: Any, samples: int) -> int:
-    """Returns the entries of one sample in those tensors of a batch that have a row for each."""
-    values = list(batch.values()) if isinstance(batch, Mapping) else batch
-    tensors = values if isinstance(values, list | tuple) else [values]
-    return sum(
-        each.numel() // samples
-        for each in tensors
-        if isinstance(each, Tensor) and each.dim() and each.size(0) == samples > 0
-    )
 
 
 def _tokens_in(batch: Any) -> int:

@@ -8,11 +8,10 @@ from thinwire.base.command import command_options
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
-from thinwire.script.joined.data.roles import is_first_rank
-from thinwire.script.joined.split.cuts import NO_LOADER, Cut
-from thinwire.script.joined.split.plans import SharePlan
+from thinwire.join_mode.plans.deal import Cut
+from thinwire.script.joined.split.cuts import NO_LOADER
+from thinwire.script.joined.watch.roles import is_first_rank
 
-NO_GAIN = "a part of a step has proved to take nearly as long as all of it"
 TOO_SLOW = "by --speed the fastest machine is done with a whole step before another with its part"
 
 
@@ -47,41 +46,27 @@ def log_fallback(why: str, machines: int) -> None:
         )  # fmt: skip
 
 
-def needs_numbers(why: str) -> ConfigError:
+def needs_machines(why: str) -> ConfigError:
     """Returns the error for an elastic run whose steps cannot be split."""
     return ConfigError(
         f"this script's steps cannot be split, since {why}. So the machines must shard its data, "
-        "and need their numbers from the start. For two machines, put these before the command:\n"
-        + "\n".join(f"  {each}" for each in command_options()["join"].get("numbered", ()))
+        "and begin together. For two machines, add --machines 2 to the first one's `thinwire run`; "
+        "the command of the other stays as it is"
     )
 
 
-def log_shares(before: SharePlan, plan: SharePlan, cut: Cut, machine: int) -> None:
-    """Logs what a plan changes, on the machine with this number."""
-    takers = plan.takers
-    ratio = ":".join(str(plan.shares[each]) for each in plan.members)
-    joined = sorted({*plan.members} - {*before.members})
-    left = sorted({*before.takers} - {*plan.members})
-    if plan.how == "alone" or machine not in plan.members:
-        return
-    if joined or left:
-        events = [f"machine {each} has joined" for each in joined]
-        events += [f"machine {each} has left" for each in left]
-        result = (
-            f"machines {', '.join(map(str, plan.members))} split each step in the ratio {ratio}"
+def option_for_shards() -> str:
+    """Returns what a new run needs, to give each machine whole batches of its own."""
+    if command_options()["join"].get("elastic"):
+        return "--machines N --batch keep on the first machine"
+    return "--batch keep"
+
+
+def log_no_loader() -> None:
+    """Logs how an elastic run trains a script that draws its batches itself."""
+    if is_first_rank():
+        LOG.info(
+            "the script has no DataLoader, so each machine takes whole steps on batches of its "
+            "own. To end sooner than on one machine, divide the script's batch size or its steps "
+            "by the number of machines"
         )
-        if len(takers) == 1:
-            result = f"machine {takers[0]} takes whole steps"
-        LOG.info("%s, so %s", " and ".join(events), result)
-    elif plan.shares != before.shares:
-        how = "given" if plan.how == "typed" else "measured"
-        LOG.info("by their %s speeds, the machines split each step in the ratio %s", how, ratio)
-    for each in sorted({*joined, *before.takers} & {*plan.members} - {*takers}):
-        why = "is slow: even with the smallest part of a step it would hold up the others"
-        if len(takers) == cut.capacity:
-            why = f"is one too many: {len(takers)} machines already share {cut.in_words}"
-        log_warning(
-            "slow-machine",
-            "machine %d %s. They take all samples, and rounds do not wait for it. You may stop it",
-            each, why,
-        )  # fmt: skip

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
-from thinwire.script.joined.data.deal import dealt
+from thinwire.join_mode.plans.deal import Cut
 
 MIN_SAMPLES_FOR_BATCH_NORM = 8
 """The statistics of fewer samples are so noisy that the model learns less."""
@@ -34,55 +33,6 @@ class Recipe(NamedTuple):
     prefers_batch: bool = False
 
 
-class Cut(NamedTuple):
-    """How a step is split.
-
-    Args:
-        unit: what is divided; "nothing" if the step cannot be split.
-        items: the micro-batches of a full window, or the samples of a full batch.
-        least: the fewest that a machine may take.
-        multiple: they are dealt so many at a time.
-        why: the reason for the unit "nothing".
-    """
-
-    unit: Literal["window", "batch", "nothing"]
-    items: int = 0
-    least: int = 1
-    multiple: int = 1
-    why: str = ""
-
-    @property
-    def word(self) -> str:
-        """What the machines compare at the start of a run."""
-        return f"{self.unit}:{self.items}:{self.least}:{self.multiple}"
-
-    @property
-    def capacity(self) -> int:
-        """The most machines that can share a step."""
-        return self.items // self.least
-
-    @property
-    def in_words(self) -> str:
-        """What is divided, for the log."""
-        if self.unit == "window":
-            return f"the {self.items} micro-batches of each step"
-        return f"the {self.items} samples of each batch"
-
-    def taken(self, shares: Sequence[int], machine: int, step: int, items: int) -> list[int]:
-        """Returns the ascending indices that a machine takes of so many items.
-
-        Example:
-            >>> [Cut("batch", 6, 2, 2).taken((1, 1), machine, 0, 6) for machine in (0, 1)]
-            [[0, 1], [2, 3, 4, 5]]
-        """
-        size = 1 if items % self.multiple else self.multiple
-        bundles = items // size
-        # A sampler may sort a batch by length or by class, so no machine keeps one end of it.
-        shift = step * bundles // sum(1 for share in shares if share)
-        own = dealt(bundles, shares, machine, step, self.least // size, shift)
-        return [bundle * size + index for bundle in sorted(own) for index in range(size)]
-
-
 def choose_cut(recipe: Recipe, machines: int) -> Cut:
     """Returns how so many machines split a step.
 
@@ -90,13 +40,13 @@ def choose_cut(recipe: Recipe, machines: int) -> Cut:
 
     Example:
         >>> [choose_cut(Recipe(16, window), 4).unit for window in (4, 2)]
-        ['window', 'batch']
+        ['micro-batch', 'sample']
     """
     if recipe.has_groups:
-        return Cut("nothing", why="the trainer generates groups of answers for several batches")
+        return Cut("batch", why="the trainer generates groups of answers for several batches")
     of_batch = _cut_of_batch(recipe, machines)
-    if recipe.window >= machines and not (recipe.prefers_batch and of_batch.unit == "batch"):
-        return Cut("window", recipe.window)
+    if recipe.window >= machines and not (recipe.prefers_batch and of_batch.unit == "sample"):
+        return Cut("micro-batch", recipe.window)
     return of_batch
 
 
@@ -117,5 +67,5 @@ def _cut_of_batch(recipe: Recipe, machines: int) -> Cut:
     elif batch < least * machines:
         why = f"BatchNorm would see fewer than {least} of a batch's {batch} samples"
     else:
-        return Cut("batch", batch, least, multiple)
-    return Cut("nothing", why=why)
+        return Cut("sample", batch, least, multiple)
+    return Cut("batch", why=why)

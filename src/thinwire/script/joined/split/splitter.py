@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Sequence
-from functools import partial
+from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -13,61 +12,40 @@ from torch import Tensor
 from thinwire.base.log import LOG
 from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning
-from thinwire.script.joined.data.activity import Activity
-from thinwire.script.joined.data.roles import LoaderRole, is_first_rank, local_ranks
-from thinwire.script.joined.split.choice import log_shares, needs_numbers
+from thinwire.join_mode.plans.deal import Cut
+from thinwire.join_mode.plans.dealer import Dealer
+from thinwire.join_mode.plans.plan import Plan
+from thinwire.script.joined.split.choice import needs_machines, option_for_shards
 from thinwire.script.joined.split.coupling import (
     Modules,
     compares_samples,
     inspect_modules,
     is_summed,
 )
-from thinwire.script.joined.split.cuts import Cut, Recipe, choose_cut
-from thinwire.script.joined.split.plans import SharePlan
+from thinwire.script.joined.split.cuts import Recipe, choose_cut
+from thinwire.script.joined.watch.activity import Activity
+from thinwire.script.joined.watch.roles import LoaderRole, is_first_rank, local_ranks
 
 KEPT_PARTS = 256
 """No step is expected to have more batches."""
 NOT_SPLIT = (
     "each machine now computes whole steps, so the run ends no sooner than on one machine: %s. "
-    "Start a new run with --batch keep, which gives each machine other batches"
+    "Start a new run with %s, which gives each machine other batches"
 )
 
 
-class Slot(NamedTuple):
-    """Names a window or a batch in the same way on all machines.
-
-    Args:
-        epoch: that of a batch; 0 for a window.
-        at: a batch's index in its epoch, or a window's step.
-        length: the batches of that epoch; 0 if they are unknown, and for a window.
-    """
-
-    epoch: int
-    at: int
-    length: int = 0
-
-    def after(self, slots: int) -> Slot:
-        """Returns the slot that comes so many later."""
-        if self.at >= self.length:  # A sampler may repeat itself beyond its length.
-            return self._replace(at=self.at + slots)
-        epochs, at = divmod(self.at + slots, self.length)
-        return Slot(self.epoch + epochs, at, self.length)
-
-
-class Part(NamedTuple):
+class StepPart(NamedTuple):
     """What this machine has taken of a window or a batch.
 
     Args:
         fraction: of its items.
         weight: the micro-batches, samples or tokens over which the loss is a mean.
         plan: the one that has dealt it; None if none has.
-        width: the entries of each sample of a batch, with its padding; 0 if unknown.
     """
 
     fraction: float = 1.0
     weight: int | Tensor = 1
-    plan: SharePlan | None = None
-    width: int = 0
+    plan: Plan | None = None
 
 
 class Loop(NamedTuple):
@@ -79,59 +57,47 @@ class Loop(NamedTuple):
 
 
 class StepSplitter:
-    """Deals the windows and batches of one process.
+    """Follows what one process splits, and the parts that its script receives.
 
     Args:
-        machine: this machine's number.
+        dealer: this process's.
         machines: among how many a step must be divisible.
         activity: tells when the script may have made another model.
         is_elastic: whether the run has no way to fall back to shards.
 
     Attributes:
-        plans: the run's latest; empty unless its steps are split.
-        leader: what follows the optimizer whose rounds choose these plans.
-        is_behind: whether the script is at an earlier step than the run, and cannot skip.
         plain_steps: those of the present training before it had rounds.
+        seconds_alone: what one of those has taken; 0 if that is not known.
         trainer: the loop of the trainer that has declared the training loader.
         accelerated: returns the script's own loop, as Accelerate sees it.
-        cut: how the present training is split.
         parts: the latest ones that the script has received.
         count: of all parts so far.
-        created_at: about when the script began.
         began_at: when the present training got its first part; 0 before.
         has_summed_loss: whether the loss of a cut batch seems to be a sum over its samples.
         fall_back: takes a reason, and has the command start again with shards if it still can.
             None after the first step.
-        restartable: returns how many optimizers train, if a restart would lose nothing but their
-            steps; else 0.
         on_micro_batch: callbacks for the start of a window's first forward pass, and for the end of
             each backward pass in it.
     """
 
     def __init__(
-        self, machine: int, machines: int, activity: Activity, is_elastic: bool = False
+        self, dealer: Dealer, machines: int, activity: Activity, is_elastic: bool = False
     ) -> None:
-        self._machine = machine
+        self.dealer = dealer
         self.machines = machines
         self._is_elastic = is_elastic
-        self.plans: list[SharePlan] = []
-        self.leader: Any = None
-        self.is_behind = False
         self.plain_steps = 0
+        self.seconds_alone = 0.0
         self._activity = activity
         self.trainer = Loop()
         self.accelerated: Callable[[], Loop] = Loop
-        self.cut = Cut("nothing")
-        self.parts = deque([Part()], KEPT_PARTS)
+        self.parts = deque([StepPart()], KEPT_PARTS)
         self.count = 0
-        self.created_at = REAL.monotonic()
         self.began_at = 0.0
         self.has_summed_loss = False
         self.fall_back: Callable[[str], None] | None = None
-        self.restartable: Callable[[], int] = lambda: 0
         self.on_micro_batch: list[Callable[[], None]] = []
         self._modules: Modules | None = None
-        self._furthest: Slot | None = None
         self._has_seen_loss = False
         self._keeps_batches = False
         self._has_warned = False
@@ -164,7 +130,7 @@ class StepSplitter:
             prefers_batch=loop.prefers_batch,
         )
         cut = choose_cut(recipe, self.machines)
-        if cut.unit != "batch":
+        if cut.unit != "sample":
             return cut
         # The search takes long, so it is repeated only where the model may be another one.
         if self._modules is None or self._activity.has_new_optimizer:
@@ -177,25 +143,27 @@ class StepSplitter:
 
     def announce(self, cut: Cut) -> None:
         """Logs, once, how a loader is split that has been seen to train."""
-        if cut.unit == "nothing":
+        if cut.unit == "batch":
             self.require_shards(cut.why)
             self.warn_of_whole_steps(cut.why)
         elif cut not in self._logged and self.applies(cut) and is_first_rank():
             self._logged.add(cut)
+            is_batch = cut.unit == "sample"
+            when = "before it is collated" if is_batch else "which a trainer accumulates"
             LOG.info(
                 "the machines split %s, %s. The script keeps its own steps and learning rates",
                 cut.in_words,
-                "which a trainer accumulates" if cut.unit == "window" else "before it is collated",
+                when,
             )  # fmt: skip
 
     def require_shards(self, why: str) -> None:
         """Raises a ConfigError in an elastic run, given why a step cannot be split."""
         if self._is_elastic:
-            raise needs_numbers(why)
+            raise needs_machines(why)
 
     def applies(self, cut: Cut) -> bool:
         """Returns False if the script has turned out to need what this cut would divide."""
-        return cut.unit == "window" or (cut.unit == "batch" and not self._keeps_batches)
+        return cut.unit == "micro-batch" or (cut.unit == "sample" and not self._keeps_batches)
 
     def keep_batches(self, why: str) -> None:
         """Falls back to shards; if it is too late for that, cuts no further batch."""
@@ -207,12 +175,12 @@ class StepSplitter:
     def warn_of_whole_steps(self, why: str) -> None:
         """Warns once that all machines do the same work."""
         if not self._has_warned and is_first_rank():
-            log_warning("whole-steps", NOT_SPLIT, why)
+            log_warning("whole-steps", NOT_SPLIT, why, option_for_shards())
         self._has_warned = True
 
     def look_at(self, losses: Any) -> None:
         """Takes the argument of a backward pass, and inspects the first one of a cut batch."""
-        if self._has_seen_loss or self.cut.unit != "batch":
+        if self._has_seen_loss or self.dealer.cut.unit != "sample":
             return
         self._has_seen_loss = True
         given = losses if isinstance(losses, list | tuple) else (losses,)
@@ -224,36 +192,14 @@ class StepSplitter:
         else:
             self.has_summed_loss = any(map(is_summed, tensors))
 
-    # Dealing.
-
-    def deal(self, cut: Cut, slot: Slot) -> tuple[Callable[[int], list[int]], SharePlan]:
-        """Returns a function from a slot's size to this machine's indices, and the slot's plan.
-
-        The function can be pickled, since only a worker knows the size of a stream's batch.
-        """
-        self.cut = cut
-        self._furthest = max(self._furthest or slot, slot)
-        begun = [each for each in self.plans if (each.epoch, each.at) <= (slot.epoch, slot.at)]
-        plan = self.plans[-1] if self.is_behind else (begun or self.plans[:1])[-1]
-        step = slot.epoch * (slot.length or 1) + slot.at
-        return partial(cut.taken, plan.shares, self._machine, step), plan
-
-    def follow(self, plans: Sequence[SharePlan]) -> None:
-        """Takes the run's latest plans, and logs what they change."""
-        if self.plans and self.plans[-1] != plans[-1] and is_first_rank():
-            log_shares(self.plans[-1], plans[-1], self.cut, self._machine)
-        self.plans = list(plans)
+    # Parts.
 
     @property
     def is_idle(self) -> bool:
         """Whether other machines train on the samples that the script has received last."""
-        plan = self.parts[-1].plan
-        # It was dealt before this machine knew the run's plans.
-        if plan is None or plan not in self.plans:
-            plan = self.plans[-1]
-        return not plan.shares[self._machine]
+        return self.dealer.is_idle(self.parts[-1].plan)
 
-    def record(self, part: Part) -> None:
+    def record(self, part: StepPart) -> None:
         """Records a part that the script is about to train on."""
         self.began_at = self.began_at or REAL.monotonic()
         self.parts.append(part)
@@ -264,20 +210,13 @@ class StepSplitter:
         for call in self.on_micro_batch:
             call()
 
-    def take_furthest(self) -> Slot | None:
-        """Returns the last slot that was dealt since the previous call; None if there is none."""
-        furthest = self._furthest
-        self._furthest = None
-        return furthest
-
     def training_begins(self) -> None:
-        """Applies the newest plan at once, since a new training may count its slots anew."""
-        self.plans = [plan._replace(epoch=0, at=0) for plan in self.plans[-1:]]
-        self.is_behind = False
+        """Forgets what it knows of the last training."""
+        self.dealer.training_begins()
         self.plain_steps = 0
-        self._furthest = None
+        self.seconds_alone = 0.0
         self._has_seen_loss = False
         self._keeps_batches = False
         self._modules = None
-        self.parts.append(Part())
+        self.parts.append(StepPart())
         self.began_at = 0.0

@@ -21,9 +21,9 @@ from thinwire.base.warning import warn_once
 from thinwire.errors import ConfigError
 from thinwire.internals import deepspeed
 from thinwire.internals.torch import is_running
+from thinwire.join_mode.state.phases import Phase
 from thinwire.replica.held import params_of
-from thinwire.script.joined.phases import Phase
-from thinwire.script.joined.state import StateInStore
+from thinwire.script.joined.optimizers.state import StateInStore
 from thinwire.script.joined.world import JoinedWorld
 from thinwire.script.libraries.deepspeed.partitions import Zero3ModelView
 from thinwire.script.libraries.deepspeed.stand_in import ProxyOptimizer
@@ -267,7 +267,8 @@ def _attach(engine: Any) -> EngineAdapter | None:
     phase = Phase(world.number_of(optimizer))
     LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: engine.global_steps}
     world.arrive(optimizer, phase.optimizer)
-    return EngineAdapter(engine, view, world.start_phase([model], optimizer, phase))
+    rounds = world.start_phase([model], optimizer, phase, may_pause=False)
+    return EngineAdapter(engine, view, rounds)
 
 
 def _warn_if_gathered(module: nn.Module, *_: Any) -> None:

@@ -21,8 +21,8 @@ from torch import Tensor
 
 from thinwire.internals.python import loop_calls
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.data.roles import LoaderRole, stack_of_script
 from thinwire.script.joined.split.splitter import Loop
+from thinwire.script.joined.watch.roles import LoaderRole, stack_of_script
 from thinwire.script.libraries.windows.window import Window, window_cut
 from thinwire.script.loops import loops_of_file
 

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from thinwire.internals.lightning import skips_backward, zero_grad_of
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.data.roles import LoaderRole
+from thinwire.script.joined.watch.roles import LoaderRole
 from thinwire.script.libraries.windows.window import Window, window_cut
 from thinwire.trainers.patch import replaced
 

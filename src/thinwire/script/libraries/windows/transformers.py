@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.data.roles import LoaderRole
 from thinwire.script.joined.split.splitter import Loop
+from thinwire.script.joined.watch.roles import LoaderRole
 from thinwire.script.libraries.windows.window import Window, window_cut
 from thinwire.trainers.patch import replaced
 

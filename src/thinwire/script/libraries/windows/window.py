@@ -7,11 +7,12 @@ from typing import Any
 
 from torch import Tensor
 
-from thinwire.script.joined.data.content import samples_in
+from thinwire.join_mode.plans.deal import Cut
+from thinwire.join_mode.plans.plan import Slot
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.data.roles import LoaderRole, local_ranks
-from thinwire.script.joined.split.cuts import Cut
-from thinwire.script.joined.split.splitter import Part, Slot
+from thinwire.script.joined.split.splitter import StepPart
+from thinwire.script.joined.watch.content import samples_in
+from thinwire.script.joined.watch.roles import LoaderRole, local_ranks
 
 
 def window_cut(data: MachineData, role: LoaderRole | None) -> Cut | None:
@@ -19,7 +20,7 @@ def window_cut(data: MachineData, role: LoaderRole | None) -> Cut | None:
     if role is None or not data.is_split(role):
         return None
     cut = data.splitter.cut_for(role, is_final=True)
-    return cut if cut.unit == "window" else None
+    return cut if cut.unit == "micro-batch" else None
 
 
 class Window:
@@ -32,7 +33,7 @@ class Window:
 
     def __init__(self, data: MachineData, cut: Cut, step: int, batches: Sequence[Any]) -> None:
         self._data = data
-        select, self._plan = data.splitter.deal(cut, Slot(0, step))
+        select, self._plan = data.dealer.deal(cut, Slot(0, step))
         taken = set(select(len(batches)))
         self.own = [batch for n, batch in enumerate(batches) if n in taken]
         self.others = [batch for n, batch in enumerate(batches) if n not in taken]
@@ -54,7 +55,7 @@ class Window:
         samples = sum(samples_in(batch, role.batch_size) for batch in self.own)
         data.samples_trained += samples * local_ranks()
         weight = len(self.own) if tokens is None else tokens
-        data.splitter.record(Part(1 / self.scale, weight, self._plan))
+        data.splitter.record(StepPart(1 / self.scale, weight, self._plan))
         data.splitter.mark_micro_batch()
 
     def backward(self, run: Callable[..., Any], loss: Tensor, *args: Any, **kwargs: Any) -> Any:

@@ -1,0 +1,105 @@
+"""Says which share each machine takes, from which position in the data on."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any, Literal, NamedTuple
+
+Unit = Literal["batch", "micro-batch", "sample"]
+"""What a plan divides: the batches of an epoch, or the micro-batches or samples of each step."""
+KEPT_PLANS = 4
+"""A manifest has so many, since a loader may still be reading under the oldest of them."""
+
+
+class Slot(NamedTuple):
+    """Names a step's micro-batches, or a batch, in the same way on all machines.
+
+    Args:
+        epoch: that of a batch; 0 for micro-batches.
+        at: a batch's index in its epoch, or the step of micro-batches.
+        length: the batches of that epoch; 0 if they are unknown, and for micro-batches.
+    """
+
+    epoch: int
+    at: int
+    length: int = 0
+
+    def after(self, slots: int) -> Slot:
+        """Returns the slot that comes so many later."""
+        if self.at >= self.length:  # A sampler may repeat itself beyond its length.
+            return self._replace(at=self.at + slots)
+        epochs, at = divmod(self.at + slots, self.length)
+        return Slot(self.epoch + epochs, at, self.length)
+
+
+class Plan(NamedTuple):
+    """The shares from some position on. It is stored as a list, so the order of fields must stay.
+
+    Args:
+        unit: what the shares divide. It is not stored, since all machines agree on it at the start.
+        shares: a weight for each machine's number. Of batches, the steps that each takes in the
+            same time.
+        members: the machines that it has considered; a slow one may have no share.
+        how: the source of the speeds, such as "measured" or "typed"; "alone" for a machine that
+            knows of no others; or "".
+        epoch, at: where it begins: a `Slot`, or for batches a position in units of `group_size`.
+        number: counts the run's plans.
+    """
+
+    unit: Unit
+    shares: tuple[int, ...]
+    members: tuple[int, ...]
+    how: str = ""
+    epoch: int = 0
+    at: int = 0
+    number: int = 0
+
+    @staticmethod
+    def equal(unit: Unit, members: Collection[int], machines: int) -> Plan:
+        """Returns equal shares for some of a run's machines, from the first step on."""
+        shares = tuple(int(machine in members) for machine in range(machines))
+        return Plan(unit, shares, tuple(sorted(members)))
+
+    @staticmethod
+    def of_all(unit: Unit, shares: Sequence[int], how: str = "") -> Plan:
+        """Returns the first plan of a run that has all its machines."""
+        return Plan(unit, tuple(shares), tuple(range(len(shares))), how)
+
+    @property
+    def splits_steps(self) -> bool:
+        """Whether all machines take the same steps, and each computes a part of them."""
+        return self.unit != "batch"
+
+    @property
+    def steps(self) -> tuple[int, ...]:
+        """How many steps each machine takes in the same time. One that is no member keeps pace."""
+        if self.splits_steps:
+            return (1,) * len(self.shares)
+        fastest = max(self.shares)
+        return tuple(n if m in self.members else fastest for m, n in enumerate(self.shares))
+
+    @property
+    def takers(self) -> list[int]:
+        """The machines that have a share."""
+        return [machine for machine, share in enumerate(self.shares) if share]
+
+    @property
+    def fractions(self) -> list[float]:
+        """Each machine's fraction of the units."""
+        return [share / sum(self.shares) for share in self.shares]
+
+    def only_for(self, machine: int) -> Plan:
+        """Returns the next plan, by which one machine takes whole steps at once."""
+        plan = Plan.equal(self.unit, [machine], len(self.shares))
+        return plan._replace(how="alone", number=self.number + 1)
+
+
+def stored_plans(plans: Sequence[Plan]) -> list[Any]:
+    """Returns plans as plain data, for `plans_in`."""
+    return [plan[1:] for plan in plans]
+
+
+def plans_in(stored: Sequence[Any] | None, like: Plan) -> list[Plan]:
+    """Returns the plans in plain data; none if they are for another number of machines."""
+    plans = [Plan(like.unit, tuple(s), tuple(members), *rest) for s, members, *rest in stored or ()]
+    return [plan for plan in plans if len(plan.shares) == len(like.shares)]

@@ -1,0 +1,1 @@
+"""Local steps with rounds over a store. protocol.py composes the other modules."""

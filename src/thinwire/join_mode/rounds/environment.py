@@ -1,0 +1,50 @@
+"""What the protocol of join mode is given: which machine it runs on, and its store and disk."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from thinwire.algorithm.routes import RouteKind
+from thinwire.bucket.cache import DiskCache
+from thinwire.bucket.driver import Driver
+from thinwire.bucket.membership import Incarnation
+from thinwire.bucket.opening import Run
+from thinwire.join_mode.machine.channel import Channel
+from thinwire.join_mode.state.phases import Phase
+
+
+@dataclass(frozen=True)
+class Environment:
+    """All that the protocol is given of its machine.
+
+    Args:
+        driver: makes the calls to the run's store.
+        connect: returns a further driver for uploads, which does not retry.
+        channel: to the launcher; None if that runs on another host.
+        open_cache: returns the cache on its disk, given the run's fingerprint and a model's bytes.
+        find_next_phase: returns the phase after this one, if a machine has announced it.
+        route_kind: what kind of store it is.
+    """
+
+    driver: Driver
+    connect: Callable[[], Driver]
+    channel: Channel | None = None
+    open_cache: Callable[[int, int], DiskCache | None] = lambda run, model_bytes: None
+    find_next_phase: Callable[[], Phase | None] = lambda: None
+    route_kind: RouteKind = "folder"
+
+
+class MachineIncarnation(Incarnation):
+    """The claim of a machine, which knows when a store has lost the run for good."""
+
+    def __init__(
+        self, rank: int, run: Run, token: str, driver: Driver, channel: Channel | None
+    ) -> None:
+        super().__init__(rank, str(driver.store), run, token)
+        self._is_port = driver.store.restarts
+        self._channel = channel
+
+    def restores_lost_store(self) -> bool:
+        """Returns True for a listener, and for a folder that the launcher has found emptied."""
+        return self._is_port or (self._channel is not None and self._channel.view().store_was_lost)

@@ -1,0 +1,65 @@
+"""Moves the updates of a machine's rounds, and times that."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from threading import Event
+
+from thinwire.base.system import System
+from thinwire.bucket.calls import (
+    StoreCoroutine,
+)
+from thinwire.bucket.large import create_update, get_updates
+from thinwire.join_mode.machine.transfers import TransferMeter
+
+
+class UpdateTransfers:
+    """Sends and receives updates, and shows the progress on a meter.
+
+    Attributes:
+        is_held: whether the present round has left room on another machine's link.
+    """
+
+    def __init__(self, meter: TransferMeter, system: System) -> None:
+        self._meter = meter
+        self._system = system
+        self.round_begins()
+
+    def round_begins(self) -> None:
+        """Starts the times anew."""
+        self.is_held = False
+        self._sending = 0.0
+        self._receiving = 0.0
+
+    def send(self, name: str, frame: bytes, link_is_free: Event) -> StoreCoroutine[bool]:
+        """Stores an update ahead of any upload; returns False if one of its name exists."""
+        link_is_free.clear()
+        began = self._system.monotonic()
+        try:
+            return (yield from create_update(name, frame, partial(self._meter.update, "send")))
+        finally:
+            self._sending += self._system.monotonic() - began
+            link_is_free.set()
+            self._meter.end()
+
+    def receive(self, names: Sequence[str]) -> StoreCoroutine[list[bytes | None]]:
+        """Returns these objects of a round."""
+        current = self._meter.current
+        if current is not None and current.catches_up:
+            return (yield from get_updates(names))
+        began = self._system.monotonic()
+        try:
+            objects = yield from get_updates(names, partial(self._meter.update, "receive"))
+        finally:
+            self._meter.end()
+        if any(objects):
+            self._receiving += self._system.monotonic() - began
+        return objects
+
+    def seconds(self, is_direct: bool) -> float:
+        """Returns for how long the last round has needed the link, without waits for machines."""
+        if is_direct:
+            # The two updates cross at once, unless one machine comes later than the other.
+            return max(self._sending, self._receiving)
+        return self._sending + self._receiving

@@ -1,0 +1,1 @@
+"""Follows each optimizer of the script, whether it trains alone or with rounds."""

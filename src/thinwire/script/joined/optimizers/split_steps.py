@@ -1,0 +1,217 @@
+"""Follows the split steps of one optimizer: their weights, their times, and what they gain."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import islice
+from statistics import fmean
+
+from torch import Tensor
+from torch.optim import SGD
+
+from thinwire.base.system import REAL
+from thinwire.base.warning import log_warning
+from thinwire.bucket.metadata import RoundMetadata, StepReport, UpdateInfo
+from thinwire.join_mode.plans.plan import Plan
+from thinwire.join_mode.plans.planner import Assignment
+from thinwire.join_mode.rounds.protocol import JoinProtocol
+from thinwire.runtime.forecaster import Elapsed
+from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.optimizers.speed_up import SpeedUp
+from thinwire.script.joined.split.choice import option_for_shards
+from thinwire.script.joined.split.splitter import StepPart
+from thinwire.script.joined.split.timer import (
+    KEPT_STEPS,
+    MIN_STEPS,
+    StepTimer,
+    StepTimes,
+    TimedStep,
+)
+from thinwire.script.rounds import ScriptRounds
+
+MAX_WHOLE_STEPS = 64
+"""After so many in a row, the script is taken to get its batches past the splitter."""
+MAX_TIME_OF_PART = 0.9
+"""If a machine's part takes more of a whole step's time, splitting saves none."""
+MAX_JUDGED_FRACTION = 0.75
+"""A larger part of a step is expected to take most of its time."""
+SAVES_NO_TIME = (
+    "%.0f %% of a step takes %.0f %% of its time, so splitting saves almost none. If the script "
+    "counts epochs, a new run with %s ends sooner; otherwise take fewer, larger steps"
+)
+SUMMED_LOSS = (
+    "the loss seems to be a sum over the batch, and each machine has only a part of it. With SGD "
+    "the model then moves 1/%d as far as on one machine. Multiply the learning rate by %d, or use "
+    "the mean times the whole batch size"
+)
+
+
+class SplitSteps:
+    """Follows one optimizer in a run with `--batch split`, also if that has fallen back to shards.
+
+    Args:
+        data: this process's data.
+        rounds: the optimizer's.
+        protocol: runs them.
+
+    Attributes:
+        parts_per_step: how many parts the last step has had.
+    """
+
+    def __init__(self, data: MachineData, rounds: ScriptRounds, protocol: JoinProtocol) -> None:
+        self._data = data
+        self._splitter = splitter = data.splitter
+        self._rounds = rounds
+        self._protocol = protocol
+        self._times = StepTimes()
+        self._timer = StepTimer(rounds.worker.named[0][1].device, self._times.add)
+        self._speed_up = SpeedUp()
+        self._baseline = rounds.runner.pacer.baseline
+        self._baseline.whole_seconds = 0.0
+        self._began_at = splitter.began_at or REAL.monotonic()
+        self._ended_at = self._began_at
+        self._counts = data.activity.counts._replace(backward=0)
+        self._seen_parts = 0
+        self.parts_per_step = 1
+        self._weight: int | Tensor = 0
+        self._base = protocol.state.base
+        self._idle_steps = 0
+        self._trained = 0
+        self._steps = splitter.plain_steps
+        self._whole_steps = 0
+        self._has_judged_gain = False
+        rounds.after_step.append(self._step_begins)
+        splitter.on_micro_batch.append(self._timer.mark_micro_batch)
+        rounds.on_detach.callback(splitter.on_micro_batch.remove, self._timer.mark_micro_batch)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the samples of the present step are in another update."""
+        is_repeat = self._protocol.state.repeats_round and not self._rounds.runner.on_way
+        return self._data.splits_steps and (self._splitter.is_idle or is_repeat)
+
+    # Steps.
+
+    def _step_begins(self) -> None:
+        self._timer.step_begins()
+        self._ended_at = REAL.monotonic()
+
+    def step_ends(self) -> None:
+        """Adds a step's weight to the next update, and times the step."""
+        data = self._data
+        counts = data.activity.counts
+        step = TimedStep(
+            fraction=1.0,
+            has_evaluated=counts.eval_forwards > self._counts.eval_forwards,
+            is_beside_round=bool(self._rounds.runner.on_way),
+        )
+        if data.splits_steps:
+            parts = self._take_parts(counts.backward - self._counts.backward)
+            plan = data.dealer.valid_plan(parts[0].plan)
+            step = step._replace(fraction=fmean(part.fraction for part in parts), plan=plan.number)
+            self._check(step, plan)
+        self._counts = counts
+        self._steps += 1
+        self._timer.step_ends(step)
+
+    def _take_parts(self, backward_passes: int) -> list[StepPart]:
+        """Returns this machine's parts of the last step, the newest first."""
+        splitter = self._splitter
+        # A script that resumes has skipped some parts, and one that keeps its batches has no new.
+        self.parts_per_step = max(1, min(splitter.count - self._seen_parts, backward_passes))
+        self._seen_parts = splitter.count
+        parts = list(islice(reversed(splitter.parts), self.parts_per_step))
+        if self.is_idle:
+            self._idle_steps += 1
+            self._data.samples_trained = self._trained
+        else:
+            self._weight = sum((part.weight for part in parts), self._weight)
+        self._trained = self._data.samples_trained
+        return parts
+
+    def _check(self, step: TimedStep, plan: Plan) -> None:
+        splitter = self._splitter
+        takers = len(plan.takers)
+        is_whole = step.fraction > 0.999 and takers > 1
+        # Lightning's tuner runs its trials without callbacks, so their windows stay whole.
+        is_trial = self._data.roles.newest_declared is not None and not self._data.has_trainer
+        self._whole_steps = self._whole_steps + 1 if is_whole and not is_trial else 0
+        if self._whole_steps == MAX_WHOLE_STEPS:
+            splitter.warn_of_whole_steps(f"the last {MAX_WHOLE_STEPS} steps could not be split")
+        # Adaptive optimizers do not depend on the scale of the loss.
+        if splitter.has_summed_loss and takers > 1 and isinstance(self._rounds.inner, SGD):
+            splitter.has_summed_loss = False
+            if self._rounds.worker.site.rank == 0:
+                log_warning("summed-loss", SUMMED_LOSS, takers, takers)
+
+    # Rounds.
+
+    def take_update_info(self) -> UpdateInfo:
+        """Returns how the update of the steps since the last call counts."""
+        weight = int(self._weight)
+        lacks_share = self._data.machine not in self._data.plans[-1].takers
+        is_idle = not weight and (self._idle_steps > 0 or lacks_share)
+        self._weight = 0
+        self._idle_steps = 0
+        self._trained = 0
+        # Without any weight, all updates of the round would count equally.
+        return UpdateInfo(max(1, weight), is_idle)
+
+    def report(self, steps_alone: float) -> StepReport:
+        """Returns this machine's times, if alone it would take so many steps for each of these."""
+        steps = self._times.steps
+        if len(steps) < MIN_STEPS:
+            return StepReport(steps[-1].plan if steps else 0)
+        seconds, fraction = self._times.quick()
+        whole, is_measured = self._times.whole(self._splitter.seconds_alone)
+        if is_measured and len(steps) == KEPT_STEPS and not self.is_idle:
+            self._judge_gain(fraction, self._times.usual_seconds() / whole)
+        whole = steps_alone * self._baseline.of_script(whole)
+        seconds, fraction, whole = (float(f"{each:.3g}") for each in (seconds, fraction, whole))
+        return StepReport(steps[-1].plan, seconds, fraction, whole, is_measured)
+
+    def _judge_gain(self, fraction: float, share_of_time: float) -> None:
+        if self._has_judged_gain or fraction >= MAX_JUDGED_FRACTION:
+            return
+        self._has_judged_gain = True
+        if share_of_time > MAX_TIME_OF_PART and self._rounds.worker.site.rank == 0:
+            percentages = 100 * fraction, 100 * min(1, share_of_time)
+            log_warning("whole-steps", SAVES_NO_TIME, *percentages, option_for_shards())
+
+    def compare_times(self, metadata: Mapping[int, RoundMetadata]) -> None:
+        """Takes the machines' times in a round."""
+        fractions = self._data.fractions
+        covered = sum(fractions[machine] for machine in metadata)
+        self._speed_up.after_round((each.report for each in metadata.values()), covered)
+
+    def round_is_applied(self) -> None:
+        """Takes the run state. All ranks of the machine do so at the same step."""
+        state = self._protocol.state
+        if state.base != self._base and self._protocol.membership.lacks_share:
+            self._weight = 0  # The model that has replaced its own has had these steps, too.
+        self._base = state.base
+        self._tell_time_alone(state.assignment)
+
+    def _tell_time_alone(self, assignment: Assignment) -> None:
+        """Gives the forecast, and the run's last line, the time of one machine alone."""
+        data = self._data
+        plan = assignment.newest
+        times = self._times
+        baseline = self._baseline
+        speed_up = self._speed_up
+        # After a change of the shares, most of the steps that a forecast uses must be new ones.
+        new_steps = sum(step.plan == plan.number for step in times.steps)
+        is_steady = not plan.number or new_steps > KEPT_STEPS / 2
+        is_settled = assignment.review.is_balanced and is_steady and len(plan.members) > 1
+        baseline.whole_seconds = speed_up.whole if is_settled or not data.splits_steps else 0.0
+        baseline.paused = times.paused
+        if data.activity.counts.eval_forwards == self._counts.eval_forwards:
+            self._ended_at = REAL.monotonic()  # A last round may come long after the last step.
+        elapsed = Elapsed(self._steps, self._ended_at - self._began_at, times.paused)
+        if not self._splitter.plain_steps:  # Steps alone say nothing of what a newcomer adds.
+            baseline.elapsed = elapsed
+        # Any other machine has not taken the run's steps.
+        keeps_pace = self._rounds.runner.pacer.speed == 1 and data.fractions[data.machine]
+        if (summary := self._rounds.worker.summary) is not None:
+            text = speed_up.in_words(*elapsed)
+            summary.speed_up = text if keeps_pace else ""

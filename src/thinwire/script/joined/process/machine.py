@@ -1,0 +1,138 @@
+"""Connects join mode's protocol to this process: its options, its store and its launcher."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from functools import partial
+from weakref import WeakSet
+
+import torch.distributed as dist
+
+from thinwire.algorithm.routes import RouteKind
+from thinwire.base.command import command_options
+from thinwire.base.system import REAL
+from thinwire.base.traffic import LinkMeter
+from thinwire.bucket.cache import DiskCache
+from thinwire.bucket.cache_folder import open_cache
+from thinwire.bucket.driver import followed
+from thinwire.errors import ConfigError
+from thinwire.join_mode.machine.identity import MachineId
+from thinwire.join_mode.membership.rendezvous import exchange_shapes
+from thinwire.join_mode.plans.deal import Cut
+from thinwire.join_mode.plans.plan import Plan
+from thinwire.join_mode.plans.shape import MachineShape
+from thinwire.join_mode.rounds.environment import Environment
+from thinwire.join_mode.rounds.protocol import JoinProtocol
+from thinwire.join_mode.state.phases import Phase
+from thinwire.port.address import SCHEME
+from thinwire.script.joined.data.loaders import InitialPlans, MachineData
+from thinwire.script.joined.launcher import launcher_channel
+from thinwire.script.joined.process.first_plan import fixed_H, own_speed, plans_at_start
+from thinwire.script.joined.process.store import TRAFFIC, next_phase, open_driver, own_training
+
+SPANS_MACHINES = (
+    "this command spans several machines, but with --join or --listen each machine runs its own. "
+    "Give each the command that works on it alone, such as `torchrun --standalone "
+    "--nproc-per-node 8 train.py`"
+)
+
+
+def own_identity() -> MachineId:
+    """Returns which machine this process belongs to."""
+    options = command_options()["join"]
+    return MachineId(
+        options["machine"],
+        options["machines"],
+        options.get("life", 0),
+        options.get("listens", False),
+        options.get("elastic", False),
+        options.get("awaits_all", False),
+    )
+
+
+def protocol_for(phase: Phase, plans: Sequence[Plan]) -> JoinProtocol:
+    """Returns this machine's protocol for the run of a phase."""
+    identity = own_identity()
+    phase = phase._replace(training=own_training().number)
+    environment = Environment(
+        driver=open_driver(phase.folder, followed(identity.machines)),
+        connect=partial(open_driver, phase.folder, timeout=0.0),
+        channel=launcher_channel(),
+        open_cache=partial(_open_cache, identity),
+        find_next_phase=partial(next_phase, phase),
+        route_kind=_route_kind(command_options()["join"]["where"]),
+    )
+    protocol = JoinProtocol(identity, phase, environment, plans)
+    protocol.link_meter = _LINK.for_training()
+    protocol.on_round_end.append(protocol.link_meter.claim)
+    _PROTOCOLS.add(protocol)
+    if not command_options()["join"]["own_data"]:
+        # Round metadata compares the batches, which dropout cannot hide.
+        protocol.skip_first_checksum()
+    return protocol
+
+
+def _route_kind(where: str) -> RouteKind:
+    if where.startswith(SCHEME):
+        return "listener"
+    return "bucket" if "://" in where else "folder"
+
+
+def _open_cache(identity: MachineId, run: int, model_bytes: int) -> DiskCache | None:
+    # A folder, also that of this machine's own listener, is as near as the cache would be.
+    if identity.listens or "://" not in command_options()["join"]["where"]:
+        return None
+    return open_cache(run, identity.machine, model_bytes, REAL.time())
+
+
+def _bytes_on_link() -> tuple[int, int]:
+    """Returns what this process and its launcher have sent and received."""
+    sent, received = TRAFFIC.on_link()
+    channel = launcher_channel()
+    of_launcher = (0, 0) if channel is None else channel.traffic()
+    return sent + of_launcher[0], received + of_launcher[1]
+
+
+_LINK = LinkMeter(_bytes_on_link)
+_PROTOCOLS: WeakSet[JoinProtocol] = WeakSet()
+
+
+def stop_threads() -> None:
+    """Gives up all uploads, since a thread that works while Python exits can abort the process."""
+    for protocol in list(_PROTOCOLS):
+        protocol.stop_threads()
+
+
+def own_ranks() -> tuple[int, int]:
+    """Returns this process's rank in its machine, and the number of ranks there.
+
+    Raises:
+        ConfigError: its launcher has started ranks on other machines, too.
+    """
+    size = int(os.environ.get("WORLD_SIZE", "1"))
+    if int(os.environ.get("LOCAL_WORLD_SIZE", size)) < size:
+        raise ConfigError(SPANS_MACHINES)
+    if dist.is_available() and dist.is_initialized():
+        return dist.get_rank(), dist.get_world_size()
+    return int(os.environ.get("RANK", "0")), size
+
+
+def shapes_of_machines(batch: int, accumulates: int, cut: str) -> list[MachineShape]:
+    """Returns the shape with which each machine has begun, given this one's; waits for all."""
+    rank, size = own_ranks()
+    own = MachineShape(size, batch, accumulates, cut)
+    shapes = exchange_shapes(own_identity(), own, own_speed(), launcher_channel(), logs=rank == 0)
+    return open_driver().drive(shapes)
+
+
+def initial_plans(data: MachineData, shapes: Sequence[MachineShape], cut: Cut) -> InitialPlans:
+    """Returns the run's plans so far, once all machines have a shape."""
+    if data.machines == 1:
+        return InitialPlans([Plan.of_all("batch", (1,))])
+    data.H = fixed_H()
+    if data.is_elastic:
+        return InitialPlans([Plan.equal(cut.unit, [data.machine], data.machines)])
+    has_loader = data.roles.likeliest_training_loader() is not None
+    plans = plans_at_start(data.machine, shapes, data.work(shapes), has_loader, cut)
+    return open_driver().drive(plans)
