@@ -21,6 +21,7 @@ ROOMS = (
     ("outer",),
     ("compress",),
     ("wire",),
+    ("gradients",),
     ("exchange",),
     ("research",),
     ("algorithm",),

@@ -14,7 +14,7 @@ from thinwire.kernels.conventions import Entries, PendingUpdate
 
 _CHANGING = {
     "divide", "update_residual", "keep_largest", "add_entries",
-    "apply_updates",
+    "apply_updates", "encode_gradient", "apply_gradients",
 }  # fmt: skip
 """Operations that change their first argument."""
 _ANSWERED_ON_CPU = {"first_nonfinite", "norms", "extrema", "fit", "largest_code"}

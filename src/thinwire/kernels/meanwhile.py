@@ -244,4 +244,6 @@ def _entries(given: Any) -> int:
         return given.anchor.numel()
     if isinstance(given, MarkedVector):
         return given.x.numel()
+    if isinstance(given, tuple):
+        return max(map(_entries, given), default=0)
     return given.numel() if isinstance(given, Tensor) else 0

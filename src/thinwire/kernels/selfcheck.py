@@ -151,7 +151,24 @@ def trials(
         "keep_largest": keep_largest,
         "add_entries": add_entries,
         "apply_updates": apply_updates,
+        **_gradient_trials(v, 4, defined),
     }
+
+
+def _gradient_trials(v: Tensor, bits: int, defined: Any) -> dict[str, Trial]:
+    residual, sizes = v * 0.1, v.roll(64).abs() * (v.abs() > 0.1)
+    bodies = [defined.encode_gradient(g, residual, sizes, bits, 0.7) for g in (v * 1, v.flip(0))]
+
+    def encode_gradient(table: Any, to: Send) -> Any:
+        gradient = to(v)
+        return table.encode_gradient(gradient, to(residual), to(sizes), bits, 0.7), gradient
+
+    def apply_gradients(table: Any, to: Send) -> Any:
+        vectors, skip = (to(v), to(residual), to(sizes)), to(host.zeros(1).bool())
+        table.apply_gradients(vectors, [to(body) for body in bodies], bits, 1, 0.3, skip)
+        return vectors
+
+    return {"encode_gradient": encode_gradient, "apply_gradients": apply_gradients}
 
 
 def variants() -> Iterator[tuple[str, Trial]]:
@@ -166,6 +183,9 @@ def variants() -> Iterator[tuple[str, Trial]]:
     packed = reference.pack(codes, 2)
     yield "pack of 2 bits", lambda table, to: table.pack(to(codes), 2)
     yield "unpack of 2 bits", lambda table, to: table.unpack(to(packed), len(codes), 2)
+    for bits in (16, 8, 2):
+        for operation, trial in _gradient_trials(vector(), bits, reference).items():
+            yield f"{operation} of {bits} bits", trial
 
 
 def _selections(longest: int) -> Iterator[tuple[str, Trial]]:

@@ -42,6 +42,7 @@ from thinwire.kernels.cpu.codes import (
     padded_words,
     unpack,
 )
+from thinwire.kernels.cpu.gradients import apply_gradients, encode_gradient
 from thinwire.kernels.cpu.index_decode import ROW, decode_index, note_rows, read_side_by_side
 from thinwire.kernels.cpu.index_encode import encode_index, sum_ahead
 from thinwire.kernels.cpu.masks import keep_largest
@@ -189,7 +190,7 @@ def _leave_with_parent() -> None:
 
 
 def _call_half() -> None:
-    """Calls the kernels that read and write indices, those that rotate, and the small ones."""
+    """Calls the kernels that read and write indices or gradients, rotate, or are small."""
     v, starts, counts = host.floats([1.0, -2.0, 3.0]), host.ints([0, 3]), host.ints([2])
     index = host.ints([0, 2])
     places = encode_index(index, counts, starts)
@@ -211,6 +212,9 @@ def _call_half() -> None:
     # Some kernels run only for long vectors.
     long = host.ints([0, 8192])
     hadamard(host.zeros(8192), long, long, _KEY, False)
+    gradient = v.clone(), host.zeros(3), host.zeros(3)
+    body = encode_gradient(*gradient, 4, 1.0)
+    apply_gradients(gradient, [body], 4, 0, 1.0, host.zeros(1).bool())
 
 
 def _call_others() -> None:

@@ -208,6 +208,90 @@ def view(typing: Any, register: Any, dtype: Any) -> Any:
 
 
 @_intrinsic
+def recast(typing: Any, register: Any, dtype: Any) -> Any:
+    """Returns the same bytes as more or fewer entries, of a dtype of another size."""
+    new = dtype.instance_type
+    kind = _Register(new, register.n * register.dtype.bitwidth // new.bitwidth)
+
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        return builder.bitcast(args[0], context.get_value_type(kind))
+
+    return kind(register, dtype), code
+
+
+@_intrinsic
+def if_below(typing: Any, a: Any, b: Any, then: Any, otherwise: Any) -> Any:
+    """Returns `then` where a < b, and else `otherwise`, for registers of any length.
+
+    a is a register of signed integers, and `then` any register. The other two may be numbers.
+    """
+
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        below = builder.icmp_signed("<", args[0], _filled(context, builder, args[1], b, a))
+        return builder.select(below, args[2], _filled(context, builder, args[3], otherwise, then))
+
+    return then(a, b, then, otherwise), code
+
+
+@_intrinsic
+def quotient(typing: Any, a: Any, b: Any) -> Any:
+    """Returns a / b for two registers of floats, rounded as IEEE 754 asks."""
+
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        return builder.fdiv(*args)
+
+    return a(a, b), code
+
+
+@_intrinsic
+def max_of(typing: Any, register: Any) -> Any:
+    """Returns the largest of a register's signed integers."""
+
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        vector = args[0].type
+        return _call(builder, f"llvm.vector.reduce.smax.{_named(vector)}", vector.element, *args)
+
+    return register.dtype(register), code
+
+
+@_intrinsic
+def sum_of(typing: Any, register: Any) -> Any:
+    """Returns the sum of a register's integers, in their own dtype."""
+
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        vector = args[0].type
+        return _call(builder, f"llvm.vector.reduce.add.{_named(vector)}", vector.element, *args)
+
+    return register.dtype(register), code
+
+
+@_intrinsic
+def halves(typing: Any, register: Any) -> Any:
+    """Returns the first and the second half of a register."""
+    n = register.n // 2
+    pair = types.UniTuple(_Register(register.dtype, n), 2)  # type: ignore[no-untyped-call, unused-ignore]
+
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        places = (ir.Constant(ir.VectorType(_INT, n), [*range(at, at + n)]) for at in (0, n))
+        parts = [builder.shuffle_vector(args[0], args[0], chosen) for chosen in places]
+        return context.make_tuple(builder, pair, parts)
+
+    return pair(register), code
+
+
+@_intrinsic
+def joined(typing: Any, first: Any, second: Any) -> Any:
+    """Returns the entries of two registers of one type, one after the other."""
+    kind = _Register(first.dtype, 2 * first.n)
+
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        places = ir.Constant(ir.VectorType(_INT, kind.n), [*range(kind.n)])
+        return builder.shuffle_vector(*args, places)
+
+    return kind(first, second), code
+
+
+@_intrinsic
 def ones(typing: Any, bits: Any) -> Any:
     """Returns how many bits of a uint64 are set."""
 

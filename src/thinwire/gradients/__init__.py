@@ -1,0 +1,1 @@
+"""Compressed gradients with error feedback, for workers that exchange them in every step."""

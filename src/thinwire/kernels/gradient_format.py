@@ -1,0 +1,99 @@
+"""The constants and the layout of a gradient's body, which all tables of kernels share.
+
+`thinwire/wire/FORMAT.md` describes the body, and `reference/gradients.py` defines its arithmetic.
+Magnitudes are compared as the integers that hold their float32 bits: these have the same order, a
+NaN is above all others, and a difference of them is nearly a logarithm.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+BITS = (16, 8, 4, 2)
+"""The widths of a code."""
+BLOCK = 128
+"""Entries that share two scales."""
+SCALE_BYTES = 4
+"""Bytes of a block's two scales."""
+
+OCTAVE = 1 << 23
+"""What the bits of a float32 gain when it is doubled."""
+ONE = 127 * OCTAVE
+"""The bits of 1.0."""
+SPREAD = 4 * OCTAVE
+"""An entry is scaled by its size if that is less than so far below its block's largest."""
+TINY = ONE - 80 * OCTAVE
+"""Smaller magnitudes count as 0. So no result depends on subnormal numbers, which are slow, and
+which a process may have told its processor to flush."""
+HUGE = ONE + 100 * OCTAVE
+"""Magnitudes from here on count as an overflow, so that the sum of all bodies is finite."""
+
+LEAST_SCALE = (ONE - 96 * OCTAVE) >> 16
+"""The smallest valid scale above 0, as a word of 16 bits."""
+MOST_SCALE = HUGE >> 16
+"""The largest valid scale."""
+OVERFLOW = 0x7FC0
+"""The scale of entries among which one has overflowed: a NaN in bfloat16."""
+
+LARGE_LEVEL = 16
+"""The larger of the two levels of 2-bit codes. A scale's four lowest bits hold the smaller."""
+SPLIT = 1.2
+"""Two bits: magnitudes above this multiple of their mean take the larger level."""
+SPLIT_WITH_ZEROS = 0.75
+"""The same if the smaller level is 0. Both are the best thresholds for normal numbers."""
+HIGHEST_SPLIT = 32000.0
+"""A threshold stays below the largest 16-bit code of its class, which is at least 32512."""
+
+RATE = 1 / 64
+"""The weight of a step's gradient in the sizes."""
+FIRST_WEIGHT = 8.0
+"""An entry's first gradient counts up to so many times, but as no more than its block's largest."""
+
+Vectors = tuple[Tensor, Tensor, Tensor]
+"""A gradient, its residual and its sizes: each (n,) float32, contiguous, on one device."""
+
+
+def blocks_of(entries: int) -> int:
+    """Returns the number of blocks; the last one is filled up with zeros."""
+    return -(-entries // BLOCK)
+
+
+def code_bytes(entries: int, bits: int) -> int:
+    """Returns the bytes of a body's codes, after which its scales begin."""
+    return blocks_of(entries) * BLOCK * bits // 8
+
+
+def body_bytes(entries: int, bits: int) -> int:
+    """Returns the bytes of a body."""
+    return code_bytes(entries, bits) + SCALE_BYTES * blocks_of(entries)
+
+
+def top_code(bits: int) -> int:
+    """Returns the largest code of the uniform rounding. Two bits begin with that of 16 bits."""
+    return 32767 if bits == 2 else (1 << bits - 1) - 1
+
+
+def scales_of(body: Tensor, entries: int) -> Tensor:
+    """Returns a body's scales as (2 blocks,) int16; they are copied only from an odd address."""
+    section = body[len(body) - SCALE_BYTES * blocks_of(entries) :]
+    if section.storage_offset() % 2 or section.data_ptr() % 2:
+        section = section.clone()
+    return section.view(torch.int16)
+
+
+def check_layout(vectors: Sequence[Tensor], bodies: Sequence[Tensor], bits: int) -> None:
+    """Raises a ValueError unless a kernel can read these without leaving their memory."""
+    if bits not in BITS:
+        raise ValueError(f"bits is {bits!r}: choose from {BITS}")
+    entries = vectors[0].numel()
+    expected = [(vector, torch.float32, entries) for vector in vectors]
+    expected += [(body, torch.uint8, body_bytes(entries, bits)) for body in bodies]
+    for tensor, dtype, length in expected:
+        if tensor.dtype != dtype or tensor.shape != (length,) or not tensor.is_contiguous():
+            raise ValueError(
+                f"expected ({length},) {dtype}, contiguous, but got {tuple(tensor.shape)} "
+                f"{tensor.dtype} with strides {tensor.stride()}"
+            )
