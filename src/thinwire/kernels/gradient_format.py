@@ -23,8 +23,10 @@ OCTAVE = 1 << 23
 """What the bits of a float32 gain when it is doubled."""
 ONE = 127 * OCTAVE
 """The bits of 1.0."""
-SPREAD = 4 * OCTAVE
-"""An entry is scaled by its size if that is less than so far below its block's largest."""
+NEAR = 2 * OCTAVE
+"""The major class has the entries whose sizes are less than so far below their block's largest."""
+FAR = 6 * OCTAVE
+"""The same in a block with a size that is this far below. Lower sizes get no lower weights."""
 TINY = ONE - 80 * OCTAVE
 """Smaller magnitudes count as 0. So no result depends on subnormal numbers, which are slow, and
 which a process may have told its processor to flush."""
@@ -38,6 +40,8 @@ MOST_SCALE = HUGE >> 16
 OVERFLOW = 0x7FC0
 """The scale of entries among which one has overflowed: a NaN in bfloat16."""
 
+KNEE = 4
+"""Four bits: the levels are 1 apart up to here, and then 2, since most entries are small."""
 LARGE_LEVEL = 16
 """The larger of the two levels of 2-bit codes. A scale's four lowest bits hold the smaller."""
 SPLIT = 1.2
@@ -45,7 +49,7 @@ SPLIT = 1.2
 SPLIT_WITH_ZEROS = 0.75
 """The same if the smaller level is 0. Both are the best thresholds for normal numbers."""
 HIGHEST_SPLIT = 32000.0
-"""A threshold stays below the largest 16-bit code of its class, which is at least 32512."""
+"""A threshold stays below the largest 16-bit code of its class, which is at least 32511."""
 
 RATE = 1 / 64
 """The weight of a step's gradient in the sizes."""
@@ -71,9 +75,13 @@ def body_bytes(entries: int, bits: int) -> int:
     return code_bytes(entries, bits) + SCALE_BYTES * blocks_of(entries)
 
 
-def top_code(bits: int) -> int:
-    """Returns the largest code of the uniform rounding. Two bits begin with that of 16 bits."""
-    return 32767 if bits == 2 else (1 << bits - 1) - 1
+def top_level(bits: int) -> float:
+    """Returns how many scales the largest entry of a class measures.
+
+    Four bits round it down to 10: that takes from Adam's second moment about what the rounding of
+    the others adds. Two bits are made from the codes of 16.
+    """
+    return {16: 32767, 8: 127, 4: 10.99, 2: 32767}[bits]
 
 
 def scales_of(body: Tensor, entries: int) -> Tensor:

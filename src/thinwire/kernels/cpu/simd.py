@@ -223,11 +223,12 @@ def recast(typing: Any, register: Any, dtype: Any) -> Any:
 def if_below(typing: Any, a: Any, b: Any, then: Any, otherwise: Any) -> Any:
     """Returns `then` where a < b, and else `otherwise`, for registers of any length.
 
-    a is a register of signed integers, and `then` any register. The other two may be numbers.
+    a and `then` are registers, and the other two may be numbers. Integers count as signed.
     """
 
     def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        below = builder.icmp_signed("<", args[0], _filled(context, builder, args[1], b, a))
+        compare = builder.fcmp_ordered if isinstance(a.dtype, types.Float) else builder.icmp_signed
+        below = compare("<", args[0], _filled(context, builder, args[1], b, a))
         return builder.select(below, args[2], _filled(context, builder, args[3], otherwise, then))
 
     return then(a, b, then, otherwise), code
@@ -243,26 +244,31 @@ def quotient(typing: Any, a: Any, b: Any) -> Any:
     return a(a, b), code
 
 
+def _reduction(register: Any, operation: str) -> Any:
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        vector = args[0].type
+        name = f"llvm.vector.reduce.{operation}.{_named(vector)}"
+        return _call(builder, name, vector.element, *args)
+
+    return register.dtype(register), code
+
+
 @_intrinsic
 def max_of(typing: Any, register: Any) -> Any:
     """Returns the largest of a register's signed integers."""
+    return _reduction(register, "smax")
 
-    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        vector = args[0].type
-        return _call(builder, f"llvm.vector.reduce.smax.{_named(vector)}", vector.element, *args)
 
-    return register.dtype(register), code
+@_intrinsic
+def min_of(typing: Any, register: Any) -> Any:
+    """Returns the smallest of a register's signed integers."""
+    return _reduction(register, "smin")
 
 
 @_intrinsic
 def sum_of(typing: Any, register: Any) -> Any:
     """Returns the sum of a register's integers, in their own dtype."""
-
-    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        vector = args[0].type
-        return _call(builder, f"llvm.vector.reduce.add.{_named(vector)}", vector.element, *args)
-
-    return register.dtype(register), code
+    return _reduction(register, "add")
 
 
 @_intrinsic
@@ -277,18 +283,6 @@ def halves(typing: Any, register: Any) -> Any:
         return context.make_tuple(builder, pair, parts)
 
     return pair(register), code
-
-
-@_intrinsic
-def joined(typing: Any, first: Any, second: Any) -> Any:
-    """Returns the entries of two registers of one type, one after the other."""
-    kind = _Register(first.dtype, 2 * first.n)
-
-    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
-        places = ir.Constant(ir.VectorType(_INT, kind.n), [*range(kind.n)])
-        return builder.shuffle_vector(*args, places)
-
-    return kind(first, second), code
 
 
 @_intrinsic

@@ -22,7 +22,9 @@ _ROWS: tl.constexpr = tl.constexpr(8)
 _BLOCK: tl.constexpr = tl.constexpr(form.BLOCK)
 _MAGNITUDE: tl.constexpr = tl.constexpr(conventions.MAGNITUDE)
 _ONE: tl.constexpr = tl.constexpr(form.ONE)
-_SPREAD: tl.constexpr = tl.constexpr(form.SPREAD)
+_NEAR: tl.constexpr = tl.constexpr(form.NEAR)
+_FAR: tl.constexpr = tl.constexpr(form.FAR)
+_KNEE: tl.constexpr = tl.constexpr(form.KNEE)
 _TINY: tl.constexpr = tl.constexpr(form.TINY)
 _HUGE: tl.constexpr = tl.constexpr(form.HUGE)
 _OVERFLOW: tl.constexpr = tl.constexpr(form.OVERFLOW)
@@ -62,8 +64,13 @@ def _summed(values: Number) -> Number:
 def _weights(sizes: Number) -> tuple[Number, Number]:
     keys = _as_bits(sizes)
     below = tl.max(keys, 1, keep_dims=True) - keys
-    is_scaled = (keys > 0) & (below < _SPREAD)
-    return is_scaled, _as_float(tl.where(is_scaled, -below, 0) + _ONE)
+    is_major = below < tl.where(tl.max(below, 1, keep_dims=True) < _FAR, _NEAR, _FAR)
+    return is_major, _as_float(-(tl.minimum(below, _FAR) >> 1) + _ONE)
+
+
+@kernel
+def _up_to_knee(x: Number) -> Number:
+    return tl.minimum(tl.maximum(x, -_KNEE), _KNEE)
 
 
 @kernel
@@ -88,15 +95,17 @@ def _two_levels(fine: Number, is_member: Number, scale: Number) -> tuple[Number,
 
 @kernel
 def _quantize(
-    x: Number, is_member: Number, per_code: Number, BITS: tl.constexpr
+    x: Number, is_member: Number, per_level: Number, BITS: tl.constexpr
 ) -> tuple[Number, Number]:
     largest = tl.max(tl.where(is_member, _as_bits(x) & _MAGNITUDE, 0), 1, keep_dims=True)
     is_finite = largest < _HUGE
-    word = (_as_bits(_as_float(tl.where(is_finite, largest, 0)) * per_code) + 0xFFFF) >> 16
+    word = (_as_bits(_as_float(tl.where(is_finite, largest, 0)) * per_level) + 0xFFFF) >> 16
     scale = _as_float(word << 16)
     inverse = tl.div_rn(tl.full(scale.shape, 1.0, tl.float32), tl.where(word > 0, scale, 1.0))
-    kept = tl.where(is_member & (word > 0), x, 0.0)
-    codes = _as_bits(kept * inverse + _ROUNDER) - _ROUNDER_BITS
+    y = tl.where(is_member & (word > 0), x, 0.0) * inverse
+    if BITS == 4:
+        y = (y + _up_to_knee(y)) * 0.5
+    codes = _as_bits(y + _ROUNDER) - _ROUNDER_BITS
     if BITS == 2:
         codes, word = _two_levels(codes, is_member, scale)
     return codes, tl.where(is_finite, word, _OVERFLOW)
@@ -117,7 +126,7 @@ def _word_at(place: Pointer, mask: Number) -> Number:
 @kernel
 def _encode_gradient(
     gradient: Pointer, residual: Pointer, sizes: Pointer, body: Pointer, n: Number,
-    scales_at: Number, factor: Number, per_code: Number, BITS: tl.constexpr,
+    scales_at: Number, factor: Number, per_level: Number, BITS: tl.constexpr,
 ) -> None:  # fmt: skip
     block = tl.program_id(0).to(tl.int64) * _ROWS + tl.arange(0, _ROWS)[:, None]
     column = tl.arange(0, _BLOCK)[None, :]
@@ -127,11 +136,11 @@ def _encode_gradient(
     u = tl.load(gradient + i, mask=inside, other=0.0) * factor
     u = _flushed(u + tl.load(residual + i, mask=inside, other=0.0))
     tl.store(gradient + i, u, mask=inside)
-    is_scaled, weights = _weights(tl.load(sizes + i, mask=inside, other=0.0))
+    is_major, weights = _weights(tl.load(sizes + i, mask=inside, other=0.0))
     x = tl.div_rn(u, weights)
-    scaled_codes, scaled_word = _quantize(x, is_scaled, per_code, BITS)
-    flat_codes, flat_word = _quantize(x, is_scaled == 0, per_code, BITS)
-    codes = tl.where(is_scaled, scaled_codes, flat_codes)
+    major_codes, major_word = _quantize(x, is_major, per_level, BITS)
+    minor_codes, minor_word = _quantize(x, is_major == 0, per_level, BITS)
+    codes = tl.where(is_major, major_codes, minor_codes)
     if BITS == 16:
         _put_word(body + 2 * i, codes, exists)
     else:
@@ -140,18 +149,18 @@ def _encode_gradient(
         packed = tl.sum(tl.reshape(shifted, [_ROWS, 8 // BITS, WIDTH]), 1)
         place = body + block * WIDTH + tl.arange(0, WIDTH)[None, :]
         tl.store(place, packed.to(tl.uint8), mask=exists)
-    _put_word(body + scales_at + 4 * block, scaled_word, exists)
-    _put_word(body + scales_at + 4 * block + 2, flat_word, exists)
+    _put_word(body + scales_at + 4 * block, major_word, exists)
+    _put_word(body + scales_at + 4 * block + 2, minor_word, exists)
 
 
 @kernel
 def _decode(
-    body: Pointer, scales_at: Number, block: Number, exists: Number, is_scaled: Number,
+    body: Pointer, scales_at: Number, block: Number, exists: Number, is_major: Number,
     weights: Number, BITS: tl.constexpr,
 ) -> Number:  # fmt: skip
     column = tl.arange(0, _BLOCK)[None, :]
     scales = body + scales_at + 4 * block
-    word = tl.where(is_scaled, _word_at(scales, exists), _word_at(scales + 2, exists))
+    word = tl.where(is_major, _word_at(scales, exists), _word_at(scales + 2, exists))
     WIDTH: tl.constexpr = _BLOCK * BITS // 8
     if BITS == 16:
         code = _word_at(body + block * WIDTH + 2 * column, exists)
@@ -164,6 +173,8 @@ def _decode(
         word = word & 0xFFF0
     else:
         level = code - (code >> BITS - 1 << BITS)
+    if BITS == 4:
+        level = 2 * level - _up_to_knee(level)
     return level.to(tl.float32) * (weights * _as_float(word << 16))
 
 
@@ -181,11 +192,11 @@ def _apply_gradients(
     else:
         exists = block * _BLOCK < n
         old_sizes = tl.load(sizes + i, mask=inside, other=0.0)
-        is_scaled, weights = _weights(old_sizes)
+        is_major, weights = _weights(old_sizes)
         total = tl.full(i.shape, 0.0, tl.float32)
         body = bodies
         for place in range(count):
-            decoded = _decode(body, scales_at, block, exists, is_scaled, weights, BITS)
+            decoded = _decode(body, scales_at, block, exists, is_major, weights, BITS)
             total += decoded
             if place == own:
                 u = tl.load(gradient + i, mask=inside, other=0.0)
@@ -209,7 +220,7 @@ def encode_gradient(
     body = host.empty(form.body_bytes(n, bits), torch.uint8, gradient.device)
     launch(
         _encode_gradient, programs(form.blocks_of(n), _ROWS.value), gradient, residual, sizes, body,
-        n, form.code_bytes(n, bits), float(factor), 1 / form.top_code(bits), BITS=bits,
+        n, form.code_bytes(n, bits), float(factor), 1 / form.top_level(bits), BITS=bits,
     )  # fmt: skip
     return body
 

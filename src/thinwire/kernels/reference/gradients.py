@@ -1,12 +1,13 @@
 """The definition of the gradient codec, in plain torch.
 
-A block has two classes of entries, which the sizes decide, and a scale for each:
+The sizes give each entry a weight, and divide a block into two classes, each with its own scale:
 
-    scaled   size > 0, and within 16 times of the block's largest    weight = about size / largest
-    flat     all others                                              weight = 1
+    weight  = about sqrt(max(size / the block's largest size, 1 / 64))
+    level   = the one nearest to u / weight / scale
+    decoded = level * (weight * scale)
 
-    code = round(u / weight / scale)          decoded = code * (weight * scale)
-
+A size only estimates the next gradient, so the weight follows it halfway. The major class has the
+sizes within 4 times of the largest. If any size is 64 times below, those alone are the minor class.
 So an entry without a size, or of a much smaller tensor, is not rounded with the step of its large
 neighbours. Nor does it coarsen theirs when it suddenly gets a gradient.
 
@@ -48,13 +49,13 @@ def encode_gradient(
     for tile in _tiles(len(gradient)):
         u = _flushed(_blocks(gradient[tile]) * host.float_(factor) + _blocks(residual[tile]))
         _write(gradient[tile], u)
-        is_scaled, weights = _weights(_blocks(sizes[tile]))
+        is_major, weights = _weights(_blocks(sizes[tile]))
         x = u / weights
-        scaled_codes, scaled_word = _quantize(x, is_scaled, bits)
-        flat_codes, flat_word = _quantize(x, ~is_scaled, bits)
+        major_codes, major_word = _quantize(x, is_major, bits)
+        minor_codes, minor_word = _quantize(x, ~is_major, bits)
         codes, scales = _sections(body, len(gradient), bits, tile)
-        codes.copy_(_pack(torch.where(is_scaled, scaled_codes, flat_codes), bits))
-        scales.copy_(_pack(torch.cat([scaled_word, flat_word], 1), 16))
+        codes.copy_(_pack(torch.where(is_major, major_codes, minor_codes), bits))
+        scales.copy_(_pack(torch.cat([major_word, minor_word], 1), 16))
     return body
 
 
@@ -79,11 +80,11 @@ def apply_gradients(
         return
     for tile in _tiles(len(gradient)):
         old_sizes = _blocks(sizes[tile])
-        is_scaled, weights = _weights(old_sizes)
+        is_major, weights = _weights(old_sizes)
         total = torch.zeros_like(weights)
         for place, body in enumerate(bodies):
             codes, scales = _sections(body, len(gradient), bits, tile)
-            decoded = _decode(codes, scales, is_scaled, weights, bits)
+            decoded = _decode(codes, scales, is_major, weights, bits)
             total += decoded
             if place == own:
                 _write(residual[tile], _blocks(gradient[tile]) - decoded)
@@ -92,22 +93,25 @@ def apply_gradients(
 
 
 def _weights(sizes: Tensor) -> tuple[Tensor, Tensor]:
-    """Returns which entries are of the scaled class, and each entry's weight."""
+    """Returns which entries are of the major class, and each entry's weight."""
     keys = sizes.view(torch.int32)
     below = keys.amax(1, keepdim=True) - keys
-    is_scaled = (keys > 0) & (below < form.SPREAD)
-    return is_scaled, (form.ONE - below * is_scaled).view(torch.float32)
+    is_major = below < torch.where(below.amax(1, keepdim=True) < form.FAR, form.NEAR, form.FAR)
+    return is_major, (form.ONE - (below.clamp(max=form.FAR) >> 1)).view(torch.float32)
 
 
 def _quantize(x: Tensor, is_member: Tensor, bits: int) -> tuple[Tensor, Tensor]:
     """Returns the codes of one class of each block, and its scale as a word; both are int32."""
     largest = (_magnitudes(x) * is_member).amax(1, keepdim=True)
     is_finite = largest < form.HUGE
-    exact = (largest * is_finite).view(torch.float32) * host.float_(1 / form.top_code(bits))
+    exact = (largest * is_finite).view(torch.float32) * host.float_(1 / form.top_level(bits))
     # Rounded up, so that no code is above the top one.
     word = (exact.view(torch.int32) + 0xFFFF) >> 16
     scale = (word << 16).view(torch.float32)
-    codes = torch.where(is_member & (word > 0), x * scale.reciprocal(), 0).round().int()
+    y = torch.where(is_member & (word > 0), x * scale.reciprocal(), 0)
+    if bits == 4:
+        y = (y + y.clamp(-form.KNEE, form.KNEE)) * 0.5
+    codes = y.round().int()
     if bits == 2:
         codes, word = _two_levels(codes, is_member, scale)
     return codes, torch.where(is_finite, word, form.OVERFLOW)
@@ -134,9 +138,9 @@ def _two_levels(fine: Tensor, is_member: Tensor, scale: Tensor) -> tuple[Tensor,
     return is_large.int() + 2 * (fine < 0).int(), word
 
 
-def _decode(codes: Tensor, scales: Tensor, is_scaled: Tensor, weights: Tensor, bits: int) -> Tensor:
+def _decode(codes: Tensor, scales: Tensor, is_major: Tensor, weights: Tensor, bits: int) -> Tensor:
     words = _unpack(scales, 16)
-    word = torch.where(is_scaled, words[:, :1], words[:, 1:])
+    word = torch.where(is_major, words[:, :1], words[:, 1:])
     code = _unpack(codes, bits)
     if bits == 2:
         level = torch.where(code & 1 > 0, form.LARGE_LEVEL, word & 15)
@@ -144,6 +148,8 @@ def _decode(codes: Tensor, scales: Tensor, is_scaled: Tensor, weights: Tensor, b
         word = word & ~15
     else:
         level = code - (code >> bits - 1 << bits)
+    if bits == 4:
+        level = 2 * level - level.clamp(-form.KNEE, form.KNEE)
     return level.float() * (weights * (word << 16).view(torch.float32))
 
 
