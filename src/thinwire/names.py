@@ -106,6 +106,8 @@ from thinwire.transport.private import Private
 from thinwire.version import __version__
 
 LAZY = {
+    "GradientHookState": "thinwire.gradients.hook",
+    "gradient_hook": "thinwire.gradients.hook",
     "HubGroup": "thinwire.hub.group",
     "join": "thinwire.hub.join",
     "Draws": "thinwire.snapshots",
@@ -116,6 +118,7 @@ LAZY = {
 """Names whose module is imported only for them, so that join mode loads no hub and no snapshots."""
 
 if TYPE_CHECKING:
+    from thinwire.gradients.hook import GradientHookState, gradient_hook
     from thinwire.hub.group import HubGroup
     from thinwire.hub.join import join
     from thinwire.snapshots import Draws, ResumableLoader, Resumed, Snapshots
@@ -160,6 +163,7 @@ __all__ = [
     "FrameError",
     "Gather",
     "Gossip",
+    "GradientHookState",
     "Graph",
     "Hub",
     "HubGroup",
@@ -225,6 +229,7 @@ __all__ = [
     "deep_squeeze",
     "diloco",
     "ef_sign_sgd",
+    "gradient_hook",
     "init_process_group",
     "isoloco",
     "join",

@@ -1,14 +1,14 @@
 """The gradient codec: few bits for each entry, with error feedback, on flat buffers.
 
     u        = factor * gradient + residual             encode, on each worker
-    body     = quantize(u / sizes), block by block
+    body     = quantize(u / weights(sizes)), block by block
     residual = u - decode(own body)                     apply, on each worker, with all bodies
     gradient = factor * sum of decode(body)
     sizes    = moving average of |gradient|
 
-Adam divides each entry by its recent size, and so lengthens the errors of small entries. Dividing
-by that size before rounding gives all entries about the same relative error. The sizes come from
-the mean gradients, so all workers know them alike, and they cost no bytes.
+Adam divides each entry by its recent size, and so lengthens the errors of small entries. So entries
+of a small size are rounded in finer steps. The sizes come from the mean gradients, so all workers
+know them alike, and they cost no bytes.
 
 Biased, with the bias carried in the residual. An entry of u that is 0 decodes to 0 at every width.
 Magnitudes below 2**-80 count as 0. `thinwire/wire/FORMAT.md` describes a body.
@@ -42,7 +42,7 @@ def encoded_bytes(entries: int, bits: int) -> int:
         >>> encoded_bytes(1280, 4)
         680
     """
-    one_of("encoded_bytes", "bits", bits, BITS)
+    check_bits("encoded_bytes", bits)
     return form.body_bytes(entries, bits)
 
 
@@ -161,7 +161,7 @@ class GradientCodec:
         self.sizes.copy_(state["sizes"])
 
     def _check_arguments(self, gradient: Tensor, bits: int, factor: float) -> None:
-        one_of(self, "bits", bits, BITS)
+        check_bits(self, bits)
         in_range(self, "factor", factor, -host.LARGEST, host.LARGEST)
         if not _is_vector(gradient, torch.float32, self.entries):
             raise ConfigError(
@@ -184,6 +184,12 @@ class GradientCodec:
                 f"bits take {expected} contiguous bytes: all workers must train the same "
                 "parameters, with the same bits"
             )
+
+
+def check_bits(owner: object, bits: int) -> None:
+    """Raises a ConfigError unless bits is one of `BITS`."""
+    one_of(owner, "bits", bits, BITS)
+    whole(owner, "bits", bits, min(BITS), max(BITS))  # 4.0 is equal to 4.
 
 
 def check_state(state: Mapping[str, Tensor], entries: int, owner: str) -> None:

@@ -189,6 +189,9 @@ def _compile_all(target: str = "90") -> dict[str, str]:
     gpu.encode_index(torch.cat([index[:5], index[-5:]]), few, starts)
     assert gpu.decode_index(section.to(torch.uint8), few, starts)[0] is not None
     quantization.mark_codes_above(packed, n, width, 3, few.int())
+    for bits in (16, 8, 4, 2):
+        body = gpu.encode_gradient(v, v, v, bits, 1.0)
+        gpu.apply_gradients((v, v, v), [body, body], bits, 0, 0.5, ones[:1].bool())
     return texts
 
 

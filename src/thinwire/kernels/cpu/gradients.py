@@ -42,19 +42,19 @@ from thinwire.kernels.cpu.support import (
 )
 from thinwire.kernels.gradient_format import (
     BLOCK,
+    FAR,
     FIRST_WEIGHT,
     HIGHEST_SPLIT,
     HUGE,
+    KNEE,
     LARGE_LEVEL,
+    NEAR,
     ONE,
     OVERFLOW,
     RATE,
     SCALE_BYTES,
     SPLIT,
     SPLIT_WITH_ZEROS,
-    NEAR,
-    FAR,
-    KNEE,
     TINY,
     Vectors,
 )

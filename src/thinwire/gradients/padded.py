@@ -1,0 +1,64 @@
+"""A working buffer and a codec for several tensors, each of which begins a new block."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from thinwire.base import host
+from thinwire.gradients.codec import GradientCodec
+from thinwire.internals.torch import copy_each, zero_each
+from thinwire.kernels.gradient_format import BLOCK, blocks_of
+
+
+class TensorFeedback(NamedTuple):
+    """One tensor's part of a codec's state; both are flat."""
+
+    residual: Tensor
+    sizes: Tensor
+
+
+class PaddedGradients:
+    """The gradients of several tensors as one float32 vector, with zeros between them.
+
+    No block spans two tensors. So what a tensor decodes to depends neither on the order of the
+    tensors nor on which of them share a vector.
+
+    Args:
+        shapes: of the tensors.
+        device: where they are.
+
+    Attributes:
+        vector: the working buffer, for the methods of `codec`.
+        codec: has the vector's length.
+    """
+
+    def __init__(self, shapes: Sequence[torch.Size], device: torch.device) -> None:
+        self._lengths = []
+        for shape in shapes:
+            self._lengths += [shape.numel(), blocks_of(shape.numel()) * BLOCK - shape.numel()]
+        if not sum(self._lengths):
+            self._lengths[-1] = BLOCK  # A codec needs an entry, even if all tensors are empty.
+        self.vector = host.zeros(sum(self._lengths), device)
+        self.codec = GradientCodec(len(self.vector), device)
+        parts = self.vector.split(self._lengths)
+        self._views = [part.view(shape) for part, shape in zip(parts[::2], shapes, strict=True)]
+        self._gaps = [gap for gap in parts[1::2] if len(gap)]
+
+    def feedback(self) -> list[TensorFeedback]:
+        """Returns views of each tensor's state."""
+        residuals = self.codec.residual.split(self._lengths)[::2]
+        sizes = self.codec.sizes.split(self._lengths)[::2]
+        return [TensorFeedback(*pair) for pair in zip(residuals, sizes, strict=True)]
+
+    def read(self, gradients: Sequence[Tensor]) -> None:
+        """Copies gradients of any floating-point dtype into the vector."""
+        copy_each(self._views, gradients)
+        zero_each(self._gaps)  # A skipped step has left NaN there.
+
+    def write(self, gradients: Sequence[Tensor]) -> None:
+        """Copies the vector into the gradients."""
+        copy_each(gradients, self._views)

@@ -1,0 +1,30 @@
+"""The DDP hook on NCCL: the cases that Gloo passes, and that a step does not involve the host."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.cuda.host import CARDS, Host, torchrun
+from tests.gradients import hook_program
+
+
+@pytest.mark.exhaustive
+def test_every_case_of_the_hook_passes_on_nccl(host: Host) -> None:
+    command = [*torchrun(2), hook_program.__file__, host.folder, "cuda"]
+    host.finish(host.start(command, *host.cards(2)))
+    assert all((host.folder / f"{case}-1").exists() for case in hook_program.CASES)
+
+
+@pytest.mark.skipif(CARDS == "real", reason="only the mock counts")
+def test_a_step_of_the_hook_neither_copies_to_the_host_nor_waits(host: Host) -> None:
+    script = Path(__file__).with_name("scripts") / "with_hook.py"
+    host.finish(host.start([*torchrun(2), script, host.folder], *host.cards(2)))
+    first, second = (json.loads((host.folder / f"end-{n}.json").read_text()) for n in (0, 1))
+    assert first["weights"] == second["weights"]
+    assert first["losses"][-1] < first["losses"][0] / 2
+    assert first["encodings"] > 0
+    assert first["copied"] == [0, 0]
+    assert first["synchronizations"] == 0

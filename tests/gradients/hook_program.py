@@ -1,0 +1,259 @@
+"""The cases of the hook's tests. Each rank runs all, and leaves a file for each that passes.
+
+torchrun --nproc-per-node 3 hook_program.py FOLDER cpu
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import sys
+from collections.abc import Callable
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.parallel import DistributedDataParallel
+
+import thinwire as tw
+
+CASES: dict[str, Callable[[torch.device], None]] = {}
+
+
+def case(function: Callable[[torch.device], None]) -> Callable[[torch.device], None]:
+    CASES[function.__name__] = function
+    return function
+
+
+class Job:
+    """A small model under DDP, whose buckets are others from the second step on."""
+
+    def __init__(self, device, bits=4, dtype=torch.float32, scaler=None, **options) -> None:
+        torch.manual_seed(0)
+        layers = nn.Linear(9, 33), nn.Tanh(), nn.Linear(33, 20), nn.Tanh(), nn.Linear(20, 3)
+        self.model = nn.Sequential(*layers).to(device, dtype)
+        self.ddp = DistributedDataParallel(self.model, **{"bucket_cap_mb": 0.001} | options)
+        self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01)
+        self.scaler = scaler
+        self.layouts: set[tuple[int, int]] = set()
+        if bits:
+            self.state = tw.GradientHookState(self.ddp, bits=bits, scaler=scaler)
+            self.ddp.register_comm_hook(self.state, self._hook)
+
+    def _hook(self, state, bucket):
+        self.layouts.add((bucket.index(), len(bucket.parameters())))
+        return tw.gradient_hook(state, bucket)
+
+    def backward(self, number: int) -> Tensor:
+        drawn = torch.Generator().manual_seed(100 * number + dist.get_rank())
+        x = torch.randn(16, 9, generator=drawn).to(self.model[0].weight)
+        loss = (self.ddp(x) - x[:, :3]).square().mean()
+        (self.scaler.scale(loss) if self.scaler else loss).backward()
+        return flat(p.grad for p in self.model.parameters())
+
+    def train(self, numbers, accumulate: int = 1) -> Tensor:
+        for number in numbers:
+            self.optimizer.zero_grad()
+            for left in reversed(range(accumulate)):
+                with self.ddp.no_sync() if left else nullcontext():
+                    self.backward(number + 1000 * left)
+            if self.scaler:
+                self.scaler.step(self.optimizer)
+                self.scaler.update()
+            else:
+                self.optimizer.step()
+        return flat(self.model.parameters())
+
+    def held(self, key: str) -> Tensor:
+        tensors = self.state.state_dict()["tensors"]
+        return flat(tensors[name][key] for name, _ in self.model.named_parameters())
+
+
+def flat(tensors) -> Tensor:
+    return torch.cat([tensor.detach().flatten().float().cpu() for tensor in tensors])
+
+
+def of_all_ranks(own: Tensor, device: torch.device) -> Tensor:
+    found = [torch.empty_like(own, device=device) for _ in range(dist.get_world_size())]
+    dist.all_gather(found, own.to(device))
+    return torch.stack(found).cpu()
+
+
+def apart(found: Tensor, exact: Tensor) -> float:
+    return float((found - exact).norm() / exact.norm())
+
+
+def through_a_file(state: dict) -> dict:
+    file = io.BytesIO()
+    torch.save(state, file)
+    file.seek(0)
+    return torch.load(file, weights_only=True)
+
+
+@case
+def ranks_stay_identical_and_near_plain_ddp(device) -> None:
+    plain = Job(device, None)
+    first = plain.train([])
+    moved = plain.train(range(12)) - first
+    for bits, limit in {16: 0.001, 8: 0.02, 4: 0.1, 2: 0.4}.items():
+        weights = of_all_ranks(Job(device, bits).train(range(12)), device)
+        assert (weights == weights[0]).all()
+        assert 0 < apart(weights[0] - first, moved) < limit, bits
+
+
+@case
+def nothing_is_lost_when_ddp_rebuilds_its_buckets(device) -> None:
+    job, plain = Job(device, 2), Job(device, None)
+    missing = 0
+    for number in range(4):
+        job.optimizer.zero_grad()
+        plain.optimizer.zero_grad()
+        missing += plain.backward(number) - job.backward(number)
+    assert len([count for index, count in job.layouts if index == 0]) == 2
+    assert missing.abs().max() > 0.001
+    residuals = of_all_ranks(job.held("residual"), device)
+    torch.testing.assert_close(residuals.mean(0), missing, atol=1e-6, rtol=0)
+
+
+@case
+def ddps_options_change_no_bit(device) -> None:
+    usual = Job(device).train(range(3))
+    for option in ("gradient_as_bucket_view", "static_graph", "bucket_cap_mb"):
+        assert torch.equal(Job(device, **{option: True}).train(range(3)), usual), option
+
+
+@case
+def buckets_of_half_precision_are_averaged(device) -> None:
+    for dtype in (torch.float16, torch.bfloat16):
+        job, plain = Job(device, 8, dtype), Job(device, None, dtype)
+        for number in range(3):
+            assert apart(job.backward(number), plain.backward(number)) < 0.02
+
+
+@case
+def no_sync_sends_the_accumulated_gradient(device) -> None:
+    exact = Job(device, None).train(range(3), accumulate=3)
+    assert apart(Job(device, 16).train(range(3), accumulate=3), exact) < 1e-4
+
+
+@case
+def an_overflow_on_one_rank_skips_the_step_and_spares_the_state(device) -> None:
+    job = Job(device, scaler=torch.amp.GradScaler(device.type, init_scale=1024))
+    before = job.train(range(3)), job.held("residual"), job.held("sizes")
+    factor = torch.inf if dist.get_rank() == 1 else 1
+    # In the last bucket only, when the others have been sent.
+    with job.model[0].bias.register_hook(lambda gradient: gradient * factor):
+        after = job.train([3]), job.held("residual"), job.held("sizes")
+    assert flat(p.grad for p in job.model.parameters()).isnan().all()
+    assert all(map(torch.equal, before, after))
+    assert job.scaler.get_scale() == 512
+    assert apart(job.train([4]), before[0]) > 0
+
+
+@case
+def the_residual_follows_the_scale(device) -> None:
+    job = Job(device, 2, scaler=torch.amp.GradScaler(device.type, growth_interval=1))
+    job.optimizer.param_groups[0]["lr"] = 0
+    plain = Job(device, None)
+    missing = 0
+    for number in range(4):
+        job.train([number])
+        plain.optimizer.zero_grad()
+        missing += plain.backward(number) - flat(p.grad for p in job.model.parameters())
+    assert job.scaler.get_scale() == 2**20
+    residuals = of_all_ranks(job.held("residual"), device)
+    torch.testing.assert_close(residuals.mean(0), missing, atol=1e-6, rtol=0)
+
+
+@case
+def a_resumed_run_continues_bit_for_bit(device) -> None:
+    job = Job(device)
+    job.train(range(4))
+    parts = ("model", "optimizer", "state")
+    saved = through_a_file({part: getattr(job, part).state_dict() for part in parts})
+    whole = job.train(range(4, 8))
+    for resumed, loaded in ((Job(device), parts), (job, parts), (Job(device), parts[:2])):
+        for part in loaded:
+            getattr(resumed, part).load_state_dict(through_a_file(saved[part]))
+        assert torch.equal(resumed.train(range(4, 8)), whole) == (loaded == parts)
+
+
+@case
+def a_rank_that_runs_out_of_data_can_join(device) -> None:
+    job = Job(device)
+    with job.ddp.join():
+        job.train(range(2 + dist.get_rank()))
+    sizes = of_all_ranks(job.held("sizes"), device)
+    assert (sizes == sizes[0]).all()
+
+
+@case
+def a_wrong_state_is_refused(device) -> None:
+    job = Job(device)
+    job.train(range(2))
+    saved, sizes = job.state.state_dict(), job.held("sizes")
+    short = {"0.bias": {"residual": torch.zeros(3), "sizes": torch.zeros(3)}}
+    for wrong, message in (
+        ({"rank": 7}, "state of rank 7.*residual=False"),
+        ({"format": 2}, "the format 2"),
+        ({"tensors": {"head": {}}}, "'head', which this model lacks"),
+        ({"tensors": short}, r"at '0.bias'.* is \(3,\)"),
+    ):
+        with pytest.raises(tw.ConfigError, match=message):
+            job.state.load_state_dict(saved | wrong)
+    job.state.load_state_dict(saved | {"rank": 7}, residual=False)
+    assert torch.equal(job.held("sizes"), sizes)
+    assert not job.held("residual").any()
+
+
+@case
+def ranks_that_would_decode_differently_all_raise(device) -> None:
+    with pytest.raises(tw.ConfigError, match=r"the bits \[4, 8"):
+        Job(device, 8 if dist.get_rank() else 4).backward(0)
+    trained, job = Job(device), Job(device)
+    trained.backward(0)
+    if dist.get_rank() == 1:
+        job.state.load_state_dict(trained.state.state_dict())
+    with pytest.raises(tw.ConfigError, match="rank 1 has loaded another state"):
+        job.backward(0)
+
+
+@case
+def what_the_hook_cannot_serve_is_named(device) -> None:
+    def backward(table: nn.Module, model: nn.Module) -> None:
+        ddp = DistributedDataParallel(table.to(device))
+        ddp.register_comm_hook(tw.GradientHookState(model), tw.gradient_hook)
+        ddp(torch.tensor([1], device=device)).sum().backward()
+
+    with pytest.raises(tw.ConfigError, match=r"shape \(5, 4\) that the state's model lacks"):
+        backward(nn.Embedding(5, 4), nn.Linear(1, 1))
+    sparse = nn.Embedding(5, 4, sparse=True)
+    with pytest.raises(tw.ConfigError, match="sparse=False"):
+        backward(sparse, sparse)
+
+
+@case
+def a_subgroup_averages_only_its_ranks(device) -> None:
+    alone, _ = dist.new_subgroups(1)
+    exact = Job(device, None, process_group=alone).backward(0)
+    assert apart(Job(device, 16, process_group=alone).backward(0), exact) < 1e-4
+
+
+def main(folder: Path, kind: str) -> None:
+    device = torch.device("cpu")
+    if kind == "cuda":
+        device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
+        torch.cuda.set_device(device)
+    dist.init_process_group("nccl" if kind == "cuda" else "gloo")
+    for name, run in CASES.items():
+        run(device)
+        (folder / f"{name}-{dist.get_rank()}").touch()
+    dist.barrier()
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]), sys.argv[2])
