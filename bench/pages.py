@@ -9,6 +9,7 @@ from collections.abc import Callable
 from functools import partial
 
 from bench import optimizers, overhead, stored, stored_tables
+from bench.gradients import gradients_page
 from bench.headline import headline_page
 from bench.papers import papers_page
 from bench.peers import peers_page
@@ -22,6 +23,7 @@ OF_RUNS: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "budgets": budgets_page.page,
     "jobs": jobs_page.page,
     "fine_tunings": fine_tunings_page.page,
+    "gradients": gradients_page.page,
     "optimizers": optimizers.page,
     "overhead": overhead.page,
 }

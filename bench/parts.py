@@ -113,6 +113,14 @@ PARTS = {
     "peers": Part(
         "peers", 25, f"{LAB}, torchft", ["bench.peers.run losses", "bench.peers.run times"]
     ),
+    "gradient-codec": Part("gradients", 1, QUIET, ["bench.gradients.coding"]),
+    "gradient-hook": Part("gradients", 7, LAB, ["bench.gradients.link"]),
+    "gradient-quality": Part(
+        "gradients",
+        30,
+        "",
+        ["bench.gradients.quality --text {text} --cifar {cifar10} --seeds 0 1 2"],
+    ),
     "mnist": Part("papers", 2, "", ["bench.papers.mnist --data {mnist}"]),
     "cifar10": Part("papers", 120, "", ["bench.papers.cifar10 --data {cifar10}"]),
     "scaling": Part("papers", 10, "", ["bench.papers.scaling --data {mnist}"]),

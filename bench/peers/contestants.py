@@ -12,10 +12,11 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import nn
-from torch.distributed.algorithms.ddp_comm_hooks import powerSGD_hook
+from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
 from torch.optim import Optimizer
 
 import thinwire as tw
+from bench.gradients.gradients_page import FLOAT16_HOOK, GRADIENT_HOOK
 from bench.peers.peers_page import ALONE, DILOCO, OUTER, STREAMING
 
 Trained = Iterator[tuple[nn.Module, Optimizer]]
@@ -28,7 +29,7 @@ class Setting(NamedTuple):
     Args:
         method: a key of `METHODS`.
         lr: the peak learning rate.
-        size: H, or PowerSGD's rank; 0 if the method has neither.
+        size: H, PowerSGD's rank or the gradient hook's bits; 0 if the method has none.
         outer: the place of DiLoCo's outer step in `OUTER`.
     """
 
@@ -40,7 +41,7 @@ class Setting(NamedTuple):
     @property
     def H(self) -> int:
         """The steps of a round, of which a run takes a whole number."""
-        return 1 if self.method == "PowerSGD" else self.size or 1
+        return 1 if self.method in ("PowerSGD", GRADIENT_HOOK) else self.size or 1
 
 
 def _wrapped(model: nn.Module) -> nn.parallel.DistributedDataParallel:
@@ -62,6 +63,18 @@ def ddp(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
 def power_sgd(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
     state = powerSGD_hook.PowerSGDState(None, setting.size, start_powerSGD_iter=2)
     (wrapped := _wrapped(model)).register_comm_hook(state, powerSGD_hook.powerSGD_hook)
+    yield wrapped, optimizer
+
+
+def float16_hook(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
+    wrapped = _wrapped(model)
+    wrapped.register_comm_hook(None, default_hooks.fp16_compress_hook)
+    yield wrapped, optimizer
+
+
+def gradient_hook(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
+    wrapped = _wrapped(model)
+    wrapped.register_comm_hook(tw.GradientHookState(wrapped, bits=setting.size), tw.gradient_hook)
     yield wrapped, optimizer
 
 
@@ -146,6 +159,8 @@ METHODS: dict[str, Callable[[nn.Module, Optimizer, Setting], Trained]] = {
     ALONE: alone,
     "DDP": ddp,
     "PowerSGD": power_sgd,
+    FLOAT16_HOOK: float16_hook,
+    GRADIENT_HOOK: gradient_hook,
     DILOCO: diloco,
     STREAMING: streaming_diloco,
     "thinwire": thinwire,

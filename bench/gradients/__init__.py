@@ -1,0 +1,1 @@
+"""The gradient codec and the DDP hook: time, and loss."""

@@ -1,0 +1,74 @@
+"""The gradient codec's time, beside a copy of the vector.
+
+python -m bench.gradients.coding      # a minute; run nothing beside it
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import product
+from statistics import median
+
+import torch
+
+from bench import stored
+from bench.gradients.gradients_page import NAME
+from thinwire.gradients.codec import BITS
+from thinwire.gradients.padded import PaddedGradients
+from thinwire.kernels import cpu
+
+COMMAND = "python -m bench.gradients.coding"
+TENSORS = 448
+LENGTHS = (5_376, 57_088)
+"""The entries of a tensor: all together have those of a small LoRA, and of ResNet-50."""
+REPEATS = 21
+
+
+def measure(length: int, bits: int) -> dict[str, float]:
+    """Returns the milliseconds of each part of a step."""
+    times = defaultdict(list)
+
+    @contextmanager
+    def timed(name: str) -> Iterator[None]:
+        began = time.perf_counter()
+        yield
+        times[name].append(1e3 * (time.perf_counter() - began))
+
+    source = torch.randn(TENSORS * length, generator=torch.Generator().manual_seed(0))
+    gradients = [part.clone() for part in source.split(length)]
+    padded = PaddedGradients([gradient.shape for gradient in gradients], source.device)
+    codec, vector = padded.codec, padded.vector
+    other = codec.encode(source.flip(0), bits)
+    for _ in range(REPEATS):
+        with timed("copy"):
+            vector.copy_(source)
+    for _ in range(REPEATS):
+        for gradient, part in zip(
+            gradients, source.roll(len(times["step"])).split(length), strict=True
+        ):
+            gradient.copy_(part)
+        with timed("step"):
+            padded.read(gradients)
+            with timed("encode"):
+                body = codec.encode(vector, bits)
+            codec.check(other, bits)
+            with timed("apply"):
+                codec.apply(vector, [body, other], bits, 0, 0.5)
+            padded.write(gradients)
+    return {name: round(median(each), 3) for name, each in times.items()}
+
+
+def main() -> None:
+    torch.set_num_threads(1)
+    cpu.warm()
+    for length, bits in product(LENGTHS, BITS):
+        key = {"kind": "coding", "entries": TENSORS * length, "bits": bits}
+        stored.store(NAME, COMMAND, key, measure(length, bits))
+    print("`python -m bench.pages` writes the page")
+
+
+if __name__ == "__main__":
+    main()
