@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.distributed import GradBucket  # type: ignore[attr-defined]
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
@@ -132,7 +133,7 @@ class GradientHookState:
                 )
             check_state(stored, self._params[name].numel(), f"GradientHookState, at {name!r}")
 
-    def _send(self, bucket: dist.GradBucket) -> Future[Tensor]:
+    def _send(self, bucket: GradBucket) -> Future[Tensor]:
         buffer = bucket.buffer()
         if bucket.index() == 0:
             self._begin_step(buffer.device)
@@ -176,7 +177,7 @@ class GradientHookState:
             padded.write(bucket.gradients)
             bucket.result.set_result(bucket.buffer)
 
-    def _layout_of(self, bucket: dist.GradBucket) -> _BucketLayout:
+    def _layout_of(self, bucket: GradBucket) -> _BucketLayout:
         """Returns a bucket's layout. A new one takes over the state of its parameters."""
         params = bucket.parameters()
         names = [self._name_of(param) for param in params]
@@ -228,7 +229,7 @@ class GradientHookState:
             )
 
 
-def gradient_hook(state: GradientHookState, bucket: dist.GradBucket) -> Future[Tensor]:
+def gradient_hook(state: GradientHookState, bucket: GradBucket) -> Future[Tensor]:
     """Averages DDP's gradients in `state`'s bits for each entry, with error feedback.
 
     Register it with `ddp.register_comm_hook(tw.GradientHookState(ddp), tw.gradient_hook)`. All

@@ -44,14 +44,14 @@ class PaddedGradients:
             self._lengths[-1] = BLOCK  # A codec needs an entry, even if all tensors are empty.
         self.vector = host.zeros(sum(self._lengths), device)
         self.codec = GradientCodec(len(self.vector), device)
-        parts = self.vector.split(self._lengths)
+        parts = torch.split(self.vector, self._lengths)
         self._views = [part.view(shape) for part, shape in zip(parts[::2], shapes, strict=True)]
         self._gaps = [gap for gap in parts[1::2] if len(gap)]
 
     def feedback(self) -> list[TensorFeedback]:
         """Returns views of each tensor's state."""
-        residuals = self.codec.residual.split(self._lengths)[::2]
-        sizes = self.codec.sizes.split(self._lengths)[::2]
+        residuals = torch.split(self.codec.residual, self._lengths)[::2]
+        sizes = torch.split(self.codec.sizes, self._lengths)[::2]
         return [TensorFeedback(*pair) for pair in zip(residuals, sizes, strict=True)]
 
     def read(self, gradients: Sequence[Tensor]) -> None:
