@@ -208,6 +208,84 @@ def view(typing: Any, register: Any, dtype: Any) -> Any:
 
 
 @_intrinsic
+def recast(typing: Any, register: Any, dtype: Any) -> Any:
+    """Returns the same bytes as more or fewer entries, of a dtype of another size."""
+    new = dtype.instance_type
+    kind = _Register(new, register.n * register.dtype.bitwidth // new.bitwidth)
+
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        return builder.bitcast(args[0], context.get_value_type(kind))
+
+    return kind(register, dtype), code
+
+
+@_intrinsic
+def if_below(typing: Any, a: Any, b: Any, then: Any, otherwise: Any) -> Any:
+    """Returns `then` where a < b, and else `otherwise`, for registers of any length.
+
+    a and `then` are registers, and the other two may be numbers. Integers count as signed.
+    """
+
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        compare = builder.fcmp_ordered if isinstance(a.dtype, types.Float) else builder.icmp_signed
+        below = compare("<", args[0], _filled(context, builder, args[1], b, a))
+        return builder.select(below, args[2], _filled(context, builder, args[3], otherwise, then))
+
+    return then(a, b, then, otherwise), code
+
+
+@_intrinsic
+def quotient(typing: Any, a: Any, b: Any) -> Any:
+    """Returns a / b for two registers of floats, rounded as IEEE 754 asks."""
+
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        return builder.fdiv(*args)
+
+    return a(a, b), code
+
+
+def _reduction(register: Any, operation: str) -> Any:
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        vector = args[0].type
+        name = f"llvm.vector.reduce.{operation}.{_named(vector)}"
+        return _call(builder, name, vector.element, *args)
+
+    return register.dtype(register), code
+
+
+@_intrinsic
+def max_of(typing: Any, register: Any) -> Any:
+    """Returns the largest of a register's signed integers."""
+    return _reduction(register, "smax")
+
+
+@_intrinsic
+def min_of(typing: Any, register: Any) -> Any:
+    """Returns the smallest of a register's signed integers."""
+    return _reduction(register, "smin")
+
+
+@_intrinsic
+def sum_of(typing: Any, register: Any) -> Any:
+    """Returns the sum of a register's integers, in their own dtype."""
+    return _reduction(register, "add")
+
+
+@_intrinsic
+def halves(typing: Any, register: Any) -> Any:
+    """Returns the first and the second half of a register."""
+    n = register.n // 2
+    pair = types.UniTuple(_Register(register.dtype, n), 2)  # type: ignore[no-untyped-call, unused-ignore]
+
+    def code(context: Any, builder: Any, signature: Any, args: Any) -> Any:
+        places = (ir.Constant(ir.VectorType(_INT, n), [*range(at, at + n)]) for at in (0, n))
+        parts = [builder.shuffle_vector(args[0], args[0], chosen) for chosen in places]
+        return context.make_tuple(builder, pair, parts)
+
+    return pair(register), code
+
+
+@_intrinsic
 def ones(typing: Any, bits: Any) -> Any:
     """Returns how many bits of a uint64 are set."""
 
