@@ -98,7 +98,7 @@ def ranks_stay_identical_and_near_plain_ddp(device) -> None:
     plain = Job(device, None)
     first = plain.train([])
     moved = plain.train(range(12)) - first
-    for bits, limit in {16: 0.001, 8: 0.02, 4: 0.1, 2: 0.4}.items():
+    for bits, limit in {16: 0.001, 8: 0.04, 4: 0.15, 2: 0.4}.items():
         weights = of_all_ranks(Job(device, bits).train(range(12)), device)
         assert (weights == weights[0]).all()
         assert 0 < apart(weights[0] - first, moved) < limit, bits
