@@ -33,9 +33,9 @@ def measure(length: int, bits: int) -> dict[str, float]:
 
     @contextmanager
     def timed(name: str) -> Iterator[None]:
-        began = time.perf_counter()
+        began = time.thread_time()
         yield
-        times[name].append(1e3 * (time.perf_counter() - began))
+        times[name].append(1e3 * (time.thread_time() - began))
 
     source = torch.randn(TENSORS * length, generator=torch.Generator().manual_seed(0))
     gradients = [part.clone() for part in source.split(length)]

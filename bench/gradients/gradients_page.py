@@ -22,16 +22,17 @@ Two ranks train [the peers' GPT](peers.md) of {PARAMETERS:,} parameters with Ada
 steps. Each is a network namespace with one CPU thread, and their link has {RATE / 1e6:g} Mbit/s
 and no added delay. All methods have DDP's learning rate, and one bucket. A cell has the median of
 three seeds, with the lowest and the highest. The loss is in bits a byte of held-out text, and MB is
-what an interface counted in its busier direction."""
+what an interface counted in its busier direction. Other jobs shared the host's cores, which adds
+some seconds to every method."""
 QUALITY = """\
 Two workers in one process train [these recipes](fine_tunings.md), and take half of each batch. They
 average their gradients before clipping, exactly or through the codec, with the same batches and
 random numbers. A cell has the mean of the seeds, with the lowest and the highest."""
 CODING = """\
-One thread works on normal numbers; each figure is the median of 21 calls. A *copy* is the time of
-`Tensor.copy_` for the same vector, and the processor's cache holds the shorter one. `apply` adds
-two bodies. A *whole step* also copies the gradients of 448 tensors in and out, and checks the other
-worker's body."""
+One thread works on normal numbers, and each figure is the median of its processor time in 21 calls.
+A *copy* is the time of `Tensor.copy_` for the same vector; the processor's cache holds the shorter
+one. `apply` adds two bodies. A *whole step* also copies the gradients of 448 tensors in and out,
+and checks the other worker's body."""
 
 
 def spread(middle: float, values: Sequence[float], form: str) -> str:
