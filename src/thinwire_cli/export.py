@@ -63,6 +63,7 @@ def _export(snapshots: str, folder: Path, step: int | None, kind: str, key: Path
         settings_in,
     )
     from thinwire.hub import is_hub_state, needs_grpc
+    from thinwire.join_mode.steps.export import exported_state
     from thinwire.port import open_place
     from thinwire.port.address import SCHEME
     from thinwire.snapshots.export import export as write
@@ -86,6 +87,13 @@ def _export(snapshots: str, folder: Path, step: int | None, kind: str, key: Path
     if registry is not None:
         request_own_models(registry)
     store = latest_phase(lambda inside: open_place(inside, key=key), where)
+    if registry is not None and settings_in(store) is None and (found := exported_state(store)):
+        if step is not None:
+            raise ConfigError(f"--step {step}: a run holds the newest model alone; leave it out")
+        steps, model = found
+        write_model(folder, model, kind, {"step": steps})  # type: ignore[arg-type]
+        echo(f"{folder}: the model of {store} after {steps} steps")
+        return
     if where.startswith(SCHEME) or settings_in(store) is not None:
         if step is not None:
             raise ConfigError(f"--step {step}: a bucket holds the newest model alone; leave it out")

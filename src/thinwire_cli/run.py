@@ -128,6 +128,15 @@ def run(
             "script whose steps cannot be split needs this, and its data is then sharded.",
         ),
     ] = None,
+    sync: Annotated[
+        str | None,
+        typer.Option(
+            metavar="gradients|updates",
+            help="With gradients, joined machines exchange those in every step, and train the "
+            "model of one machine. With updates, they take local steps, which a slow link needs. "
+            "By default the run chooses; --H and --preset mean updates.",
+        ),
+    ] = None,
     batch: Annotated[
         str | None,
         typer.Option(
@@ -214,10 +223,15 @@ def run(
             invitation is not None,
             machines,
         )
-        joining = replace(joining, speed=speed, restarts=restart)
+        joining = replace(joining, speed=speed, restarts=restart, sync=sync)
         if batch is not None:
             joining = replace(joining, batch=batch)
         check(joining, command, chosen | {"key": key or invitation})
+    elif sync is not None:
+        raise ConfigError(
+            "--sync is for join mode, with --listen or --join. In a script for DDP, "
+            "thinwire.gradient_hook compresses the gradients of every step"
+        )
     elif file:
         read_key_file(file)
     # The check imports torch, which takes seconds.
@@ -236,6 +250,7 @@ def run(
     typed = [
         ("--key", key),
         ("--batch", batch if machines is None else None),  # The run tells the others.
+        ("--sync", sync),
         ("--preset", preset),
         ("--H", H),
         *(("--set", v) for v in values or ()),

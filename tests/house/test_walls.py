@@ -216,9 +216,10 @@ def test_the_follower_of_scripts_has_no_circle_and_no_arrow_up() -> None:
 
 
 ROOMS_OF_JOIN_MODE = {
-    "join_mode": ("machine", "plans", "state", "membership", "model", "rounds"),
+    "join_mode": ("machine", "plans", "state", "membership", "model", "rounds", "steps"),
     "script.joined": (
-        "launcher", "watch", "split", "data", "process", "progress", "optimizers", "world",
+        "launcher", "watch", "split", "data", "process", "progress", "optimizers", "synchronous",
+        "world",
     ),
 }  # fmt: skip
 """Lowest first, as each package's docstring lists them."""

@@ -83,6 +83,15 @@ def save(value: Any, file: Sink) -> None:
         file.write(checksum.to_bytes(4, "little"))
 
 
+def is_plain(value: Any) -> bool:
+    """Returns whether `save` writes a value without a pickle."""
+    try:
+        _outline(value, {})
+    except UnknownClass:
+        return False
+    return True
+
+
 def _axes(tensor: Tensor) -> list[int]:
     """Returns the axes in their order in memory, which a fused optimizer's state must keep."""
     axes = range(tensor.dim())

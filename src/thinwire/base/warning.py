@@ -38,6 +38,7 @@ WarningName = Literal[
     "other-writer",
     "outlier-worker",
     "own-buffers",
+    "partial-gradient",
     "partial-resume",
     "per-rank-tensors",
     "plain-ddp",

@@ -46,7 +46,7 @@ STOP_GRACE = 1.0
 """Seconds that a coroutine may still take once its machine was told to stop."""
 MAX_SILENCE = 30.0
 """Seconds for which a store may have been away when a call first fails."""
-MAY_BE_LARGE = ("rounds/", "pieces/", "frozen/", "state/", "rest/", "ends/")
+MAY_BE_LARGE = ("rounds/", "pieces/", "frozen/", "state/", "rest/", "ends/", "states/")
 STOPPED = "this machine was told to stop while it waited for the run"
 
 
@@ -66,6 +66,11 @@ def followed(N: int) -> Follow:
     # `Bucket` refuses a wrong N only after it has opened its store.
     ahead = 3 * (N + 1) if isinstance(N, int) else 0
     return Follow(names, ("rounds", "lists", "links"), ahead)
+
+
+def followed_steps(N: int) -> Follow:
+    """Returns the same for synchronous steps."""
+    return Follow(("steps",), ("steps",), 3 * (N + 1))
 
 
 class _StopDeadline:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from thinwire.errors import FrameError
 from thinwire.exchange.beside import largest_of
@@ -129,7 +129,7 @@ class RoundMetadata(NamedTuple):
         stored = {
             _STORED_KEYS.get(name, name): value
             for part, usual in zip(self, RoundMetadata(), strict=True)
-            for name, value in part._asdict().items()
+            for name, value in cast(Any, part)._asdict().items()
             if value not in (getattr(usual, name), [])
         }
         text = json.dumps(stored, separators=(",", ":"))

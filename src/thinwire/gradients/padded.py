@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
 from typing import NamedTuple
 
 import torch
@@ -33,7 +34,6 @@ class PaddedGradients:
 
     Attributes:
         vector: the working buffer, for the methods of `codec`.
-        codec: has the vector's length.
     """
 
     def __init__(self, shapes: Sequence[torch.Size], device: torch.device) -> None:
@@ -43,10 +43,14 @@ class PaddedGradients:
         if not sum(self._lengths):
             self._lengths[-1] = BLOCK  # A codec needs an entry, even if all tensors are empty.
         self.vector = host.zeros(sum(self._lengths), device)
-        self.codec = GradientCodec(len(self.vector), device)
         parts = torch.split(self.vector, self._lengths)
         self._views = [part.view(shape) for part, shape in zip(parts[::2], shapes, strict=True)]
         self._gaps = [gap for gap in parts[1::2] if len(gap)]
+
+    @cached_property
+    def codec(self) -> GradientCodec:
+        """Has the vector's length. A rank that only receives the mean needs none."""
+        return GradientCodec(len(self.vector), self.vector.device)
 
     def feedback(self) -> list[TensorFeedback]:
         """Returns views of each tensor's state."""
@@ -54,11 +58,19 @@ class PaddedGradients:
         sizes = torch.split(self.codec.sizes, self._lengths)[::2]
         return [TensorFeedback(*pair) for pair in zip(residuals, sizes, strict=True)]
 
-    def read(self, gradients: Sequence[Tensor]) -> None:
-        """Copies gradients of any floating-point dtype into the vector."""
-        copy_each(self._views, gradients)
-        zero_each(self._gaps)  # A skipped step has left NaN there.
+    def read(self, gradients: Sequence[Tensor | None]) -> None:
+        """Copies gradients of any floating-point dtype into the vector; None counts as zeros."""
+        views, present = self._pairs(gradients)
+        copy_each(views, present)
+        missing = [view for view, each in zip(self._views, gradients, strict=True) if each is None]
+        zero_each(self._gaps + missing)  # A skipped step has left NaN there.
 
-    def write(self, gradients: Sequence[Tensor]) -> None:
-        """Copies the vector into the gradients."""
-        copy_each(gradients, self._views)
+    def write(self, gradients: Sequence[Tensor | None]) -> None:
+        """Copies the vector into the gradients that exist."""
+        views, present = self._pairs(gradients)
+        copy_each(present, views)
+
+    def _pairs(self, gradients: Sequence[Tensor | None]) -> tuple[list[Tensor], list[Tensor]]:
+        pairs = zip(self._views, gradients, strict=True)
+        views = [view for view, each in pairs if each is not None]
+        return views, [each for each in gradients if each is not None]

@@ -118,6 +118,11 @@ PATCHES = {
             "script.libraries.windows.lightning:__init__",
         ),
         Patch(
+            "`clip_grad_norm_` and `clip_grad_value_`; `scale` and `unscale_` of `GradScaler`",
+            "average the gradients before the script looks at them",
+            "script.libraries.torch:_watch_gradients",
+        ),
+        Patch(
             "`optimizer_step` and `on_train_end` of Lightning's strategy",
             "end with one average of the weights",
             "script.libraries.lightning:on_train_start script.libraries.lightning:on_train_end",

@@ -956,3 +956,14 @@ def hooks_of_join(join: Any) -> Sequence[Any]:
         TORCH.need(join, n, "handle uneven inputs") for n in ("_join_hooks", "_enable")
     )
     return list(hooks) if enabled else []
+
+
+def persistent_buffers(model: nn.Module) -> list[tuple[str, Tensor]]:
+    """Returns the buffers that `state_dict` has, without calling its hooks."""
+    found = []
+    for prefix, module in model.named_modules():
+        left_out = getattr(module, "_non_persistent_buffers_set", ())
+        for name, buffer in module.named_buffers(recurse=False):
+            if name not in left_out:
+                found.append((f"{prefix}.{name}".lstrip("."), buffer))
+    return found

@@ -29,6 +29,7 @@ from thinwire.port.messages import (
     pieces,
     pieces_read,
 )
+from thinwire.port.volatile import VolatileObjects, is_volatile
 
 BACKLOG = 1 << 16
 """Messages that may wait for one client; then its session ends, and it connects again."""
@@ -49,6 +50,7 @@ class ServedFolder:
 
     def __init__(self, store: FolderStore) -> None:
         self._store = store
+        self._volatile = VolatileObjects()
         self._followers: set[_Client] = set()
         self._lock = threading.Lock()
 
@@ -75,7 +77,7 @@ class ServedFolder:
         if request.kind == Kind.GET:
             client.outbox.transfer(self._object(client, request.number, name))
         elif request.kind == Kind.NAMES:
-            names = json.dumps(self._store.names(name)).encode()
+            names = json.dumps(self._holder_of(name).names(name)).encode()
             client.traffic.add(sent=len(names))
             client.outbox.transfer(pieces(yes._replace(data=names)))
         elif request.kind == Kind.FOLLOW:
@@ -83,6 +85,10 @@ class ServedFolder:
             client.outbox.send(yes)
         elif not name:
             raise ConfigError("an object needs a name")
+        elif request.kind == Kind.REMOVE and is_volatile(name):
+            for gone in self._volatile.remove(name):
+                self._report(gone)
+            client.outbox.send(yes)
         elif request.kind == Kind.REMOVE:
             self._store.remove([name])
             self._report(name)
@@ -91,20 +97,23 @@ class ServedFolder:
             client.outbox.send(yes)
         else:
             # By its first bytes a client knows its own object, if an earlier answer was lost.
-            with self._store.reading(name) as (read_at, _):
+            with self._holder_of(name).reading(name) as (read_at, _):
                 client.outbox.send(Message(Kind.NO, request.number, data=read_at(0, START)))
+
+    def _holder_of(self, name: str) -> FolderStore | VolatileObjects:
+        return self._volatile if is_volatile(name) else self._store
 
     def _create(self, client: _Client, name: str, data: Iterator[bytes | memoryview]) -> bool:
         client.credit, created = client.follow.ahead, False
         try:
-            created = self._store.create_of(name, data)
+            created = self._holder_of(name).create_of(name, data)
         finally:
             self._report(name, client if created else None)
         return created
 
     def _object(self, client: _Client, number: int, name: str) -> Iterator[Message]:
         try:
-            with self._store.reading(name) as (read_at, size):
+            with self._holder_of(name).reading(name) as (read_at, size):
                 # At once: the listener's script may end, and log the bytes, during the transfer.
                 client.traffic.add(sent=size)
                 yield from pieces_read(Message(Kind.YES, number), read_at, size)
@@ -119,6 +128,8 @@ class ServedFolder:
         client.follow, root = Follow(names, objects, asked.ahead), self._store.path
         with self._lock:
             self._followers.add(client)
+            for name in (each for top in names for each in self._volatile.under(top)):
+                client.outbox.send(Message(Kind.ADDED, 0, name))
             for path, _, files in (found for top in names for found in os.walk(root / top)):
                 folder = f"{Path(path).relative_to(root).as_posix()}/"
                 there = ["", *(f for f in files if f.isascii() and not f.startswith("."))]
@@ -130,7 +141,10 @@ class ServedFolder:
         """Tells the followers whether a name exists, and sends them an object that is new."""
         with self._lock:
             # The disk is asked under the lock: of two reports on one name the later one is right.
-            there = os.path.exists(self._store.path / name)
+            if is_volatile(name):
+                there = self._volatile.has(name)
+            else:
+                there = os.path.exists(self._store.path / name)
             for client in self._followers:
                 if not name.startswith(client.follow.names):
                     continue

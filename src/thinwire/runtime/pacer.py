@@ -333,8 +333,7 @@ class Pacer:
     def first_note(self, position: int, is_last: bool) -> list[int]:
         """Returns the `Times` for `take_probe`; `is_last` if no steps may follow the next round."""
         device = self._worker.device
-        threads = min(MAX_CODING_THREADS, torch.get_num_threads())
-        each = CODING_ON_CPU / threads if device.type == "cpu" else CODING_ON_GPU
+        each = round_seconds(1, device)
         times = Times(*self.note(0, position))
         times = times._replace(coding=_microseconds(each * self._worker.spans.d))
         if times.step and self._largest_share is not None:
@@ -544,3 +543,9 @@ def _usual(waits: list[float]) -> float:
 
 def _microseconds(seconds: float) -> int:
     return max(1, int(1e6 * seconds))
+
+
+def round_seconds(parameters: int, device: torch.device) -> float:
+    """Returns for how long a round is expected to compute, before any has shown that."""
+    threads = min(MAX_CODING_THREADS, torch.get_num_threads())
+    return parameters * (CODING_ON_CPU / threads if device.type == "cpu" else CODING_ON_GPU)

@@ -80,6 +80,9 @@ class World(ABC):
     def backward_begins(self, losses: Any) -> None:  # noqa: B027
         """Runs before each backward pass of the script; `losses` is that pass's first argument."""
 
+    def backward_ended(self) -> None:  # noqa: B027
+        """Runs after each backward pass of the script."""
+
     def scaler_steps(self, scaler: Any) -> None:  # noqa: B027
         """Runs before a `GradScaler` steps an optimizer or skips that step."""
 
@@ -108,6 +111,12 @@ class Deferred(ABC):
     @abstractmethod
     def end(self) -> None:
         """Runs when its training ends without any rounds."""
+
+    def backward_ended(self, optimizer: Optimizer) -> None:  # noqa: B027
+        """Runs after each backward pass of the script."""
+
+    def gradient_is_needed(self, optimizer: Optimizer) -> None:  # noqa: B027
+        """Runs before the script clips or unscales its gradients."""
 
 
 class ScriptFollower:
@@ -367,6 +376,7 @@ class ScriptFollower:
 
     def backward_ended(self) -> None:
         """Begins a local step for a script that has no optimizer to begin it."""
+        self.world.backward_ended()
         for shared in dict.fromkeys(self._shared.values()):
             shared.backward_ended()
         self.end_manual_steps()

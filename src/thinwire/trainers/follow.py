@@ -10,7 +10,7 @@ import logging
 import warnings
 from fractions import Fraction
 from math import inf
-from typing import Any
+from typing import Any, Protocol
 from weakref import WeakKeyDictionary
 
 from thinwire.base.command import command_options
@@ -22,6 +22,16 @@ from thinwire.runtime.position import steps_of
 LOG = logging.getLogger("thinwire")
 ENDED: WeakKeyDictionary[Group, int] = WeakKeyDictionary()
 """For each group, the round at which the last training of this process ended in it."""
+
+
+class Skipper(Protocol):
+    """What a trainer's `Pace` asks."""
+
+    def behind(self, step: int, total: float) -> int:
+        """Returns the steps that a trainer must skip, given its count and the one of its end."""
+
+    def end(self, total: float) -> None:
+        """Notes that the training ends."""
 
 
 class StepSkipper:

@@ -133,6 +133,7 @@ class _RealHost:
             "elastic": options.is_elastic,
             "awaits_all": options.numbering == "fixed",
             "listens": options.listen is not None,
+            "sync": options.sync,
             "speed": options.speed,
             "command": digest(self.words, options.machine).hex()[:16],
             "seed": admission.seed,

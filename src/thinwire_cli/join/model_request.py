@@ -12,6 +12,7 @@ from thinwire.bucket.reader import STORE_TIMEOUT
 from thinwire.errors import ConfigError
 from thinwire.join_mode.machine.channel import transfer_of
 from thinwire.join_mode.model import requests
+from thinwire.join_mode.steps.states import STATES
 from thinwire_cli.join import registry as timing
 from thinwire_cli.join.heartbeat import Heartbeat
 from thinwire_cli.join.registry import HEARTBEATS, WANTED, Registry
@@ -21,30 +22,48 @@ LINE_INTERVAL = 30.0
 
 
 def request_own_models(registry: Registry) -> None:
-    """Returns once the machines that train alone have stored their model.
+    """Returns once the machines without rounds have stored their model.
+
+    Those train alone, or take synchronous steps.
 
     Raises:
         ConfigError: the most advanced one has ended while it was alone.
     """
 
-    def busy() -> bool:
-        return any({*e.alone} & {*e.trains} or e.upload for e in _training(registry).values())
+    def states() -> set[str]:
+        return {n for n in registry.call(lambda: registry.store.names(STATES)) if "-" not in n}
 
-    if any(each.alone for each in _training(registry).values()):
+    def lacks_rounds(heartbeat: Heartbeat) -> bool:
+        return bool(heartbeat.trains) and (bool(heartbeat.alone) or not heartbeat.holds)
+
+    before = states()
+
+    def busy() -> bool:
+        training = _training(registry).values()
+        is_stored = bool(states() - before)
+        return not is_stored and any(lacks_rounds(each) or each.upload for each in training)
+
+    if any(map(lacks_rounds, _training(registry).values())):
         show_log()
-        LOG.info("a machine trains alone, so this command asks it for its model")
+        LOG.info("the run's folder lacks its newest model, so this command asks a machine for that")
         name = f"{HEARTBEATS}/{WANTED}"
         registry.call(lambda: registry.store.create(name, b""))
         try:
             quiet_polls = 0
-            while quiet_polls < 2:  # Its upload may show only in the next heartbeat.
+            while quiet_polls < 2:  # An upload may show only in the next heartbeat.
                 registry.system.sleep(timing.HEARTBEAT_INTERVAL)
                 quiet_polls = 0 if busy() else quiet_polls + 1
         finally:
             registry.call(lambda: registry.store.remove([name]))
+        if states() - before:
+            return
     heartbeats = registry.heartbeats()
     front = max(heartbeats, key=lambda machine: heartbeats[machine].step, default=None)
-    if front is not None and "" in heartbeats[front].alone:
+    if front is None or "" not in heartbeats[front].alone:
+        return
+    # A script may take a few steps between `thinwire stop` and its end.
+    stored = max((int(name.partition(".")[0]) for name in states()), default=-1)
+    if stored < heartbeats[front].step and not (stored >= 0 and registry.stop):
         raise ConfigError(
             f"machine {front} has trained alone up to step {heartbeats[front].step:,}, so "
             f"{registry.store} lacks its model. Take the one that its script has saved"

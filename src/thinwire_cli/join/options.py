@@ -46,6 +46,7 @@ class JoinOptions:
             user did not set it.
         restarts: whether the launcher starts a command again that has failed, or hangs.
         batch: "split" if the machines divide each step, or "keep" if they shard the data.
+        sync: "gradients" or "updates" if the user has chosen what machines exchange.
         numbering: who gives the machines their numbers; see `Numbering`.
     """
 
@@ -59,6 +60,7 @@ class JoinOptions:
     restarts: bool = False
     batch: str = "keep"
     numbering: Numbering = "user"
+    sync: str | None = None
 
     @property
     def is_elastic(self) -> bool:
@@ -188,6 +190,7 @@ def check(joining: JoinOptions, command: list[str], options: Mapping[str, Any]) 
             "--batch split needs the same data on all machines, so it does not go with --own-data; "
             "leave out one of them"
         )
+    _check_sync(joining, options)
     if joining.speed is not None and not 1e-6 <= joining.speed <= 1e6:
         raise ConfigError(
             f"--speed {joining.speed:g}: give a number from 1e-6 to 1e6, such as 0.25 for a "
@@ -210,4 +213,25 @@ def check(joining: JoinOptions, command: list[str], options: Mapping[str, Any]) 
         raise ConfigError(
             f"{match[1]}: with --join or --listen each machine runs the command that works on it "
             "alone, such as `torchrun --standalone --nproc-per-node 8 train.py`"
+        )
+
+
+def _check_sync(joining: JoinOptions, options: Mapping[str, Any]) -> None:
+    if joining.sync not in (None, "gradients", "updates"):
+        raise ConfigError(f"--sync {brief(joining.sync)}: give --sync gradients, or --sync updates")
+    if joining.sync != "gradients":
+        return
+    if not joining.by_port:
+        raise ConfigError(
+            "--sync gradients needs a listener, since a folder or a bucket is too slow for an "
+            "exchange in every step: give --listen PORT on the first machine"
+        )
+    if options["preset"] or options["arguments"] or options.get("log"):
+        raise ConfigError(
+            "--H, --preset, --log and a preset's arguments are for local steps, so they do not go "
+            "with --sync gradients; leave out one of them"
+        )
+    if joining.batch == "keep":
+        raise ConfigError(
+            "--sync gradients needs split steps: give --batch split, and no --own-data"
         )

@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from thinwire.base.store import Store
 from thinwire.base.warning import log_warning
+from thinwire.join_mode.steps.states import STATES
 from thinwire_cli.join import registry as timing
 from thinwire_cli.join.registry import HEARTBEATS, RUN, TRAINED, OtherSize, Registry
 
@@ -43,7 +44,7 @@ def settle_size(registry: Registry, decides: bool) -> None:
 
 def _is_at_rest(old: Registry, changes_kind: bool) -> bool:
     old.call(old.poll)
-    has_trained = TRAINED in old.call(lambda: old.store.names(""))
+    has_trained = bool({TRAINED, STATES} & {*old.call(lambda: old.store.names(""))})
     if changes_kind and (has_trained or any(each.heartbeat.reached for each in old.seen.values())):
         return False  # The scripts' checkpoints may count other steps.
     if not old.seen or (has_trained and not old.stop) or old.call(old.finisher) is not None:

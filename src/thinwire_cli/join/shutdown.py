@@ -10,6 +10,7 @@ from typing import NamedTuple
 from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.join_mode.machine.channel import HALTED, STOPPING, Status, transfer_of
+from thinwire.join_mode.steps.states import STATES
 from thinwire_cli.join.heartbeat import BY_REQUEST, Heartbeat
 from thinwire_cli.join.host import Command
 from thinwire_cli.join.registry import TRAINED, Registry
@@ -84,7 +85,7 @@ class Shutdown:
             self._requested_at = now
             self._steps_at_request = status.taken
         # A script that is in no round now has nothing that a last one would wait for.
-        has_model = status.holds or {*status.alone} & {*status.trains}
+        has_model = status.holds or (status.trains and status.taken)
         has_round = bool(has_model) and not (is_halted or own.idle_at)
         is_stepping = self._steps_seen < status.taken <= self._steps_at_request + MAX_STEPS_TO_ROUND
         self._steps_seen = status.taken
@@ -139,7 +140,7 @@ class Shutdown:
             return (
                 f"this machine would need {format_seconds(transfer.seconds_left)} to get its model"
             )
-        if not status.taken and TRAINED not in self._registry.store.names(""):
+        if not status.taken and not {TRAINED, STATES} & {*self._registry.store.names("")}:
             return "its model is no longer to be had"
         return ""
 

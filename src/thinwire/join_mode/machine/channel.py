@@ -38,7 +38,9 @@ RESTART = "restart"
 BEGUN = "begun"
 TRAINED = "trained"
 STATUS_BYTES = 3072
-TransferKind = Literal["model", "frozen", "rounds", "send", "receive", "store", "store frozen"]
+TransferKind = Literal[
+    "model", "frozen", "rounds", "send", "receive", "store", "store frozen", "state"
+]
 ACTIVITIES: dict[TransferKind, str] = {
     "model": "receives the run's model",
     "frozen": "receives the run's frozen tensors",
@@ -46,6 +48,7 @@ ACTIVITIES: dict[TransferKind, str] = {
     "send": "sends its update",
     "receive": "receives a round's updates",
     "store": "stores the run's model in the background",
+    "state": "stores the run's state",
     "store frozen": "stores the run's frozen tensors in the background",
 }
 

@@ -52,7 +52,7 @@ class Arrival:
             yield from self._wait(earlier, START_TIMEOUT, "was started first")
 
     def first_members(
-        self, step: int, model_bytes: int, known: Collection[int] = ()
+        self, step: int, model_bytes: int, known: Collection[int] = (), awaits_models: bool = True
     ) -> StoreCoroutine[list[int]]:
         """Returns the machines that would begin a new run together; none if this one is alone.
 
@@ -60,6 +60,7 @@ class Arrival:
             step: the steps that the script has.
             model_bytes: the size of the tensors that it trains.
             known: the machines that have shared the script's earlier steps.
+            awaits_models: False if machines that train alone give their state on request.
         """
 
         def coming(peers: Peers) -> list[int]:
@@ -73,17 +74,19 @@ class Arrival:
             # as long as sending one would take.
             timeout = min(START_TIMEOUT, max(MIN_WAIT, model_bytes / ASSUMED_LINK))
             yield from self._wait(coming, timeout, "is about to begin, too")
-        yield from self._await_models()
+        if awaits_models:
+            yield from self.await_models()
         peers = self.channel.view().peers
         others = partners(peers, self.folder)
         if is_new and not others and not (yield from self.has_run()):
-            if not self.folder:  # With a later optimizer it has a model, and may finish, too.
+            # With a later optimizer it has a model, and may finish, too.
+            if awaits_models and not self.folder:
                 refuse_after_end(peers)
             return []
         at_same_step = (m for m in others if peers[m].first_step == step or m in known)
         return sorted([self.identity.machine, *at_same_step])
 
-    def _await_models(self) -> StoreCoroutine[None]:
+    def await_models(self) -> StoreCoroutine[None]:
         """Waits until the machines that train alone have stored their models."""
         began = yield from now()
         has_logged = False

@@ -23,6 +23,7 @@ class Dealer:
         leader: what follows the optimizer whose rounds choose the plans.
         plans: the run's latest; if a loader is sharded, all of them. Empty before the run's start.
         is_behind: whether the script is at an earlier step than the run, and cannot skip.
+        skims: whether it runs through steps that need no training, on their smallest parts.
     """
 
     def __init__(self, machine: int, logs: Callable[[], bool] = lambda: True) -> None:
@@ -32,6 +33,7 @@ class Dealer:
         self.leader: object = None
         self.plans: list[Plan] = []
         self.is_behind = False
+        self.skims = False
         self._furthest: Slot | None = None
 
     def follow(self, plans: Sequence[Plan]) -> None:
@@ -55,6 +57,8 @@ class Dealer:
         self.cut = cut
         self._furthest = max(self._furthest or slot, slot)
         plan = self.plan_at(slot.epoch, slot.at)
+        if self.skims:
+            plan = plan.only_for(int(not self.machine))
         step = slot.epoch * (slot.length or 1) + slot.at
         return partial(cut.taken, plan.shares, self.machine, step), plan
 

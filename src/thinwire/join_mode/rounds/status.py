@@ -68,13 +68,13 @@ class StatusTracker:
 
     def joins(self, protocol: JoinProtocol, step: int) -> None:
         """Records that an optimizer with so many steps is about to join its run."""
-        protocol.driver.on_transfer = self._set_moving
-        protocol.transfers.on_change = self._set_transfer
+        protocol.driver.on_transfer = self.set_moving
+        protocol.transfers.on_change = self.set_transfer
         protocol.uploads.on_change = self._set_upload
         self.begins(step)
         if protocol.membership.takes_over:
             self.trains(protocol.phase.folder, protocol.state.is_alone)
-        self._wait_begins()
+        self.wait_begins()
 
     def has_joined(self, protocol: JoinProtocol, runner: RoundRunner) -> None:
         """Follows the rounds of an optimizer that now has the run's model."""
@@ -115,13 +115,15 @@ class StatusTracker:
             self.status.activity += 1
             self._report()
 
-    def _set_moving(self, is_moving: bool) -> None:
+    def set_moving(self, is_moving: bool) -> None:
+        """Records whether a call to the store is moving many bytes."""
         with self._lock:
             self.status.moving_since = self._system.monotonic() if is_moving else 0.0
             self.status.activity += 1
             self._report()
 
-    def _set_transfer(self, transfer: Transfer | None) -> None:
+    def set_transfer(self, transfer: Transfer | None) -> None:
+        """Records the transfer for which the script waits; None once it has ended."""
         with self._lock:
             if not self.status.transfer:
                 self.status.transfer_since = self._system.monotonic()
@@ -158,9 +160,10 @@ class StatusTracker:
     def _wait_for_round_begins(self) -> None:
         with self._lock:
             if self._open_rounds:
-                self._wait_begins()
+                self.wait_begins()
 
-    def _wait_begins(self) -> None:
+    def wait_begins(self) -> None:
+        """Records that the script waits for other machines."""
         with self._lock:
             if self.reports:
                 self.status.waits_since = self.status.waits_since or self._system.monotonic()

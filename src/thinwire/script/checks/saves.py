@@ -13,11 +13,11 @@ import time
 import weakref
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from threading import current_thread, main_thread
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -53,6 +53,14 @@ MAX_EARLY_CHECKS = 4
 """So many files with other weights than the global model's are compared as they are written."""
 
 
+class _EqualWeights(NamedTuple):
+    """The arguments of `SaveCheck.follow_equal_weights`."""
+
+    params: list[weakref.ref[Tensor]]
+    steps: Callable[[], int]
+    is_shared: Callable[[], bool]
+
+
 class SaveCheck:
     """The saves of this process.
 
@@ -63,6 +71,7 @@ class SaveCheck:
     def __init__(self) -> None:
         self.board: Noticeboard | None = None
         self._models: list[_Followed] = []
+        self._equal: list[_EqualWeights] = []
         self._saves: dict[str, Saved] = {}
         # The shapes of the trained tensors, and the number of entries that each optimizer trains.
         self._shapes: set[torch.Size] = set()
@@ -92,6 +101,31 @@ class SaveCheck:
         rounds.on_detach.callback(followed.rounds_end)
         for model in map(unwrapped_module, rounds.models):
             rounds.remove_at_detach(after_state_dict(model, _AfterStateHook(followed)))
+
+    def follow_equal_weights(
+        self, params: Sequence[Tensor], steps: Callable[[], int], is_shared: Callable[[], bool]
+    ) -> None:
+        """Follows the saves of tensors that are equal on all machines after every step.
+
+        Args:
+            params: an optimizer's.
+            steps: returns how many it has taken.
+            is_shared: returns False while no other machine has had a part in them.
+        """
+        trained = [p for p in params if p.requires_grad and p.numel() > 1]
+        self._pid = os.getpid()
+        self._equal.append(_EqualWeights([weakref.ref(p) for p in trained], steps, is_shared))
+
+    def _follow_shared(self) -> None:
+        """Takes the present weights of synchronous steps for the global model."""
+        for each in self._equal:
+            params = [p for weak in each.params if (p := weak()) is not None]
+            if params and each.is_shared() and not self._models:
+                self._shapes.update(p.shape for p in params)
+                self._sizes.add(sum(p.numel() for p in params))
+                self._last_step = each.steps()
+                with untraced():
+                    self.add_global_model(checksums_of(map(sample_of, params)), each.steps())
 
     def add_global_model(self, checksums: frozenset[int], step: int) -> None:
         """Remembers the model of the newest round; it has no checksums if it is sharded."""
@@ -130,7 +164,10 @@ class SaveCheck:
             file: a path or an open file.
             is_distributed: whether `value` has objects that will be asked for their state.
         """
-        is_watched = self._sizes and not self._is_writing and os.getpid() == self._pid
+        is_own = not self._is_writing and os.getpid() == self._pid
+        if is_own:
+            self._follow_shared()
+        is_watched = self._sizes and is_own
         weights = self._weights_in(value) if is_watched else []
         if not (weights or (is_watched and is_distributed)):
             yield

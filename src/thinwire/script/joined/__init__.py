@@ -9,6 +9,7 @@ Each room imports only those above it:
     process/      this process as a machine: its options, its store, and the start of its run
     progress/     its steps, losses and signals, for the launcher
     optimizers/   each optimizer's steps, alone or with rounds
+    synchronous/  the same with synchronous steps
     world.py      decides which of those an optimizer takes
 
 Every process of a command imports the first four, so they import nothing heavy.

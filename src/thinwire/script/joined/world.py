@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import atexit
 import inspect
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from types import FrameType
 from typing import Any, cast
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 import torch.distributed as dist
 from torch import Tensor, nn
@@ -19,14 +19,18 @@ from thinwire.base.command import ON_ROUNDS, command_options
 from thinwire.base.ending import has_failed
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
+from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning, warn, warn_once
-from thinwire.bucket.calls import Offline
+from thinwire.bucket.calls import Offline, unless_stopped
 from thinwire.bucket.metadata import RoundMetadata, ScriptProgress
 from thinwire.errors import OWN_ROUNDS, ConfigError
 from thinwire.join_mode.membership.arrival import Arrival
 from thinwire.join_mode.plans.plan import Plan
 from thinwire.join_mode.state.phases import Phase, announce_phase, has_rounds
 from thinwire.join_mode.state.trainings import begin_training
+from thinwire.join_mode.steps.meeting import declare_local, read_why_local
+from thinwire.join_mode.steps.protocol import HAS_ROUNDS
+from thinwire.join_mode.steps.states import stored_states
 from thinwire.replica.held import params_of, steps_taken
 from thinwire.replica.parameters import Part, unwrapped_module
 from thinwire.replica.site import is_sharded
@@ -64,6 +68,16 @@ from thinwire.script.joined.process.store import (
 )
 from thinwire.script.joined.progress.reporter import Reporter
 from thinwire.script.joined.split.choice import option_for_shards
+from thinwire.script.joined.synchronous.gradients import marks_of
+from thinwire.script.joined.synchronous.session import SyncSession
+from thinwire.script.joined.synchronous.steps import CatchUpSkipper, SynchronousSteps
+from thinwire.script.joined.synchronous.support import (
+    has_listener,
+    log_local_steps,
+    refuse_if_asked,
+    why_command_is_local,
+    why_unsupported,
+)
 from thinwire.script.joined.watch.activity import SavedPosition
 from thinwire.script.joined.watch.roles import is_first_rank
 from thinwire.script.joined.watch.train_mode import TrainModeWatch
@@ -72,6 +86,8 @@ from thinwire.script.manual_steps import MAX_PASSES_WITHOUT_STEP, ManualSteps
 from thinwire.script.models import models_of
 from thinwire.script.rounds import ScriptRounds, requires_grad_inverted
 from thinwire.script.wrapped import ignored_by
+from thinwire.trainers.follow import Skipper, StepSkipper
+from thinwire.trainers.hooked import innermost
 from thinwire.trainers.rollouts import callers
 from thinwire.trainers.site_join import OPEN_BLOCKS
 
@@ -124,6 +140,13 @@ class JoinedWorld(World):
         self._activity.loaded_position = self._loaded
         self.wrappers = DDPTracker(self.follower)
         self._optimizers = 0
+        self._session: SyncSession | None = None
+        self._scaler: Callable[[], Any] = lambda: None
+        self._has_begun = False
+        self._why_local = ""
+        self._has_logged_local = False
+        # Of the gradients of each new optimizer, after the last backward pass.
+        self._marks: WeakKeyDictionary[Optimizer, list[Tensor]] = WeakKeyDictionary()
         self._step_of_trainer = 0
         # The number of each optimizer that has trained.
         self._numbers: list[int] = []
@@ -249,6 +272,62 @@ class JoinedWorld(World):
         if self.follower.passes == MAX_PASSES_WITHOUT_STEP:
             self._warn_if_untrained(MAX_PASSES_WITHOUT_STEP)
 
+    def backward_ended(self) -> None:
+        """Lets synchronous steps average a gradient that is complete."""
+        splitter = self._data.splitter
+        if not self._data.splits_steps:
+            return
+        if splitter.micro_batches_left is not None:
+            splitter.mark_micro_batch()
+        splitter.first_pass_at = splitter.first_pass_at or REAL.monotonic()
+        for optimizer in self._new if has_listener() else ():
+            self._marks[optimizer] = marks_of(optimizer)
+        for optimizer, deferred in list(self.follower.deferred.items()):
+            deferred.backward_ended(optimizer)
+
+    def gradients_are_needed(self, params: Sequence[Tensor]) -> None:
+        """Runs before the script clips or unscales the gradients of these tensors."""
+        data = self._data
+        # A loop may clip after each micro-batch, of which machines have unequally many.
+        if not (data.splits_steps and has_listener()) or data.splitter.micro_batches_left:
+            return
+        ids = set(map(id, params))
+        follower = self.follower
+        for optimizer in dict.fromkeys([*self._new, *follower.deferred]):
+            if ids.isdisjoint(map(id, params_of(optimizer))):
+                continue
+            if self._may_begin_early(optimizer):
+                follower.ensure_rounds(optimizer)
+            if (deferred := follower.deferred.get(optimizer)) is not None:
+                deferred.gradient_is_needed(optimizer)
+
+    def _may_begin_early(self, optimizer: Optimizer) -> bool:
+        """Returns whether a new optimizer is certain to take the step that is under way."""
+        params = set(map(id, params_of(optimizer)))
+        others = (each for each in self._new if each is not optimizer)
+        is_only_one = all(params.isdisjoint(map(id, params_of(each))) for each in others)
+        is_new = optimizer not in self.follower.deferred and not self.follower.rounds
+        is_plain = not (why_command_is_local() or why_unsupported(optimizer, [], True))
+        return is_new and is_only_one and is_plain and innermost(optimizer) is optimizer
+
+    def _own_scaler(self) -> Any:
+        return self._scaler()
+
+    def scaler_scales(self, scaler: Any) -> None:
+        """Notes the scaler whose factor the next gradients have."""
+        self._scaler = ref(scaler)
+
+    def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
+        """Returns what tells a trainer how many steps to skip; `last` if that still holds."""
+        if rounds := self.follower.rounds:
+            is_same = isinstance(last, StepSkipper) and last.rounds is rounds[-1]
+            return last if is_same else StepSkipper(rounds[-1], 0, resumed=False, anew=False)
+        deferred = [*self.follower.deferred.values()]
+        if not (deferred and steps_of_epoch and isinstance(deferred[-1], SynchronousSteps)):
+            return None
+        is_same = isinstance(last, CatchUpSkipper) and last.steps is deferred[-1]
+        return last if is_same else CatchUpSkipper(deferred[-1], steps_of_epoch)
+
     def _explain_early_failure(self) -> None:
         splitter = self._data.splitter
         cut = self._data.dealer.cut
@@ -310,6 +389,8 @@ class JoinedWorld(World):
             self._attach_after(cast(PlainSteps, plain), optimizer, models)
             return
         number = self.number_of(optimizer)
+        if self._begin_synchronously(optimizer, number, models):
+            return
         if self.arrive(optimizer, number) or not _can_defer(optimizer):
             self._attach_newest(optimizer, number, models)
         else:
@@ -318,11 +399,62 @@ class JoinedWorld(World):
                 optimizer, number, _indices_of(training_in(optimizer), params_of(optimizer))
             )
 
+    def _begin_synchronously(self, optimizer: Optimizer, number: int, models: list[Any]) -> bool:
+        """Gives an optimizer synchronous steps, if it can take them; returns whether it has."""
+        data = self._data
+        data.shapes()
+        confirm_split(data)
+        if data.machines == 1:
+            return False
+        if not data.splits_steps:
+            refuse_if_asked("its steps are not split")
+            return False
+        why = why_unsupported(optimizer, models, self.reporter is not None)
+        if why:
+            self.takes_local_steps(why)
+            return False
+        session = self._session
+        if session is None:
+            why, has_state = of_first_rank(
+                partial(_why_run_is_local, optimizer, number), *own_ranks()
+            )
+            if why and not has_state:
+                self.takes_local_steps(why)
+                return False
+        elif session.why_local or self.follower.rounds:
+            return False
+        self.arrive(optimizer, number, is_synchronous=True)
+        if session is None:
+            assert self.reporter is not None
+            channel = launcher_channel()
+            assert channel is not None
+            session = self._session = SyncSession(data, channel, self.reporter.tracker, why)
+            session.replica.scaler = self._own_scaler
+        passes = self._new.get(optimizer, self.follower.passes - 1)
+        self._activity.models.update(map(unwrapped_module, models))
+        trained = _indices_of(training_in(optimizer), params_of(optimizer))
+        steps = self._defer(optimizer, number, trained, kind=SynchronousSteps)
+        assert isinstance(steps, SynchronousSteps)
+        steps.synchronize(optimizer, session, models, passes, self._marks.pop(optimizer, []))
+        self.follower.saves.follow_equal_weights(
+            params_of(optimizer), lambda: steps.steps, lambda: session.has_met
+        )
+        if session.why_local and not steps.is_behind:
+            self.attach(optimizer, models)
+        return True
+
+    def takes_local_steps(self, why: str) -> None:
+        """Notes why this machine cannot take synchronous steps, and tells the others."""
+        refuse_if_asked(why)
+        if not self._why_local and has_listener() and own_ranks()[0] == 0:
+            training_driver().drive(unless_stopped(declare_local(why)))
+        self._why_local = self._why_local or why
+
     def _steps_of(self, optimizer: Optimizer) -> int:
         loaded = LOADED_STATES.get(optimizer, {})
         return int(loaded.get(SCRIPT_STEPS_KEY, self._loaded_steps(optimizer)))
 
-    def arrive(self, optimizer: Optimizer, number: int) -> bool:
+    def arrive(self, optimizer: Optimizer, number: int, is_synchronous: bool = False) -> bool:
         """Returns whether an optimizer needs rounds from its first step on.
 
         Raises:
@@ -333,13 +465,18 @@ class JoinedWorld(World):
         confirm_split(data)
         if not (data.splits_steps or data.is_elastic) or self.reporter is None:
             return True
-        members = of_first_rank(partial(self._find_first_members, optimizer, number), *own_ranks())
+        if is_synchronous and self._session is not None:
+            return True  # The machines have met for an earlier optimizer.
+        find = partial(self._find_first_members, optimizer, number, not is_synchronous)
+        members = of_first_rank(find, *own_ranks())
         if members and data.is_elastic and not self.follower.rounds:
             takers = members[: data.dealer.cut.capacity or None]
             data.dealer.plans = [Plan.equal(data.plans[-1].unit, takers, data.machines)]
         return bool(members)
 
-    def _find_first_members(self, optimizer: Optimizer, number: int) -> list[int]:
+    def _find_first_members(
+        self, optimizer: Optimizer, number: int, awaits_models: bool
+    ) -> list[int]:
         data = self._data
         channel = launcher_channel()
         assert channel is not None
@@ -348,8 +485,7 @@ class JoinedWorld(World):
             return []
         steps = self._steps_of(optimizer)
         folder = Phase(number, training=own_training().number).folder
-        is_stored = partial(has_rounds, number, len(params_of(optimizer)))
-        arrival = Arrival(own_identity(), channel, folder, is_stored)
+        arrival = _arrival_of(optimizer, number)
         drive = training_driver().drive
         if data.is_elastic:
             recipe = TrainingRecipe.of(data, optimizer, resumes=steps > 0)
@@ -358,12 +494,17 @@ class JoinedWorld(World):
         self.reporter.begins(number, steps, is_first=True)
         self.reporter.tracker.trains(folder, is_alone=False)
         nbytes = sum(p.nbytes for p in training_in(optimizer))
-        members = drive(arrival.first_members(steps, nbytes, data.plans[-1].takers))
+        members = drive(arrival.first_members(steps, nbytes, data.plans[-1].takers, awaits_models))
         return members or ([data.machine] if self.follower.rounds else [])
 
     def _defer(
-        self, optimizer: Optimizer, number: int, trained: list[int], was_cut_off: bool = False
-    ) -> None:
+        self,
+        optimizer: Optimizer,
+        number: int,
+        trained: list[int],
+        was_cut_off: bool = False,
+        kind: type[PlainSteps] = PlainSteps,
+    ) -> PlainSteps:
         data = self._data
         channel = launcher_channel()
         assert channel is not None
@@ -371,18 +512,20 @@ class JoinedWorld(World):
         steps = self._steps_of(optimizer)
         origin = LOADED_STATES.pop(optimizer, {}).get(RUN) or _origin_of_elastic_run()
         phase = Phase(number, 0, steps, data.machine, trained, own_training().number)
-        plain = PlainSteps(optimizer, phase, origin, data, self.follower, channel, was_cut_off)
+        plain = kind(optimizer, phase, origin, data, self.follower, channel, was_cut_off)
         plain.on_step = partial(self._stepped_alone, plain)
         plain.on_end = partial(self._ended_alone, phase)
         is_first = own_ranks()[0] == 0
-        if is_first and not self._numbers:
+        if is_first:
             self._training_begins(steps)
         self._numbers.append(number)
-        if not self.follower.rounds:
+        is_alone = kind is PlainSteps
+        if is_alone and not self.follower.rounds:
             data.dealer.plans = [Plan.equal(data.plans[-1].unit, [data.machine], data.machines)]
         self.reporter.begins(number, steps, is_first)
-        self.reporter.tracker.trains(phase.folder, is_alone=True)
+        self.reporter.tracker.trains(phase.folder, is_alone)
         self.follower.defer(optimizer, plain)
+        return plain
 
     def _attach_after(self, plain: PlainSteps, optimizer: Optimizer, models: list[Any]) -> None:
         """Gives rounds to an optimizer that has trained alone."""
@@ -391,6 +534,12 @@ class JoinedWorld(World):
         LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: plain.steps, RUN: plain.origin}
         params = params_of(optimizer)
         rank, size = own_ranks()
+        if isinstance(plain, SynchronousSteps):
+            assert self._session is not None
+            self._why_local = self._session.why_local
+            if not self._session.has_trained:
+                self._attach_newcomer(plain, optimizer, models)
+                return
         newest = newest_phase(number, len(params), rank, size)
         now = {*_indices_of(training_in(optimizer), params)}
         # A script that comes later trains the first tensors, unless a phase names others.
@@ -404,6 +553,16 @@ class JoinedWorld(World):
             log_warning("unreachable", "%s, so this machine continues alone", error)
             LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: plain.steps, RUN: plain.origin}
             self._defer(optimizer, number, sorted(plain.trained), was_cut_off=True)
+
+    def _attach_newcomer(self, plain: PlainSteps, optimizer: Optimizer, models: list[Any]) -> None:
+        """Gives rounds to an optimizer that has found a run with local steps at its first ones."""
+        number = plain.phase.optimizer
+        if not plain.steps:
+            del LOADED_STATES[optimizer]
+        awaiting = _arrival_of(optimizer, number).await_models
+        of_first_rank(lambda: training_driver().drive(awaiting()), *own_ranks())
+        self._numbers.remove(number)
+        self._attach_newest(optimizer, number, models)
 
     def number_of(self, optimizer: Optimizer) -> int:
         """Returns an optimizer's number among all; a script that resumes may skip the first."""
@@ -480,8 +639,10 @@ class JoinedWorld(World):
             self.reporter.joins(protocol, script_steps, is_first=rank == 0)
         checks = []
         if rank == 0:
-            if not self._numbers:
-                self._training_begins(script_steps)
+            if self._why_local and not self._has_logged_local:
+                self._has_logged_local = True
+                log_local_steps(self._why_local)
+            self._training_begins(script_steps)
             if (board := follower.saves.board) is not None and phase.optimizer not in self._numbers:
                 resumes = bool(script_steps or phase.number)
                 checks = post_checks(board, phase.optimizer, optimizer, models, resumes)
@@ -510,6 +671,9 @@ class JoinedWorld(World):
         return rounds
 
     def _training_begins(self, script_steps: int) -> None:
+        if self._has_begun:
+            return
+        self._has_begun = True
         if self._data.machines > 1:
             self.follower.saves.board = MachineBoard(own_identity(), launcher_channel())
         if (channel := launcher_channel()) is not None:
@@ -517,6 +681,8 @@ class JoinedWorld(World):
 
     def script_has_ended(self) -> None:
         """Compares the machines' saves. A script may still save after its process group is gone."""
+        if self._session is not None:
+            self._session.script_ends()
         if self.reporter is not None and not has_failed():
             self.reporter.script_has_finished()
         self.follower.saves.post()
@@ -603,6 +769,23 @@ class JoinedWorld(World):
         keeper.changes_phase = True
         self.follower.release(rounds, finish, written=written)
         LOADED_STATES[rounds.inner] = {SCRIPT_STEPS_KEY: rounds.script_steps, RUN: keeper.origin}
+
+
+def _arrival_of(optimizer: Optimizer, number: int) -> Arrival:
+    channel = launcher_channel()
+    assert channel is not None
+    folder = Phase(number, training=own_training().number).folder
+    is_stored = partial(has_rounds, number, len(params_of(optimizer)))
+    return Arrival(own_identity(), channel, folder, is_stored)
+
+
+def _why_run_is_local(optimizer: Optimizer, number: int) -> tuple[str, bool]:
+    """Returns why the run takes local steps, or ""; and whether only a state has its model."""
+    drive = training_driver().drive
+    if drive(has_rounds(number, len(params_of(optimizer)))):
+        return why_command_is_local() or drive(read_why_local()) or HAS_ROUNDS, False
+    why = why_command_is_local()
+    return why, bool(why and drive(stored_states()))
 
 
 def _can_defer(optimizer: Optimizer) -> bool:

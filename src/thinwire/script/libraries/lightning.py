@@ -26,6 +26,7 @@ from thinwire.script.libraries.torch import (
 if TYPE_CHECKING:
     from thinwire.script.joined.watch.roles import LoaderRole
     from thinwire.script.libraries.windows.lightning import FitWindows
+    from thinwire.trainers.follow import Skipper
     from thinwire.trainers.lightning.pace import Pace
 
 
@@ -92,6 +93,7 @@ class JoinedCallback:
 
     def __init__(self) -> None:
         self._pace: Pace | None = None
+        self._skipper: Skipper | None = None
         self._windows: FitWindows | None = None
         self._follow_averages: Call = lambda: None
         self._undo = ExitStack()
@@ -133,11 +135,11 @@ class JoinedCallback:
             data.splits_steps = data.is_split(role)
             if data.splits_steps and owns_window(trainer):
                 self._windows = FitWindows(trainer, data, role, self._undo)
+        data.splitter.can_skip = self._windows is not None and len(trainer.optimizers) == 1
 
     def on_train_batch_start(self, trainer: Any, _module: Any, _batch: Any, index: int) -> None:
         """Starts to compare the trainer's step with the run's, once the optimizer has rounds."""
-        from thinwire.trainers.follow import StepSkipper
-        from thinwire.trainers.lightning.pace import Pace, only_looks
+        from thinwire.trainers.lightning.pace import only_looks
 
         if index == 0:
             self._follow_averages()  # A callback may make its average when training starts.
@@ -146,13 +148,17 @@ class JoinedCallback:
         # Lightning adds up the steps of several optimizers, while the run counts them separately.
         if len(trainer.optimizers) != 1:
             return
-        rounds = newest_rounds()
-        if rounds is None:
-            return
-        if self._pace is None:
-            self._pace = Pace(trainer, StepSkipper(rounds, 0, resumed=False, anew=False))
-        elif self._pace.skipper.rounds is not rounds:
-            self._pace.skipper = StepSkipper(rounds, 0, resumed=False, anew=False)
+        self._follow_skipper(trainer)
+
+    def _follow_skipper(self, trainer: Any) -> None:
+        from thinwire.trainers.lightning.pace import Pace, steps_of_epoch
+
+        epoch = 0.0 if self._windows is None else steps_of_epoch(trainer)
+        self._skipper = skipper = joined_world().skipper(self._skipper, epoch)
+        if skipper is not None and self._pace is None:
+            self._pace = Pace(trainer, skipper)
+        elif skipper is not None and self._pace is not None:
+            self._pace.skipper = skipper
 
     def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
         """Skips ahead to the run's step, and runs the final round before the last validation."""
@@ -180,19 +186,26 @@ class JoinedCallback:
             trainer.should_stop = True
 
     def _skip_to_run_step(self, trainer: Any) -> None:
+        from thinwire.trainers.follow import StepSkipper
+
         rounds = newest_rounds()
-        if rounds is None or self._pace is None or self._pace.skipper.rounds is not rounds:
+        if rounds is None and len(trainer.optimizers) == 1:
+            self._follow_skipper(trainer)  # Other machines wait while it catches up.
+        skipper = self._skipper
+        if skipper is None or self._pace is None:
             return
-        pace = step_counter_of(rounds)
-        pace.lead(self._pace.skipper, self._pace.total)
+        if isinstance(skipper, StepSkipper):
+            if skipper.rounds is not rounds:
+                return
+            step_counter_of(rounds).lead(skipper, self._pace.total)
         step_before = trainer.global_step
         self._pace.skip()
-        rounds.script_steps += trainer.global_step - step_before
         if self._windows is not None:
             self._windows.skipped += trainer.global_step - step_before
-        scale = pace.scale or 1
-        if scale != 1:
-            rounds.script_steps = ceil(trainer.global_step * scale)
+        if rounds is not None:
+            rounds.script_steps += trainer.global_step - step_before
+            if (scale := step_counter_of(rounds).scale or 1) != 1:
+                rounds.script_steps = ceil(trainer.global_step * scale)
 
     def on_train_end(self, trainer: Any, *_: Any) -> None:
         """Runs the last round, before other callbacks put their averages into the model."""

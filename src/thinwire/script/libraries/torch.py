@@ -245,6 +245,8 @@ def install_join_mode() -> None:
     set_default_seed(command_options()["join"]["seed"] + (earlier.number + 1 if earlier else 0))
     if machine_data().machines > 1:
         _shard_loaders(machine_data())
+    if machine_data().wants_split:
+        _watch_gradients()
     _watch_backward()
     after_init(Optimizer, lambda optimizer: joined_world().optimizer_made(optimizer))
     after_init(nn.parallel.DistributedDataParallel, _on_new_ddp)
@@ -257,6 +259,37 @@ def install_join_mode() -> None:
             # Frame 1 is the lambda in `patch`, and frame 2 is the caller of `eval()`.
             _uncompiled()(joined_world().mode_is_eval, module, sys._getframe(2))
         return result
+
+
+def _watch_gradients() -> None:
+    """Lets synchronous steps average the gradients before the script clips or unscales them."""
+
+    def clip(original: Call, parameters: Any, *args: Any, **kwargs: Any) -> Any:
+        if follower.cache_info().currsize and not torch.compiler.is_compiling():
+            # It may be a generator.
+            parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
+            _uncompiled()(joined_world().gradients_are_needed, parameters)
+        return original(parameters, *args, **kwargs)
+
+    for name in ("clip_grad_norm_", "clip_grad_value_"):
+        patch(nn.utils.clip_grad, name)(clip)
+        setattr(nn.utils, name, getattr(nn.utils.clip_grad, name))
+
+    @patch(torch.amp.GradScaler, "scale")  # type: ignore[attr-defined, unused-ignore]
+    def scale(original: Call, scaler: Any, outputs: Any) -> Any:
+        if follower.cache_info().currsize and scaler.is_enabled():
+            _uncompiled()(joined_world().scaler_scales, scaler)
+        return original(scaler, outputs)
+
+    @patch(torch.amp.GradScaler, "unscale_")  # type: ignore[attr-defined, unused-ignore]
+    def unscale(original: Call, scaler: Any, optimizer: Any) -> Any:
+        if follower.cache_info().currsize:
+            _uncompiled()(joined_world().gradients_are_needed, _params_in(optimizer))
+        return original(scaler, optimizer)
+
+
+def _params_in(optimizer: Any) -> list[Any]:
+    return [p for group in optimizer.param_groups for p in group["params"]]
 
 
 def _shard_loaders(data: MachineData) -> None:

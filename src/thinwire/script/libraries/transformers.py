@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial, wraps
-from math import ceil
+from math import ceil, inf
 from typing import TYPE_CHECKING, Any
 
 from torch.utils.data import DataLoader
@@ -21,6 +21,7 @@ from thinwire.script.libraries.torch import (
 
 if TYPE_CHECKING:
     from thinwire.script.libraries.windows.transformers import TrainerWindows
+    from thinwire.trainers.follow import Skipper
     from thinwire.trainers.huggingface.pace import Pace
 
 
@@ -65,6 +66,8 @@ class JoinedCallback:
         self._trainer = trainer
         self._undo = ExitStack()
         self._pace: Pace | None = None
+        self._skipper: Skipper | None = None
+        self._steps_of_epoch = 0.0
         self._windows: TrainerWindows | None = None
 
     def __getattr__(self, name: str) -> Any:
@@ -117,12 +120,19 @@ class JoinedCallback:
 
         data = machine_data()
         self._windows = None
+        self._steps_of_epoch = 0.0
+        prepared = loader
         loader = getattr(loader, "base_dataloader", loader)
         if isinstance(loader, DataLoader):
             role = data.roles.of(loader)
             data.splits_steps = data.is_split(role)
             if data.splits_steps and hasattr(self._trainer, "get_batch_samples"):
                 self._windows = TrainerWindows(self._trainer, data, role, self._undo)
+                self._steps_of_epoch = inf
+                with suppress(TypeError):  # A stream may have no length.
+                    window = self._trainer.args.gradient_accumulation_steps
+                    self._steps_of_epoch = ceil(len(prepared) / window)
+        data.splitter.can_skip = self._windows is not None
 
     def on_epoch_begin(self, *_: Any, **__: Any) -> None:
         """Tells the windows of a split run."""
@@ -134,18 +144,22 @@ class JoinedCallback:
         from thinwire.trainers.follow import StepSkipper
         from thinwire.trainers.huggingface.pace import Pace
 
-        rounds = newest_rounds()
-        if rounds is None:
+        self._skipper = skipper = joined_world().skipper(self._skipper, self._steps_of_epoch)
+        if skipper is None:
             return
-        if self._pace is None or self._pace.skipper.rounds is not rounds:
-            self._pace = Pace(self._trainer, StepSkipper(rounds, 0, resumed=False, anew=False))
-        step_counter_of(rounds).lead(self._pace.skipper, state.max_steps)
+        if self._pace is None or self._pace.skipper is not skipper:
+            self._pace = Pace(self._trainer, skipper)
+        rounds = newest_rounds()
+        if isinstance(skipper, StepSkipper):
+            step_counter_of(rounds).lead(skipper, state.max_steps)
         step_before = state.global_step
         # The trainer has not yet counted the step that it has just taken.
         self._pace.skip(control, taken=1)
         if self._windows is not None:
             self._windows.skipped += state.global_step - step_before
-        rounds.script_steps = ceil((state.global_step + 1) * (step_counter_of(rounds).scale or 1))
+        if rounds is not None:
+            scale = step_counter_of(rounds).scale or 1
+            rounds.script_steps = ceil((state.global_step + 1) * scale)
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         """Runs the final round before the last evaluation and checkpoint."""

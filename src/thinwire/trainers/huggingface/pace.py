@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from thinwire.internals.transformers import count_as_logged
-from thinwire.trainers.follow import StepSkipper, advance
+from thinwire.trainers.follow import Skipper, advance
 
 
 class Pace:
@@ -16,7 +16,7 @@ class Pace:
         skipper: knows where the run is.
     """
 
-    def __init__(self, trainer: Any, skipper: StepSkipper) -> None:
+    def __init__(self, trainer: Any, skipper: Skipper) -> None:
         self._trainer, self.skipper = trainer, skipper
         self._owed = 0
 

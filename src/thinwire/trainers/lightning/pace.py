@@ -7,7 +7,7 @@ from typing import Any
 
 from thinwire.base.warning import warn
 from thinwire.internals.lightning import batches_that_stepped, skips_backward
-from thinwire.trainers.follow import StepSkipper, advance
+from thinwire.trainers.follow import Skipper, advance
 
 NEVER = 1 << 62
 """With this frequency Lightning leaves a scheduler alone."""
@@ -27,7 +27,7 @@ class Pace:
         total: the step after which the fit ends; infinite if that is not known.
     """
 
-    def __init__(self, trainer: Any, skipper: StepSkipper) -> None:
+    def __init__(self, trainer: Any, skipper: Skipper) -> None:
         self._trainer, self.skipper = trainer, skipper
         loop = trainer.fit_loop.epoch_loop
         self._automatic = trainer.lightning_module.automatic_optimization

@@ -83,6 +83,12 @@ class PlainSteps(Deferred):
             return False  # A scaler, or a subclass, has announced this step already.
         self._after_step(optimizer)  # A scaler may have skipped the last one, which counts, too.
         self._begun_at = passes
+        if not self._is_wanted(optimizer):
+            return False
+        self._look_at_tensors(optimizer)
+        return True
+
+    def _is_wanted(self, optimizer: Optimizer) -> bool:
         view = self._channel.view()
         # The shares of another optimizer's rounds cut this one's batches, too.
         shares_batches = view.is_connected and bool(self._follower.rounds)
@@ -90,9 +96,8 @@ class PlainSteps(Deferred):
             return False
         if any(block.has_idle_ranks for block in OPEN_BLOCKS):
             return False
-        self._look_at_tensors(optimizer)
         _, size = own_ranks()
-        key = f"thinwire/wanted/{store_key(self.phase.optimizer, passes)}"
+        key = f"thinwire/wanted/{store_key(self.phase.optimizer, self._follower.passes)}"
         return size == 1 or all_agree(default_store(), key, size, True, RANKS_TIMEOUT)
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
@@ -100,10 +105,13 @@ class PlainSteps(Deferred):
             return
         self._begun_at = None
         self.steps += 1
-        self._data.splitter.plain_steps = self.steps - self.phase.step
         if self.steps % TRAINED_INTERVAL == 0:
             self._look_at_tensors(optimizer)
+        self._step_is_counted()
         self.on_step()
+
+    def _step_is_counted(self) -> None:
+        self._data.splitter.plain_steps = self.steps - self.phase.step
         self._timer.step_ends(TimedStep(1.0))
         self._timer.step_begins()
 

@@ -86,7 +86,7 @@ def _open_cache(identity: MachineId, run: int, model_bytes: int) -> DiskCache | 
     return open_cache(run, identity.machine, model_bytes, REAL.time())
 
 
-def _bytes_on_link() -> tuple[int, int]:
+def bytes_on_link() -> tuple[int, int]:
     """Returns what this process and its launcher have sent and received."""
     sent, received = TRAFFIC.on_link()
     channel = launcher_channel()
@@ -94,7 +94,7 @@ def _bytes_on_link() -> tuple[int, int]:
     return sent + of_launcher[0], received + of_launcher[1]
 
 
-_LINK = LinkMeter(_bytes_on_link)
+_LINK = LinkMeter(bytes_on_link)
 _PROTOCOLS: WeakSet[JoinProtocol] = WeakSet()
 
 

@@ -10,7 +10,6 @@ from functools import cache
 from itertools import count
 from typing import Any
 
-from thinwire.base.backoff import doubling
 from thinwire.base.command import bandwidth_limit, command_options, key_of_run
 from thinwire.base.system import REAL
 from thinwire.base.traffic import Traffic
@@ -52,9 +51,9 @@ def of_first_rank(find: Callable[[], Any], rank: int, size: int) -> Any:
     key = f"thinwire/first-rank/{next(_ASKED)}"
     if rank:
         # It may wait for another machine, and for longer than the store's timeout.
-        pauses = doubling(0.005, 0.2)
+        began = REAL.monotonic()
         while not default_store().check([f"{key}/{rank}"]):
-            REAL.sleep(next(pauses))
+            REAL.sleep(min(0.2, 0.0005 + (REAL.monotonic() - began) / 50))
         told = default_store().get(f"{key}/{rank}")
         default_store().delete_key(f"{key}/{rank}")  # torchrun keeps its store over a restart.
         return json.loads(told)

@@ -76,6 +76,11 @@ class StepSplitter:
         has_summed_loss: whether the loss of a cut batch seems to be a sum over its samples.
         fall_back: takes a reason, and has the command start again with shards if it still can.
             None after the first step.
+        first_pass_at: when that training's first backward pass has ended; 0 before.
+        micro_batches_left: of this machine's part of a step, the backward passes that are still to
+            come; None unless micro-batches are split.
+        lacks_other_parts: whether the machines with the other parts of the step are gone.
+        can_skip: whether a trainer can skip steps, and their batches.
         on_micro_batch: callbacks for the start of a window's first forward pass, and for the end of
             each backward pass in it.
     """
@@ -94,6 +99,10 @@ class StepSplitter:
         self.parts = deque([StepPart()], KEPT_PARTS)
         self.count = 0
         self.began_at = 0.0
+        self.first_pass_at = 0.0
+        self.micro_batches_left: int | None = None
+        self.lacks_other_parts = False
+        self.can_skip = False
         self.has_summed_loss = False
         self.fall_back: Callable[[str], None] | None = None
         self.on_micro_batch: list[Callable[[], None]] = []
@@ -220,3 +229,5 @@ class StepSplitter:
         self._modules = None
         self.parts.append(StepPart())
         self.began_at = 0.0
+        self.first_pass_at = 0.0
+        self.micro_batches_left = None

@@ -266,6 +266,7 @@ def _attach(engine: Any) -> EngineAdapter | None:
     optimizer = proxy_class(real, groups, deepspeed.device_of_masters(engine.optimizer))
     phase = Phase(world.number_of(optimizer))
     LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: engine.global_steps}
+    world.takes_local_steps("DeepSpeed reduces and clips the gradients itself")
     world.arrive(optimizer, phase.optimizer)
     rounds = world.start_phase([model], optimizer, phase, may_pause=False)
     return EngineAdapter(engine, view, rounds)

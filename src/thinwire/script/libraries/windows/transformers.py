@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import re
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from functools import partial, wraps
 from itertools import islice
@@ -51,6 +51,7 @@ class TrainerWindows:
         self._is_new_epoch = True
         self._has_dropped = False
         self._get_batches = trainer.get_batch_samples
+        self._fetch: Callable[[Iterator[Any], int], Any] = self._get_batches
         self._step = trainer.training_step
         self._backward = trainer.accelerator.backward
         undo.enter_context(replaced(trainer, "get_batch_samples", self._next_window))
@@ -80,7 +81,8 @@ class TrainerWindows:
         if self._has_dropped:
             # The trainer has not counted those, and would not step after a short last window.
             window.pad(count)
-        window.own, tokens = self._get_batches(iter(window.own), len(window.own), *args, **kwargs)
+        self._fetch = lambda source, count: self._get_batches(source, count, *args, **kwargs)
+        window.own, tokens = self._fetch(iter(window.own), len(window.own))
         if tokens is None or getattr(trainer, "loss_is_scaled_for_ga", None) is False:
             window.begin(self._role)
         else:
@@ -109,8 +111,32 @@ class TrainerWindows:
             self._window = None
             return self._step(*args, **kwargs)
         if self._is_own.popleft():
-            return self._step(*args, **kwargs) * self._window.scale
+            loss = self._step(*args, **kwargs) * self._window.scale
+            if self._data.splitter.lacks_other_parts and not self._is_own:
+                self._add_other_parts(self._window, *args)
+            return loss
         return torch.zeros((), device=self._trainer.args.device)
+
+    def _add_other_parts(
+        self, window: Window, model: Any, _: Any = None, tokens: Any = None
+    ) -> None:
+        """Makes the gradient that of the whole step, after the other machines have gone."""
+        self._data.splitter.lacks_other_parts = False
+        if not window.others or window.is_padded:
+            return
+        others, other_tokens = self._fetch(iter(window.others), len(window.others))
+        share = 1 / window.scale
+        if tokens is not None:
+            own_tokens = tokens / window.scale
+            tokens = own_tokens + other_tokens
+            if getattr(self._trainer, "loss_is_scaled_for_ga", None) is not False:
+                share = float(own_tokens / tokens)
+        for p in model.parameters():
+            if p.grad is not None:
+                p.grad.mul_(share)
+        self._window = None
+        for batch in others:
+            self._step(model, batch, tokens)
 
     def _scaled_backward(self, loss: Tensor, **kwargs: Any) -> Any:
         if self._window is None:

@@ -28,11 +28,14 @@ class Window:
 
     Attributes:
         own, others: the micro-batches of this machine, and the rest.
+        is_padded: whether some of the others are no micro-batches of the step.
         scale: turns a loss that was divided by all micro-batches into a mean over its own.
     """
 
     def __init__(self, data: MachineData, cut: Cut, step: int, batches: Sequence[Any]) -> None:
         self._data = data
+        self._passes = 0
+        self.is_padded = False
         select, self._plan = data.dealer.deal(cut, Slot(0, step))
         taken = set(select(len(batches)))
         self.own = [batch for n, batch in enumerate(batches) if n in taken]
@@ -41,6 +44,7 @@ class Window:
 
     def pad(self, length: int) -> None:
         """Adds micro-batches that are not run, up to this length."""
+        self.is_padded = length > len(self.own) + len(self.others)
         self.others += self.own[:1] * (length - len(self.own) - len(self.others))
         self.scale = length / len(self.own)
 
@@ -56,10 +60,16 @@ class Window:
         data.samples_trained += samples * local_ranks()
         weight = len(self.own) if tokens is None else tokens
         data.splitter.record(StepPart(1 / self.scale, weight, self._plan))
+        data.splitter.lacks_other_parts = False
         data.splitter.mark_micro_batch()
 
     def backward(self, run: Callable[..., Any], loss: Tensor, *args: Any, **kwargs: Any) -> Any:
         """Runs a library's backward pass for one of this machine's micro-batches."""
-        result = run(loss * self.scale, *args, **kwargs)
-        self._data.splitter.mark_micro_batch()
-        return result
+        splitter = self._data.splitter
+        self._passes += 1
+        splitter.micro_batches_left = len(self.own) - self._passes
+        try:
+            return run(loss * self.scale, *args, **kwargs)
+        finally:
+            if len(self.own) <= self._passes:
+                splitter.micro_batches_left = None

@@ -1,0 +1,16 @@
+"""Synchronous steps: machines exchange compressed gradients in every step, through a listener.
+
+Each machine computes its part of a step. Before the script clips and steps, all get the same mean
+gradient. So they keep equal weights and optimizer state, and take the steps of one machine.
+
+    protocol.py   one machine's part; start here
+    group.py      one exchange among the members, and what happens if one of them is gone
+    meeting.py    how machines find each other, and who gives whom its state
+    frames.py     what a machine sends in a step
+    mean.py       from gradients to a frame's body, and from all bodies to their mean
+    choice.py     how many bits the link affords, or that local steps are faster
+    states.py     weights and optimizer state in the run's folder
+    export.py     the model in such a state
+
+All objects under steps/ live in the listener's memory, and are lost when it ends.
+"""

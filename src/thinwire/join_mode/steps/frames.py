@@ -1,0 +1,153 @@
+"""What a machine sends in a synchronous step: one frame of the kind UPDATE.
+
+Its body has:
+
+    4 bytes      the length of the header, little-endian
+    header       a `StepHeader`, as JSON
+    statistics   the running statistics of its normalization layers, in float32
+    gradient     the body of a `GradientCodec`
+
+A machine without samples, or with an overflow, sends no gradient.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from thinwire.base.host import Bytes
+from thinwire.bucket.metadata import StepReport
+from thinwire.errors import FrameError
+from thinwire.wire.frame import Address, Kind, seal, unseal
+
+MAX_HEADER = 1 << 20
+
+
+class GradientInfo(NamedTuple):
+    """What a frame's gradient is, and how it counts.
+
+    Args:
+        layout: a checksum of the optimizer's number and of its tensors' shapes.
+        divisor: the samples or tokens behind it; 0 if its machine has had no share.
+        overflows: whether it has an entry that is not finite.
+        missing: the indices of the tensors that have none.
+        rates: the learning rate of each parameter group.
+    """
+
+    layout: int = 0
+    divisor: float = 0.0
+    overflows: bool = False
+    missing: Sequence[int] = ()
+    rates: Sequence[float | None] = ()
+
+    @property
+    def is_sent(self) -> bool:
+        """Whether the frame has a gradient."""
+        return self.divisor > 0 and not self.overflows
+
+
+class Checksums(NamedTuple):
+    """What machines compare now and then; all are 0 in other steps.
+
+    Args:
+        weights: of the tensors that train.
+        buffers: of the buffers that are no running statistics.
+        data: of the dataset's size and classes, and of the latest batch.
+    """
+
+    weights: int = 0
+    buffers: int = 0
+    data: int = 0
+
+
+class Orders(NamedTuple):
+    """What the leader of a group has decided before a step.
+
+    Args:
+        admitted: the number and the incarnation of each machine that takes part from this step on.
+        stop: whether `thinwire stop` was called, and the state is stored.
+        why_local: why all take local steps after this one; "" if they do not.
+    """
+
+    admitted: Sequence[Sequence[int]] = ()
+    stop: bool = False
+    why_local: str = ""
+
+
+class LinkReport(NamedTuple):
+    """What a machine's exchanges wait for, and what local steps would cost it.
+
+    Args:
+        latency, per_byte: a `Wait`, for each byte of one body.
+        round_seconds: see `StepCosts.round`.
+    """
+
+    latency: float = 0.0
+    per_byte: float = 0.0
+    round_seconds: float = 0.0
+
+
+class StepHeader(NamedTuple):
+    """All but the tensors of a frame."""
+
+    gradient: GradientInfo = GradientInfo()
+    report: StepReport = StepReport()
+    checksums: Checksums = Checksums()
+    link: LinkReport = LinkReport()
+    orders: Orders = Orders()
+
+
+class StepFrame(NamedTuple):
+    """One machine's part of a step."""
+
+    header: StepHeader
+    statistics: Bytes = b""
+    body: Bytes = b""
+
+    def sealed(self, address: Address) -> bytes:
+        """Returns its bytes."""
+        text = json.dumps(self.header, separators=(",", ":")).encode()
+        length = len(text).to_bytes(4, "little")
+        return seal(Kind.UPDATE, address, length, text, self.statistics, self.body)
+
+
+def read_frame(data: bytes, address: Address, own: StepFrame, body_bytes: int) -> StepFrame:
+    """Returns another machine's frame.
+
+    Args:
+        data: its bytes.
+        address: where it must belong.
+        own: this machine's frame of the same step.
+        body_bytes: the size of a gradient.
+
+    Raises:
+        FrameError: it is damaged, has another size, or is of another model.
+    """
+    where = f"the frame of machine {address.rank}"
+    _, rest = unseal(data, address, Kind.UPDATE)
+    length = int.from_bytes(rest[:4], "little")
+    try:
+        parts = json.loads(bytes(rest[4 : 4 + min(length, MAX_HEADER)]))
+        gradient, report, checksums, link, orders = parts
+        header = StepHeader(
+            GradientInfo(*gradient),
+            StepReport(*report),
+            Checksums(*checksums),
+            LinkReport(*link),
+            Orders(*orders),
+        )
+        numbers = (header.gradient.divisor, header.report.seconds, *header.link)
+        is_valid = all(0 <= number < math.inf for number in numbers)
+    except (ValueError, TypeError, RecursionError):
+        is_valid = False
+    if not is_valid:
+        raise FrameError(f"{where} has a damaged header")
+    if header.gradient.layout != own.header.gradient.layout:
+        raise FrameError(f"{where} is of another optimizer, or of other tensors")
+    tensors = rest[4 + length :]
+    expected = len(own.statistics) + (body_bytes if header.gradient.is_sent else 0)
+    if len(tensors) != expected:
+        raise FrameError(f"{where} has {len(tensors):,} bytes of tensors, and not {expected:,}")
+    return StepFrame(header, tensors[: len(own.statistics)], tensors[len(own.statistics) :])

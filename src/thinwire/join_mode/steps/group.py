@@ -1,0 +1,117 @@
+"""The machines that take synchronous steps together, and one exchange among them.
+
+    steps/5e0c1d2f/17/2    the frame of machine 2 in exchange 17 of that group
+
+Each member creates its frame, and the listener pushes it to the others. If a member is gone,
+another one creates `GONE` under that name. An object is created once, so all members find the same
+frames, without a further message. A member that finds `GONE` in its own place was dropped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Protocol
+
+from thinwire.bucket.calls import Create, Get, Names, Pause, Remove, StoreCoroutine, now
+from thinwire.bucket.layout import numbers
+from thinwire.wire.frame import Address
+
+GONE = b"gone"
+"""Stands in the place of a frame: its machine has left the group, or was dropped."""
+MAX_POLL = 1.0
+
+
+class Dropped(Exception):
+    """This machine is no member of its group any more, or the listener has lost the group."""
+
+
+class Absences(Protocol):
+    """What an exchange asks while it waits."""
+
+    def is_gone(self, machine: int, incarnation: int, waited: float) -> bool:
+        """Returns whether to give up a member whose frame has not come in so many seconds."""
+
+    def check_listener(self) -> StoreCoroutine[None]:
+        """Raises `Dropped` if the listener has lost its memory."""
+
+
+class StepGroup:
+    """One machine's view of its group.
+
+    Args:
+        name: random; it tells the group from earlier ones.
+        machine: this machine's number.
+        members: the incarnation of each member, with this machine.
+        index: of its next exchange.
+
+    Attributes:
+        link_seconds: for which the last exchange has moved bytes, without its waits for machines.
+    """
+
+    def __init__(self, name: str, machine: int, members: Mapping[int, int], index: int) -> None:
+        self.name = name
+        self.members = dict(members)
+        self.index = index
+        self.link_seconds = 0.0
+        self._machine = machine
+
+    @property
+    def leader(self) -> int:
+        """The member that admits newcomers, and stores the state."""
+        return min(self.members)
+
+    def address(self, machine: int) -> Address:
+        """Returns that of a machine's frame in the next exchange."""
+        return Address(int(self.name, 16) >> 1, self.index, machine)
+
+    def _name_of(self, machine: int) -> str:
+        return f"steps/{self.name}/{self.index}/{machine}"
+
+    def post(self, frame: bytes) -> StoreCoroutine[None]:
+        """Posts this machine's frame; raises `Dropped` if the others have given it up."""
+        began = yield from now()
+        if not (yield Create(self._name_of(self._machine), frame)):
+            raise Dropped
+        self.link_seconds = (yield from now()) - began
+
+    def collect(
+        self, members: Mapping[int, int], absences: Absences
+    ) -> StoreCoroutine[dict[int, bytes]]:
+        """Returns the frames of these machines, without those that are gone."""
+        began = yield from now()
+        found: dict[int, bytes] = {}
+        while missing := [m for m in members if m not in found and m != self._machine]:
+            asked_at = yield from now()
+            objects = yield Get(tuple(map(self._name_of, missing)))
+            time = yield from now()
+            arrived = {m: data for m, data in zip(missing, objects, strict=True) if data}
+            found |= arrived
+            if arrived:
+                self.link_seconds += time - asked_at
+                continue
+            yield from absences.check_listener()
+            # Its own place may have been cleared since the others have dropped this machine.
+            if max(numbers((yield Names(f"steps/{self.name}"))), default=0) > self.index + 1:
+                raise Dropped
+            gone = [m for m in missing if absences.is_gone(m, members[m], time - began)]
+            for machine in gone:
+                yield Create(self._name_of(machine), GONE)
+            if not gone:
+                yield Pause(MAX_POLL)
+        return {machine: data for machine, data in found.items() if data != GONE}
+
+    def exchange_ends(self, present: Collection[int]) -> StoreCoroutine[None]:
+        """Keeps these members. The leader removes the frames that all of them have read."""
+        self.members = {m: each for m, each in self.members.items() if m in present}
+        self.index += 1
+        if self.members and self.leader == self._machine and self.index > 1:
+            yield from remove_folder(f"steps/{self.name}/{self.index - 2}")
+
+    def leave(self) -> StoreCoroutine[None]:
+        """Tells the others not to wait for this machine."""
+        yield Create(self._name_of(self._machine), GONE)
+
+
+def remove_folder(folder: str) -> StoreCoroutine[None]:
+    """Removes a folder of steps/ with all that is in it."""
+    yield Remove((f"{folder}/",))

@@ -1,0 +1,156 @@
+"""How machines find each other for synchronous steps.
+
+    steps/bids/2.81723.1.120    the `Bid` of machine 2; its name is all that it has
+    steps/wants/2.5e0c1d2f      a `Want`: machine 2 waits to be admitted
+    steps/offers/2.5e0c1d2f     the leader's `Offer` in answer, unless the machine has withdrawn
+    steps/local                 why the run takes local steps
+
+The machine with the best bid trains on, and all others ask it for its state. An answer is created
+once, so a machine is admitted once at most, and never after it has withdrawn.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+from thinwire.bucket.calls import Create, Names, StoreCoroutine, get
+from thinwire.join_mode.machine.channel import RUNNING
+from thinwire.join_mode.membership.peers import Peers
+from thinwire.join_mode.steps.states import Steps, steps_in
+
+BIDS = "steps/bids"
+WANTS = "steps/wants"
+OFFERS = "steps/offers"
+LOCAL_STEPS = "steps/local"
+WITHDRAWN = b"withdrawn"
+_BID_NAME = re.compile(r"(\d{1,5})\.(\d{1,12})\.([0-2])\.(\d{1,18})")
+
+
+class Standing(IntEnum):
+    """What a machine is doing; a later one is the better bid."""
+
+    STANDS_BY = 0
+    ALONE = 1
+    IN_GROUP = 2
+
+
+class Bid(NamedTuple):
+    """A machine's claim to have the run's state.
+
+    Args:
+        machine, incarnation: who makes it.
+        standing: see `Standing`.
+        position: the steps in its state, when it made the bid.
+    """
+
+    machine: int
+    incarnation: int
+    standing: int
+    position: int
+
+    @property
+    def name(self) -> str:
+        """That of its object."""
+        return f"{BIDS}/{self.machine}.{self.incarnation}.{self.standing:d}.{self.position}"
+
+    @property
+    def strength(self) -> tuple[int, int, int]:
+        """The largest wins."""
+        return self.standing, self.position, -self.machine
+
+
+def bids_in(names: Iterable[str]) -> list[Bid]:
+    """Returns the bids among these names."""
+    return [Bid(*map(int, found.groups())) for found in map(_BID_NAME.fullmatch, names) if found]
+
+
+def best_of_each(bids: Iterable[Bid], peers: Peers) -> dict[int, Bid]:
+    """Returns the best bid of each other machine that runs."""
+    running = {m: peer.incarnation for m, peer in peers.items() if peer.state in RUNNING}
+    valid = (bid for bid in bids if running.get(bid.machine) == bid.incarnation)
+    return {bid.machine: bid for bid in sorted(valid, key=lambda each: each.strength)}
+
+
+class Want(NamedTuple):
+    """What a machine that waits to be admitted tells the leader.
+
+    Args:
+        machine, incarnation: who it is.
+        position: the steps that its script has taken.
+        digest: a checksum of its weights and its optimizers' state.
+        frozen: the fingerprints of its frozen tensors.
+        can_skip: whether its script can skip steps; else it must run through them.
+        has_state: whether it has been given a state before.
+        link: a `MeasuredLink` to the listener.
+    """
+
+    machine: int
+    incarnation: int
+    position: int
+    digest: int
+    frozen: Mapping[str, str]
+    can_skip: bool
+    has_state: bool
+    link: Sequence[float]
+
+
+class Offer(NamedTuple):
+    """The leader's answer.
+
+    Args:
+        steps: those that the leader has; the machine's script must catch up with them.
+        state: the name of the state to load; "" if it needs none.
+        plans, planner: the group's `Assignment`.
+        group: the name of the group in which it takes part; "" if its script is too far behind,
+            and must ask again.
+        exchange: the index of its first one.
+        members: the number and the incarnation of each, the leader first.
+        choice: the group's `Choice`.
+    """
+
+    steps: Steps
+    state: str
+    plans: Sequence[Any]
+    planner: Sequence[Any]
+    group: str = ""
+    exchange: int = 0
+    members: Sequence[tuple[int, int]] = ()
+    choice: Sequence[Any] = ()
+
+
+def read_wants(bids: Mapping[int, Bid]) -> StoreCoroutine[dict[str, Want]]:
+    """Returns the wants without an answer, by name, of the machines that have these bids."""
+    names = yield Names(WANTS)
+    answered = (yield Names(OFFERS)) if names else []
+    wants = {}
+    for name in sorted({*names} - {*answered}):
+        data = yield from get(f"{WANTS}/{name}")
+        with suppress(ValueError, TypeError):
+            want = Want(*json.loads(data or b""))
+            if want.machine in bids and bids[want.machine].incarnation == want.incarnation:
+                wants[name] = want
+    return wants
+
+
+def read_offer(name: str) -> StoreCoroutine[Offer | None]:
+    """Returns the answer to a want; None if there is none yet."""
+    data = yield from get(f"{OFFERS}/{name}")
+    if data is None or data == WITHDRAWN:
+        return None
+    steps, *rest = json.loads(data)
+    return Offer(steps_in(steps), *rest)
+
+
+def declare_local(why: str) -> StoreCoroutine[None]:
+    """Tells all machines that the run takes local steps."""
+    yield Create(LOCAL_STEPS, why.encode())
+
+
+def read_why_local() -> StoreCoroutine[str]:
+    """Returns why the run takes local steps; "" if it does not."""
+    return ((yield from get(LOCAL_STEPS)) or b"").decode(errors="replace")

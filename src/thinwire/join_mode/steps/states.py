@@ -1,0 +1,127 @@
+"""A machine's training state in the run's folder: weights and optimizer state, as raw tensors.
+
+    states/120.5e0c1d2f      a `StateIndex`; it is written last
+    states/120.5e0c1d2f-0    a tensor file (base/tensor_file.py) with some of the state's entries
+
+The number is the state's position: the steps of all the script's optimizers. The two newest are
+kept. A state serves a newcomer, a run that starts again, and `thinwire export`.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from thinwire.base import tensor_file
+from thinwire.base.warning import log_warning
+from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine, get
+from thinwire.errors import FrameError
+
+STATES = "states"
+PIECE_BYTES = 1 << 25
+"""A piece is closed once it has so many bytes."""
+_INDEX_NAME = re.compile(r"(\d{1,18})\.[0-9a-f]+")
+Steps = Mapping[int, int]
+"""The steps of each of a script's optimizers, by its number."""
+Progress = Callable[[int, int], None]
+"""Takes the bytes that are done, and those of the whole transfer."""
+
+
+class StateIndex(NamedTuple):
+    """What a state consists of: the steps in it, and the bytes of each piece."""
+
+    steps: Steps
+    pieces: Sequence[int]
+
+
+class TrainingState(NamedTuple):
+    """A state that was read: the steps in it, and its entries by name."""
+
+    steps: Steps
+    entries: dict[str, Any]
+
+
+def steps_in(stored: Mapping[str, int]) -> Steps:
+    """Returns `Steps` after a trip through JSON."""
+    return {int(optimizer): int(steps) for optimizer, steps in stored.items()}
+
+
+def position_of(name: str) -> int:
+    """Returns the position of the state with this name."""
+    return int(name.partition(".")[0])
+
+
+def stored_states() -> StoreCoroutine[list[str]]:
+    """Returns the names of the complete states, the newest last."""
+    return sorted(filter(_INDEX_NAME.fullmatch, (yield Names(STATES))), key=position_of)
+
+
+def store_state(state: TrainingState, token: str, progress: Progress) -> StoreCoroutine[str]:
+    """Stores a state, removes older ones, and returns its name; `token` is a new random one."""
+    name = f"{sum(state.steps.values())}.{token}"
+    total = _bytes_in(state.entries)
+    sizes: list[int] = []
+    for piece in _pieces(state.entries):
+        progress(sum(sizes), total)
+        file = io.BytesIO()
+        tensor_file.save(piece, file)
+        yield Create(f"{STATES}/{name}-{len(sizes)}", file.getvalue())
+        sizes.append(file.tell())
+    yield Create(f"{STATES}/{name}", json.dumps(StateIndex(state.steps, sizes)).encode())
+    earlier = [
+        each for each in (yield from stored_states()) if position_of(each) <= position_of(name)
+    ]
+    kept = {name, *[each for each in earlier if each != name][-1:]}
+    names = sorted((yield Names(STATES)), key=len)  # Each index goes before its pieces.
+    older = (each for each in names if position_of(each) <= position_of(name))
+    yield Remove(tuple(f"{STATES}/{n}" for n in older if n.partition("-")[0] not in kept))
+    return name
+
+
+def read_state(name: str, progress: Progress) -> StoreCoroutine[TrainingState | None]:
+    """Returns a state; None if it is damaged, or has just been removed."""
+    entries: dict[str, Any] = {}
+    try:
+        steps, sizes = json.loads((yield from get(f"{STATES}/{name}")) or b"")
+        for number in range(len(sizes)):
+            progress(sum(sizes[:number]), sum(sizes))
+            data = yield from get(f"{STATES}/{name}-{number}")
+            entries |= tensor_file.load(io.BytesIO(data or b""))
+        return TrainingState(steps_in(steps), entries)
+    except (ValueError, TypeError, AttributeError, FrameError):
+        return None
+
+
+def read_newest_state(after: int, progress: Progress) -> StoreCoroutine[TrainingState | None]:
+    """Returns the newest intact state whose position is later than this one; None without any."""
+    for name in reversed((yield from stored_states())):
+        if position_of(name) <= after:
+            break
+        if (state := (yield from read_state(name, progress))) is not None:
+            return state
+        log_warning("damaged-file", "%s/%s is damaged, and is not used", STATES, name)
+    return None
+
+
+def _pieces(entries: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    piece: dict[str, Any] = {}
+    size = 0
+    for name, value in entries.items():
+        piece[name] = value
+        size += _bytes_in(value)
+        if size >= PIECE_BYTES:
+            yield piece
+            piece = {}
+            size = 0
+    yield piece
+
+
+def _bytes_in(value: Any) -> int:
+    if isinstance(value, Mapping):
+        return sum(map(_bytes_in, value.values()))
+    return value.nbytes if isinstance(value, Tensor) else 0

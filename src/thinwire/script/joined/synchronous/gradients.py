@@ -1,0 +1,64 @@
+"""Finds the moment at which a step's gradient is complete, before the script looks at it.
+
+    split micro-batches    after the backward pass of this machine's last one
+    any other loop         after as many backward passes as its earlier steps have had
+    at the latest          before `clip_grad_*`, `unscale_` or the optimizer's step
+
+A guess that comes too early costs a second exchange, and no accuracy: the mean of a mean with
+further gradients is the whole mean. One that comes too late is seen in the gradients' values.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from thinwire.replica.held import params_of
+
+
+class PassCounter:
+    """Learns how many backward passes one optimizer's steps have.
+
+    Args:
+        passes: those of the process so far.
+    """
+
+    def __init__(self, passes: int) -> None:
+        self._usual = 0
+        self._latest = 0
+        self._at_step = passes
+        self._at_exchange = -1
+
+    def step_ends(self) -> None:
+        """Notes a step after the last exchange. A single one of another length is an exception."""
+        count = self._at_exchange - self._at_step
+        if not self._usual or count == self._latest:
+            self._usual = count
+        self._latest = count
+        self._at_step = self._at_exchange
+
+    def is_last(self, passes: int) -> bool:
+        """Returns whether the pass that has just ended should be a step's last."""
+        # A script may have skipped the step after the last exchange.
+        return passes - max(self._at_step, self._at_exchange) == self._usual
+
+    def exchanges(self, passes: int) -> bool:
+        """Returns whether a pass has run since the last exchange, and notes a new one."""
+        is_due = passes != self._at_exchange
+        self._at_exchange = passes
+        return is_due
+
+
+def marks_of(optimizer: Optimizer) -> list[Tensor]:
+    """Returns numbers that change with an optimizer's gradients, without waiting for a GPU."""
+    grads = [p.grad for p in params_of(optimizer) if type(p.grad) is Tensor]
+    return [g.detach().sum() for g in (*grads[:1], *grads[-1:]) if g.layout == torch.strided]
+
+
+def have_changed(marks: Sequence[Tensor], optimizer: Optimizer) -> bool:
+    """Returns whether the script has written the gradients since these marks were taken."""
+    pairs = zip(marks, marks_of(optimizer), strict=False)
+    return any(bool(before.isfinite() & (before != now)) for before, now in pairs)

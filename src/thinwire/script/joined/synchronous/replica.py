@@ -1,0 +1,323 @@
+"""The weights and the optimizer state of a script, as machines give them to each other.
+
+The entries of a state, for the optimizer with the number 0:
+
+    model/0/NAME      a tensor that has trained, or a buffer; for an export also a frozen one
+    export/0          what `thinwire export` needs beside those
+    state/0/7         the optimizer's state of its eighth tensor
+    optimizer/0       the rest of its `state_dict`
+    sizes/0           those of its `GradientCodec`
+    scaler            the state of the script's `GradScaler`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from copy import deepcopy
+from typing import Any
+from weakref import ref
+
+import torch
+from isal.isal_zlib import crc32
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
+
+from thinwire.base import piecewise, tensor_file
+from thinwire.base.flat import unwrapped_name
+from thinwire.errors import ConfigError
+from thinwire.internals.torch import persistent_buffers
+from thinwire.join_mode.steps.choice import StepCosts
+from thinwire.join_mode.steps.mean import GradientMean
+from thinwire.join_mode.steps.protocol import CatchUp, Content
+from thinwire.join_mode.steps.states import Steps, TrainingState
+from thinwire.replica.fingerprints import fingerprints_of
+from thinwire.replica.held import params_of
+from thinwire.replica.model_files import files_beside
+from thinwire.replica.parameters import unwrapped_module
+from thinwire.replica.statistics import layers_of
+from thinwire.script.joined.optimizers.state import training_in
+from thinwire.script.loads import ROUNDS_STATE_KEY
+from thinwire.trainers.rollouts import tensors_in
+
+OWN_KEYS = ("params", "param_names", "lr", "initial_lr")
+"""Of a parameter group. A script that runs through missed steps computes its rate from its own."""
+
+
+class Trained:
+    """One optimizer of the script, and the models that it trains.
+
+    Attributes:
+        steps: returns those that the script has taken with it.
+        mean: exists while its machine is in a group.
+    """
+
+    def __init__(
+        self,
+        number: int,
+        optimizer: Optimizer,
+        models: Sequence[nn.Module],
+        steps: Callable[[], int],
+    ) -> None:
+        self.number = number
+        self.optimizer = ref(optimizer)
+        self.steps = steps
+        self.mean: GradientMean | None = None
+        self.has_ended = False
+        # A script's function may return, and drop its model, before the last state is stored.
+        self._held = [unwrapped_module(model) for model in models]
+        self._models = [ref(model) for model in self._held]
+        self._layers = [layer for model in self._held for layer in layers_of(model)]
+
+    @property
+    def models(self) -> list[nn.Module]:
+        """Those that still exist."""
+        return [model for each in self._models if (model := each()) is not None]
+
+    def release(self) -> None:
+        """Keeps nothing alive any more."""
+        self._held = []
+        self._layers = []
+        self.mean = None
+
+    def _named(
+        self, of_model: Callable[[nn.Module], Iterable[tuple[str, Any]]]
+    ) -> dict[str, Tensor]:
+        named: dict[str, Tensor] = {}
+        for index, model in enumerate(self.models):
+            prefix = f"{index}." if len(self._models) > 1 else ""
+            pairs = ((n, t) for n, t in of_model(model) if isinstance(t, Tensor))
+            named |= {prefix + unwrapped_name(name): tensor for name, tensor in pairs}
+        return named
+
+    def parameters(self) -> dict[str, Tensor]:
+        """Returns its models' parameters; a tied one has all its names."""
+        return self._named(lambda model: model.named_parameters(remove_duplicate=False))
+
+    def buffers(self) -> dict[str, Tensor]:
+        """Returns the buffers that belong to its models' state."""
+        return self._named(persistent_buffers)
+
+    def statistics(self) -> list[Tensor]:
+        """Returns the running statistics, which machines average in every step."""
+        return [t for layer in self._layers for t in layer.tensors() if t.is_floating_point()]
+
+
+class ScriptReplica:
+    """The `Replica` of this process.
+
+    Attributes:
+        trained: by the optimizer's number.
+        scaler: returns the script's `GradScaler`, if it has one.
+        step_costs: serves `costs`.
+        lacking: the steps that the script has run through beyond its state.
+    """
+
+    def __init__(self) -> None:
+        self.trained: dict[int, Trained] = {}
+        self.scaler: Callable[[], Any] = lambda: None
+        self.step_costs: Callable[[int], StepCosts]
+        self.can_skip = False
+        self.lacking = 0
+        self._has_trained: WeakIdKeyDictionary = WeakIdKeyDictionary()
+        self._targets: Steps = {}
+        # It is written again after each stretch of idle steps, until a real one is taken.
+        self._state: TrainingState | None = None
+
+    def add(self, trained: Trained) -> None:
+        """Takes a new optimizer."""
+        for old in self.trained.values():
+            if old.has_ended or old.optimizer() is None:
+                old.release()
+        self.trained[trained.number] = trained
+        self.note_trained(trained)
+        self._write_tensors([trained], with_weights=True)
+
+    def note_trained(self, trained: Trained) -> None:
+        """Notes the tensors that train now, since a script may freeze them later."""
+        if (optimizer := trained.optimizer()) is not None:
+            self._has_trained.update(dict.fromkeys(training_in(optimizer), True))
+
+    # What the protocol asks for.
+
+    @property
+    def steps(self) -> Steps:
+        return {number: each.steps() for number, each in self.trained.items()}
+
+    @property
+    def position(self) -> int:
+        return sum(self.steps.values()) - self.lacking
+
+    def costs(self, machines: int) -> StepCosts:
+        return self.step_costs(machines)
+
+    def digest(self) -> int:
+        optimizers = (each.optimizer() for each in self.trained.values())
+        states = [o.state.get(p, {}) for o in optimizers if o is not None for p in params_of(o)]
+        weights = [p for each in self.trained.values() for p in self._weights(each).values()]
+        return checksum_of_tensors([*weights, *tensors_in(states)])
+
+    def has_plain_state(self) -> bool:
+        optimizers = (each.optimizer() for each in self.trained.values())
+        return all(tensor_file.is_plain(_state_of(o)) for o in optimizers if o is not None)
+
+    def frozen(self) -> dict[str, str]:
+        found: dict[str, str] = {}
+        for each in self.trained.values():
+            trained = {id(p) for p in self._weights(each).values()}
+            for model in each.models:
+                found |= fingerprints_of(model, trained)
+        return found
+
+    def entries(self, content: Content) -> dict[str, Any]:
+        entries: dict[str, Any] = {}
+        for number, each in self.trained.items():
+            entries |= self._entries_of_model(each, with_frozen=content == "export")
+            optimizer = each.optimizer()
+            if content == "weights" or optimizer is None or each.has_ended:
+                continue
+            saved = _state_of(optimizer)
+            if not tensor_file.is_plain(saved):
+                continue
+            entries |= {f"state/{number}/{i}": s for i, s in saved.pop("state", {}).items()}
+            entries[f"optimizer/{number}"] = saved
+            if each.mean is not None:
+                entries[f"sizes/{number}"] = each.mean.codec.sizes
+        if (scaler := self.scaler()) is not None:
+            entries["scaler"] = scaler.state_dict()
+        return entries
+
+    def _weights(self, trained: Trained) -> dict[str, Tensor]:
+        self.note_trained(trained)
+        return {name: p for name, p in trained.parameters().items() if p in self._has_trained}
+
+    def _entries_of_model(self, trained: Trained, with_frozen: bool) -> dict[str, Any]:
+        models = trained.models
+        parameters = trained.parameters()
+        chosen = self._weights(trained)
+        # An export of adapters needs no base, and a quantized one could not be exported.
+        if with_frozen and not any(hasattr(model, "peft_config") for model in models):
+            plain = (n for n, p in parameters.items() if type(p) is nn.Parameter and not p.is_meta)
+            chosen = {name: parameters[name] for name in plain}
+        first_names: dict[int, str] = {}
+        tied = {
+            n: first for n, p in chosen.items() if (first := first_names.setdefault(id(p), n)) != n
+        }
+        tensors = {n: p for n, p in chosen.items() if n not in tied} | trained.buffers()
+        entries: dict[str, Any] = {
+            f"model/{trained.number}/{n}": t.detach() for n, t in tensors.items()
+        }
+        files = files_beside(models[0]) if len(models) == 1 else {}
+        entries[f"export/{trained.number}"] = [files, tied, len(chosen) == len(parameters)]
+        return entries
+
+    # A state from another machine.
+
+    def catch_up(self, catch_up: CatchUp) -> None:
+        """Takes a state's weights at once, since the script may evaluate or save on its way."""
+        self._targets = catch_up.steps
+        if catch_up.state is not None:
+            self._state = catch_up.state
+            self._write_tensors(self.trained.values(), with_weights=True)
+        reached = self._targets if self._state is None else self._state.steps
+        self.lacking = sum(self._targets.values()) - sum(reached.values())
+
+    def steps_behind(self, trained: Trained) -> int:
+        """Returns how many steps of an optimizer the script must still run through."""
+        return max(0, self._targets.get(trained.number, 0) - trained.steps())
+
+    def idle_step_ends(self, trained: Trained) -> None:
+        """Undoes what a step without training may have changed in the model."""
+        optimizer = trained.optimizer()
+        assert optimizer is not None
+        has_no_rate = any(group.get("lr") is None for group in optimizer.param_groups)
+        is_last = self.steps_behind(trained) == 0
+        self._write_tensors([trained], with_weights=has_no_rate or is_last)
+
+    def restore(self) -> None:
+        """Gives the optimizers the state that was received, once the script has caught up."""
+        if self._state is None:
+            return
+        entries = self._state.entries
+        self._write_tensors(self.trained.values(), with_weights=False)
+        for number, each in self.trained.items():
+            optimizer = each.optimizer()
+            if optimizer is not None and f"optimizer/{number}" in entries:
+                prefix = f"state/{number}/"
+                state = {
+                    int(n[len(prefix) :]): s for n, s in entries.items() if n.startswith(prefix)
+                }
+                _load(optimizer, deepcopy(state), deepcopy(entries[f"optimizer/{number}"]))
+        if (scaler := self.scaler()) is not None and entries.get("scaler"):
+            before = scaler.get_scale()
+            scaler.load_state_dict(entries["scaler"])
+            optimizers = (each.optimizer() for each in self.trained.values())
+            for p in (p for each in optimizers if each is not None for p in params_of(each)):
+                if p.grad is not None:
+                    p.grad.mul_(scaler.get_scale() / before)
+
+    def sizes_of(self, trained: Trained) -> Tensor | None:
+        """Returns the sizes of an optimizer's codec that came with the state, once."""
+        return (
+            None
+            if self._state is None
+            else self._state.entries.pop(f"sizes/{trained.number}", None)
+        )
+
+    def training_continues(self) -> None:
+        """Frees the state that was received, but for the sizes that no codec has taken yet."""
+        self.lacking = 0
+        if self._state is not None:
+            sizes = {n: each for n, each in self._state.entries.items() if n.startswith("sizes/")}
+            self._state = self._state._replace(entries=sizes) if sizes else None
+
+    @torch.no_grad()
+    def _write_tensors(self, optimizers: Iterable[Trained], with_weights: bool) -> None:
+        for each in optimizers if self._state is not None else ():
+            assert self._state is not None
+            tensors = each.buffers() | (each.parameters() if with_weights else {})
+            for name, tensor in tensors.items():
+                stored = self._state.entries.get(f"model/{each.number}/{name}")
+                if stored is None:
+                    continue
+                if stored.shape != tensor.shape:
+                    raise ConfigError(
+                        f"{name!r} has the shape {tuple(tensor.shape)} here, and "
+                        f"{tuple(stored.shape)} in the run's state. Give all machines the same "
+                        "model, or name another folder with --join for a new run"
+                    )
+                # Another optimizer's graph may still hold the tensor.
+                tensor.data.copy_(stored)
+                if isinstance(tensor, nn.Parameter) and tensor.requires_grad:
+                    self._has_trained[tensor] = True
+
+
+def _state_of(optimizer: Optimizer) -> dict[str, Any]:
+    return {key: each for key, each in optimizer.state_dict().items() if key != ROUNDS_STATE_KEY}
+
+
+def _load(optimizer: Optimizer, state: dict[int, Any], rest: dict[str, Any]) -> None:
+    groups = optimizer.param_groups
+    optimizer.load_state_dict({**rest, "state": state})
+    # Schedulers and trainers may hold the groups themselves.
+    for group, loaded in zip(groups, optimizer.param_groups, strict=True):
+        group.update({key: value for key, value in loaded.items() if key not in OWN_KEYS})
+    optimizer.param_groups = groups
+    # torch casts all state to its parameter's dtype, but some optimizers keep a wider one.
+    for index, p in enumerate(params_of(optimizer)):
+        own = optimizer.state.get(p, {})
+        for key, sent in state.get(index, {}).items():
+            held = own.get(key)
+            if isinstance(sent, Tensor) and isinstance(held, Tensor) and held.dtype != sent.dtype:
+                own[key] = sent.to(held.device)
+
+
+def checksum_of_tensors(tensors: Iterable[Tensor]) -> int:
+    """Returns a number that changes with any bit of these tensors. Their device computes it."""
+    sums = []
+    for tensor in tensors:
+        if type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided:
+            kind = {2: torch.int16, 4: torch.int32}.get(tensor.element_size(), torch.uint8)
+            pieces = piecewise.pieces(tensor.detach()) if tensor.numel() else ()
+            sums += [each.reshape(-1).contiguous().view(kind).sum().cpu() for each in pieces]
+    return crc32(repr([int(each) for each in sums]).encode()) | 1

@@ -1,0 +1,486 @@
+"""One process's synchronous steps, for all its optimizers.
+
+A machine's first rank runs the protocol. DDP has averaged the gradients inside the machine by then,
+so the other ranks only receive the result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from itertools import islice
+from statistics import fmean
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from isal.isal_zlib import crc32
+from torch import Tensor
+from torch.optim import Optimizer
+
+from thinwire.algorithm.waits import Wait
+from thinwire.base import host
+from thinwire.base.command import command_options
+from thinwire.base.ending import has_failed
+from thinwire.base.host import Bytes
+from thinwire.base.system import REAL
+from thinwire.base.warning import log_warning
+from thinwire.bucket.calls import unless_stopped
+from thinwire.bucket.driver import followed_steps
+from thinwire.bucket.metadata import StepReport
+from thinwire.errors import FrameError
+from thinwire.gradients.codec import encoded_bytes
+from thinwire.internals.torch import copy_each, default_store
+from thinwire.join_mode.machine.channel import Channel
+from thinwire.join_mode.plans.plan import Plan, plans_in, stored_plans
+from thinwire.join_mode.rounds.status import StatusTracker
+from thinwire.join_mode.state.phases import Phase
+from thinwire.join_mode.steps.choice import StepCosts
+from thinwire.join_mode.steps.frames import Checksums, GradientInfo, StepFrame, StepHeader
+from thinwire.join_mode.steps.mean import GradientMean, mean_of_statistics
+from thinwire.join_mode.steps.protocol import CatchUp, SyncProtocol, is_wanted
+from thinwire.join_mode.steps.states import TrainingState, steps_in
+from thinwire.kernels.gradient_format import BLOCK, blocks_of
+from thinwire.replica.held import params_of
+from thinwire.runtime.pacer import round_seconds
+from thinwire.script.ending import all_agree
+from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.optimizers.ddp import store_key
+from thinwire.script.joined.optimizers.plain_steps import RANKS_TIMEOUT, TRAINED_INTERVAL
+from thinwire.script.joined.optimizers.state import training_in
+from thinwire.script.joined.process.machine import bytes_on_link, own_identity, own_ranks
+from thinwire.script.joined.process.store import of_first_rank, open_driver, own_training
+from thinwire.script.joined.split.timer import MIN_STEPS, StepTimer, StepTimes, TimedStep
+from thinwire.script.joined.synchronous.gradients import have_changed
+from thinwire.script.joined.synchronous.replica import ScriptReplica, Trained, checksum_of_tensors
+from thinwire.script.joined.synchronous.summary import StepSummary
+from thinwire.script.joined.synchronous.support import asked_for
+
+MAX_READ_AHEAD = 32
+"""No loader is expected to have cut the batches of more steps."""
+CHANGED_BEFORE_MEAN = (
+    "at step %d the script has changed its gradients before the machines had averaged them, so "
+    "that change has seen only this machine's part. This happens at a first step, and at one with "
+    "fewer backward passes than usual. To avoid it, clip with torch.nn.utils.clip_grad_norm_"
+)
+LOST_STEPS = (
+    "the machines that had the run's state are gone, so this one continues from an earlier state, "
+    "which lacks %d steps"
+)
+
+
+class Told(NamedTuple):
+    """What a machine's first rank tells the others after a call of the protocol.
+
+    Args:
+        plans: the run's latest, as `stored_plans` gives them.
+        in_group: whether the next exchange is with other machines.
+        is_needed: whether the protocol must be called in the next step, too.
+        why_local: see `SyncProtocol`.
+        result: of that call.
+    """
+
+    plans: list[Any]
+    in_group: bool
+    is_needed: bool
+    why_local: str
+    result: Any
+
+
+class SyncSession:
+    """Makes the gradients of this process's optimizers the mean of all machines.
+
+    Args:
+        data: this process's.
+        channel: to the launcher.
+        tracker: keeps the status for that.
+        why_local: why it only loads a stored state, and then takes local steps; else "".
+
+    Attributes:
+        replica: the script's weights and optimizers.
+        why_local: why the run takes local steps from now on; "" if it does not.
+        has_trained: whether the script has taken a step that counts.
+        has_met: whether it has had a step with other machines, or has got a state.
+    """
+
+    def __init__(
+        self, data: MachineData, channel: Channel, tracker: StatusTracker, why_local: str = ""
+    ) -> None:
+        self.replica = ScriptReplica()
+        self.replica.step_costs = self._costs
+        self.why_local = why_local
+        self.has_trained = False
+        self.has_met = False
+        self._data = data
+        self._channel = channel
+        self._tracker = tracker
+        self._rank, self._size = own_ranks()
+        self._summary = StepSummary()
+        self._times = StepTimes()
+        self._timer: StepTimer | None = None
+        self._counts = data.activity.counts._replace(backward=0)
+        self._seen_parts = 0
+        self._first_step_seconds = max(0.0, data.splitter.first_pass_at - data.splitter.began_at)
+        self._in_group = False
+        self._is_needed = True
+        # Whether `meet` has run for the step under way, and whether its gradient still counts.
+        self._is_met = False
+        self._has_gradient = True
+        self._stored_at = -1
+        self._has_warned_of_change = False
+        self._protocol: SyncProtocol | None = None
+        if self._rank == 0:
+            driver = open_driver(follow=followed_steps(data.machines))
+            driver.on_transfer = tracker.set_moving
+            may_be_local = asked_for() != "gradients"
+            self._drive = driver.drive
+            self._protocol = SyncProtocol(
+                own_identity(), channel, driver, self.replica, data.plans, may_be_local
+            )
+            self._protocol.why_local = why_local
+            self._protocol.transfers.on_change = tracker.set_transfer
+
+    @property
+    def in_group(self) -> bool:
+        """Whether the machine has taken its last step with others."""
+        return self._in_group
+
+    def add(self, trained: Trained, device: torch.device) -> None:
+        """Takes an optimizer at its first step."""
+        self.replica.add(trained)
+        if self._timer is None:
+            self._timer = StepTimer(device, self._times.add)
+            self._data.splitter.on_micro_batch.append(self._timer.mark_micro_batch)
+
+    # Before an exchange.
+
+    def meet(self, trained: Trained) -> None:
+        """Finds the machines with which the step under way is taken, or how far the run is."""
+        while not (self._is_met or self.replica.steps_behind(trained)):
+            self.replica.restore()
+            if not (self._is_needed or self._is_wanted_by_all_ranks()):
+                break
+            self._is_met = not self._meet_once()
+        self._data.dealer.skims = self.replica.steps_behind(trained) > MAX_READ_AHEAD
+
+    def _is_wanted_by_all_ranks(self) -> bool:
+        if self.why_local or not is_wanted(self._channel.view()) or self._channel.is_stopping():
+            return False
+        key = f"thinwire/wanted/{store_key('steps', self._data.activity.counts.backward)}"
+        return self._size == 1 or all_agree(default_store(), key, self._size, True, RANKS_TIMEOUT)
+
+    def _meet_once(self) -> bool:
+        """Returns whether the machine has got a state, or steps to catch up with."""
+        self.replica.can_skip = self._data.splitter.can_skip
+        found: list[CatchUp] = []
+
+        def meet(protocol: SyncProtocol) -> Any:
+            catch_up = self._drive(protocol.meet())
+            if catch_up is None:
+                return None
+            found.append(catch_up)
+            return [catch_up.steps, catch_up.state and catch_up.state.steps]
+
+        result = self._on_first_rank(meet)
+        if result is None:
+            return False
+        steps, steps_of_state = result
+        state = None
+        if steps_of_state:
+            entries = found[0].state.entries if found and found[0].state else {}
+            state = TrainingState(steps_in(steps_of_state), self._from_first_rank(entries))
+            # After a repair, its weights were nearly the same.
+            self._has_gradient = self.has_trained and steps_in(steps) == self.replica.steps
+            for each in self.replica.trained.values():
+                each.mean = None
+        self.has_met = True
+        self.replica.catch_up(CatchUp(steps_in(steps), state))
+        return True
+
+    def _on_first_rank(self, call: Callable[[SyncProtocol], Any]) -> Any:
+        """Calls the protocol, and lets all ranks follow what it has learned."""
+
+        def act() -> Told:
+            protocol = self._protocol
+            assert protocol is not None
+            self._tracker.wait_begins()
+            try:
+                result = call(protocol)
+            finally:
+                self._tracker.wait_ends()
+            plans = stored_plans(protocol.assignment.plans)
+            is_needed = protocol.is_needed(self._channel.view()) and not protocol.why_local
+            return Told(plans, protocol.group is not None, is_needed, protocol.why_local, result)
+
+        told = Told(*of_first_rank(act, self._rank, self._size))
+        dealer = self._data.dealer
+        dealer.follow(plans_in(told.plans, dealer.plans[-1]))
+        self._in_group = told.in_group
+        self._is_needed = told.is_needed
+        self.why_local = told.why_local
+        self._tracker.status.share = dealer.plans[-1].fractions[dealer.machine]
+        return told.result
+
+    def _from_first_rank(self, entries: dict[str, Any]) -> dict[str, Any]:
+        if self._size == 1:
+            return entries
+        # One at a time, since NCCL passes each through the GPU's memory.
+        for name in of_first_rank(lambda: list(entries), self._rank, self._size):
+            box = [entries.get(name)]
+            dist.broadcast_object_list(box, 0)
+            entries[name] = box[0]
+        return entries
+
+    # A step.
+
+    def average(self, trained: Trained, marks: Sequence[Tensor]) -> None:
+        """Gives an optimizer the mean gradient of all machines; zeros while the script catches up.
+
+        Args:
+            trained: has its part of a step's gradient.
+            marks: of that gradient after the last backward pass; empty if that has just ended.
+        """
+        optimizer = trained.optimizer()
+        assert optimizer is not None
+        assert self._timer is not None
+        part = self._take_part()
+        self._timer.step_ends(TimedStep(part.fraction, part.number, part.has_evaluated))
+        self.meet(trained)
+        self._is_met = False
+        if self.replica.steps_behind(trained):
+            _clear_gradients(optimizer)
+            return
+        if self.replica.lacking and not (self._in_group or self.why_local) and self._rank == 0:
+            log_warning("missing-checkpoint", LOST_STEPS, self.replica.lacking)
+        if self._in_group:
+            if part.fraction < 1 and have_changed(marks, optimizer):
+                self._warn_of_change(trained)
+            counts = self._has_gradient and not self._data.dealer.is_idle(part.plan)
+            self._exchange(trained, optimizer, float(part.weight) if counts else 0.0)
+        else:
+            self._train_alone(trained)
+        self.has_trained = self.has_trained or not self.why_local
+        self._has_gradient = True
+        self.replica.training_continues()
+        self._tell_launcher(trained)
+        self._timer.step_begins()
+
+    def _take_part(self) -> _StepTotal:
+        """Returns what this machine has computed since the last exchange."""
+        splitter = self._data.splitter
+        counts = self._data.activity.counts
+        passes = counts.backward - self._counts.backward
+        has_evaluated = counts.eval_forwards > self._counts.eval_forwards
+        self._counts = counts
+        # A script that resumes has skipped some parts, and a second optimizer has no new one.
+        count = max(1, min(splitter.count - self._seen_parts, passes))
+        self._seen_parts = splitter.count
+        parts = list(islice(reversed(splitter.parts), count))
+        plan = parts[0].plan
+        number = self._data.dealer.valid_plan(plan).number
+        weight = sum(part.weight for part in parts)
+        return _StepTotal(
+            fmean(part.fraction for part in parts), weight, plan, number, has_evaluated
+        )
+
+    def _train_alone(self, trained: Trained) -> None:
+        trained.mean = None
+        self._summary.is_alone()
+        steps = self._times.steps
+        if len(steps) >= MIN_STEPS and steps[-1].fraction == 1:
+            self._data.splitter.seconds_alone = self._times.usual_seconds()
+        if trained.steps() % TRAINED_INTERVAL == 0:
+            self.replica.note_trained(trained)
+
+    def _tell_launcher(self, trained: Trained) -> None:
+        folder = Phase(trained.number, training=own_training().number).folder
+        is_alone = not self._in_group or bool(self.why_local)
+        if is_alone != (folder in self._tracker.status.alone):
+            self._tracker.trains(folder, is_alone)
+        if self._in_group and self._rank == 0:
+            self._tracker.status.traffic = bytes_on_link()
+
+    def _warn_of_change(self, trained: Trained) -> None:
+        if self._rank == 0 and not self._has_warned_of_change:
+            self._has_warned_of_change = True
+            log_warning("partial-gradient", CHANGED_BEFORE_MEAN, trained.steps() + 1)
+
+    def _exchange(self, trained: Trained, optimizer: Optimizer, divisor: float) -> None:
+        mean = self._mean_of(trained, optimizer)
+        statistics = trained.statistics()
+        scaler = self.replica.scaler()
+        loss_scale = 1.0 if scaler is None else float(scaler.get_scale())
+        averaged: list[Tensor | None] = [None]
+
+        def exchange(protocol: SyncProtocol) -> Any:
+            bits = protocol.choice.bits
+            self._summary.exchange_begins(bits)
+            own = self._frame(protocol, trained, mean, divisor, loss_scale)
+            size = encoded_bytes(len(mean.flat), bits)
+            frames = self._drive(protocol.exchange(own, size, self._data.work()))
+            if len(frames) == 1:
+                return None
+            try:
+                missing = mean.apply(frames, self._data.machine, bits)
+            except FrameError as error:
+                self._drive(unless_stopped(protocol.refuse_frames(error)))
+                return None
+            averaged[0] = mean_of_statistics(frames)
+            self._summary.exchange_ends(frames, protocol.assignment.newest.number, REAL.monotonic())
+            return [missing, _rates_of_step(frames), averaged[0] is not None]
+
+        result = self._on_first_rank(exchange)
+        self.has_met = True
+        if result is None:
+            self._data.splitter.lacks_other_parts = True
+            return
+        missing, rates, has_statistics = result
+        if self._size > 1:
+            dist.broadcast(mean.flat, 0)
+        mean.write({*missing}, loss_scale)
+        _set_rates(optimizer, rates)
+        if has_statistics:
+            self._write_statistics(statistics, averaged[0])
+
+    def _mean_of(self, trained: Trained, optimizer: Optimizer) -> GradientMean:
+        """Returns the optimizer's; a new one if other tensors train than in its last step."""
+        params = training_in(optimizer)
+        mean = trained.mean
+        if mean is not None and list(map(id, mean.params)) == list(map(id, params)):
+            return mean
+        self.replica.note_trained(trained)
+        mean = trained.mean = GradientMean(params, trained.number)
+        sizes = self.replica.sizes_of(trained)
+        if sizes is not None and self._rank == 0 and sizes.shape == mean.flat.shape:
+            mean.codec.sizes.copy_(sizes)
+        return mean
+
+    def _frame(
+        self,
+        protocol: SyncProtocol,
+        trained: Trained,
+        mean: GradientMean,
+        divisor: float,
+        loss_scale: float,
+    ) -> StepFrame:
+        optimizer = trained.optimizer()
+        assert optimizer is not None
+        rates = [None if g.get("lr") is None else float(g["lr"]) for g in optimizer.param_groups]
+        info = GradientInfo(mean.layout, divisor, rates=rates)
+        info, body = mean.encode(info, protocol.choice.bits, loss_scale)
+        checksums = self._checksums(trained, mean) if protocol.is_check_due else Checksums()
+        statistics: Bytes = b""
+        if tensors := trained.statistics():
+            together = torch.cat(
+                [each.detach().flatten().float().to(mean.flat.device) for each in tensors]
+            )
+            statistics = host.bytes_of(host.to_cpu(together))
+        return StepFrame(StepHeader(info, self._report(), checksums), statistics, body)
+
+    def _checksums(self, trained: Trained, mean: GradientMean) -> Checksums:
+        averaged = set(map(id, trained.statistics()))
+        # A count of batches is an integer, and differs with a machine's micro-batches.
+        buffers = (b for b in trained.buffers().values() if id(b) not in averaged and b.dim())
+        data = 0
+        if (latest := self._data.latest_training_pass()) is not None:
+            position = latest.position()
+            if position.head_checksum:
+                data = crc32(
+                    repr((position.size, position.classes, position.head_checksum)).encode()
+                )
+        return Checksums(checksum_of_tensors(mean.params), checksum_of_tensors(buffers), data)
+
+    def _report(self) -> StepReport:
+        steps = self._times.steps
+        report = StepReport(
+            plan=steps[-1].plan if steps else 0,
+            speed=command_options()["join"].get("speed") or 0.0,
+            unread=self._data.dealer.take_unread(late=0, slots_per_step=1),
+        )
+        if len(steps) < MIN_STEPS:
+            return report
+        seconds, fraction = self._times.quick()
+        whole, is_measured = self._times.whole(self._data.splitter.seconds_alone)
+        return report._replace(
+            seconds=seconds, fraction=fraction, whole=whole, is_measured=is_measured
+        )
+
+    @torch.no_grad()
+    def _write_statistics(self, tensors: Sequence[Tensor], averaged: Tensor | None) -> None:
+        sizes = [each.numel() for each in tensors]
+        device = tensors[0].device
+        flat = host.empty(sum(sizes), device=device) if averaged is None else averaged.to(device)
+        if self._size > 1:
+            dist.broadcast(flat, 0)
+        # A later backward pass of the step may have saved them, and does not use them.
+        copy_each(
+            [t.data for t in tensors],
+            [p.view_as(t) for p, t in zip(torch.split(flat, sizes), tensors, strict=True)],
+        )
+
+    def _costs(self, machines: int) -> StepCosts:
+        optimizers = (each.optimizer() for each in self.replica.trained.values())
+        params = max((training_in(each) for each in optimizers if each is not None), key=len)
+        entries = BLOCK * max(1, sum(blocks_of(p.numel()) for p in params))
+        seconds = self._first_step_seconds
+        if self._times.steps:
+            part, fraction = self._times.quick()
+            seconds = part / fraction / machines
+        return StepCosts(seconds, Wait(), entries, round_seconds(entries, params[0].device))
+
+    # The end.
+
+    def training_ends(self) -> None:
+        """Stores the trained model, if this machine leads, and logs what the steps have gained."""
+        protocol = self._protocol
+        if protocol is None or self.why_local:
+            return
+        is_complete = not (has_failed() or self._channel.was_signalled())
+        is_caught_up = not any(map(self.replica.steps_behind, self.replica.trained.values()))
+        if (
+            is_complete
+            and is_caught_up
+            and self.has_trained
+            and self._stored_at != self.replica.position
+        ):
+            self._stored_at = self.replica.position
+            self._drive(unless_stopped(protocol.store_trained_model()))
+        self._summary.log_end(*bytes_on_link(), self._times.paused)
+
+    def script_ends(self) -> None:
+        """Leaves the group."""
+        self.training_ends()
+        if self._protocol is not None:
+            self._drive(unless_stopped(self._protocol.leave()))
+
+
+class _StepTotal(NamedTuple):
+    """All parts of one step: as `StepPart`, with the number of the run's plan for them."""
+
+    fraction: float
+    weight: int | Tensor
+    plan: Plan | None
+    number: int
+    has_evaluated: bool
+
+
+def _rates_of_step(frames: Mapping[int, StepFrame]) -> Sequence[float | None]:
+    """Returns the rates of the first machine that has had a share, and so is no newcomer."""
+    infos = [frame.header.gradient for _, frame in sorted(frames.items())]
+    return next((info for info in infos if info.divisor), infos[0]).rates
+
+
+def _set_rates(optimizer: Optimizer, rates: Sequence[float | None]) -> None:
+    for group, rate in zip(optimizer.param_groups, rates, strict=False):
+        own = group.get("lr")
+        if rate is None or own is None or float(own) == rate:
+            continue
+        if isinstance(own, Tensor):
+            own.fill_(rate)
+        else:
+            group["lr"] = rate
+
+
+def _clear_gradients(optimizer: Optimizer) -> None:
+    for p in params_of(optimizer):
+        if p.grad is not None:
+            p.grad.zero_()

@@ -1,0 +1,166 @@
+"""The hooks by which one optimizer takes synchronous steps."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from thinwire.internals.torch import is_capturing, never_compiled
+from thinwire.replica.held import params_of
+from thinwire.script.joined.optimizers.plain_steps import PlainSteps
+from thinwire.script.joined.optimizers.state import training_in
+from thinwire.script.joined.synchronous.gradients import PassCounter, marks_of
+from thinwire.script.joined.synchronous.replica import Trained
+from thinwire.script.joined.synchronous.session import SyncSession
+
+
+class SynchronousSteps(PlainSteps):
+    """An optimizer without rounds, whose gradients are the mean of all machines that are there."""
+
+    _is_in_closure = False
+
+    def synchronize(
+        self,
+        optimizer: Optimizer,
+        session: SyncSession,
+        models: Sequence[nn.Module],
+        passes: int,
+        marks: Sequence[Tensor],
+    ) -> None:
+        """Adds the optimizer to the session, and meets the other machines.
+
+        Args:
+            optimizer: is about to take its first step.
+            session: this process's.
+            models: that the optimizer trains.
+            passes: the backward passes of the process when the optimizer was made.
+            marks: of its gradients after the last pass.
+        """
+        self._session = session
+        self._counter = PassCounter(passes)
+        self._marks = marks
+        self._own_rates: list[tuple[dict[str, Any], Any]] = []
+        self._is_idle = False
+        self._trained = Trained(self.phase.optimizer, optimizer, models, lambda: self.steps)
+        self._hooks.append(optimizer.register_step_pre_hook(never_compiled(self._before_step)))
+        session.add(self._trained, params_of(optimizer)[0].device)
+        session.meet(self._trained)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the script runs through steps that the run has taken without it."""
+        return self._session.replica.steps_behind(self._trained) > 0
+
+    def _is_wanted(self, optimizer: Optimizer) -> bool:
+        return bool(self._session.why_local) and not self.is_behind
+
+    # The gradient.
+
+    def backward_ended(self, optimizer: Optimizer) -> None:
+        splitter = self._data.splitter
+        if splitter.micro_batches_left is None:
+            is_last = self._counter.is_last(self._follower.passes)
+        else:
+            is_last = splitter.micro_batches_left == 0
+        self._marks = ()
+        if is_last and not self._data.activity.is_evaluating:
+            self.gradient_is_needed(optimizer)
+        elif self._session.in_group:
+            self._marks = marks_of(optimizer)
+
+    def gradient_is_needed(self, optimizer: Optimizer) -> None:
+        # A scaler may have skipped the last step, which counts, too.
+        if (
+            self._begun_at is not None
+            and self._begun_at != self._follower.passes
+            and not self._is_in_closure
+        ):
+            self._after_step(optimizer)
+        if (
+            not is_capturing()
+            and training_in(optimizer)
+            and self._counter.exchanges(self._follower.passes)
+        ):
+            self._session.average(self._trained, self._marks)
+            self._is_idle = self.is_behind
+
+    # The step.
+
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+        # torch passes the optimizer itself as the first argument.
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if not callable(closure):
+            self._prepare_step(optimizer)
+            return None
+
+        def with_mean(*given: Any, **named: Any) -> Any:
+            self._is_in_closure = True
+            try:
+                result = closure(*given, **named)
+                self._prepare_step(optimizer)
+            finally:
+                self._is_in_closure = False
+            return result
+
+        if len(args) > 1:
+            return (args[0], with_mean, *args[2:]), kwargs
+        return args, {**kwargs, "closure": with_mean}
+
+    def _prepare_step(self, optimizer: Optimizer) -> None:
+        self.gradient_is_needed(optimizer)
+        if self._is_idle and not self._own_rates:
+            for group in optimizer.param_groups:
+                if (rate := group.get("lr")) is not None:
+                    self._own_rates.append((group, rate))
+                    group["lr"] = torch.zeros_like(rate) if isinstance(rate, Tensor) else 0.0
+
+    def _step_is_counted(self) -> None:
+        while self._own_rates:
+            group, rate = self._own_rates.pop()
+            group["lr"] = rate
+        self._counter.step_ends()
+        self._data.splitter.plain_steps = self.steps - self.phase.step
+        if self._is_idle:
+            self._is_idle = False
+            self._session.replica.idle_step_ends(self._trained)
+
+    def steps_to_skip(self, most: float) -> int:
+        """Returns how many steps a trainer is to skip, up to a limit, and counts them."""
+        skipped = int(min(most, self._session.replica.steps_behind(self._trained)))
+        self.steps += skipped
+        self._data.dealer.skims = False
+        return skipped
+
+    def end(self) -> None:
+        self._trained.has_ended = True
+        if self._data.has_trainer:  # Any other script may only have made a new optimizer.
+            self._session.training_ends()
+        super().end()
+
+
+class CatchUpSkipper:
+    """Tells a trainer how many steps to skip, but never one beyond its present epoch.
+
+    A trainer takes the first step of each epoch in any case, and that must be at its own count.
+
+    Args:
+        steps: of the trainer's optimizer.
+        steps_of_epoch: infinite if its data has no length.
+    """
+
+    def __init__(self, steps: SynchronousSteps, steps_of_epoch: float) -> None:
+        self.steps = steps
+        self._steps_of_epoch = steps_of_epoch
+
+    def behind(self, step: int, total: float) -> int:
+        """Returns the steps that a trainer must skip, given its count and the one of its end."""
+        left = -step % self._steps_of_epoch if self._steps_of_epoch < math.inf else math.inf
+        return self.steps.steps_to_skip(max(0, min(left, total - step)))
+
+    def end(self, total: float) -> None:
+        """Does nothing, since a further training has an optimizer of its own."""

@@ -1,0 +1,104 @@
+"""Logs what synchronous steps do: their bits, a forecast, and what they have gained."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import pairwise
+from statistics import median
+
+from thinwire.base.log import LOG
+from thinwire.base.units import format_seconds, format_size
+from thinwire.base.warning import log_warning
+from thinwire.join_mode.plans.streak import MIN_SPEEDUP
+from thinwire.join_mode.steps.frames import StepFrame
+from thinwire.script.joined.optimizers.speed_up import SpeedUp
+
+FORECAST_STEPS = 8
+"""A forecast is made once so many steps in a row have had the same plan and bits."""
+
+
+class StepSummary:
+    """Follows the exchanges of a machine's first rank."""
+
+    def __init__(self) -> None:
+        self._speed_up = SpeedUp()
+        self._bits = 0
+        self._exchanges = 0
+        self._seconds = 0.0
+        self._steady: tuple[object, ...] = ()
+        self._steady_times: list[float] = []
+        self._ended_at = 0.0
+        self._has_forecast = False
+        self._has_warned_of_data = False
+
+    def exchange_begins(self, bits: int) -> None:
+        """Logs the way of training, and other bits than before."""
+        if not self._bits:
+            LOG.info(
+                "the machines take synchronous steps: they exchange gradients of %d bits in every "
+                "step, and so train the model of one machine", bits,
+            )  # fmt: skip
+        elif bits != self._bits:
+            LOG.info("by the measured link, the gradients now have %d bits", bits)
+        self._bits = bits
+
+    def exchange_ends(self, frames: Mapping[int, StepFrame], plan: int, now: float) -> None:
+        """Takes an exchange with other machines."""
+        if self._ended_at:
+            self._exchanges += 1
+            self._seconds += now - self._ended_at
+        self._ended_at = now
+        self._speed_up.after_round((frame.header.report for frame in frames.values()), 1.0)
+        if (plan, self._bits) != self._steady:
+            self._steady = (plan, self._bits)
+            self._steady_times = []
+        if not self._has_forecast and self._speed_up.whole:
+            self._steady_times.append(now)
+            self._forecast()
+        self._compare_data(frames)
+
+    def is_alone(self) -> None:
+        """Notes a step without other machines, which says nothing of the speed-up."""
+        self._ended_at = 0.0
+
+    def _forecast(self) -> None:
+        if len(self._steady_times) <= FORECAST_STEPS:
+            return
+        self._has_forecast = True
+        seconds = median(later - earlier for earlier, later in pairwise(self._steady_times))
+        speed_up = self._speed_up.whole / seconds
+        bound = "" if self._speed_up.is_measured else "at most "
+        text = f"{bound}{speed_up:.2f} times as fast as the fastest machine alone"
+        if speed_up >= MIN_SPEEDUP:
+            LOG.info("forecast: %s, with %s a step", text, format_seconds(seconds))
+        else:
+            log_warning(
+                "slow-rounds",
+                "forecast: this run will not pay, since it is %s. A step takes %s, and one machine "
+                "needs %s for all its samples. To gain, take larger steps",
+                text, format_seconds(seconds), format_seconds(self._speed_up.whole),
+            )  # fmt: skip
+
+    def _compare_data(self, frames: Mapping[int, StepFrame]) -> None:
+        checksums = {
+            m: f.header.checksums.data for m, f in frames.items() if f.header.checksums.data
+        }
+        if len({*checksums.values()}) > 1 and not self._has_warned_of_data:
+            self._has_warned_of_data = True
+            log_warning(
+                "machines-differ",
+                "machines %s have other data, or read it in other orders, so their parts of a step "
+                "overlap. Copy the same data to all, and seed the sampler or the stream alike",
+                sorted(checksums),
+            )  # fmt: skip
+
+    def log_end(self, sent: int, received: int, paused: float) -> None:
+        """Logs the bytes, and the speed-up of the steps that were shared."""
+        if self._exchanges:
+            gain = self._speed_up.in_words(self._exchanges, self._seconds, paused)
+            LOG.info(
+                "after %s synchronous steps, this machine has sent %s and received %s%s",
+                f"{self._exchanges + 1:,}", format_size(sent), format_size(received),
+                f". {gain}" if gain else "",
+            )  # fmt: skip
+        self._exchanges = 0

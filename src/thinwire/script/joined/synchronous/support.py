@@ -1,0 +1,83 @@
+"""Says why a machine cannot take synchronous steps."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from torch import Tensor, nn
+from torch.optim import LBFGS, Optimizer
+
+from thinwire.base.command import command_options
+from thinwire.base.log import LOG
+from thinwire.errors import ConfigError
+from thinwire.internals.torch import in_backward
+from thinwire.port.address import SCHEME
+from thinwire.replica.held import params_of
+from thinwire.replica.site import is_sharded
+from thinwire.script.backward_steps import BackwardSteps
+from thinwire.script.manual_steps import ManualSteps
+from thinwire.trainers.site_join import OPEN_BLOCKS
+
+
+def asked_for() -> str:
+    """Returns the value of `--sync`; "" without one."""
+    return str(command_options()["join"].get("sync") or "")
+
+
+def why_command_is_local() -> str:
+    """Returns how the command asks for local steps; "" if it does not."""
+    options = command_options()
+    if asked_for() == "updates":
+        return "the command has --sync updates"
+    if options.get("preset") or options.get("arguments"):
+        return "the command sets their method"
+    if options.get("log"):
+        return "--log records rounds"
+    return ""
+
+
+def has_listener() -> bool:
+    """Returns whether the machines meet at a port."""
+    return str(command_options()["join"]["where"]).startswith(SCHEME)
+
+
+def why_unsupported(optimizer: Optimizer, models: Sequence[nn.Module], has_launcher: bool) -> str:
+    """Returns why an optimizer whose steps are split cannot take them synchronously, or ""."""
+    params = params_of(optimizer)
+    if not has_listener():
+        return "a bucket or a folder needs several requests for each exchange"
+    if not has_launcher:
+        return "the script runs on another host than its launcher"
+    if isinstance(optimizer, ManualSteps):
+        return "the script updates its weights without an optimizer"
+    if isinstance(optimizer, BackwardSteps) or in_backward():
+        return "the optimizer steps inside the backward pass"
+    if isinstance(optimizer, LBFGS):
+        return "LBFGS decides by the loss of its own samples"
+    if any(map(is_sharded, params)) or type(optimizer).__name__ == "ZeroRedundancyOptimizer":
+        return "the model or its optimizer is sharded among a machine's ranks"
+    if not all(type(p) in (Tensor, nn.Parameter) and not p.is_complex() for p in _trained(params)):
+        return "some weights are complex, or of a tensor subclass"
+    if any(getattr(each, "sparse", False) is True for m in models for each in m.modules()):
+        return "an embedding has sparse gradients"
+    if OPEN_BLOCKS:
+        return "ranks may run out of inputs in a join() block"
+    return ""
+
+
+def _trained(params: Sequence[Tensor]) -> list[Tensor]:
+    return [p for p in params if p.requires_grad]
+
+
+def log_local_steps(why: str) -> None:
+    """Logs that the run takes local steps, and what that means."""
+    LOG.info(
+        "the machines take local steps, since %s. They exchange updates every few steps, so the "
+        "model ends near that of one machine, and is not the same", why,
+    )  # fmt: skip
+
+
+def refuse_if_asked(why: str) -> None:
+    """Raises a ConfigError if the command insists on synchronous steps."""
+    if asked_for() == "gradients":
+        raise ConfigError(f"--sync gradients cannot work, since {why}. Leave that option out")
