@@ -143,7 +143,7 @@ class SplitData(Data):
 
     def round_is_applied(self, protocol: JoinProtocol) -> None:
         super().round_is_applied(protocol)
-        if protocol.state.base != self._base and protocol.membership.lacks_share:
+        if protocol.state.base != self._base:
             self._local.clear()
         self._base = protocol.state.base
 

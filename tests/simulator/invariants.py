@@ -66,6 +66,10 @@ class History:
             after = last.manifest.after
             last = next((e for e in reversed(earlier) if after in (None, e.manifest.digest)), None)
 
+    @property
+    def last_time(self) -> float:
+        return max((each.time for each in self.rounds.values()), default=0.0)
+
     def is_of_run(self, script: Script) -> bool:
         """Returns False for a script of an earlier run, which was lost with all who had it."""
         runs = {each.manifest.of[0] for each in self.rounds.values()}
@@ -123,8 +127,20 @@ def _one_model(cluster: Cluster, history: History) -> Iterator[str]:
         if cluster.store.names("state") or not _has_lost_store(cluster):
             yield f"the run's model cannot be exported: {error}"
     for number, weights in saved:
+        if _has_ended_first(cluster, history, number):
+            continue
         if not all(torch.equal(weights[name], reference[name]) for name in reference):
             yield f"machine {number} has saved another model than the run's"
+
+
+def _has_ended_first(cluster: Cluster, history: History, number: int) -> bool:
+    """Returns whether a slower machine has ended its epochs while a fault kept a faster one behind.
+
+    It then saves the model of its last round, and the comparison of the saves says so.
+    """
+    script = cluster.machines[number].scripts[-1]
+    is_slower = script.shards is not None and script.shards.is_slower
+    return is_slower and bool(cluster.struck) and script.exited_at < history.last_time
 
 
 def _split_steps_hold(cluster: Cluster) -> Iterator[str]:
@@ -210,7 +226,10 @@ def _data_is_accounted_for(cluster: Cluster, history: History, machine: Machine)
             lost = f"steps {counted + 1} to {script.step}"
             yield f"machine {machine.number} has trained on {lost} in vain"
     counted = max((history.last_counted_step(machine, s) for s in machine.scripts), default=0)
-    if cluster.is_done and not cluster.struck and counted < steps:
+    # A much slower machine may miss rounds before its shard has shrunk, and is then behind.
+    has_missed = "missed-round" in cluster.timeline.warnings(machine.node.name)
+    is_behind = has_missed and any(s.shards and s.shards.is_slower for s in machine.scripts)
+    if cluster.is_done and not (cluster.struck or is_behind) and counted < steps:
         yield f"without a fault, {steps - counted} batches of machine {machine.number} are left out"
     # A script that learns of the end warns by itself; else the launcher must.
     knows = any(script.ended_at_step is not None for script in machine.scripts)
@@ -242,7 +261,7 @@ def _takes_part_again(cluster: Cluster, history: History, machine: Machine) -> I
         if machine.number in each.manifest.ranks and each.time > cluster.healthy_since
     )
     # A run that has ended has no use for it, and a script that has ended has nothing to add.
-    end = max((each.time for each in history.rounds.values()), default=0.0)
+    end = history.last_time
     if not cluster.is_done:
         end = cluster.scheduler.now
     if machine.is_done and machine.scripts and machine.scripts[-1].saved:

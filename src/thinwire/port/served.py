@@ -29,7 +29,7 @@ from thinwire.port.messages import (
     pieces,
     pieces_read,
 )
-from thinwire.port.volatile import VolatileObjects, is_volatile
+from thinwire.port.volatile import VolatileObjects, is_ephemeral, is_volatile
 
 BACKLOG = 1 << 16
 """Messages that may wait for one client; then its session ends, and it connects again."""
@@ -42,6 +42,7 @@ class _Client:
 
     def __init__(self, outbox: Outbox, traffic: Traffic) -> None:
         self.traffic = traffic
+        self.ephemeral: set[str] = set()
         self.outbox, self.follow, self.credit, self.numbers = outbox, Follow(), 0, count(-1, -1)
 
 
@@ -69,6 +70,9 @@ class ServedFolder:
         finally:
             with self._lock:
                 self._followers.discard(client)
+            for name in client.ephemeral:
+                self._volatile.remove(name)
+                self._report(name)
 
     def _answer(
         self, client: _Client, request: Message, data: Iterator[bytes | memoryview]
@@ -107,6 +111,8 @@ class ServedFolder:
         client.credit, created = client.follow.ahead, False
         try:
             created = self._holder_of(name).create_of(name, data)
+            if created and is_ephemeral(name):
+                client.ephemeral.add(name)
         finally:
             self._report(name, client if created else None)
         return created

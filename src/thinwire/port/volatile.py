@@ -28,6 +28,11 @@ def is_volatile(name: str) -> bool:
     return bool(_VOLATILE.fullmatch(name))
 
 
+def is_ephemeral(name: str) -> bool:
+    """Returns whether an object is removed when the session that has created it ends."""
+    return is_volatile(name) and name.split("/")[-3:-1] == ["steps", "present"]
+
+
 class VolatileObjects:
     """Objects by name, for any threads."""
 

@@ -587,7 +587,8 @@ class JoinProtocol(StoreRounds):
             self.state.most_advanced = most_advanced_of(manifest)
             self._follow_stages(manifest.stages)
             self.state.base = manifest.base or 0
-            if self.rank not in manifest.ranks:
+            # Without a share, it has nothing to add to the round's steps.
+            if self.rank not in manifest.ranks or self.membership.lacks_share:
                 self.state.missed_until = self.state.step
             self._take_assignment(
                 self.state.assignment.with_stored(manifest.shares, manifest.planner)

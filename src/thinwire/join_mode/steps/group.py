@@ -1,6 +1,7 @@
 """The machines that take synchronous steps together, and one exchange among them.
 
     steps/5e0c1d2f/17/2    the frame of machine 2 in exchange 17 of that group
+    steps/present/2.81723  exists while that incarnation of machine 2 is connected to the listener
 
 Each member creates its frame, and the listener pushes it to the others. If a member is gone,
 another one creates `GONE` under that name. An object is created once, so all members find the same
@@ -18,6 +19,9 @@ from thinwire.wire.frame import Address
 
 GONE = b"gone"
 """Stands in the place of a frame: its machine has left the group, or was dropped."""
+PRESENT = "steps/present"
+RECONNECT_SECONDS = 5.0
+"""A member whose connection has ended gets so long to return, and ten times an exchange's time."""
 MAX_POLL = 1.0
 
 
@@ -54,6 +58,8 @@ class StepGroup:
         self.index = index
         self.link_seconds = 0.0
         self._machine = machine
+        self._have_posted: set[int] = set()
+        self._grace = RECONNECT_SECONDS
 
     @property
     def leader(self) -> int:
@@ -69,6 +75,8 @@ class StepGroup:
 
     def post(self, frame: bytes) -> StoreCoroutine[None]:
         """Posts this machine's frame; raises `Dropped` if the others have given it up."""
+        self._grace = RECONNECT_SECONDS + 10 * self.link_seconds
+        yield from self._disconnected({})
         began = yield from now()
         if not (yield Create(self._name_of(self._machine), frame)):
             raise Dropped
@@ -80,6 +88,7 @@ class StepGroup:
         """Returns the frames of these machines, without those that are gone."""
         began = yield from now()
         found: dict[int, bytes] = {}
+        absent_since: dict[int, float] = {}
         while missing := [m for m in members if m not in found and m != self._machine]:
             asked_at = yield from now()
             objects = yield Get(tuple(map(self._name_of, missing)))
@@ -93,16 +102,30 @@ class StepGroup:
             # Its own place may have been cleared since the others have dropped this machine.
             if max(numbers((yield Names(f"steps/{self.name}"))), default=0) > self.index + 1:
                 raise Dropped
-            gone = [m for m in missing if absences.is_gone(m, members[m], time - began)]
-            for machine in gone:
+            absent = yield from self._disconnected({m: members[m] for m in missing})
+            absent_since = {m: absent_since.get(m, time) for m in absent}
+            gone = {m for m in absent if time - absent_since[m] > self._grace}
+            gone |= {m for m in missing if absences.is_gone(m, members[m], time - began)}
+            for machine in sorted(gone):
                 yield Create(self._name_of(machine), GONE)
             if not gone:
                 yield Pause(MAX_POLL)
+        self._have_posted |= found.keys()
         return {machine: data for machine, data in found.items() if data != GONE}
+
+    def _disconnected(self, members: Mapping[int, int]) -> StoreCoroutine[list[int]]:
+        """Shows that this machine is connected, and returns those of these that no longer are."""
+        present = yield Names(PRESENT)
+        own = f"{self._machine}.{self.members[self._machine]}"
+        if own not in present:
+            yield Create(f"{PRESENT}/{own}", b"")
+        known = self._have_posted & members.keys()
+        return [machine for machine in known if f"{machine}.{members[machine]}" not in present]
 
     def exchange_ends(self, present: Collection[int]) -> StoreCoroutine[None]:
         """Keeps these members. The leader removes the frames that all of them have read."""
         self.members = {m: each for m, each in self.members.items() if m in present}
+        self._have_posted &= self.members.keys()
         self.index += 1
         if self.members and self.leader == self._machine and self.index > 1:
             yield from remove_folder(f"steps/{self.name}/{self.index - 2}")

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections import deque
 from collections.abc import Mapping, Sequence
 from functools import partial
@@ -107,6 +108,7 @@ MAX_REPAIRS = 8
 SMALL_GRADIENT = 1 << 16
 """Entries."""
 KEPT_TIMES = 5
+_GROUP_NAME = re.compile("[0-9a-f]{8}")
 WRITES_BUFFERS = "the model's forward pass writes buffers that depend on its samples"
 HAS_ROUNDS = "the run has taken local steps before"
 
@@ -484,7 +486,7 @@ class SyncProtocol:
         self._orders = Orders(admitted)
 
     def _found_group(self, costs: StepCosts) -> StoreCoroutine[StepGroup]:
-        for name in sorted({*(yield Names("steps"))} - {"bids", "wants", "offers", "local"}):
+        for name in sorted(filter(_GROUP_NAME.fullmatch, (yield Names("steps")))):
             yield from remove_folder(f"steps/{name}")  # The last frames of an earlier group.
         name = self._driver.system.random_bytes(4).hex()
         self.group = StepGroup(name, self._machine, {self._machine: self._identity.incarnation}, 0)

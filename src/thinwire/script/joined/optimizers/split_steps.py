@@ -187,8 +187,12 @@ class SplitSteps:
     def round_is_applied(self) -> None:
         """Takes the run state. All ranks of the machine do so at the same step."""
         state = self._protocol.state
-        if state.base != self._base and self._protocol.membership.lacks_share:
-            self._weight = 0  # The model that has replaced its own has had these steps, too.
+        if state.base != self._base:
+            # The model that has replaced its own has had the steps beside that round, too.
+            self._idle_steps += bool(self._weight)
+            self._weight = 0
+            with self._rounds.worker.moving():
+                self._rounds.worker.write_agreed()
         self._base = state.base
         self._tell_time_alone(state.assignment)
 
