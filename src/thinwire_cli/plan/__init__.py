@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import textwrap
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -142,7 +142,8 @@ def plan(
 
     With --join it gives the forecast of such a run: its speed-up over one
     machine, the traffic on each link, the time to the first step, and the size
-    of the store.
+    of the store. Through a listener it forecasts both synchronous steps and
+    local steps, and says which of them the run would choose.
 
     With --measure run it on the real machines, as one process each: torchrun
     --nnodes 4 ... -m thinwire_cli plan --measure --params 1.1e9 ...; it then
@@ -213,7 +214,7 @@ def report_joined(
 
     joined, whole = joined_plan(job, through, each)
     if json is not None:
-        write_json(json, {**document("plan", None, []), "job": facts(job), "join": vars(joined)})
+        write_json(json, {**document("plan", None, []), "job": facts(job), "join": asdict(joined)})
     how = "left out, as suits a GPU"
     if coding:
         how = "measured on this machine's CPU; for GPUs, give --no-coding"

@@ -6,7 +6,9 @@ import math
 import textwrap
 from dataclasses import dataclass, replace
 from itertools import cycle, islice
+from typing import Literal
 
+import torch
 from typer import echo
 
 from thinwire.algorithm.forecast import (
@@ -17,20 +19,54 @@ from thinwire.algorithm.forecast import (
     why_it_does_not_pay,
 )
 from thinwire.algorithm.routes import MeasuredLink, Route, RouteKind
-from thinwire.algorithm.waits import Timing, probe_is_done, probe_sizes
+from thinwire.algorithm.waits import Timing, Wait, probe_is_done, probe_sizes
 from thinwire.base.traffic import HEADERS
 from thinwire.base.units import format_seconds, format_size
+from thinwire.gradients.codec import encoded_bytes
 from thinwire.join_mode.model.provider import CHECKPOINT_INTERVAL, CHECKPOINT_MODELS
+from thinwire.join_mode.steps.choice import LOCAL, StepCosts, best_bits, why_local
+from thinwire.kernels.gradient_format import BLOCK, blocks_of
+from thinwire.runtime.pacer import round_seconds
 from thinwire.simulate.plan import DEFAULT, Job, cost, options
 from thinwire.simulate.plan_auto import joined_forecast, link_to_store
 
 WIDTH = 78
-PLACES = {"listener": "192.168.1.10:7077", "bucket": "s3://team/run"}
+BUCKET = "s3://team/run"
+STATE_BYTES = 12
+"""For each parameter: its weight and Adam's state, in float32."""
+
+
+@dataclass(frozen=True)
+class SynchronousPlan:
+    """A run with synchronous steps. The names of its fields are keys of `--json`.
+
+    Args:
+        bits: of a gradient's entries.
+        speedup: over the fastest machine alone, on the same data.
+        seconds: of all steps, without the time of compression.
+        wait_seconds: that the exchange adds to each step.
+        gradient_bytes: of one machine in one step, without the headers of packets.
+        sent_bytes, received_bytes: of each machine but the listener, in the whole run.
+        busiest_link: the bytes on that link, in one direction.
+        newcomer_seconds: for which all wait while a late machine gets weights and Adam's state.
+    """
+
+    bits: int
+    speedup: float
+    seconds: float
+    wait_seconds: float
+    gradient_bytes: int
+    sent_bytes: int
+    received_bytes: int
+    busiest_link: int
+    newcomer_seconds: float
 
 
 @dataclass(frozen=True)
 class JoinedPlan:
-    """A run in join mode without an option. The names of its fields are keys of `--json`.
+    """A run in join mode. The names of its fields are keys of `--json`.
+
+    All its figures are those of local steps, except for those in `synchronous`.
 
     Args:
         through: a "listener" or a "bucket".
@@ -44,6 +80,8 @@ class JoinedPlan:
         first_step_seconds: from when all scripts are ready, if they have the same weights.
         first_step_seconds_with_model: the same if all but one must receive the model, in float32.
         store_bytes: the most that the run's store holds.
+        sync: what machines that split their steps choose to exchange, as a value of `--sync`.
+        synchronous: the same job with synchronous steps; None through a bucket.
     """
 
     through: RouteKind
@@ -59,6 +97,8 @@ class JoinedPlan:
     first_step_seconds: float
     first_step_seconds_with_model: float
     store_bytes: int
+    sync: Literal["gradients", "updates"] = "updates"
+    synchronous: SynchronousPlan | None = None
 
 
 def joined_plan(
@@ -71,9 +111,7 @@ def joined_plan(
         through: where the machines meet.
         speeds: that the machines have in turn; `job.step` is then a step at speed 1.
     """
-    each = list(islice(cycle(speeds or (1.0,)), job.workers))
-    machines = sum(each) / max(each)
-    job = replace(job, step=job.step / max(each))
+    job, machines = _on_fastest(job, speeds)
     default = next(option for option in options() if option.name == DEFAULT)
     whole = joined_forecast(job, cost(default, job), through)
     route = Route(through, job.workers)
@@ -98,7 +136,51 @@ def joined_plan(
         first_step_seconds_with_model=probes + model * download,
         store_bytes=_store_bytes(model, route.N * whole.update_bytes, whole.rounds),
     )
+    if through == "listener":
+        costs = _step_costs(job)
+        plan = replace(
+            plan,
+            sync="updates" if best_bits(costs) == LOCAL else "gradients",
+            synchronous=_synchronous_plan(job, costs, machines),
+        )
     return plan, whole
+
+
+def _on_fastest(job: Job, speeds: tuple[float, ...]) -> tuple[Job, float]:
+    """Returns the job with its fastest machine's step, and how many such machines all are worth."""
+    each = list(islice(cycle(speeds or (1.0,)), job.workers))
+    return replace(job, step=job.step / max(each)), sum(each) / max(each)
+
+
+def _step_costs(job: Job) -> StepCosts:
+    """Returns what a run through a listener would base its choice on, as `SyncProtocol` does."""
+    link = link_to_store(job)
+    per_byte = Route("listener", job.workers).wait([link]).per_byte
+    entries = BLOCK * blocks_of(job.params)
+    device = torch.device("cpu" if job.coding else "cuda")
+    return StepCosts(job.step, Wait(link.trip, per_byte), entries, round_seconds(entries, device))
+
+
+def _synchronous_plan(job: Job, costs: StepCosts, machines: float) -> SynchronousPlan:
+    """Returns the plan with synchronous steps; `machines` is the speed-up without any wait."""
+    route = Route("listener", job.workers)
+    bits = best_bits(costs)
+    if bits == LOCAL:  # Then only `--sync gradients` gives such steps.
+        bits = best_bits(costs, may_be_local=False)
+    gradient_bytes = encoded_bytes(costs.entries, bits) + 8 * job.channels
+    wait = costs.link.of(gradient_bytes)
+    gradients = (1 + HEADERS) * gradient_bytes * job.steps
+    return SynchronousPlan(
+        bits=bits,
+        speedup=machines * job.step / (job.step + wait),
+        seconds=job.steps * (job.step + wait),
+        wait_seconds=wait,
+        gradient_bytes=gradient_bytes,
+        sent_bytes=round(route.sent * gradients),
+        received_bytes=round(route.received * gradients),
+        busiest_link=round(route.busiest * gradients),
+        newcomer_seconds=STATE_BYTES * job.params * link_to_store(job).down,
+    )
 
 
 def _probe_seconds(parameters: int, link: MeasuredLink, route: Route) -> float:
@@ -126,34 +208,95 @@ def show_joined(
     plan: JoinedPlan, whole: Forecast, job: Job, coding: str, speeds: tuple[float, ...]
 ) -> None:
     """Prints a plan, and the commands that start its run; `coding` says how that was timed."""
-    route = Route(plan.through, job.workers)
-    verdict = f"{plan.speedup:.2f} times as fast as the fastest machine alone"
-    if plan.speedup < MIN_SPEEDUP:
-        verdict = f"This run will not pay: it is {verdict}. {why_it_does_not_pay(whole, route)}"
-    overlap = f", overlapped with the next {plan.late}" if plan.late else ""
-    who = "the fastest machine" if len(set(speeds)) > 1 else "each machine"
-    rows = {
-        "forecast": verdict,
-        "time": f"{format_seconds(plan.seconds)} for {job.steps:,} steps on {who} "
-        f"(--steps); alone {format_seconds(plan.seconds_alone)}",
-        "rounds": f"{plan.rounds:,}; the later ones every {plan.H} steps{overlap}{caution(whole)}",
-        "traffic": f"{traffic_in_words(route, whole.update_bytes, plan.seconds)}. In all, the "
-        f"busiest link carries {format_size(plan.busiest_link)} in one direction",
-        "first step": f"after {format_seconds(plan.first_step_seconds)} if all machines load the "
-        f"same weights; else after {format_seconds(plan.first_step_seconds_with_model)}, or half "
-        "of that in bfloat16",
-        "store": f"up to {format_size(plan.store_bytes)} in the "
-        f"{'bucket' if route.is_billed else 'folder of the listener'}",
-        "compression": coding,
-    }
     title = (
         f"{job.params:,} trained parameters on {job.workers} machines, through a {plan.through}; "
         f"a step of {format_seconds(job.step)}; {job.link.say()}"
     )
     echo(f"{textwrap.fill(title, WIDTH)}\n")
+    who = "the fastest machine" if len(set(speeds)) > 1 else "each machine"
+    length = (
+        f"for {job.steps:,} steps on {who} (--steps); alone {format_seconds(plan.seconds_alone)}"
+    )
+    local = _local_rows(plan, whole, job, length) | {"compression": coding}
+    if plan.synchronous is None:
+        _show_rows(local)
+    else:
+        ways = {
+            "gradients": ("Synchronous steps", _synchronous_rows(plan.synchronous, job, length)),
+            "updates": ("Local steps", local),
+        }
+        echo(textwrap.fill(_choice_in_words(plan, job, speeds), WIDTH))
+        for sync in sorted(ways, key=lambda each: each != plan.sync):
+            name, rows = ways[sync]
+            echo(f"\n{name} (--sync {sync}):")
+            _show_rows(rows)
+    echo("\nPut this before the command that works on each machine alone:\n")
+    if plan.through == "listener":
+        # Numbered machines would shard their data, and so never take synchronous steps.
+        echo(f"    thinwire run --listen 7077 --machines {job.workers}")
+        echo("    THINWIRE_JOIN=... thinwire run    # with the invitation of the first")
+    else:
+        for machine in (0, 1):
+            echo(
+                f"    thinwire run --join {BUCKET} --key run.key --machine {machine}/{job.workers}"
+            )
+
+
+def _show_rows(rows: dict[str, str]) -> None:
     for name, text in rows.items():
         echo(textwrap.fill(text, WIDTH, initial_indent=f"{name:13}", subsequent_indent=" " * 13))
-    echo("\nPut this before the command that works on each machine alone:\n")
-    first = "--listen 0.0.0.0:7077" if plan.through == "listener" else f"--join {PLACES['bucket']}"
-    echo(f"    thinwire run {first} --key run.key --machine 0/{job.workers}")
-    echo(f"    thinwire run --join {PLACES[plan.through]} --key run.key --machine 1/{job.workers}")
+
+
+def _choice_in_words(plan: JoinedPlan, job: Job, speeds: tuple[float, ...]) -> str:
+    if plan.sync == "gradients":
+        return (
+            "The run would take synchronous steps, and so train the model of one machine. That "
+            "needs a script whose steps can be split; any other takes local steps."
+        )
+    fastest, _ = _on_fastest(job, speeds)
+    return f"The run would take local steps, since {why_local(_step_costs(fastest))}."
+
+
+def _synchronous_rows(plan: SynchronousPlan, job: Job, length: str) -> dict[str, str]:
+    route = Route("listener", job.workers)
+    verdict = _speedup_in_words(plan.speedup)
+    if plan.speedup < MIN_SPEEDUP:
+        verdict = f"These steps will not pay: they are {verdict}"
+    traffic = traffic_in_words(route, plan.gradient_bytes * job.steps, plan.seconds)
+    return {
+        "forecast": verdict,
+        "time": f"{format_seconds(plan.seconds)} {length}",
+        "gradients": f"{plan.bits} bits, or {format_size(plan.gradient_bytes)}, which add "
+        f"{format_seconds(plan.wait_seconds)} to each step, without the time of compression",
+        "traffic": f"{traffic}. {_busiest_in_words(plan.busiest_link)}",
+        "newcomer": f"all wait {format_seconds(plan.newcomer_seconds)} while a machine that comes "
+        "late gets the weights and Adam's state",
+    }
+
+
+def _local_rows(plan: JoinedPlan, whole: Forecast, job: Job, length: str) -> dict[str, str]:
+    route = Route(plan.through, job.workers)
+    verdict = _speedup_in_words(plan.speedup)
+    if plan.speedup < MIN_SPEEDUP:
+        verdict = f"This run will not pay: it is {verdict}. {why_it_does_not_pay(whole, route)}"
+    overlap = f", overlapped with the next {plan.late}" if plan.late else ""
+    traffic = traffic_in_words(route, whole.update_bytes, plan.seconds)
+    return {
+        "forecast": verdict,
+        "time": f"{format_seconds(plan.seconds)} {length}",
+        "rounds": f"{plan.rounds:,}; the later ones every {plan.H} steps{overlap}{caution(whole)}",
+        "traffic": f"{traffic}. {_busiest_in_words(plan.busiest_link)}",
+        "first step": f"after {format_seconds(plan.first_step_seconds)} if all machines load the "
+        f"same weights; else after {format_seconds(plan.first_step_seconds_with_model)}, or half "
+        "of that in bfloat16",
+        "store": f"up to {format_size(plan.store_bytes)} in the "
+        f"{'bucket' if route.is_billed else 'folder of the listener'}",
+    }
+
+
+def _speedup_in_words(speedup: float) -> str:
+    return f"{speedup:.2f} times as fast as the fastest machine alone"
+
+
+def _busiest_in_words(nbytes: int) -> str:
+    return f"In all, the busiest link carries {format_size(nbytes)} in one direction"

@@ -391,6 +391,53 @@ def test_the_store_of_a_long_run_stays_bounded_and_slow_machines_add_less(tmp_pa
     assert 1.2 < plan["speedup"] <= 1.25
 
 
+@pytest.mark.parametrize(
+    ("bandwidth", "sync", "bits"),
+    [
+        ("100gbit", "gradients", 16),
+        ("1gbit", "gradients", 4),
+        ("150mbit", "gradients", 2),
+        ("50mbit", "updates", 2),
+    ],
+)
+def test_a_plan_through_a_listener_says_which_steps_the_run_would_take(
+    bandwidth, sync, bits, tmp_path, capsys
+) -> None:
+    job = f"--params 10M --workers 2 --latency 1ms --bandwidth {bandwidth} --join listener"
+    plan, said = joined(job, tmp_path, capsys)
+    assert (plan["sync"], plan["synchronous"]["bits"]) == (sync, bits)
+    chosen = "synchronous" if sync == "gradients" else "local"
+    assert f"The run would take {chosen} steps" in said
+    other = "updates" if sync == "gradients" else "gradients"
+    assert said.index(f"(--sync {sync})") < said.index(f"(--sync {other})")
+    assert f"{plan['speedup']:.2f} times as fast" in said
+    assert f"{plan['synchronous']['speedup']:.2f} times as fast" in said
+
+
+def test_synchronous_steps_wait_for_one_gradient_and_one_round_trip(tmp_path, capsys) -> None:
+    job = "--params 10M --steps 100 --latency 10ms --bandwidth 1gbit --join listener --workers"
+    plan, _ = joined(f"{job} 2", tmp_path, capsys)
+    two = plan["synchronous"]
+    assert two["gradient_bytes"] == pytest.approx(1e7 * 4.25 / 8, rel=1e-3)
+    assert two["wait_seconds"] == pytest.approx(0.02 + 1.1 * 0.0425, rel=0.06)
+    assert two["seconds"] == pytest.approx(100 * (1 + two["wait_seconds"]))
+    assert two["speedup"] == pytest.approx(plan["seconds_alone"] / two["seconds"])
+    assert two["sent_bytes"] == pytest.approx(100 * two["gradient_bytes"], rel=0.06)
+    assert two["newcomer_seconds"] == pytest.approx(0.96, rel=0.06)
+    four = joined(f"{job} 4", tmp_path, capsys)[0]["synchronous"]
+    assert four["received_bytes"] == pytest.approx(3 * four["sent_bytes"])
+    assert four["busiest_link"] == pytest.approx(9 * four["sent_bytes"])
+    unequal = joined(f"{job} 2 --speeds 1,4", tmp_path, capsys)[0]["synchronous"]
+    assert unequal["speedup"] == pytest.approx(1.25 * 0.25 / (0.25 + unequal["wait_seconds"]))
+
+
+def test_a_plan_through_a_bucket_has_only_local_steps(tmp_path, capsys) -> None:
+    job = "--params 10M --workers 2 --bandwidth 100gbit --join bucket"
+    plan, said = joined(job, tmp_path, capsys)
+    assert (plan["sync"], plan["synchronous"]) == ("updates", None)
+    assert "ynchronous" not in said
+
+
 @pytest.mark.parametrize(("steps", "H"), [(1, 8), (200, 16), (1 << 40, 256)])
 def test_on_a_slow_line_auto_lengthens_its_rounds_with_the_run(steps, H) -> None:
     job = replace(JOB, workers=2, link=Link(1e4, 0.01), steps=steps)
