@@ -10,7 +10,9 @@ import pytest
 from thinwire.algorithm import forecast, pacing, waits
 from thinwire.compress import THINNING
 from thinwire.join_mode.plans import planner, ratio, streak
+from thinwire.join_mode.steps import choice, group, protocol
 from thinwire.method import damping, matrices, missing_steps, non_iid, orthogonalize
+from thinwire.port import volatile
 
 ROOT = Path(__file__).parents[2]
 QUOTED = {
@@ -48,6 +50,20 @@ QUOTED = {
         f" {100 * (1 - ratio.EQUAL_IF_ESTIMATED):g} % in an estimate",
         f" {100 * (1 - ratio.EQUAL_IF_MEASURED):g} % in a measurement",
         f"and {1000 * ratio.NOISE_SECONDS:g} ms a step",
+    ],
+    "synchronous": [
+        f"over {100 * (choice.MIN_GAIN - 1):g} % longer than a local step",
+        f"at most {100 * choice.LITTLE_SHARE:g} % of a step longer than {choice.SAFE_BITS} bits",
+        f"or {1000 * choice.LITTLE_SECONDS:g} ms |",
+        f"when {choice.MIN_STEPS} steps in a row",
+        f"faster for {choice.MIN_STEPS_FOR_LOCAL} steps in a row",
+        f"would have saved {choice.MIN_LOST_SECONDS:g} seconds",
+        f"the others wait {group.RECONNECT_SECONDS:g} seconds",
+        f"every {protocol.CHECK_INTERVAL} exchanges",
+        f"have differed {protocol.MAX_REPAIRS} times",
+        f"every {protocol.STORE_INTERVAL:g} seconds",
+        f"over {100 * protocol.STORE_SHARE:g} % of the time",
+        f"up to {volatile.MAX_BYTES >> 30} GiB",
     ],
     "tuning": [f"(r + 1)^-{THINNING})"],
 }
