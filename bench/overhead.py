@@ -45,6 +45,7 @@ def run_pair(job: str, joined: bool) -> dict[str, float]:
             folder = Path(root, str(machine))
             folder.mkdir()
             prefix = [*THINWIRE, "run", option, *place, "--machine", f"{machine}/2"]
+            prefix += ["--sync", "updates"]
             # Through `runpy`, so that no module of this folder hides a library.
             program = f"import runpy; runpy.run_path({str(SCRIPT)!r})['main']({job!r})"
             command = [*(prefix if joined else ()), sys.executable, "-c", program]

@@ -32,6 +32,7 @@ from thinwire.base.store import open_store
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.reader import newest_model
 from thinwire.join_mode.machine.identity import MachineId
+from thinwire.join_mode.plans.plan import Plan
 from thinwire.join_mode.rounds import opening, protocol
 from thinwire.join_mode.rounds.environment import Environment
 from thinwire.join_mode.state.phases import Phase
@@ -485,7 +486,7 @@ def machine(folder: Path, number: int, seed: int = 0) -> Worker:
     store.restarts = True
     identity = MachineId(number, 2)
     environment = Environment(Driver(store, 3600.0), lambda: Driver(store, 0.0))
-    group = protocol.JoinProtocol(identity, Phase(), environment)
+    group = protocol.JoinProtocol(identity, Phase(), environment, [Plan.of_all("batch", (1, 1))])
     return JoinedWorker(folder, seed=seed, group=group)
 
 

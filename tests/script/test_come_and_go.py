@@ -16,8 +16,9 @@ pytestmark = pytest.mark.network
 SCRIPT = """
 import os, sys, time, torch
 from thinwire.join_mode.rounds import protocol
+from thinwire.join_mode.steps import protocol as of_steps
 
-protocol.OFFLINE_AFTER = 2.0
+protocol.OFFLINE_AFTER = of_steps.OFFLINE_AFTER = 2.0
 batch, pause = int(sys.argv[1]), float(sys.argv[2])
 torch.manual_seed(0)
 model, x = torch.nn.Linear(8, 1), torch.randn(300 * batch, 8)
@@ -122,12 +123,13 @@ def test_a_script_without_a_loader_takes_whole_steps_on_each_machine(machines, m
     assert float(re.search(r"saved (\d\.\d+)", outputs[0])[1]) == pytest.approx(1, abs=0.05)
 
 
+@pytest.mark.parametrize("sync", ["gradients", "updates"])
 @pytest.mark.parametrize(
     "command", [PYTHON, pytest.param((*TWO_RANKS, "train.py"), marks=pytest.mark.exhaustive)]
 )
-def test_a_late_machine_finishes_without_the_listener(machines, monkeypatch, command) -> None:  # noqa: F811
+def test_a_late_machine_finishes_alone(machines, monkeypatch, command, sync) -> None:  # noqa: F811
     pytest.importorskip("grpc")
-    options = f"--listen 127.0.0.1:{free_port()} --join run --speed 1"
+    options = f"--listen 127.0.0.1:{free_port()} --join run --speed 1 --sync {sync}"
     first = machines.start(options, *command, "8", "0.2")
     line_with("stepped on 8", first.stdout)
     monkeypatch.setenv("THINWIRE_JOIN", invitation_in(Path("run")).text)
@@ -141,9 +143,12 @@ def test_a_late_machine_finishes_without_the_listener(machines, monkeypatch, com
     assert float(re.search(r"saved (\d\.\d+)", out)[1]) == pytest.approx(1, abs=0.05)
 
 
-def test_a_machine_alone_is_stopped_and_leaves_its_model(machines, monkeypatch) -> None:  # noqa: F811
+@pytest.mark.parametrize("options", ["", "--sync updates"])
+def test_a_machine_alone_is_stopped_and_leaves_its_model(machines, monkeypatch, options) -> None:  # noqa: F811
     pytest.importorskip("grpc")
-    first = machines.start(f"--listen 127.0.0.1:{(port := free_port())}", *PYTHON, "8", "0.2")
+    first = machines.start(
+        f"--listen 127.0.0.1:{(port := free_port())} {options}", *PYTHON, "8", "0.2"
+    )
     line_with("stepped on 8", first.stdout)
     monkeypatch.setenv("THINWIRE_JOIN", thinwire("invite"))
     assert "the run is stopped" in thinwire("stop")

@@ -89,6 +89,7 @@ class Cluster:
         healthy_since: the time from which no fault lasts, and no machine is switched off.
         decided: for each round, its manifests; several if a store was lost.
         models: with split steps, the samples in each model, by its run and its manifest's digest.
+        exchanges: the steps and the weights' checksums of the members after each synchronous step.
         troubled_steps: those at which scripts were when a fault struck, or a script returned.
     """
 
@@ -101,7 +102,8 @@ class Cluster:
         self.struck: list[Fault] = []
         self.healthy_since = max(each.starts_at for each in scenario.machines)
         self.decided: defaultdict[int, list[Decided]] = defaultdict(list)
-        self.models: dict[tuple[int, int | None], Samples] = {}
+        self.models: dict[object, Samples] = {}
+        self.exchanges: defaultdict[tuple[str, int], set[tuple[int, int]]] = defaultdict(set)
         self.troubled_steps: set[int] = set()
         self._updates: dict[tuple[int, int], Samples] = {}
         self.is_closed = False

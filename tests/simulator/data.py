@@ -66,6 +66,7 @@ class SplitData(Data):
 
     Attributes:
         in_model: the samples in its global model.
+        dealt: those of its last step.
         unsent: those in its round under way, or in its residual.
     """
 
@@ -78,7 +79,7 @@ class SplitData(Data):
         self._read_ahead = READ_AHEAD if scenario.epoch else 0
         self._loaded: dict[int, tuple[list[int], Plan]] = {}
         self._local: Samples = Counter()
-        self._dealt: Samples = Counter()
+        self.dealt: Samples = Counter()
         self._plan: Plan | None = None
         self._base = 0
 
@@ -95,11 +96,16 @@ class SplitData(Data):
                 select, plan = self.dealer.deal(cut, slot)
                 self._loaded[later] = select(cut.items), plan
         items, self._plan = self._loaded.pop(step)
-        self._dealt = Counter((step, item) for item in items)
+        self.dealt = Counter((step, item) for item in items)
         return len(items) / cut.items
 
     def forget_read_ahead(self) -> None:
         self._loaded.clear()
+
+    @property
+    def plan(self) -> int:
+        """The number of the plan that has dealt last."""
+        return self.dealer.valid_plan(self._plan).number
 
     @property
     def is_idle(self) -> bool:
@@ -107,7 +113,7 @@ class SplitData(Data):
 
     def train(self, has_rounds: bool) -> None:
         """Notes that the samples which were dealt last move the weights."""
-        (self._local if has_rounds else self.in_model).update(self._dealt)
+        (self._local if has_rounds else self.in_model).update(self.dealt)
 
     def watch(self, protocol: JoinProtocol, models: dict) -> None:
         """Follows the global model, given the samples after each manifest of each run."""
@@ -149,10 +155,10 @@ class SplitData(Data):
 
     def filled(self, metadata: RoundMetadata, seconds: float) -> RoundMetadata:
         """Returns a round's metadata, given the last step's time."""
-        fraction = len(self._dealt) / self.dealer.cut.items
+        fraction = len(self.dealt) / self.dealer.cut.items
         local, self._local = self._local, Counter()
         self.unsent.update(local)
-        number = self.dealer.valid_plan(self._plan).number
+        number = self.plan
         unread = self.planning.unread_slot(1)
         return metadata._replace(
             update=UpdateInfo(max(1, len(local)), is_idle=not local),

@@ -21,6 +21,8 @@ RETURN_MODELS = 3
 RETURN_ROUNDS = 3
 """A healthy machine's update counts again within these seconds, plus the time in which so many
 models cross the slowest link for each other machine, plus the local steps of so many rounds."""
+SYNCHRONOUS_REACH = 3
+"""A fault amid an exchange may cost parts of that step, and of the next."""
 
 
 class Violation(AssertionError):
@@ -41,6 +43,8 @@ def check(cluster: Cluster) -> None:
 def violations(cluster: Cluster) -> Iterator[str]:
     history = History(cluster)
     yield from _all_end(cluster)
+    if cluster.scenario.sync != "updates":
+        yield from _members_agree(cluster)
     if cluster.scenario.window:
         yield from _split_steps_hold(cluster)
         return
@@ -133,6 +137,18 @@ def _one_model(cluster: Cluster, history: History) -> Iterator[str]:
             yield f"machine {number} has saved another model than the run's"
 
 
+def _members_agree(cluster: Cluster) -> Iterator[str]:
+    for (group, index), found in cluster.exchanges.items():
+        if len(found) > 1:
+            yield f"after exchange {index} of group {group}, steps and weights are {sorted(found)}"
+    if "are replaced" in str(cluster.timeline):
+        yield "weights have needed a repair"
+    for script in (script for machine in cluster.machines for script in machine.scripts):
+        protocol = getattr(script, "sync", None)
+        if protocol and protocol.why_local and cluster.scenario.sync == "gradients":
+            yield f"machine {script.rank} takes local steps, since {protocol.why_local}"
+
+
 def _has_ended_first(cluster: Cluster, history: History, number: int) -> bool:
     """Returns whether a slower machine has ended its epochs while a fault kept a faster one behind.
 
@@ -158,6 +174,8 @@ def _split_steps_hold(cluster: Cluster) -> Iterator[str]:
     manifests = [each.manifest for decided in cluster.decided.values() for each in decided]
     stages = [stage for manifest in manifests for stage in manifest.stages or ()]
     reach = max([8, *(H + math.ceil(1.5 * late) for _, H, late, *_ in stages)])
+    if scenario.sync != "updates":
+        reach = SYNCHRONOUS_REACH
     if scenario.epoch:  # A loader's workers have cut further batches by then.
         reach += READ_AHEAD
     lost = {near for step in cluster.troubled_steps for near in range(step - reach, step + reach)}

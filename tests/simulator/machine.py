@@ -13,6 +13,7 @@ from tests.simulator.scenario import Fault
 from tests.simulator.scheduler import Node, Process, Thread
 from tests.simulator.script import Script, ScriptCheckpoint
 from tests.simulator.stores import UPDATE, BucketStore, Client, Listener, Objects, PortStore
+from tests.simulator.synchronous import SynchronousScript
 from thinwire.base.store import Store
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.join_mode.machine.channel import STOPPING, Channel, ClusterView, Status
@@ -102,7 +103,8 @@ class Command:
     def run(self, admission: Admission) -> int:
         machine = self._machine
         process = machine.new_process("script")
-        self.script = script = Script(machine, process, self.channel, admission)
+        kind = Script if machine.scenario.sync == "updates" else SynchronousScript
+        self.script = script = kind(machine, process, self.channel, admission)
         machine.scripts.append(script)
         if len(machine.scripts) > 1:
             machine._cluster.note_trouble()
@@ -171,6 +173,7 @@ class Machine:
         self.errors: list[ThinwireError] = []
         self.is_done = False
         self.models = cluster.models
+        self.exchanges = cluster.exchanges
         self.step_seconds = hardware.step_seconds
         self.received_before_fault = 0.0
         self._cluster = cluster

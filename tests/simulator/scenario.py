@@ -92,6 +92,7 @@ class Scenario:
         epoch: the batches of the script's loader; 0 without one. Unless steps are split, it is
             sharded, and the script takes as many epochs as equal machines need for `steps`.
         is_elastic: whether they are started without numbers.
+        sync: as `--sync`; with "auto", a script ends when the run has chosen local steps.
         seed: of the random numbers that processes draw.
     """
 
@@ -113,6 +114,7 @@ class Scenario:
     window: int = 0
     epoch: int = 0
     is_elastic: bool = False
+    sync: Literal["updates", "gradients", "auto"] = "updates"
     seed: int = 0
 
     @property
@@ -202,6 +204,14 @@ def elastic_from_seed(seed: int) -> Scenario:
             step = draw.randrange(steps)
             faults.append(replace(other, kind=kind, step=step, seconds=round(seconds)))
     return replace(scenario, faults=tuple(faults))
+
+
+def synchronous_from_seed(seed: int) -> Scenario:
+    """Returns the same with synchronous steps, through a listener, on a link that affords them."""
+    scenario = elastic_from_seed(seed)
+    faster = max(1, scenario.crossing_seconds() / scenario.machines[0].step_seconds / 2)
+    machines = tuple(replace(each, mbit=faster * each.mbit) for each in scenario.machines)
+    return replace(scenario, machines=machines, listener=0, frozen=0, sync="gradients")
 
 
 def _drawn(seed: int) -> Scenario:

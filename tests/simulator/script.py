@@ -45,7 +45,7 @@ if TYPE_CHECKING:
 WIDTH = 64
 PARAMETERS = WIDTH * WIDTH
 LEARNING_RATE = 0.01
-_GRADIENTS = torch.randn(97, WIDTH, WIDTH, generator=torch.Generator().manual_seed(0))
+GRADIENTS = torch.randn(97, WIDTH, WIDTH, generator=torch.Generator().manual_seed(0))
 
 
 @dataclass(frozen=True)
@@ -310,7 +310,7 @@ class Script:
         status.step_weight = weight
         self._tracker.wait_ends()
         optimizer = self.optimizer
-        gradient = _GRADIENTS[(self._first_gradient + self.step) % len(_GRADIENTS)]
+        gradient = GRADIENTS[(self._first_gradient + self.step) % len(GRADIENTS)]
         if optimizer is None:
             self.windows.train(has_rounds=False)
             self._model.trained.data.add_(gradient, alpha=-LEARNING_RATE)

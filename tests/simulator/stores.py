@@ -19,10 +19,12 @@ from thinwire.bucket.large import INDEX_PREFIX
 from thinwire.bucket.metadata import frames_in
 from thinwire.port.connection import SILENCE
 from thinwire.port.messages import Follow, is_piece
+from thinwire.port.volatile import is_ephemeral, is_volatile
 from thinwire.wire.frame import HEADER
 
 UPDATE = re.compile(r"rounds/(\d+)/(\d+)")
-_OF_MODEL_SIZE = re.compile(r"(pieces|frozen)/.*/\d+|probes/.*")
+_OF_MODEL_SIZE = re.compile(r"(pieces|frozen)/.*/\d+|probes/.*|states/.*-\d+")
+_STEP_FRAME = re.compile(r"steps/[0-9a-f]{8}/.*")
 _TEXT = bytes(range(32, 127))
 
 
@@ -43,6 +45,9 @@ class Weights:
             return len(data) + (self.scale - 1) * body
         if _OF_MODEL_SIZE.fullmatch(name):
             return self.scale * len(data)
+        if _STEP_FRAME.fullmatch(name):
+            text = int.from_bytes(data[HEADER : HEADER + 4], "little")
+            return len(data) + (self.scale - 1) * max(0, len(data) - HEADER - text - 8)
         if UPDATE.fullmatch(name):
             body = len(frames_in(data)[0]) - HEADER
             return len(data) + (self.scale - 1) * body
@@ -78,6 +83,8 @@ class Objects(Store):
 
     def remove(self, names: Iterable[str]) -> None:
         for name in names:
+            if name.endswith("/") and is_volatile(name):
+                self.remove([each for each in self.data if each.startswith(name)])
             if self.data.pop(name, None) is None:
                 continue
             path = name
@@ -201,6 +208,7 @@ class Listener:
     def close(self) -> None:
         self.is_open = False
         self.end_sessions()
+        self.objects.remove(["steps/"])
 
     def end_sessions(self) -> None:
         for session in list(self.sessions):
@@ -210,6 +218,8 @@ class Listener:
         creator.credit = creator.follow.ahead
         if not self.objects.create(name, data):
             return False
+        if is_ephemeral(name):
+            creator.ephemeral.append(name)
         for session in self.sessions:
             session.report(name, data, pushes=session is not creator)
         return True
@@ -224,6 +234,7 @@ class _Session:
         self.listener = listener
         self.follow = follow
         self.credit = 0
+        self.ephemeral: list[str] = []
         self.is_open = True
         self.unread: dict[str, tuple[bytes, threading.Event]] = {}
         self._client = client
@@ -237,6 +248,7 @@ class _Session:
             return
         self.is_open = False
         self.listener.sessions.remove(self)
+        self.listener.objects.remove(self.ephemeral)
         if self._transfer is not None:
             self._client.network.cancel(self._transfer)
         self._client.process.node.notify()

@@ -12,10 +12,9 @@ from thinwire.bucket.reader import STORE_TIMEOUT
 from thinwire.errors import ConfigError
 from thinwire.join_mode.machine.channel import transfer_of
 from thinwire.join_mode.model import requests
-from thinwire.join_mode.steps.states import STATES
 from thinwire_cli.join import registry as timing
 from thinwire_cli.join.heartbeat import Heartbeat
-from thinwire_cli.join.registry import HEARTBEATS, WANTED, Registry
+from thinwire_cli.join.registry import HEARTBEATS, STATES, WANTED, Registry
 
 LINE_INTERVAL = 30.0
 """Seconds between two lines that show the upload's progress."""

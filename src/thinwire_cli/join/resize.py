@@ -11,9 +11,8 @@ from contextlib import suppress
 
 from thinwire.base.store import Store
 from thinwire.base.warning import log_warning
-from thinwire.join_mode.steps.states import STATES
 from thinwire_cli.join import registry as timing
-from thinwire_cli.join.registry import HEARTBEATS, RUN, TRAINED, OtherSize, Registry
+from thinwire_cli.join.registry import HEARTBEATS, RUN, STATES, TRAINED, OtherSize, Registry
 
 OF_ONE_SIZE = ("machines/ranks", "machines/speeds", "machines/probes", "machines/plans")
 

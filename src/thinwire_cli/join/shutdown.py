@@ -10,10 +10,9 @@ from typing import NamedTuple
 from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.join_mode.machine.channel import HALTED, STOPPING, Status, transfer_of
-from thinwire.join_mode.steps.states import STATES
 from thinwire_cli.join.heartbeat import BY_REQUEST, Heartbeat
 from thinwire_cli.join.host import Command
-from thinwire_cli.join.registry import TRAINED, Registry
+from thinwire_cli.join.registry import STATES, TRAINED, Registry
 
 LAST_ROUND_TIMEOUT = 600.0
 SAVE_TIMEOUT = 300.0

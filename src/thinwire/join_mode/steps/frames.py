@@ -34,6 +34,7 @@ class GradientInfo(NamedTuple):
         overflows: whether it has an entry that is not finite.
         missing: the indices of the tensors that have none.
         rates: the learning rate of each parameter group.
+        is_whole: whether it is of all samples of the step.
     """
 
     layout: int = 0
@@ -41,6 +42,7 @@ class GradientInfo(NamedTuple):
     overflows: bool = False
     missing: Sequence[int] = ()
     rates: Sequence[float | None] = ()
+    is_whole: bool = False
 
     @property
     def is_sent(self) -> bool:

@@ -99,8 +99,7 @@ class StepGroup:
                 self.link_seconds += time - asked_at
                 continue
             yield from absences.check_listener()
-            # Its own place may have been cleared since the others have dropped this machine.
-            if max(numbers((yield Names(f"steps/{self.name}"))), default=0) > self.index + 1:
+            if (yield from self._is_left_behind()):
                 raise Dropped
             absent = yield from self._disconnected({m: members[m] for m in missing})
             absent_since = {m: absent_since.get(m, time) for m in absent}
@@ -112,6 +111,12 @@ class StepGroup:
                 yield Pause(MAX_POLL)
         self._have_posted |= found.keys()
         return {machine: data for machine, data in found.items() if data != GONE}
+
+    def _is_left_behind(self) -> StoreCoroutine[bool]:
+        """Returns whether the others have gone on, and have removed this exchange's frames."""
+        newest = max(numbers((yield Names(f"steps/{self.name}"))), default=0)
+        posted = numbers((yield Names(f"steps/{self.name}/{self.index}")))
+        return newest > self.index + 1 or self._machine not in posted
 
     def _disconnected(self, members: Mapping[int, int]) -> StoreCoroutine[list[int]]:
         """Shows that this machine is connected, and returns those of these that no longer are."""

@@ -75,7 +75,7 @@ class GradientMean:
             FrameError: a body is damaged; nothing has changed.
         """
         infos = {m: frame.header.gradient for m, frame in sorted(frames.items())}
-        senders = [m for m, info in infos.items() if info.is_sent]
+        senders = _counted(frames)
         if any(info.overflows for info in infos.values()):
             self.flat.fill_(math.nan)
             return []
@@ -107,9 +107,17 @@ class GradientMean:
         self._padded.write([p.grad for p in self.params])
 
 
+def _counted(frames: Mapping[int, StepFrame]) -> list[int]:
+    """Returns the machines whose parts make up the step."""
+    infos = {machine: frame.header.gradient for machine, frame in sorted(frames.items())}
+    senders = [machine for machine, info in infos.items() if info.divisor]
+    # A machine that was alone has read whole batches ahead, which hold the others' parts.
+    return [machine for machine in senders if infos[machine].is_whole] or senders
+
+
 def mean_of_statistics(frames: Mapping[int, StepFrame]) -> Tensor | None:
     """Returns the machines' running statistics, weighted by their samples; None without any."""
-    counted = [frame for _, frame in sorted(frames.items()) if frame.header.gradient.divisor]
+    counted = [frames[machine] for machine in _counted(frames)]
     if not (counted and counted[0].statistics):
         return None
     total = sum(frame.header.gradient.divisor for frame in counted)

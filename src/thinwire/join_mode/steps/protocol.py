@@ -45,6 +45,7 @@ from thinwire.bucket.layout import SETTINGS
 from thinwire.bucket.link_probe import probe_link
 from thinwire.bucket.manifests import DEFAULT_WAIT
 from thinwire.errors import FrameError
+from thinwire.gradients.codec import BITS
 from thinwire.join_mode.machine.channel import HALTED, RUNNING, Channel, ClusterView
 from thinwire.join_mode.machine.identity import MachineId
 from thinwire.join_mode.machine.transfers import TransferMeter
@@ -133,7 +134,7 @@ class Replica(Protocol):
         """The steps that are in its weights."""
 
     def digest(self) -> int:
-        """Returns a checksum of its weights and its optimizers' state."""
+        """Returns a checksum of its weights, its optimizers' state, and its codecs' sizes."""
 
     def has_plain_state(self) -> bool:
         """Returns whether its optimizers' state consists of plain data and raw tensors."""
@@ -226,7 +227,8 @@ class SyncProtocol:
 
     def is_needed(self, view: ClusterView) -> bool:
         """Returns whether `meet` has anything to do."""
-        if self.group is not None or self._is_new or self._stands_by_for:
+        is_waiting = self._has_state or self._stands_by_for or self._expected
+        if self.group is not None or self._is_new or is_waiting:
             return True
         return is_wanted(view) and not self._channel.is_stopping()
 
@@ -291,11 +293,11 @@ class SyncProtocol:
         # The machines that it has waited for may have finished, or the run starts again.
         progress = partial(self.transfers.update, "model")
         state = yield from read_newest_state(self._replica.position, progress)
+        self._has_state = False
         if state is None:
             if self._is_new and not self._replica.position:
                 refuse_after_end(self._channel.view().peers)
             return None
-        self._has_state = False
         if not self.why_local:
             self.take_whole_steps()
         LOG.info("the run's stored state is at step %d, and continues", max(state.steps.values()))
@@ -306,6 +308,9 @@ class SyncProtocol:
         bids = bids_in((yield Names(BIDS)))
         if self._bid not in bids:
             self._bid = None
+        # An outage may have kept it from removing an earlier one.
+        if stale := [bid.name for bid in bids if bid.machine == self._machine and bid != self._bid]:
+            yield Remove(tuple(stale))
         return best_of_each(bids, self._channel.view().peers)
 
     def _post_bid(self, standing: Standing) -> StoreCoroutine[Bid]:
@@ -320,7 +325,9 @@ class SyncProtocol:
 
     def _rivals(self, bids: Mapping[int, Bid]) -> StoreCoroutine[list[Bid]]:
         """Returns the bids that are better than this machine's."""
-        standing = Standing.STANDS_BY if self._stands_by_for else Standing.ALONE
+        # One that has only been given a state must not take over from the giver.
+        is_waiting = self._stands_by_for or self._has_state
+        standing = Standing.STANDS_BY if is_waiting else Standing.ALONE
         own = self._bid
         # A machine that trains alone renews its bid only when that would lose.
         if own is None or own.standing != standing or _better_than(own, bids):
@@ -460,7 +467,7 @@ class SyncProtocol:
         position = sum(replica.steps.values())
         gap = max(MIN_GAP, MAX_GAP_SECONDS / max(costs.step, 1e-3))
         near = {n: w for n, w in wants.items() if w.can_skip or position - w.position <= gap}
-        # A new group has no sizes of its entries yet, so equal machines need nothing.
+        # Machines that begin together are equal, and need nothing.
         digest = replica.digest() if self.group is None else None
         equal = {n for n, w in near.items() if (w.position, w.digest) == (position, digest)}
         waiting = {n for n, w in wants.items() if w.has_state and n not in near}
@@ -490,7 +497,7 @@ class SyncProtocol:
             yield from remove_folder(f"steps/{name}")  # The last frames of an earlier group.
         name = self._driver.system.random_bytes(4).hex()
         self.group = StepGroup(name, self._machine, {self._machine: self._identity.incarnation}, 0)
-        bits = best_bits(costs, may_be_local=False)
+        bits = max(best_bits(costs, self._may_be_local), min(BITS))
         # A probe is short, so a large gradient gets more bits only once steps have shown the link.
         self.choice = Choice(bits if costs.entries <= SMALL_GRADIENT else min(bits, SAFE_BITS))
         self._next_store = min(self._next_store, (yield from now()) + STORE_INTERVAL)

@@ -537,6 +537,7 @@ class JoinedWorld(World):
         if isinstance(plain, SynchronousSteps):
             assert self._session is not None
             self._why_local = self._session.why_local
+            refuse_if_asked(self._why_local)
             if not self._session.has_trained:
                 self._attach_newcomer(plain, optimizer, models)
                 return

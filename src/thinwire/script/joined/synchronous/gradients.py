@@ -10,12 +10,14 @@ further gradients is the whole mean. One that comes too late is seen in the grad
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from thinwire.internals.torch import norm_each
 from thinwire.replica.held import params_of
 
 
@@ -54,11 +56,17 @@ class PassCounter:
 
 def marks_of(optimizer: Optimizer) -> list[Tensor]:
     """Returns numbers that change with an optimizer's gradients, without waiting for a GPU."""
-    grads = [p.grad for p in params_of(optimizer) if type(p.grad) is Tensor]
-    return [g.detach().sum() for g in (*grads[:1], *grads[-1:]) if g.layout == torch.strided]
+    alike = defaultdict(list)
+    for p in params_of(optimizer):
+        if type(p.grad) is Tensor and p.grad.layout == torch.strided and p.grad.is_floating_point():
+            alike[p.grad.device, p.grad.dtype].append(p.grad.detach())
+    return [norm_each(grads) for grads in alike.values()]
 
 
 def have_changed(marks: Sequence[Tensor], optimizer: Optimizer) -> bool:
     """Returns whether the script has written the gradients since these marks were taken."""
     pairs = zip(marks, marks_of(optimizer), strict=False)
-    return any(bool(before.isfinite() & (before != now)) for before, now in pairs)
+    return any(
+        before.shape != now.shape or bool((before.isfinite() & (before != now)).any())
+        for before, now in pairs
+    )

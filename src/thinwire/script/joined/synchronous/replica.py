@@ -155,7 +155,8 @@ class ScriptReplica:
         optimizers = (each.optimizer() for each in self.trained.values())
         states = [o.state.get(p, {}) for o in optimizers if o is not None for p in params_of(o)]
         weights = [p for each in self.trained.values() for p in self._weights(each).values()]
-        return checksum_of_tensors([*weights, *tensors_in(states)])
+        sizes = [each.mean.codec.sizes for each in self.trained.values() if each.mean is not None]
+        return checksum_of_tensors([*weights, *tensors_in(states), *sizes])
 
     def has_plain_state(self) -> bool:
         optimizers = (each.optimizer() for each in self.trained.values())

@@ -6,6 +6,7 @@ so the other ranks only receive the result.
 
 from __future__ import annotations
 
+import io
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from statistics import fmean
@@ -18,7 +19,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from thinwire.algorithm.waits import Wait
-from thinwire.base import host
+from thinwire.base import host, tensor_file
 from thinwire.base.command import command_options
 from thinwire.base.ending import has_failed
 from thinwire.base.host import Bytes
@@ -120,6 +121,7 @@ class SyncSession:
         self._counts = data.activity.counts._replace(backward=0)
         self._seen_parts = 0
         self._first_step_seconds = max(0.0, data.splitter.first_pass_at - data.splitter.began_at)
+        self._device = host.CPU
         self._in_group = False
         self._is_needed = True
         # Whether `meet` has run for the step under way, and whether its gradient still counts.
@@ -147,6 +149,7 @@ class SyncSession:
     def add(self, trained: Trained, device: torch.device) -> None:
         """Takes an optimizer at its first step."""
         self.replica.add(trained)
+        self._device = device
         if self._timer is None:
             self._timer = StepTimer(device, self._times.add)
             self._data.splitter.on_micro_batch.append(self._timer.mark_micro_batch)
@@ -187,6 +190,8 @@ class SyncSession:
         state = None
         if steps_of_state:
             entries = found[0].state.entries if found and found[0].state else {}
+            if not self._in_group:  # The sizes are those of one exchange.
+                entries = {n: each for n, each in entries.items() if not n.startswith("sizes/")}
             state = TrainingState(steps_in(steps_of_state), self._from_first_rank(entries))
             # After a repair, its weights were nearly the same.
             self._has_gradient = self.has_trained and steps_in(steps) == self.replica.steps
@@ -225,9 +230,7 @@ class SyncSession:
             return entries
         # One at a time, since NCCL passes each through the GPU's memory.
         for name in of_first_rank(lambda: list(entries), self._rank, self._size):
-            box = [entries.get(name)]
-            dist.broadcast_object_list(box, 0)
-            entries[name] = box[0]
+            entries[name] = _broadcast(entries.get(name), self._device)
         return entries
 
     # A step.
@@ -255,7 +258,10 @@ class SyncSession:
             if part.fraction < 1 and have_changed(marks, optimizer):
                 self._warn_of_change(trained)
             counts = self._has_gradient and not self._data.dealer.is_idle(part.plan)
-            self._exchange(trained, optimizer, float(part.weight) if counts else 0.0)
+            divisor = float(part.weight) if counts else 0.0
+            self._exchange(
+                trained, optimizer, GradientInfo(divisor=divisor, is_whole=part.fraction == 1)
+            )
         else:
             self._train_alone(trained)
         self.has_trained = self.has_trained or not self.why_local
@@ -284,6 +290,7 @@ class SyncSession:
 
     def _train_alone(self, trained: Trained) -> None:
         trained.mean = None
+        self.replica.sizes_of(trained)  # A later group must not begin with them.
         self._summary.is_alone()
         steps = self._times.steps
         if len(steps) >= MIN_STEPS and steps[-1].fraction == 1:
@@ -304,7 +311,7 @@ class SyncSession:
             self._has_warned_of_change = True
             log_warning("partial-gradient", CHANGED_BEFORE_MEAN, trained.steps() + 1)
 
-    def _exchange(self, trained: Trained, optimizer: Optimizer, divisor: float) -> None:
+    def _exchange(self, trained: Trained, optimizer: Optimizer, info: GradientInfo) -> None:
         mean = self._mean_of(trained, optimizer)
         statistics = trained.statistics()
         scaler = self.replica.scaler()
@@ -314,7 +321,7 @@ class SyncSession:
         def exchange(protocol: SyncProtocol) -> Any:
             bits = protocol.choice.bits
             self._summary.exchange_begins(bits)
-            own = self._frame(protocol, trained, mean, divisor, loss_scale)
+            own = self._frame(protocol, trained, mean, info, loss_scale)
             size = encoded_bytes(len(mean.flat), bits)
             frames = self._drive(protocol.exchange(own, size, self._data.work()))
             if len(frames) == 1:
@@ -359,13 +366,13 @@ class SyncSession:
         protocol: SyncProtocol,
         trained: Trained,
         mean: GradientMean,
-        divisor: float,
+        info: GradientInfo,
         loss_scale: float,
     ) -> StepFrame:
         optimizer = trained.optimizer()
         assert optimizer is not None
         rates = [None if g.get("lr") is None else float(g["lr"]) for g in optimizer.param_groups]
-        info = GradientInfo(mean.layout, divisor, rates=rates)
+        info = info._replace(layout=mean.layout, rates=rates)
         info, body = mean.encode(info, protocol.choice.bits, loss_scale)
         checksums = self._checksums(trained, mean) if protocol.is_check_due else Checksums()
         statistics: Bytes = b""
@@ -419,7 +426,9 @@ class SyncSession:
 
     def _costs(self, machines: int) -> StepCosts:
         optimizers = (each.optimizer() for each in self.replica.trained.values())
-        params = max((training_in(each) for each in optimizers if each is not None), key=len)
+        groups = [training_in(each) for each in optimizers if each is not None]
+        # Each optimizer has an exchange of its own, so the largest decides.
+        params = max(groups, key=lambda each: sum(p.numel() for p in each))
         entries = BLOCK * max(1, sum(blocks_of(p.numel()) for p in params))
         seconds = self._first_step_seconds
         if self._times.steps:
@@ -461,6 +470,20 @@ class _StepTotal(NamedTuple):
     plan: Plan | None
     number: int
     has_evaluated: bool
+
+
+def _broadcast(value: Any, device: torch.device) -> Any:
+    """Returns the first rank's plain data and tensors, on the host."""
+    file = io.BytesIO()
+    tensor_file.save(value, file)
+    size = torch.tensor([file.tell()], device=device)
+    dist.broadcast(size, 0)
+    if dist.get_rank() == 0:
+        dist.broadcast(torch.frombuffer(file.getbuffer(), dtype=torch.uint8).to(device), 0)
+        return value
+    data = torch.empty(int(size), dtype=torch.uint8, device=device)
+    dist.broadcast(data, 0)
+    return tensor_file.load(io.BytesIO(host.bytes_of(data.cpu())))
 
 
 def _rates_of_step(frames: Mapping[int, StepFrame]) -> Sequence[float | None]:

@@ -70,7 +70,7 @@ class SynchronousSteps(PlainSteps):
         self._marks = ()
         if is_last and not self._data.activity.is_evaluating:
             self.gradient_is_needed(optimizer)
-        elif self._session.in_group:
+        elif self._session.in_group and splitter.micro_batches_left is None:
             self._marks = marks_of(optimizer)
 
     def gradient_is_needed(self, optimizer: Optimizer) -> None:

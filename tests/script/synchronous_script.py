@@ -1,0 +1,124 @@
+"""A script that knows nothing of thinwire, in several styles. It saves its weights in OUT.pt.
+
+    python synchronous_script.py STYLE OUT [STEPS]
+
+It pauses in each step while a file `held` exists, and MEET=2 lets two copies begin together.
+"""
+
+import os
+import sys
+import time
+from pathlib import Path
+
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.utils.data import DataLoader, TensorDataset
+
+style, out = sys.argv[1:3]
+steps = int(sys.argv[3]) if len(sys.argv) > 3 else 40
+rank = int(os.environ.get("RANK", "0"))
+torch.manual_seed(0)
+x = torch.randn(steps * 24, 16)
+data = TensorDataset(x, (x @ torch.randn(16, 4)).argmax(1))
+middle = nn.BatchNorm1d(32) if style == "statistics" else nn.Identity()
+model = nn.Sequential(nn.Linear(16, 32), middle, nn.Tanh(), nn.Linear(32, 4))
+first = {name: each.clone() for name, each in model.state_dict().items()}
+
+
+def loader(batch=24, **more):
+    Path(f"{out}.ready").touch()
+    for _ in range(3000):
+        if len(list(Path().glob("machine-*.ready"))) >= int(os.environ.get("MEET", "0")):
+            break
+        time.sleep(0.1)
+    return DataLoader(data, batch, **more)
+
+
+def loss_of(module, batch):
+    print(f"computed {len(batch[0])}", flush=True)
+    time.sleep(0.2 if Path("held").exists() else 0.0005 * len(batch[0]))
+    return cross_entropy(module(batch[0]), batch[1])
+
+
+def plain():
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
+    for batch in loader():
+        optimizer.zero_grad()
+        loss_of(model, batch).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.3)
+        optimizer.step()
+        schedule.step()
+        if style == "drifts" and out.endswith("1") and schedule.last_epoch == 2:
+            model[0].bias.data[0] += 1e-6
+
+
+def by_hand():
+    """Two optimizers, accumulation, a loss scale, and a clip of its own."""
+    optimizers = [
+        torch.optim.AdamW(model[0].parameters(), 0.01),
+        torch.optim.SGD(model[3].parameters(), 0.1, momentum=0.9),
+    ]
+    scaler = torch.amp.GradScaler("cpu", growth_interval=7)
+    for number, batch in enumerate(loader(12), 1):
+        scaler.scale(loss_of(model, batch) / 2).backward()
+        if number % 2:
+            continue
+        if number > 2:
+            for p in model.parameters():
+                p.grad.clamp_(-0.02 * scaler.get_scale(), 0.02 * scaler.get_scale())
+        for optimizer in optimizers:
+            scaler.step(optimizer)
+            optimizer.zero_grad()
+        scaler.update()
+
+
+def ranks():
+    torch.distributed.init_process_group("gloo")
+    wrapped = nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    for batch in loader(12, sampler=torch.utils.data.DistributedSampler(data)):
+        optimizer.zero_grad()
+        loss_of(wrapped, batch).backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 0.3)
+        optimizer.step()
+
+
+def accelerate():
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=2)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    wrapped, optimizer, batches = accelerator.prepare(model, optimizer, loader(12))
+    for batch in batches:
+        with accelerator.accumulate(wrapped):
+            accelerator.backward(loss_of(wrapped, batch))
+            if accelerator.sync_gradients:
+                accelerator.clip_grad_norm_(wrapped.parameters(), 0.3)
+            optimizer.step()
+            optimizer.zero_grad()
+
+
+def lightning():
+    import lightning as L
+
+    class Module(L.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.model = model
+
+        def training_step(self, batch):
+            return loss_of(self.model, batch)
+
+        def configure_optimizers(self):
+            return torch.optim.AdamW(self.parameters(), 0.01)
+
+    quiet = {"logger": False, "enable_checkpointing": False, "enable_progress_bar": False}
+    trainer = L.Trainer(max_epochs=1, accumulate_grad_batches=2, gradient_clip_val=0.3, **quiet)
+    trainer.fit(Module(), loader(12))
+
+
+{each.__name__: each for each in (by_hand, ranks, accelerate, lightning)}.get(style, plain)()
+if rank == 0:
+    torch.save({"first": first, "last": model.state_dict()}, f"{out}.pt")

@@ -1,0 +1,179 @@
+"""Synchronous steps of real machines, beside the plain script; tests/simulator has the faults."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.cli.test_run_join import kill_group, line_with, machines  # noqa: F401
+from tests.ports import free_port
+from tests.script.test_come_and_go import TWO_RANKS, thinwire
+from thinwire_cli.invite import invitation_in
+
+pytestmark = pytest.mark.network
+SCRIPT = Path(__file__).with_name("synchronous_script.py")
+SYNCHRONOUS = "the machines take synchronous steps"
+
+
+class Run:
+    """Machines with one style of the script."""
+
+    def __init__(self, machines, monkeypatch):  # noqa: F811
+        self.machines = machines
+        self.monkeypatch = monkeypatch
+        self.port = free_port()
+        self.style = "plain"
+        self.steps = 40
+        Path("train.py").write_text(SCRIPT.read_text())
+
+    def command(self, out):
+        python = TWO_RANKS if self.style == "ranks" else [sys.executable]
+        return [*python, "train.py", self.style, out, str(self.steps)]
+
+    def listen(self, options=""):
+        self.monkeypatch.delenv("THINWIRE_JOIN", raising=False)
+        place = f"--listen 127.0.0.1:{self.port} --join run"
+        first = self.machines.start(f"{place} {options}", *self.command("machine-0"))
+        line_with("this is machine", first.stderr)
+        self.monkeypatch.setenv("THINWIRE_JOIN", invitation_in(Path("run")).text)
+        return first
+
+    def join(self, options="", machine=1):
+        return self.machines.start(options, *self.command(f"machine-{machine}"))
+
+    def together(self, first="", second=""):
+        self.monkeypatch.setenv("MEET", "2")
+        return ended(self.listen(first), self.join(second))
+
+    def distance(self, *numbers):
+        """Returns how far the machines' one model is from the plain script's, in its moves."""
+        self.monkeypatch.delenv("MEET", raising=False)
+        subprocess.run(self.command("alone"), check=True, capture_output=True)
+        alone = torch.load("alone.pt")
+        saved = [flat(torch.load(f"machine-{number}.pt")["last"]) for number in numbers]
+        assert all(each.equal(saved[0]) for each in saved)
+        last = flat(alone["last"])
+        return (saved[0] - last).norm() / (last - flat(alone["first"])).norm()
+
+
+def flat(state):
+    return torch.cat([each.flatten() for each in state.values() if each.is_floating_point()])
+
+
+def ended(*started):
+    outputs, logs = zip(*(each.communicate(timeout=200) for each in started), strict=True)
+    assert [each.returncode for each in started] == [0] * len(started), logs
+    return outputs, logs
+
+
+def samples_in(output):
+    return sum(map(int, re.findall(r"computed (\d+)", output)))
+
+
+def warnings_in(logs):
+    # A step of this script is too short to gain by, and a busy host's port may close early.
+    found = re.findall(r"^thinwire.*\[([a-z-]+)\]$", "\n".join(logs), re.MULTILINE)
+    return set(found) - {"slow-rounds", "unreachable"}
+
+
+@pytest.fixture
+def run(machines, monkeypatch):  # noqa: F811
+    pytest.importorskip("grpc")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(Path("cache").resolve()))
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    return Run(machines, monkeypatch)
+
+
+@pytest.mark.parametrize("style", ["by_hand", "ranks", "accelerate", "lightning"])
+def test_two_machines_take_the_steps_of_one(run, style) -> None:
+    if style in ("accelerate", "lightning"):
+        pytest.importorskip(style)
+    run.style = style
+    outputs, logs = run.together("--sync gradients --speed 1", "--speed 1")
+    assert all(SYNCHRONOUS in log for log in logs), logs
+    assert warnings_in(logs) == set(), logs
+    # Each may have taken the whole first step.
+    assert {samples_in(each) for each in outputs} <= {40 * 12, 41 * 12}
+    assert run.distance(0, 1) < 0.02
+    assert not {"steps", "rounds"} & {each.name for each in Path("run").iterdir()}
+
+
+def test_unequal_shares_are_weighted_and_a_drift_is_repaired(run) -> None:
+    run.style = "drifts"
+    outputs, logs = run.together("--sync gradients --speed 3", "--speed 1")
+    assert "the weights of machines [1] differ from those of machine 0" in logs[0]
+    assert samples_in(outputs[0]) > 2 * samples_in(outputs[1])
+    assert run.distance(0, 1) < 0.02
+
+
+@pytest.mark.exhaustive
+def test_running_statistics_are_equal_on_all_machines(run) -> None:
+    run.style = "statistics"
+    _, logs = run.together("--sync gradients")
+    assert "local steps" not in logs[0]
+    assert run.distance(0, 1) < 0.3  # Each machine normalizes its own samples.
+
+
+def test_a_run_takes_a_newcomer_and_continues_after_a_stop(run) -> None:
+    run.steps = 250
+    Path("held").touch()
+    first = run.listen("--sync gradients")
+    line_with("computed 24", first.stdout)
+    second = run.join()
+    line_with("computed 12", first.stdout)
+    assert "the run is stopped" in thinwire("stop")
+    ended(first, second)
+    assert re.search(r"after \d+ steps", thinwire("export", "run", "out"))
+    Path("held").unlink()
+    _, (log,) = ended(run.listen("--sync gradients"))
+    assert "the run's stored state is at step" in log
+    assert run.distance(0) < 0.02
+
+
+SLOWS_DOWN = """
+from thinwire.join_mode.steps import choice, protocol
+
+def after_step(self, costs, may_be_local):
+    return choice.Choice(choice.LOCAL) if self.steps > 8 else self._replace(steps=self.steps + 1)
+
+choice.Choice.after_step = after_step
+protocol.best_bits = lambda *_, **__: 4
+"""
+
+
+def test_a_run_changes_to_local_steps_amid_its_training(run) -> None:
+    run.steps = 80
+    Path("train.py").write_text(SLOWS_DOWN + SCRIPT.read_text())
+    outputs, logs = run.together("--speed 1", "--speed 1")
+    for log in logs:
+        assert 0 < log.find(SYNCHRONOUS) < log.find("the machines take local steps, since even"), (
+            log
+        )
+    assert sum(map(samples_in, outputs)) in (80 * 24, 81 * 24)
+    assert run.distance(0, 1) < 1
+
+
+def test_one_machine_that_asks_for_local_steps_gets_them_for_all(run) -> None:
+    _, logs = run.together(second="--sync updates")
+    for log in logs:
+        assert "the machines take local steps, since the command has --sync updates" in log, log
+        assert SYNCHRONOUS not in log
+    assert run.distance(0, 1) < 1
+
+
+@pytest.mark.parametrize(
+    ("options", "says"),
+    [
+        ("--listen 127.0.0.1:7077 --sync fast", "give --sync gradients, or --sync updates"),
+        ("--listen 127.0.0.1:7077 --sync gradients --H 4", "are for local steps"),
+        ("--join run --sync gradients", "needs a listener"),
+        ("--sync gradients", "--sync is for join mode"),
+    ],
+)
+def test_a_choice_that_cannot_work_is_refused_at_once(machines, options, says) -> None:  # noqa: F811
+    refused = machines.start(options, "true")
+    assert says in " ".join(refused.communicate(timeout=60)[1].split())
+    assert refused.returncode == 2

@@ -1,0 +1,221 @@
+"""A simulated script with synchronous steps: the product's protocol, as `SyncSession` calls it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+from zlib import crc32
+
+import torch
+
+from tests.simulator.data import BATCH, SplitData
+from tests.simulator.script import GRADIENTS, LEARNING_RATE, PARAMETERS, Script
+from thinwire.algorithm.waits import Wait
+from thinwire.bucket.calls import unless_stopped
+from thinwire.bucket.driver import Driver, followed_steps
+from thinwire.bucket.metadata import StepReport
+from thinwire.bucket.rounds import DEFAULT_STORE_TIMEOUT
+from thinwire.gradients.codec import encoded_bytes
+from thinwire.join_mode.membership.arrival import Arrival
+from thinwire.join_mode.membership.rendezvous import SpeedInfo, exchange_shapes
+from thinwire.join_mode.plans.plan import Plan
+from thinwire.join_mode.plans.shape import MachineShape
+from thinwire.join_mode.state.phases import has_rounds
+from thinwire.join_mode.steps.choice import StepCosts
+from thinwire.join_mode.steps.frames import Checksums, GradientInfo, StepFrame, StepHeader
+from thinwire.join_mode.steps.mean import GradientMean
+from thinwire.join_mode.steps.protocol import CatchUp, SyncProtocol, is_wanted
+
+
+class SynchronousScript(Script):
+    """It is its own `Replica`. With a loader it is a plain loop, and else a trainer that can skip.
+
+    Attributes:
+        bits: of each of its exchanges with other machines.
+        last_exchange: the group and the index of its last step; None if it was alone in that.
+    """
+
+    def run(self) -> int:
+        scenario = self._scenario
+        self.process.sleep(self._machine.hardware.load_seconds)
+        self._model = self._build_model()
+        self.ready_at = self.process.node.scheduler.now
+        shape = MachineShape(1, BATCH, 1)
+        self._driver().drive(
+            exchange_shapes(self._identity, shape, SpeedInfo(), self._channel, True)
+        )
+        loaded = self._loaded.samples if self._loaded else Counter()
+        self.windows = SplitData(self._identity, scenario, loaded)
+        self.can_skip = not scenario.epoch
+        self.bits: list[int] = []
+        self.last_exchange: tuple[str, int] | None = None
+        self.sync: SyncProtocol | None = None
+        self._mean: GradientMean | None = None
+        self._sizes: torch.Tensor | None = None
+        self._target = self.position = self.step
+        while not self.got_sigterm and self.step < scenario.steps:
+            self._take_step()
+            if self.sync.why_local:
+                return 0  # `Script` has the rounds that would follow.
+            self._machine.has_stepped(self)
+            if scenario.save_every and self.step % scenario.save_every == 0:
+                self._save_checkpoint()
+        if self.sync is None:
+            return 0
+        if self.got_sigterm:
+            self._save_checkpoint()
+        elif self.position == self.step:
+            self._drive(unless_stopped(self.sync.store_trained_model()))
+        if self.step == scenario.steps:
+            self.saved = self._weights()
+        self._tracker.has_trained("")
+        self._drive(unless_stopped(self.sync.leave()))
+        return 0
+
+    def _take_step(self) -> None:
+        windows = self.windows
+        self._fraction = windows.deal(self.step)
+        self._machine.compute_step(self.process, self._fraction)
+        if self.sync is None:
+            self._arrive()
+        has_gradient = self._meet()
+        if self.sync.why_local:
+            return
+        if self.step >= self._target:
+            samples = windows.dealt if has_gradient and not windows.is_idle else Counter()
+            self._train(samples)
+            self.position = self.step + 1
+        self.step += 1
+        if self.can_skip:
+            self.step = max(self.step, self._target)
+        status = self._tracker.status
+        status.taken += 1
+        status.step = self.step
+        status.steps = self._scenario.steps
+        self._tracker.trains("", is_alone=self.sync.group is None)
+
+    def _arrive(self) -> None:
+        identity = self._identity
+        arrival = Arrival(identity, self._channel, "", partial(has_rounds, 0, 1))
+        store = self._machine.open_store(self.process, followed_steps(identity.machines))
+        driver = Driver(store, DEFAULT_STORE_TIMEOUT, self._channel, self.process)
+        driver.on_transfer = self._tracker.set_moving
+        self._drive = driver.drive
+        dealer = self.windows.dealer
+        if identity.is_elastic:
+            self._drive(arrival.await_first_machine())
+        self._tracker.begins(self.step)
+        self._tracker.trains("", is_alone=False)
+        nbytes = 4 * self._scenario.parameters
+        takers = dealer.plans[-1].takers
+        members = self._drive(arrival.first_members(self.step, nbytes, takers, False))
+        if members and identity.is_elastic:
+            takers = members[: dealer.cut.capacity]
+            dealer.plans = [Plan.equal(dealer.cut.unit, takers, identity.machines)]
+        may_be_local = self._scenario.sync == "auto"
+        self.sync = SyncProtocol(identity, self._channel, driver, self, dealer.plans, may_be_local)
+        self.sync.transfers.on_change = self._tracker.set_transfer
+        self._is_needed = True
+
+    def _call(self, coroutine):
+        self._tracker.wait_begins()
+        result = self._drive(coroutine)
+        self._tracker.wait_ends()
+        self.windows.dealer.follow(self.sync.assignment.plans)
+        self._is_needed = self.sync.is_needed(self._channel.view())
+        return result
+
+    def _meet(self) -> bool:
+        """Returns False if other weights have replaced those of the step's gradient."""
+        has_gradient = True
+        while self.step >= self._target and not self.sync.why_local:
+            is_stopping = self._channel.is_stopping()
+            if not self._is_needed and (is_stopping or not is_wanted(self._channel.view())):
+                break
+            catch_up = self._call(self.sync.meet())
+            if catch_up is None:
+                break
+            self._catch_up(catch_up)
+            has_gradient = has_gradient and catch_up.state is None
+        return has_gradient
+
+    def _catch_up(self, catch_up: CatchUp) -> None:
+        self._target = catch_up.steps[0]
+        if catch_up.state is not None:
+            entries = catch_up.state.entries
+            self._model.trained.data.copy_(entries["trained"])
+            self.windows.in_model = Counter(self._machine.models[entries["ledger"]])
+            self.position = catch_up.state.steps[0]
+            self._sizes = entries["sizes"] if self.sync.group else None
+            self._mean = None
+
+    def _train(self, samples: Counter) -> None:
+        weight = self._model.trained
+        gradients = [GRADIENTS[(8 * step + item) % len(GRADIENTS)] for step, item in samples]
+        weight.grad = (sum(gradients, 0 * GRADIENTS[0]) / max(1, len(samples))).to(weight.dtype)
+        self.last_exchange = None
+        if self.sync.group is None:
+            self._mean = self._sizes = None
+        else:
+            samples = self._exchange(samples)
+        weight.data.add_(weight.grad, alpha=-LEARNING_RATE)
+        self.windows.in_model.update(samples)
+        if self.last_exchange is not None:
+            self._machine.exchanges[self.last_exchange].add((self.step, self.digest()))
+
+    def _exchange(self, samples: Counter) -> Counter:
+        """Gives the weight the mean gradient, and returns the samples in that."""
+        sync = self.sync
+        if self._mean is None:
+            self._mean = GradientMean([self._model.trained])
+            if self._sizes is not None:
+                self._mean.codec.sizes.copy_(self._sizes)
+        exchange = sync.group.name, sync.group.index
+        parts = self._machine.models
+        parts[exchange, self.rank] = samples
+        bits = sync.choice.bits
+        info = GradientInfo(self._mean.layout, len(samples), is_whole=self._fraction == 1)
+        info, body = self._mean.encode(info, bits, 1.0)
+        checksums = Checksums(self.digest()) if sync.is_check_due else Checksums()
+        own = StepFrame(StepHeader(info, self._report(), checksums), b"", body)
+        size = encoded_bytes(PARAMETERS, bits)
+        frames = self._call(sync.exchange(own, size, self.windows.work))
+        if len(frames) == 1:
+            return samples
+        self._mean.write(self._mean.apply(frames, self.rank, bits), 1.0)
+        self.bits.append(bits)
+        self.last_exchange = exchange
+        infos = {machine: frame.header.gradient for machine, frame in frames.items()}
+        whole = [parts[exchange, m] for m, info in infos.items() if info.is_whole and info.divisor]
+        return whole[0] if whole else sum((parts[exchange, m] for m in frames), Counter())
+
+    def _report(self) -> StepReport:
+        seconds = self._machine.step_seconds
+        unread = self.windows.dealer.take_unread(late=0, slots_per_step=1)
+        whole = seconds / self._fraction
+        return StepReport(self.windows.plan, seconds, self._fraction, whole, True, unread=unread)
+
+    # The `Replica`.
+
+    @property
+    def steps(self) -> dict[int, int]:
+        return {0: self.step}
+
+    def digest(self) -> int:
+        sizes = b"" if self._mean is None else self._mean.codec.sizes.numpy()
+        return crc32(sizes, crc32(self._model.trained.detach().float().numpy())) | 1
+
+    def has_plain_state(self) -> bool:
+        return True
+
+    def frozen(self) -> dict[str, str]:
+        return {}
+
+    def entries(self, content: str) -> dict:
+        ledger = self.process.random_bytes(8).hex()
+        self._machine.models[ledger] = Counter(self.windows.in_model)
+        sizes = None if self._mean is None else self._mean.codec.sizes
+        return {"trained": self._model.trained.detach(), "sizes": sizes, "ledger": ledger}
+
+    def costs(self, machines: int) -> StepCosts:
+        return StepCosts(self._machine.hardware.step_seconds / machines, Wait(), PARAMETERS)
