@@ -10,13 +10,14 @@ from functools import partial
 
 from bench import optimizers, overhead, stored, stored_tables
 from bench.gradients import gradients_page
-from bench.headline import headline_page
+from bench.headline import headline_page, synchronous_page
 from bench.papers import papers_page
 from bench.peers import peers_page
 from bench.suite import budgets_page, fine_tunings_page, jobs_page, suite_page
 
 OF_RUNS: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "headline": headline_page.page,
+    "synchronous": synchronous_page.page,
     "peers": peers_page.page,
     "papers": papers_page.page,
     "suite": suite_page.page,
@@ -49,6 +50,7 @@ def main() -> None:
     for name, page in PAGES.items():
         stored.write_page(name, page(stored.rows_of(name)))
     headline_picture.draw(stored.rows_of("headline"), stored.FOLDER / "headline.png")
+    synchronous_page.draw(stored.rows_of("synchronous"), stored.FOLDER / "synchronous.png")
     papers_pictures.draw(stored.rows_of("papers"), stored.FOLDER)
 
 

@@ -1,4 +1,4 @@
-"""The README's two commands from the first step to the saved file, beside one machine and DDP.
+"""The README's two commands with local steps, to the saved file, beside one machine and DDP.
 
     sudo python -m bench.headline.run lora --seeds 0 1 2
     sudo python -m bench.headline.run banking --data BANKING77
@@ -18,7 +18,9 @@ import re
 import shutil
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
+from statistics import fmean
 
 from bench import stored
 from bench.headline.headline_page import ALONE, DDP, MUON, NAME, RATE, THINWIRE, TRIP, UNTRAINED
@@ -68,10 +70,13 @@ def invitation_of(folder: Path, host: str) -> str:
     return invitation_in(run).text
 
 
-def measure(method: str, script: list[str], files: Path | None, batch: str) -> stored.Row:
+def measure(
+    method: str, script: list[str], files: Path | None, batch: str, rate: float = RATE,
+    trip: float = TRIP, options: Sequence[str] = (),
+) -> stored.Row:  # fmt: skip
     """Runs a script on one host or on two, each in its own folder with a copy of some files."""
     hosts = range(2 if method in (THINWIRE, DDP) else 1)
-    with tempfile.TemporaryDirectory() as top, Lab(2, RATE, trip=TRIP) as lab:
+    with tempfile.TemporaryDirectory() as top, Lab(2, rate, trip=trip) as lab:
         folders = [Path(top, str(host)) for host in hosts]
         log = Path(top, "log")
         with jobs.together() as running:
@@ -83,7 +88,7 @@ def measure(method: str, script: list[str], files: Path | None, batch: str) -> s
                 command = ["ip", "netns", "exec", lab.names[host], "env", f"--chdir={folder}"]
                 environment = {"XDG_CACHE_HOME": str(folder), "GLOO_SOCKET_IFNAME": "eth0"}
                 if method == THINWIRE:
-                    command += launcher_of(host, batch)
+                    command += [*launcher_of(host, batch), *options]
                     environment[VARIABLE] = invitation_of(folders[0], lab.address(0))
                 if method == DDP:
                     environment |= jobs.variables(host, 2, lab.address(0), PORT)
@@ -100,6 +105,11 @@ def measure(method: str, script: list[str], files: Path | None, batch: str) -> s
         seconds = max(each["saved"] for each in found) - min(each["began"] for each in found)
         forecasts = jobs.forecasts_in(log.read_text())
         told = re.findall(r"and was ([\d.]+) times as fast", log.read_text())
+        if "losses" in found[0]:
+            halves = zip(*(each["losses"] for each in found), strict=True)
+            scores["losses"] = [round(fmean(each), 5) for each in halves]
+            bits = re.findall(r"gradients (?:of|now have) (\d+) bits", log.read_text())
+            scores["bits"] = sorted({*map(int, bits)})
         return {
             **({"told": float(told[0])} if told else {}),
             **({"forecast": float(forecasts[0])} if forecasts else {}),
@@ -140,7 +150,8 @@ def measure_all(asked: argparse.Namespace) -> None:
             key = {"job": asked.job, "method": method, "seed": seed}
             is_stored = stored.find(stored.reusable(NAME, asked.out), **key)
             if method in asked.methods and (asked.again or not is_stored):
-                found = measure(method, [*script_of(asked, seed), *arguments], asked.clone, batch)
+                script = [*script_of(asked, seed), *arguments]
+                found = measure(method, script, asked.clone, batch, options=["--sync", "updates"])
                 stored.store(NAME, command, key, found, asked.out)
     print("`python -m bench.pages` writes the page, and the README's picture")
 

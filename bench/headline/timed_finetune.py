@@ -24,6 +24,7 @@ class FirstStep(TrainerCallback):
 
 parser.add_argument("--muon", action="store_true")
 parser.add_argument("--ddp", action="store_true")
+parser.add_argument("--each-step", action="store_true", help="writes the loss of each")
 given = parser.parse_args()
 if given.ddp:
     # thinwire does not send weights that are equal already, so DDP need not either.
@@ -32,6 +33,8 @@ if given.ddp:
     )
 trainer = make_trainer(given)
 trainer.args.max_steps = given.samples // (given.accumulation * trainer.args.world_size)
+if given.each_step:
+    trainer.args.logging_steps = 1
 if given.muon:
     adapters = {"params": [p for p in trainer.model.parameters() if p.requires_grad], "muon": True}
     trainer.optimizer = MuonAndAdamW([adapters], lr=3e-3, weight_decay=0.0)
@@ -40,6 +43,8 @@ trainer.add_callback(first_step)
 trainer.train()
 trainer.save_model("adapter")
 found = {"began": first_step.began, "saved": time.time(), "loss": trainer.evaluate()["eval_loss"]}
+if given.each_step:
+    found["losses"] = [each["loss"] for each in trainer.state.log_history if "loss" in each]
 file = Path("adapter/adapter_model.safetensors")
 if file.exists():
     found["model"] = hashlib.sha256(file.read_bytes()).hexdigest()

@@ -331,6 +331,11 @@ class Machine:
             script.link_at_first_step = replace(self.link)
             self.log(f"the script has taken its first step, step {script.step}")
 
+    def has_lost(self, steps: range) -> None:
+        """Takes the steps that a script has run through, and whose state a fault has cut off."""
+        if self._cluster.struck:
+            self._cluster.troubled_steps.update(steps)
+
     def has_posted(self, name: str, data: bytes) -> None:
         """Takes an update that has reached the store."""
         self.scripts[-1].attempts[-1].updates.append((int(UPDATE.fullmatch(name)[1]), data))

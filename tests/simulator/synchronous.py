@@ -82,6 +82,7 @@ class SynchronousScript(Script):
         if self.sync.why_local:
             return
         if self.step >= self._target:
+            self._machine.has_lost(range(self.position, self.step))
             samples = windows.dealt if has_gradient and not windows.is_idle else Counter()
             self._train(samples)
             self.position = self.step + 1

@@ -79,16 +79,19 @@ class Orders(NamedTuple):
 
 
 class LinkReport(NamedTuple):
-    """What a machine's exchanges wait for, and what local steps would cost it.
+    """What decides the bits. All members take the largest of each, and so choose alike.
 
     Args:
         latency, per_byte: a `Wait`, for each byte of one body.
-        round_seconds: see `StepCosts.round`.
+        round_seconds, entries: see `StepCosts`.
+        is_fixed: whether the user has ruled out local steps.
     """
 
     latency: float = 0.0
     per_byte: float = 0.0
     round_seconds: float = 0.0
+    entries: int = 1
+    is_fixed: bool = False
 
 
 class StepHeader(NamedTuple):

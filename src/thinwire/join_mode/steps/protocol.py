@@ -109,6 +109,8 @@ MAX_REPAIRS = 8
 SMALL_GRADIENT = 1 << 16
 """Entries."""
 KEPT_TIMES = 5
+MIN_TIMED_BYTES = 1 << 16
+"""The time of a smaller body shows how busy the hosts are, and not the link's rate."""
 _GROUP_NAME = re.compile("[0-9a-f]{8}")
 WRITES_BUFFERS = "the model's forward pass writes buffers that depend on its samples"
 HAS_ROUNDS = "the run has taken local steps before"
@@ -236,14 +238,10 @@ class SyncProtocol:
 
     def meet(self) -> StoreCoroutine[CatchUp | None]:
         """Finds this machine's group for the step under way, and admits newcomers to it."""
-        catch_up = None
+        catch_up: CatchUp | None = None
         self._orders = Orders()
         try:
-            if self.group is None:
-                catch_up = yield from self._find_group()
-            leads = self.group is None or self.group.leader == self._machine
-            if leads and catch_up is None and self._admitted_by is None:
-                yield from self._lead()
+            catch_up = yield from self._meet()
         except Stopped as error:
             self._lose_listener(error)
         finally:
@@ -253,6 +251,14 @@ class SyncProtocol:
         if self.group is None and catch_up is None and not self.why_local:
             self.take_whole_steps()
         return catch_up
+
+    def _meet(self) -> StoreCoroutine[CatchUp | None]:
+        while True:
+            if self.group is None and (catch_up := (yield from self._find_group())):
+                return catch_up
+            leads = self.group is None or self.group.leader == self._machine
+            if not leads or self._admitted_by is not None or (yield from self._lead()):
+                return None
 
     def take_whole_steps(self) -> None:
         """Gives this machine all samples from now on."""
@@ -344,15 +350,19 @@ class SyncProtocol:
         timeout = DEFAULT_WAIT if self._replica.position else START_TIMEOUT
         return bool(awaited - bids.keys()) and waited < timeout
 
+    def _probe(self) -> StoreCoroutine[None]:
+        if self._has_probed:
+            return
+        self._has_probed = True
+        noise = self._driver.system.random_bytes
+        sizes = probe_sizes(self._replica.costs(2).entries) or SMALLEST_PROBE
+        prefix = f"probes/{noise(4).hex()}"
+        self._link = yield from probe_link(prefix, sizes, noise, self._driver.store.connections)
+
     def _ask(self) -> StoreCoroutine[str]:
         """Posts a want, and returns its name."""
         replica = self._replica
-        noise = self._driver.system.random_bytes
-        if not self._has_probed:
-            self._has_probed = True
-            sizes = probe_sizes(replica.costs(2).entries) or SMALLEST_PROBE
-            prefix = f"probes/{noise(4).hex()}"
-            self._link = yield from probe_link(prefix, sizes, noise, self._driver.store.connections)
+        yield from self._probe()
         want = Want(
             machine=self._machine,
             incarnation=self._identity.incarnation,
@@ -363,7 +373,7 @@ class SyncProtocol:
             has_state=self._has_state,
             link=self._link,
         )
-        name = f"{self._machine}.{noise(4).hex()}"
+        name = f"{self._machine}.{self._driver.system.random_bytes(4).hex()}"
         yield Create(f"{WANTS}/{name}", json.dumps(want).encode())
         return name
 
@@ -397,10 +407,15 @@ class SyncProtocol:
 
     # The leader, which a machine that is alone is, too.
 
-    def _lead(self) -> StoreCoroutine[None]:
+    def _lead(self) -> StoreCoroutine[bool]:
+        """Returns False if a better bid has come meanwhile."""
         view = self._channel.view()
         why_local = self.why_local or (yield from read_why_local())
         wants = {} if why_local else (yield from self._await_wants())
+        if wants is None:
+            return False
+        if wants:
+            yield from self._probe()
         if wants and (why_local := self._why_not_admitted([*wants.values()])):
             yield from declare_local(why_local)
         elif wants:
@@ -414,9 +429,10 @@ class SyncProtocol:
         self._orders = self._orders._replace(stop=stop, why_local=why_local)
         if self.group is None:
             self._follow_orders(self._orders)
+        return True
 
-    def _await_wants(self) -> StoreCoroutine[dict[str, Want]]:
-        """Returns the wants that can be answered, once all that are about to come are there."""
+    def _await_wants(self) -> StoreCoroutine[dict[str, Want] | None]:
+        """Returns the wants to answer, once all that will come are there; None if it is outbid."""
         began = yield from now()
         while True:
             bids = yield from self._read_bids()
@@ -427,8 +443,9 @@ class SyncProtocol:
             if self.group is None:
                 alone = (bid for bid in bids.values() if bid.standing == Standing.ALONE)
                 awaited |= {bid.machine for bid in alone if bid not in self._ignored}
-            is_beaten = self.group is None and self._bid and _better_than(self._bid, bids)
-            if awaited <= askers or is_beaten:
+            if self.group is None and self._bid and _better_than(self._bid, bids):
+                return None
+            if awaited <= askers:
                 break
             if (yield Pause(MAX_POLL)) - began > ASK_TIMEOUT:
                 self._ignored = set(bids.values())
@@ -439,7 +456,7 @@ class SyncProtocol:
         return {
             name: want
             for name, want in wants.items()
-            if want.position <= position and want.machine not in members and not is_beaten
+            if want.position <= position and want.machine not in members
         }
 
     def _costs_with(self, wants: Sequence[Want]) -> StepCosts:
@@ -531,12 +548,14 @@ class SyncProtocol:
         group = self.group
         assert group is not None
         per_byte = median(self._per_byte) if self._per_byte else self._link.up
-        link = LinkReport(self._link.trip, per_byte, self._replica.costs(2).round)
+        costs = self._replica.costs(2)
+        is_fixed = not self._may_be_local
+        link = LinkReport(self._link.trip, per_byte, costs.round, costs.entries, is_fixed)
         own = own._replace(header=own.header._replace(link=link, orders=self._orders))
         frames = {self._machine: own}
         try:
             frames = yield from self._swap_frames(group, own, body_bytes)
-            if not self._identity.listens:
+            if body_bytes >= MIN_TIMED_BYTES and not self._identity.listens:
                 self._per_byte.append(max(0.0, group.link_seconds - self._link.trip) / body_bytes)
             yield from self._after_exchange(group, frames, work)
         except Dropped:
@@ -610,9 +629,8 @@ class SyncProtocol:
             return
         link = LinkReport(*map(max, zip(*(each.link for each in headers.values()), strict=True)))
         wait = Wait(link.latency, link.per_byte)
-        entries = self._replica.costs(len(headers)).entries
-        self.costs = StepCosts(max(seconds), wait, entries, link.round_seconds)
-        choice = self.choice.after_step(self.costs, self._may_be_local)
+        self.costs = StepCosts(max(seconds), wait, link.entries, link.round_seconds)
+        choice = self.choice.after_step(self.costs, may_be_local=not link.is_fixed)
         if choice.bits == LOCAL:
             self.why_local = why_local(self.costs)
             return
