@@ -10,6 +10,7 @@ from typing import Any
 
 from tests.cuda.host import Command, Host, python, torchrun
 from tests.ports import free_port
+from thinwire.base.encryption import make_key_file
 
 SCRIPTS = Path(__file__).with_name("scripts")
 ON_TIME_AND_LATE = ("--H", "((0, 4, 0, 0), (2, 4, 4, 1), (5, 4, 0, 1))")
@@ -31,7 +32,7 @@ class Run:
 
     Args:
         host: their host.
-        way: "prefix" for one torchrun over all machines, or "join" for one on each.
+        way: "prefix" for one torchrun over all machines; "join" or "listen" for one on each.
         sizes: the number of ranks of each machine.
         script: a file in `scripts/`, and its arguments after the folder.
         options: of `thinwire run`.
@@ -44,7 +45,7 @@ class Run:
     ) -> None:  # fmt: skip
         self.host, self._way, self._sizes = host, way, sizes
         self._script, self._options, self._imports = script, options, imports
-        self._cards, self._port = host.cards(*sizes, shared=way == "join"), free_port()
+        self._cards, self._port = host.cards(*sizes, shared=way != "prefix"), free_port()
         self.commands: list[Command] = []
 
     def out(self, machine: int) -> Path:
@@ -57,6 +58,12 @@ class Run:
         launcher = torchrun(ranks, *self._imports)
         if self._way == "join":
             prefix += ["--join", self.host.folder / "run", "--machine", f"{machine}/{N}"]
+        elif self._way == "listen":
+            key = self.host.folder / "run.key"
+            if not key.exists():
+                make_key_file(key)
+            prefix += ["--join" if machine else "--listen", f"127.0.0.1:{self._port}", "--key", key]
+            prefix += ["--machine", f"{machine}/{N}", "--batch", "split"]
         elif N > 1:
             launcher.remove("--standalone")
             launcher += ["--nnodes", N, "--node-rank", machine]

@@ -41,6 +41,15 @@ def test_joined_machines_end_with_one_model_after_a_kill(host: Host, way: list[s
     run.check(places=[] if way in (["fsdp2", "--offload"], ["zero3", "--offload"]) else ["GPU"])
 
 
+@pytest.mark.in_ci("two ranks each")
+@pytest.mark.parametrize("sizes", [(2, 2), (1, 1)], ids=["two ranks each", "one rank each"])
+def test_machines_take_synchronous_steps_through_an_overflow(host: Host, sizes) -> None:
+    run = Run(host, "listen", sizes, ["loop.py", "ddp"], options=("--sync", "gradients"))
+    host.finish(first := run.start(0), run.start(1, "--overflow-on", 0))
+    assert "after 32 synchronous steps" in first.output
+    run.check(places=[], expected=["slow-rounds"])
+
+
 @pytest.mark.in_ci("fsdp2")
 @pytest.mark.parametrize("way", ["ddp", "fsdp2"])
 def test_a_machine_of_two_ranks_receives_the_tensors_that_differ(host: Host, way: str) -> None:

@@ -29,13 +29,22 @@ register_optimizer_step_pre_hook(wait_while_held)
 
 @pytest.mark.slow
 @pytest.mark.network
-def test_the_guide_leads_through_a_preemption_to_one_adapter(machines) -> None:  # noqa: F811
+@pytest.mark.parametrize(
+    ("option", "shares", "returns"),
+    [
+        ("", "take synchronous steps", "take synchronous steps"),
+        ("--sync updates", "the machines train", "continues the run"),
+    ],
+    ids=["default", "updates"],
+)
+def test_the_guide_leads_through_a_preemption(machines, option, shares, returns) -> None:  # noqa: F811
     peft = pytest.importorskip("peft")
     jobs = pytest.importorskip("tests.trainers.finetuning_jobs")
     page = PAGE.replace("rented.example", ADDRESSES[RENTED])
     plan, listen, invite, join, status = re.findall(
         r"^(?:\S+=... )?(thinwire .*)", page, re.MULTILINE
     )
+    listen = listen.replace("thinwire run", f"thinwire run {option}")
     folder = machines.folder
     disks = {name: folder / f"disk-{name}" for name in ADDRESSES}
     script = (ROOT / "examples" / "finetune.py").read_text(encoding="utf-8")
@@ -58,7 +67,7 @@ def test_the_guide_leads_through_a_preemption_to_one_adapter(machines) -> None: 
     assert any("the machines split the 2 micro-batches" in line for line in rented.stdout)
     invited = {"THINWIRE_JOIN": ended(start(RENTED, invite)).text}
     home = start(HOME, join, **invited)
-    assert any("the machines train" in line for line in rented.stdout)
+    assert any(shares in line for line in rented.stdout)
     (folder / "held").unlink()
     assert any("machine 1 has joined" in line for line in rented.stdout)
     (folder / "held").touch()
@@ -69,7 +78,7 @@ def test_the_guide_leads_through_a_preemption_to_one_adapter(machines) -> None: 
         if not any(each.stat().st_size for each in saved.glob("trainer_state.json")):
             shutil.rmtree(saved)  # The signal has come amid a save.
     returned = start(RENTED, listen)
-    assert any("continues the run" in line for line in returned.stdout)
+    assert any(returns in line for line in returned.stdout)
     (folder / "held").unlink()
 
     results = [ended(home), ended(returned)]

@@ -27,7 +27,10 @@ from tests.released.programs import (
 from tests.script import join_jobs, split_jobs
 from thinwire.base.store import open_store
 from thinwire.bucket import layout
+from thinwire.bucket.driver import Driver
 from thinwire.bucket.reader import newest_model
+from thinwire.join_mode.steps.export import exported_state
+from thinwire.join_mode.steps.states import read_newest_state
 from thinwire.runtime import state_dict
 from thinwire.snapshots import content
 from thinwire_cli.overview import overview
@@ -137,6 +140,17 @@ def test_a_run_that_a_machine_has_joined_late_gives_its_model_and_shares(sample:
     assert [rounds, model["weight"][0].tolist()] == [expected["rounds"], near(expected["weight"])]
     now = overview(open_run(str(sample / "run"), None))
     assert [now.heartbeats[m].shares for m in range(now.machines)] == expected["shares"]
+
+
+@samples("states")
+def test_the_state_of_synchronous_steps_gives_its_model_and_its_optimizer(sample: Path) -> None:
+    expected = read(sample)
+    store = open_store(sample / "run")
+    steps, model = exported_state(store)
+    assert [steps, model["3.bias"].tolist()] == [expected["steps"], near(expected["bias"])]
+    state = Driver(store, 0.0).drive(read_newest_state(-1, lambda *_: None))
+    assert state.entries["state/0/0"]["step"] == steps
+    assert state.entries["state/0/0"]["exp_avg"].shape == model["0.weight"].shape
 
 
 @samples("records")

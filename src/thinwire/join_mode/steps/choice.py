@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from thinwire.algorithm import waits
 from thinwire.algorithm.waits import Wait
 from thinwire.base.units import format_seconds
 from thinwire.gradients.codec import BITS, encoded_bytes
@@ -112,6 +113,24 @@ class Choice(NamedTuple):
         if steps >= MIN_STEPS:
             return Choice(best, 0, slow_steps, lost)
         return Choice(self.bits, steps, slow_steps, lost)
+
+
+def sizes_of_probe(entries: int) -> list[int]:
+    """Returns the bytes of a probe's transfers, which grow up to those of a gradient.
+
+    Example:
+        >>> sizes_of_probe(2_560_000)
+        [5312, 21250, 85000, 340000, 1360000]
+    """
+    sizes = [
+        max(
+            min(encoded_bytes(entries, SAFE_BITS), waits.MAX_PROBE),
+            8 * max(1, int(waits.MIN_PROBE)),
+        )
+    ]
+    while sizes[0] // waits.PROBE_GROWTH >= max(1, waits.MIN_PROBE):
+        sizes.insert(0, sizes[0] // waits.PROBE_GROWTH)
+    return sizes
 
 
 def why_local(costs: StepCosts) -> str:

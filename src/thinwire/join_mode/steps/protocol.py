@@ -26,7 +26,7 @@ from statistics import median
 from typing import Any, Literal, NamedTuple, Protocol
 
 from thinwire.algorithm.routes import MeasuredLink, Route
-from thinwire.algorithm.waits import Wait, probe_sizes
+from thinwire.algorithm.waits import Wait
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import (
@@ -62,6 +62,7 @@ from thinwire.join_mode.steps.choice import (
     Choice,
     StepCosts,
     best_bits,
+    sizes_of_probe,
     why_local,
 )
 from thinwire.join_mode.steps.frames import LinkReport, Orders, StepFrame, StepHeader, read_frame
@@ -92,8 +93,8 @@ from thinwire.join_mode.steps.states import (
 from thinwire.replica.fingerprints import may_be_same
 
 MAX_POLL = 1.0
-SMALLEST_PROBE = (1 << 12, 1 << 15)
-"""Bytes of its transfers."""
+PROBE_ERROR = 2.0
+"""A link may be so many times as fast as its probe."""
 ASK_TIMEOUT = 30.0
 """Seconds for which the machine with the best bid waits for another one to ask."""
 MIN_GAP = 4
@@ -355,7 +356,7 @@ class SyncProtocol:
             return
         self._has_probed = True
         noise = self._driver.system.random_bytes
-        sizes = probe_sizes(self._replica.costs(2).entries) or SMALLEST_PROBE
+        sizes = sizes_of_probe(self._replica.costs(2).entries)
         prefix = f"probes/{noise(4).hex()}"
         self._link = yield from probe_link(prefix, sizes, noise, self._driver.store.connections)
 
@@ -476,7 +477,9 @@ class SyncProtocol:
                 if not may_be_same(own[name], want.frozen[name]):
                     return f"machine {want.machine} has another frozen tensor {name!r}"
         costs = self._costs_with(wants)
-        return why_local(costs) if best_bits(costs, self._may_be_local) == LOCAL else ""
+        # Local steps are for good, and a probe is slowed by TCP's start. So in doubt steps decide.
+        at_best = costs._replace(link=Wait(costs.link.latency, costs.link.per_byte / PROBE_ERROR))
+        return why_local(costs) if best_bits(at_best, self._may_be_local) == LOCAL else ""
 
     def _admit(self, wants: Mapping[str, Want]) -> StoreCoroutine[None]:
         replica = self._replica
