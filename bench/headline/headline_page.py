@@ -24,8 +24,8 @@ FLOPS = 100e12
 """Of the simulation: a machine's steps, the tokens of each, and its GPU's operations a second."""
 
 ABOUT = f"""\
-The measured tables are whole runs with local steps (`--sync updates`), whose machines start together.
-[Synchronous steps](synchronous.md) have a page of their own.
+The measured tables are whole runs with local steps (`--sync updates`), whose machines start
+together. [Synchronous steps](synchronous.md) have a page of their own.
 A machine is a network namespace with one CPU thread, and no step sleeps. The link has
 {RATE / 1e6:g} Mbit/s and a round trip of {1e3 * TRIP:g} ms. The script's command is the same on
 one machine and, with thinwire, on two.

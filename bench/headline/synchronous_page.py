@@ -18,7 +18,10 @@ The machines have the README's commands, with default settings. They are timed a
 [the runs with local steps](headline.md), which also have DDP on the slower link."""
 NOTES = """\
 A step's loss on two machines is the mean of what they have logged for their halves. The limit is a
-speed-up of 2. The two cores that train also compress the gradients, and run the listener."""
+speed-up of 2. The two cores that train also compress the gradients, and run the listener.
+
+On the slower link, the run began with synchronous steps. Even two bits added 264 ms to a step of
+719 ms there, so it took local steps from step 34 on. Its losses differ from then."""
 
 
 def _line(rows: Sequence[Row], method: str) -> list[str]:

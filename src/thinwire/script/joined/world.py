@@ -437,7 +437,9 @@ class JoinedWorld(World):
         assert isinstance(steps, SynchronousSteps)
         steps.synchronize(optimizer, session, models, passes, self._marks.pop(optimizer, []))
         self.follower.saves.follow_equal_weights(
-            params_of(optimizer), lambda: steps.steps, lambda: session.has_met
+            params_of(optimizer),
+            lambda: steps.steps,
+            lambda: session.has_met and not session.why_local,
         )
         if session.why_local and not steps.is_behind:
             self.attach(optimizer, models)
