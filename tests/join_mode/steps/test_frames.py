@@ -71,7 +71,7 @@ def test_a_damaged_oversized_or_foreign_frame_is_refused() -> None:
     wrong = [
         *(sealed[:at] + bytes([sealed[at] ^ 1]) + sealed[at + 1 :] for at in range(0, 900, 7)),
         sealed[:-1],
-        frame.sealed(ADDRESS._replace(round=4)),
+        frame.sealed(Address(7, 4, 1)),
         frame._replace(body=bytes(frame.body) + b"x").sealed(ADDRESS),
         seal(Kind.UPDATE, ADDRESS, (2).to_bytes(4, "little"), b"[]"),
         with_info(divisor=math.inf),

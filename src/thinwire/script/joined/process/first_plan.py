@@ -1,7 +1,9 @@
 """Chooses a run's first plan, from speeds that are set by the user, remembered or estimated.
 
-machines/probes/2     the result of machine 2's benchmark, if one was needed
-machines/plans/why    why steps are not split, although the command has asked for it
+    machines/probes/2     the result of machine 2's benchmark, if one was needed
+    machines/plans/why    why steps are not split, although the command has asked for it
+
+Later plans come from join_mode/plans/planner.py.
 """
 
 from __future__ import annotations
