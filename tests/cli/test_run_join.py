@@ -380,7 +380,7 @@ def test_a_port_that_cannot_be_reached_is_waited_for(caplog: pytest.LogCaptureFi
     [
         ("--machine 0/2", "give --join"),
         ("--own-data", "give --join"),
-        ("--join run --own-data", "needs this machine's number"),
+        ("--join run --own-data", "needs the number of machines"),
         ("--join run --machine 2/2", "counted from 0"),
         ("--join memory://run --machine 0/2", "one process only"),
         ("--join 127.0.0.1:70000 --machine 0/2", "from 1 to 65535"),

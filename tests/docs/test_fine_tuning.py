@@ -46,7 +46,7 @@ def test_the_guide_leads_through_a_preemption(machines, option, shares, returns)
     )
     listen = listen.replace("thinwire run", f"thinwire run {option}")
     folder = machines.folder
-    disks = {name: folder / f"disk-{name}" for name in ADDRESSES}
+    disks = {name: folder / f"disk-{name}-{len(option)}" for name in ADDRESSES}
     script = (ROOT / "examples" / "finetune.py").read_text(encoding="utf-8")
     for disk in disks.values():
         # A folder of the model's name takes the place of the download.

@@ -53,5 +53,5 @@ def test_one_machine_begins_a_second_joins_and_other_data_is_refused(machines) -
     assert min(int(halves) for halves, _ in found) >= 8
     assert float(found[0][1]) == float(found[1][1]) == pytest.approx(1, abs=0.2)
     assert all("machine 1 has joined" in each.text for each in results)
-    assert "[missed-round]" in results[0].text
+    assert all("the machines take synchronous steps" in each.text for each in results)
     assert invitation[4:40] not in start + results[0].text + results[1].text

@@ -77,10 +77,11 @@ def compare(script: Sequence[str]) -> None:
         listen = Address("127.0.0.1", port)
         key_of_listener(run, listen, None)  # Ahead of the listener, so that both start at once.
         invitation = replace(invitation_in(run), address=replace(listen, port=line.port))
-        prefix = ["-m", "thinwire_cli", "run"]
+        # It shows what a slow link needs, also on a host so slow that this link would do for more.
+        prefix = ["-m", "thinwire_cli", "run", "--sync", "updates"]
         first = [*prefix, "--listen", listen.target, "--join", str(run), sys.executable, *script]
         second = [*prefix, sys.executable, *script]
-        title = f"2. On two machines, with {LINE} between them: thinwire run ... {command}"
+        title = f"2. On two machines with {LINE}: thinwire run --sync updates ... {command}"
         joined = _run(title, first, second, invitation.text)
     print(summary(alone, joined, max(line.carried)))
 
