@@ -2,6 +2,7 @@
 
     python -m tests.simulator 17          # the timeline of seed 17
     python -m tests.simulator 0 5000      # checks these seeds
+    python -m tests.simulator 17 --synchronous
 
 The code under test is the product's own: `JoinProtocol` with its driver, the planner, the rounds
 and their compression, the choice of H, and the launcher with its heartbeats. Simulated are what
@@ -12,6 +13,7 @@ lies below and above it:
     stores.py       a bucket, and a listener with its clients
     machine.py      a machine: its disk, its restart loop, its port
     script.py       a training script, whose small model stands for a large one
+    synchronous.py  the same with `SyncProtocol`, in place of rounds
     data.py         its loader, or its trainer's micro-batches
 
 scenario.py chooses sizes and faults from a seed, cluster.py plays them, and invariants.py judges.
