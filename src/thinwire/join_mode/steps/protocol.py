@@ -66,7 +66,7 @@ from thinwire.join_mode.steps.choice import (
     why_local,
 )
 from thinwire.join_mode.steps.frames import LinkReport, Orders, StepFrame, StepHeader, read_frame
-from thinwire.join_mode.steps.group import Dropped, StepGroup, remove_folder
+from thinwire.join_mode.steps.group import MAX_POLL, Dropped, StepGroup, remove_folder
 from thinwire.join_mode.steps.meeting import (
     BIDS,
     OFFERS,
@@ -92,7 +92,6 @@ from thinwire.join_mode.steps.states import (
 )
 from thinwire.replica.fingerprints import may_be_same
 
-MAX_POLL = 1.0
 PROBE_ERROR = 2.0
 """A link may be so many times as fast as its probe."""
 ASK_TIMEOUT = 30.0

@@ -12,7 +12,7 @@ from __future__ import annotations
 import io
 import json
 import re
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -20,6 +20,7 @@ from torch import Tensor
 from thinwire.base import tensor_file
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine, get
+from thinwire.bucket.large import Progress
 from thinwire.errors import FrameError
 
 STATES = "states"
@@ -28,8 +29,6 @@ PIECE_BYTES = 1 << 25
 _INDEX_NAME = re.compile(r"(\d{1,18})\.[0-9a-f]+")
 Steps = Mapping[int, int]
 """The steps of each of a script's optimizers, by its number."""
-Progress = Callable[[int, int], None]
-"""Takes the bytes that are done, and those of the whole transfer."""
 
 
 class StateIndex(NamedTuple):
