@@ -1,43 +1,62 @@
-"""The guide's LoRA run with default settings on two links, beside one machine, step by step.
+"""Two fine-tunings with default settings, beside one machine and DDP.
 
-    sudo python -m bench.headline.synchronous --seeds 0 1 2
+    sudo python -m bench.headline.synchronous lora --seeds 0 1 2
+    sudo python -m bench.headline.synchronous banking --data BANKING77
 
-Run nothing beside this. Needs root on Linux.
+BANKING77 holds that dataset's train.csv and test.csv. Run nothing beside this. Needs root on Linux.
 """
 
 from __future__ import annotations
 
 import argparse
 import sys
+from pathlib import Path
 
 from bench import stored
-from bench.headline.headline_page import ALONE, THINWIRE
+from bench.headline.headline_page import ALONE, DDP, THINWIRE
 from bench.headline.run import measure, script_of
-from bench.headline.synchronous_page import LINKS, NAME
+from bench.headline.synchronous_page import FAST_DDP, FAST_LINK, LINKS, METHODS, NAME
 from bench.netlab import jobs
 from thinwire_cli.signals import run_program
 
-COMMAND = "python -m bench.headline.synchronous"
+FOR_DDP = {"lora": ["--accumulation=1", "--ddp"], "banking": ["--batch=16"]}
+"""With these, two ranks together have one machine's step."""
 
 
-def measure_all(seeds: list[int]) -> None:
+def measure_one(method: str, script: list[str], job: str) -> stored.Row:
+    if method == ALONE:
+        return measure(ALONE, script, None, "split")
+    if method == FAST_DDP:
+        return measure(DDP, [*script, *FOR_DDP[job]], None, "split", *LINKS[FAST_LINK])
+    return measure(THINWIRE, script, None, "split", *LINKS[method])
+
+
+def measure_all(asked: argparse.Namespace) -> None:
     jobs.compile_kernels()
     stored.origin()
-    for seed in seeds:
-        script = [*script_of(argparse.Namespace(job="lora", samples=None), seed), "--each-step"]
-        for link, (rate, trip) in LINKS.items():
-            found = measure(THINWIRE, script, None, "split", rate, trip)
-            stored.store(NAME, COMMAND, {"method": link, "seed": seed}, found)
-        found = measure(ALONE, script, None, "split")
-        stored.store(NAME, COMMAND, {"method": ALONE, "seed": seed}, found)
+    job = asked.job
+    command = f"python -m bench.headline.synchronous {job}"
+    for seed in asked.seeds:
+        script = script_of(argparse.Namespace(job=job, samples=None, data=asked.data), seed)
+        if job == "lora":
+            script.append("--each-step")
+        for method in METHODS[job]:
+            if not (method == FAST_DDP and asked.without_ddp):
+                found = measure_one(method, script, job)
+                stored.store(NAME, command, {"job": job, "method": method, "seed": seed}, found)
     print("`python -m bench.pages` writes the page, and its picture")
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("job", choices=METHODS, nargs="?", default="lora")
+    parser.add_argument("--data", type=Path, help="the folder of Banking77")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
-    seeds = parser.parse_args().seeds
-    return run_program(NAME, lambda: measure_all(seeds), "start it again")
+    parser.add_argument("--without-ddp", action="store_true", help="leave that baseline out")
+    asked = parser.parse_args()
+    if asked.job == "banking" and asked.data is None:
+        parser.error("banking needs --data DIR")
+    return run_program(NAME, lambda: measure_all(asked), "start it again")
 
 
 if __name__ == "__main__":

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import transformers as hf
 
-BATCH = 32
 parser = argparse.ArgumentParser()
 parser.add_argument("--model", required=True)
 parser.add_argument("--data", type=Path, required=True, help="holds train.csv and test.csv")
 parser.add_argument("--seed", type=int, default=0)
 parser.add_argument("--samples", type=int, help="of each file; by default all")
 parser.add_argument("--lr", type=float, default=2e-4)
+parser.add_argument("--batch", type=int, default=32, help="the samples of a step on each rank")
 parser.add_argument("--accumulation", type=int, default=1)
 parser.add_argument("--frozen-embeddings", action="store_true")
 parser.add_argument("--untrained", action="store_true", help="only score the model as it starts")
@@ -65,7 +65,7 @@ model.get_input_embeddings().requires_grad_(not given.frozen_embeddings)
 arguments = hf.TrainingArguments(
     output_dir="out",
     num_train_epochs=1,
-    per_device_train_batch_size=BATCH // given.accumulation,
+    per_device_train_batch_size=given.batch // given.accumulation,
     gradient_accumulation_steps=given.accumulation,
     learning_rate=given.lr,
     warmup_steps=20,
@@ -83,5 +83,7 @@ trainer.save_model("model")
 found = {"began": trainer.began, "saved": time.time()}
 scores = trainer.evaluate()
 found |= {"loss": scores["eval_loss"], "accuracy": scores["eval_accuracy"]}
-found["model"] = hashlib.sha256(Path("model/model.safetensors").read_bytes()).hexdigest()
+file = Path("model/model.safetensors")
+if file.exists():
+    found["model"] = hashlib.sha256(file.read_bytes()).hexdigest()
 Path("found.json").write_text(json.dumps(found))

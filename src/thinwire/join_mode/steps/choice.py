@@ -16,7 +16,7 @@ from thinwire.gradients.codec import BITS, encoded_bytes
 LOCAL = 0
 """Stands for local steps, in the place of a number of bits."""
 SAFE_BITS = 4
-LITTLE_SHARE = 0.03
+LITTLE_SHARE = 0.01
 LITTLE_SECONDS = 0.002
 """More bits cost little if they add this share of a step, or these seconds."""
 MIN_GAIN = 1.15
@@ -67,7 +67,7 @@ def best_bits(costs: StepCosts, may_be_local: bool = True) -> int:
     Example:
         >>> links = (Wait(0.001, 8 / (mbit * 1e6)) for mbit in (10_000, 1000, 300, 150, 50))
         >>> [best_bits(StepCosts(1.0, link, 10_000_000)) for link in links]
-        [16, 4, 4, 2, 0]
+        [8, 4, 4, 2, 0]
     """
     safe = costs.seconds(SAFE_BITS)
     fewest = min(BITS)

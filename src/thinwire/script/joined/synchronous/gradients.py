@@ -65,7 +65,7 @@ def marks_of(optimizer: Optimizer) -> list[Tensor]:
 
 def have_changed(marks: Sequence[Tensor], optimizer: Optimizer) -> bool:
     """Returns whether the script has written the gradients since these marks were taken."""
-    pairs = zip(marks, marks_of(optimizer), strict=False)
+    pairs = zip(marks, marks_of(optimizer) if marks else (), strict=False)
     return any(
         before.shape != now.shape or bool((before.isfinite() & (before != now)).any())
         for before, now in pairs
