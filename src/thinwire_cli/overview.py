@@ -171,7 +171,7 @@ class Overview:
             counts = "yes" if self.counts(machine) else NOTHING if self.is_done else "no"
             share = self.share_of(machine)
             cells = (
-                f"{heartbeat.step:,}",
+                f"{heartbeat.step_of_run:,}",
                 f"{heartbeat.losses[-1]:.4g}" if heartbeat.losses else NOTHING,
                 f"{heartbeat.speed:.3g}" if trains else NOTHING,
                 f"{heartbeat.waiting:.0%}" if trains else NOTHING,
@@ -233,7 +233,7 @@ class Overview:
                 "share": self.share_of(machine),
                 "shares": [{"step": step, "share": share} for step, share in heartbeat.shares],
                 "reason": heartbeat.reason or None,
-                "step": heartbeat.step,
+                "step": heartbeat.step_of_run,
                 "loss": heartbeat.losses[-1] if heartbeat.losses else None,
                 "loss_is_far": machine in far,
                 "steps_per_second": heartbeat.speed if trains else None,

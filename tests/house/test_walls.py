@@ -219,7 +219,7 @@ ROOMS_OF_JOIN_MODE = {
     "join_mode": ("machine", "plans", "state", "membership", "model", "rounds", "steps"),
     "script.joined": (
         "launcher", "watch", "split", "data", "process", "progress", "optimizers", "synchronous",
-        "world",
+        "stepping", "world",
     ),
 }  # fmt: skip
 """Lowest first, as each package's docstring lists them."""

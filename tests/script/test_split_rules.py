@@ -3,22 +3,23 @@
 from __future__ import annotations
 
 import random
+import re
+from dataclasses import replace
 from itertools import chain
 
 import pytest
-import torch
-from torch import nn
 
-from tests.script.split_jobs import X, entropy, in_batch_negatives, made
 from thinwire.errors import ConfigError
 from thinwire.join_mode.plans.deal import Cut, dealt
 from thinwire.join_mode.plans.shares import shares_for
-from thinwire.script.joined.split.coupling import compares_samples, is_summed
 from thinwire.script.joined.split.cuts import Recipe, choose_cut
 from thinwire.script.joined.split.splitter import Loop
 from thinwire.script.joined.split.timer import StepTimes, TimedStep
-from thinwire.script.libraries.windows.accelerate import loop_in
-from thinwire_cli.join.options import JoinOptions, check
+from thinwire.script.joined.watch import advice
+from thinwire.script.libraries.windows.accelerate import COUNTS_MICRO_BATCHES, loop_in
+from thinwire_cli.join.options import JoinOptions, check, parse_join_options
+
+COUNTS = Loop(why_no_window=COUNTS_MICRO_BATCHES)
 
 
 def test_each_item_goes_to_one_machine_and_each_machine_gets_enough() -> None:
@@ -79,38 +80,18 @@ def test_shares_keep_shapes_steady_unless_that_costs_time() -> None:
     assert shares_for([1, 0.1, 1], Cut("sample", 32, least=8)) == (1, 0, 1)
 
 
-def against_prototypes(model, rows):
-    weights = nn.functional.normalize(model[-1].weight)
-    return (nn.functional.normalize(model[0](X[rows])) @ weights.T).logsumexp(1).mean()
-
-
-@pytest.mark.parametrize(
-    ("loss", "found"),
-    [
-        (entropy, ""),
-        (against_prototypes, ""),
-        (lambda model, rows: entropy(model, rows) + model[0].weight.square().sum(), ""),
-        (lambda model, rows: entropy(model, rows, reduction="sum") / len(rows), ""),
-        (lambda model, rows: entropy(model, rows, reduction="sum"), "sum"),
-        (lambda model, rows: model(X[rows]).square().sum(), "sum"),
-        (in_batch_negatives, "pairs"),
-        (lambda model, rows: torch.cdist(model(X[rows]), model(-X[rows])).mean(), "pairs"),
-    ],
-)
-def test_the_graph_shows_a_loss_that_depends_on_its_batch(loss, found) -> None:
-    value = loss(made()[0], torch.arange(5))
-    assert (compares_samples(value), is_summed(value)) == (found == "pairs", found == "sum")
-
-
 @pytest.mark.parametrize(
     ("line", "loop"),
     [
         ("if n % 10 == 0: print(loss)", Loop(4)),
         ("if accelerator.sync_gradients: done += 1", Loop(4)),
         ("total += loss / args.gradient_accumulation_steps", Loop(4, prefers_batch=True)),
-        ("if n % args.gradient_accumulation_steps == 0: done += 1", Loop()),
-        ("if n % 100 == 0: evaluate()", Loop()),
-        ("done += 1", Loop()),
+        ("if n % args.gradient_accumulation_steps == 0: done += 1", COUNTS),
+        ("if n % 100 == 0: evaluate()", COUNTS),
+        ("latents = cache[n]", COUNTS),
+        ("set_rate(optimizer, n)", COUNTS),
+        ("bar.set_postfix(step=n)", Loop(4)),
+        ("done += 1", COUNTS),
     ],
 )
 def test_a_loop_that_counts_micro_batches_keeps_them_all(tmp_path, line, loop) -> None:
@@ -144,3 +125,23 @@ def test_an_option_that_cannot_work_is_refused(batch, own_data, words) -> None:
     options = JoinOptions("run", None, 0, 2, own_data, batch=batch)
     with pytest.raises(ConfigError, match=words):
         check(options, ["python"], {"settings": {}})
+
+
+@pytest.mark.parametrize("option", ["--batch keep", "--own-data"])
+@pytest.mark.parametrize(
+    ("join", "machine", "machines"),
+    [({"elastic": True}, None, None), ({"awaits_all": True}, None, 2), ({}, "0/2", None)],
+)
+def test_the_first_machine_accepts_each_advice(
+    monkeypatch, option, join, machine, machines
+) -> None:
+    monkeypatch.setattr(advice, "command_options", lambda: {"join": join})
+    words = advice.as_option(option)
+    if named := re.search(r"--machines (\S+)", words):
+        machines = int(named[1])
+    own_data = "--own-data" in words
+    options = parse_join_options(None, "7077", machine, own_data, ["python"], machines=machines)
+    options = replace(options, batch="keep")
+    check(options, ["python"], {"settings": {}})
+    assert option in words
+    assert not options.is_elastic

@@ -216,7 +216,7 @@ class Script:
             return None
         return DiskCache(self._machine.disk.cache_of(run), run)
 
-    # The rounds, as `JoinedWorld` and `StateInStore` run them.
+    # The rounds, as `LocalStepping` and `StateInStore` run them.
 
     def _needs_rounds(self) -> bool:
         if self.windows is None:

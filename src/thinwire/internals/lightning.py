@@ -78,6 +78,11 @@ def batches_that_stepped(trainer: Any) -> int:
     return int(_library().need(loop, "_batches_that_stepped", "follow the run's position"))
 
 
+def count_as_stepped(trainer: Any, steps: int) -> None:
+    """Adds skipped steps to that number, at which loggers draw their values."""
+    trainer.fit_loop.epoch_loop._batches_that_stepped = batches_that_stepped(trainer) + steps
+
+
 def skips_backward(trainer: Any) -> bool:
     """Returns whether StochasticWeightAveraging has switched off the backward pass."""
     if not hasattr(trainer.fit_loop, "_skip_backward"):

@@ -720,9 +720,25 @@ def cut_streams() -> None:
     fetcher.fetch = fetch_selected
 
 
-def reduces_by_sum(node: Any) -> bool:
-    """Returns whether a node of an autograd graph is a loss with `reduction="sum"`."""
-    return getattr(node, "_saved_reduction", None) == 2
+def saved_in(node: Any, name: str) -> Any:
+    """Returns what a node of an autograd graph has saved under a name; None if it has not."""
+    try:
+        return getattr(node, f"_saved_{name}", None)
+    except RuntimeError:  # An earlier backward pass has freed it.
+        return None
+
+
+def shape_of_output(node: Any, number: int) -> tuple[int, ...]:
+    """Returns the shape of an operation's result, given its autograd node; () if it is unknown."""
+    try:
+        return tuple(node._input_metadata[number].shape)
+    except (AttributeError, IndexError, RuntimeError):
+        return ()
+
+
+def has_called_compile() -> bool:
+    """Returns whether the program has called `torch.compile`, though it may not have compiled."""
+    return bool(getattr(sys.modules.get("torch._dynamo.eval_frame"), "cached_backends", None))
 
 
 def has_compiled() -> bool:

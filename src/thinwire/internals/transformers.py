@@ -16,6 +16,10 @@ from thinwire.internals import Library
 TRANSFORMERS = Library("transformers", "5.27.1")
 SAVE_CHECKPOINT = "_save_checkpoint"
 """The trainer's method that writes a checkpoint; its arguments are the model and the trial."""
+RUN_EPOCH = "_run_epoch"
+"""The trainer's method for one epoch. Without it, a late machine takes a step in each."""
+LOG_SAVE_EVALUATE = "_maybe_log_save_evaluate"
+"""The trainer's method that does what its `control` asks for, after a step or an epoch."""
 COUNT_TOKENS = "_track_num_input_tokens"
 """The trainer's method that counts the tokens of all ranks. Older versions do not have it; then
 the callback warns that counting tokens makes each step wait."""

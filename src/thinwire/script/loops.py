@@ -69,7 +69,7 @@ class TotalStepsEstimator:
         is_power_of_two = self._calls.bit_count() == 1
         if not (is_power_of_two or self._calls % MAX_ESTIMATE_INTERVAL == 0):
             return self._estimate
-        loops = list(_enclosing_loops(inspect.currentframe()))
+        loops = list(enclosing_loops(inspect.currentframe()))
         ends = [limit for loop, variables in loops for limit in _step_limits(loop, variables, step)]
         left = _iterations_left(loops, self._batches())
         if left is not None:
@@ -86,7 +86,7 @@ class TotalStepsEstimator:
 
 def counts_epochs() -> bool:
     """Returns whether the script steps inside a loop over a loader, without `break` or `return`."""
-    for loop, variables in _enclosing_loops(inspect.currentframe()):
+    for loop, variables in enclosing_loops(inspect.currentframe()):
         if isinstance(loop, ast.For) and _reads_loader(loop.iter, variables):
             return not any(isinstance(node, (ast.Break, ast.Return)) for node in ast.walk(loop))
     return False
@@ -99,7 +99,7 @@ def _reads_loader(node: ast.expr, variables: Mapping[str, Any]) -> bool:
             return False
         return _reads_loader(node.args[0], variables)
     with suppress(Exception):
-        value = _evaluate(node, variables)
+        value = evaluate(node, variables)
         # A tqdm progress bar keeps what it wraps in `iterable`.
         return isinstance(value, DataLoader) or isinstance(vars(value)["iterable"], DataLoader)
     return False
@@ -155,13 +155,13 @@ def progress_of(
     frame: FrameType | None, chosen: Container[Loop], step: int, batches: tuple[int, int] | None
 ) -> Progress:
     """Returns how far the chosen loops around a frame are; `batches` as for `_iterations_left`."""
-    loops = [each for each in _enclosing_loops(frame) if each[0] in chosen]
+    loops = [each for each in enclosing_loops(frame) if each[0] in chosen]
     limits = [limit for loop, variables in loops for limit in _step_limits(loop, variables, step)]
     innermost = _range_progress(*loops[0]) if loops else None
     return Progress(innermost, _iterations_left(loops, batches), limits)
 
 
-def _enclosing_loops(frame: FrameType | None) -> Iterator[tuple[Loop, Mapping[str, Any]]]:
+def enclosing_loops(frame: FrameType | None) -> Iterator[tuple[Loop, Mapping[str, Any]]]:
     """Yields the script's running loops, innermost first, each with the variables in its scope."""
     while frame is not None:
         loops = _loops_around(frame.f_code, frame.f_lasti, frame.f_globals.get("__name__"))
@@ -253,16 +253,16 @@ def _range_progress(loop: Loop, variables: Mapping[str, Any]) -> tuple[int, int]
     """Returns the remaining and the total iterations of a loop over a range; else None."""
     if not isinstance(loop, ast.For):
         return None
-    current = _evaluate_int(loop.target, variables)
+    current = evaluate_int(loop.target, variables)
     if current is None:
         return None  # `range.index` would scan the whole range for anything but an int.
     calls = (node for node in ast.walk(loop.iter) if isinstance(node, ast.Call))
     call = next((c for c in calls if _name_of(c) in ("range", "trange")), None)
     with suppress(Exception):
         if call is not None:
-            values = range(*(_evaluate(each, variables) for each in call.args))
+            values = range(*(evaluate(each, variables) for each in call.args))
         else:
-            values = vars(_evaluate(loop.iter, variables))["iterable"]  # That of a progress bar.
+            values = vars(evaluate(loop.iter, variables))["iterable"]  # That of a progress bar.
         if type(values) is range:
             return len(values) - 1 - values.index(current), len(values)
     return None
@@ -275,8 +275,8 @@ def _name_of(call: ast.Call) -> str:
 def _step_limits(loop: Loop, variables: Mapping[str, Any], step: int) -> Iterator[int]:
     """Yields the numbers with which a loop's exit conditions compare its step counter."""
     for node, names in _comparisons(_exit_conditions(loop), variables):
-        counter = _evaluate_int(node.left, names)
-        limit = _evaluate_int(node.comparators[0], names)
+        counter = evaluate_int(node.left, names)
+        limit = evaluate_int(node.comparators[0], names)
         if counter is None or limit is None:
             continue
         # The step counter is recognized by its value. In the first steps, any counter is close.
@@ -305,7 +305,7 @@ def _comparisons(
         elif isinstance(node, ast.Call) and not node.args:
             method = None
             with suppress(Exception):
-                method = _evaluate(node.func, variables)
+                method = evaluate(node.func, variables)
             if inspect.ismethod(method) and inspect.isfunction(method.__func__):
                 for comparison in _comparisons_in(method.__func__.__code__):
                     yield comparison, {"self": method.__self__}
@@ -319,30 +319,30 @@ def _comparisons_in(code: CodeType) -> list[ast.Compare]:
     return []
 
 
-def _evaluate_int(node: ast.expr, variables: Mapping[str, Any]) -> int | None:
+def evaluate_int(node: ast.expr, variables: Mapping[str, Any]) -> int | None:
     """Returns the value of an expression; None if it cannot be evaluated, or is no `int`."""
     with suppress(Exception):
-        value = _evaluate(node, variables)
+        value = evaluate(node, variables)
         if type(value) is int:
             return value
     return None
 
 
-def _evaluate(node: ast.expr, variables: Mapping[str, Any]) -> Any:
+def evaluate(node: ast.expr, variables: Mapping[str, Any]) -> Any:
     """Evaluates names, attributes, items, lengths, literals and integer arithmetic, or raises."""
     if isinstance(node, ast.Name):
         return variables[node.id]
     if isinstance(node, ast.Attribute):
-        return getattr(_evaluate(node.value, variables), node.attr)
+        return getattr(evaluate(node.value, variables), node.attr)
     if isinstance(node, ast.Subscript):
-        container = _evaluate(node.value, variables)
+        container = evaluate(node.value, variables)
         if type(container) in (dict, tuple, Size):  # Another type might run the script's code.
-            return container[_evaluate(node.slice, variables)]
+            return container[evaluate(node.slice, variables)]
     if isinstance(node, ast.Call) and _name_of(node) == "len":
-        sized = _evaluate(node.args[0], variables)
+        sized = evaluate(node.args[0], variables)
         if type(sized) in (list, tuple, Tensor, ndarray):
             return len(sized)
     if isinstance(node, ast.BinOp):
         apply = _OPERATORS[type(node.op)]
-        return apply(_evaluate_int(node.left, variables), _evaluate_int(node.right, variables))
+        return apply(evaluate_int(node.left, variables), evaluate_int(node.right, variables))
     return ast.literal_eval(node)

@@ -51,6 +51,11 @@ class LossSum:
             self._unscaled = given / scale(torch.ones_like(given))
             self._given = None
 
+    def drop_step(self) -> None:
+        """Leaves out this step's loss."""
+        self._given = None
+        self._unscaled = None
+
     def step_ends(self) -> tuple[float, int]:
         """Returns the sum of all finite losses that are known, and the number of their steps."""
         loss = self._given if self._unscaled is None else self._unscaled

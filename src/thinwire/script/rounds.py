@@ -33,6 +33,7 @@ class StateKeeper(ABC):
         earlier_steps: the number of steps that the run took before these rounds began.
         counts_skips: whether steps that the script skips count as local steps.
         run_has_ended: whether the run's model is final, so that further steps must not change it.
+        passes_step: whether the script only runs through this step, which the run has taken.
         has_other_weights: whether the global model has replaced different weights of the script.
         has_closing_rounds: whether a round may run ahead of its time; see closing/.
         shares_guesses: whether rounds tell all workers if one of them sees no epochs.
@@ -44,6 +45,7 @@ class StateKeeper(ABC):
     earlier_steps = 0
     counts_skips = True
     run_has_ended = False
+    passes_step = False
     has_other_weights = False
     has_closing_rounds = True
     shares_guesses = False
@@ -204,6 +206,12 @@ class ScriptRounds(HookedRounds):
     def _step_done(self) -> None:
         keeper = self.state_keeper
         self._idle_rounds = 0
+        if keeper.passes_step:
+            self.script_steps += 1
+            keeper.step_ends()
+            self.skips.forget()
+            self._agreed.stepped()
+            return
         with OWN_TIME:
             self._count_step()
             keeper.step_ends()

@@ -48,7 +48,7 @@ class Heartbeat:
         waiting: the share of the time in which it has recently waited for rounds.
         waited: the seconds for which it has waited for rounds since this start.
         first_step, holds, has_rounds, idle_at, listens, is_transferring: see `Peer`.
-        transfer, upload, H, left_out, trains, alone: see `Status`.
+        transfer, upload, H, left_out, trains, alone, behind: see `Status`.
         shares: if steps are split, the last changes of its fraction of a step, each with its step.
         since_step, since_round: the seconds since its script's last step and round; -1 for none.
         is_hung: see `HangWatch`.
@@ -90,6 +90,12 @@ class Heartbeat:
     trains: list[str] = field(default_factory=list)
     alone: list[str] = field(default_factory=list)
     shares: list[list[float]] = field(default_factory=list)
+    behind: int = 0
+
+    @property
+    def step_of_run(self) -> int:
+        """That of the model on which it trains, which is what users are shown."""
+        return self.step + self.behind
 
     @property
     def share(self) -> float | None:

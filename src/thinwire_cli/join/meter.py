@@ -96,10 +96,11 @@ class Meter:
         reached = status.step if status.taken > 0 else 0
         shares = heartbeat.shares
         if status.share >= 0 and round(status.share, 3) != heartbeat.share:
-            shares = [*shares, [status.step, round(status.share, 3)]][-RECENT:]
+            shares = [*shares, [status.step + status.behind, round(status.share, 3)]][-RECENT:]
         return replace(
             heartbeat,
             step=status.step,
+            behind=status.behind,
             steps=status.steps,
             reached=max(heartbeat.reached, reached),
             round=status.round,
@@ -200,7 +201,7 @@ class History:
         point = Point(
             time=round(heartbeat.time, 1),
             start=heartbeat.start,
-            step=heartbeat.step,
+            step=heartbeat.step_of_run,
             loss=loss,
             speed=_four_digits(speed),
             waiting=round(waiting, 3),
@@ -224,7 +225,7 @@ class History:
 
     def add_event(self, heartbeat: Heartbeat, text: str) -> None:
         """Records what has happened to the machine at the time of a heartbeat."""
-        event = Event(heartbeat.time, heartbeat.step, one_line(text, MAX_EVENT_TEXT))
+        event = Event(heartbeat.time, heartbeat.step_of_run, one_line(text, MAX_EVENT_TEXT))
         self.events = [*self.events, event][-MAX_EVENTS:]
 
     def to_bytes(self) -> bytes:

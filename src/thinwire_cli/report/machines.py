@@ -162,7 +162,9 @@ def _event_list(now: Overview, events: Events) -> Iterator[str]:
     listed = [(event, machine) for machine, own in events.items() for event in own]
     for machine, heartbeat in now.heartbeats.items():
         if heartbeat.state == "silent":  # It could not record that itself.
-            listed.append((Event(heartbeat.time, heartbeat.step, "has fallen silent"), machine))
+            listed.append(
+                (Event(heartbeat.time, heartbeat.step_of_run, "has fallen silent"), machine)
+            )
     if listed:
         yield "<h2>Events</h2><ul>"
         for event, machine in sorted(listed, reverse=True):

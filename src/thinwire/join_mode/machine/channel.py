@@ -169,6 +169,7 @@ class Status:
         trains: if steps are split, the folder of each optimizer that trains or is about to.
         alone: those of them whose newest model is on this machine only.
         share: the fraction of each step that it computes; -1 unless steps are split.
+        behind: the steps by which the run is ahead of it.
     """
 
     first_step: int = -1
@@ -195,6 +196,7 @@ class Status:
     trains: list[str] = field(default_factory=list)
     alone: list[str] = field(default_factory=list)
     share: float = -1.0
+    behind: int = 0
 
 
 class Channel(ABC):

@@ -84,7 +84,9 @@ class Cut(NamedTuple):
     @property
     def word(self) -> str:
         """What the machines compare at the start of a run."""
-        return f"{_STORED_UNITS[self.unit]}:{self.items}:{self.least}:{self.multiple}"
+        # Stored runs name a larger least part only for BatchNorm.
+        least = self.least if self.least > 2 else self.multiple
+        return f"{_STORED_UNITS[self.unit]}:{self.items}:{least}:{self.multiple}"
 
     @property
     def capacity(self) -> int:

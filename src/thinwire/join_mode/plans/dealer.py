@@ -10,6 +10,9 @@ from thinwire.join_mode.plans.deal import Cut
 from thinwire.join_mode.plans.log import log_plan
 from thinwire.join_mode.plans.plan import Plan, Slot
 
+MAX_READ_AHEAD = 32
+"""No loader is expected to have cut the batches of more steps."""
+
 
 class Dealer:
     """Deals this machine its items, and knows how far it has read.
@@ -22,7 +25,6 @@ class Dealer:
         cut: how the present training is split.
         leader: what follows the optimizer whose rounds choose the plans.
         plans: the run's latest; if a loader is sharded, all of them. Empty before the run's start.
-        is_behind: whether the script is at an earlier step than the run, and cannot skip.
         skims: whether it runs through steps that need no training, on their smallest parts.
     """
 
@@ -32,7 +34,6 @@ class Dealer:
         self.cut = Cut("batch")
         self.leader: object = None
         self.plans: list[Plan] = []
-        self.is_behind = False
         self.skims = False
         self._furthest: Slot | None = None
 
@@ -44,8 +45,6 @@ class Dealer:
 
     def plan_at(self, epoch: int, at: int) -> Plan:
         """Returns the plan that holds at a position."""
-        if self.is_behind:
-            return self.plans[-1]
         begun = [each for each in self.plans if (each.epoch, each.at) <= (epoch, at)]
         return begun[-1] if begun else self.plans[0]
 
@@ -59,8 +58,12 @@ class Dealer:
         plan = self.plan_at(slot.epoch, slot.at)
         if self.skims:
             plan = plan.only_for(int(not self.machine))
+        shares = list(plan.shares)
+        if self.machine not in plan.members and not self.skims:
+            # Its optimizer warms up on a part like the one that it will have.
+            shares[self.machine] = math.ceil(sum(shares) / len(plan.takers))
         step = slot.epoch * (slot.length or 1) + slot.at
-        return partial(cut.taken, plan.shares, self.machine, step), plan
+        return partial(cut.taken, shares, self.machine, step), plan
 
     def valid_plan(self, plan: Plan | None) -> Plan:
         """Returns the plan of a part; the newest if it was dealt before the run's were known."""
@@ -88,7 +91,6 @@ class Dealer:
         """Applies the newest plan of split steps at once, since slots may be counted anew."""
         if self.plans and self.plans[-1].splits_steps:
             self.plans = [self.plans[-1]._replace(epoch=0, at=0)]
-        self.is_behind = False
         self._furthest = None
 
 

@@ -246,7 +246,7 @@ def _speeds_of_members(plan: Plan, reports: Reports) -> list[float]:
         if machine in plan.members and report.seconds:
             known[machine] = report.seconds / report.fraction
     usual = fmean(known.values()) if known else max(1.0, *(r.seconds for r in reports.values()))
-    # A newcomer has had the smallest part of a batch, which says little of a larger one.
+    # A newcomer's first steps say little of its speed.
     whole = {m: known.get(m, max(usual, report.seconds)) for m, report in reports.items()}
     return speeds_of([whole.get(machine, math.inf) for machine in machines], EQUAL_IF_ESTIMATED)
 

@@ -30,11 +30,12 @@ class GradientInfo(NamedTuple):
 
     Args:
         layout: a checksum of the optimizer's number and of its tensors' shapes.
-        divisor: the samples or tokens behind it; 0 if its machine has had no share.
+        divisor: its loss's, such as its samples; 0 if its machine has had no share.
         overflows: whether it has an entry that is not finite.
         missing: the indices of the tensors that have none.
         rates: the learning rate of each parameter group.
         is_whole: whether it is of all samples of the step.
+        losses: the place and the value of each scalar in its loss.
     """
 
     layout: int = 0
@@ -43,6 +44,7 @@ class GradientInfo(NamedTuple):
     missing: Sequence[int] = ()
     rates: Sequence[float | None] = ()
     is_whole: bool = False
+    losses: Sequence[tuple[int, float]] = ()
 
     @property
     def is_sent(self) -> bool:
@@ -143,9 +145,11 @@ def read_frame(data: bytes, address: Address, own: StepFrame, body_bytes: int) -
             LinkReport(*link),
             Orders(*orders),
         )
+        losses = [(int(place), float(value)) for place, value in header.gradient.losses]
+        header = header._replace(gradient=header.gradient._replace(losses=tuple(losses)))
         numbers = (header.gradient.divisor, header.report.seconds, *header.link)
         is_valid = all(0 <= number < math.inf for number in numbers)
-    except (ValueError, TypeError, RecursionError):
+    except (ValueError, TypeError, RecursionError, OverflowError):
         is_valid = False
     if not is_valid:
         raise FrameError(f"{where} has a damaged header")

@@ -126,3 +126,16 @@ def mean_of_statistics(frames: Mapping[int, StepFrame]) -> Tensor | None:
         share = np.float32(frame.header.gradient.divisor / total)
         mean += share * np.frombuffer(frame.statistics, np.float32)
     return torch.from_numpy(mean)
+
+
+def mean_of_losses(frames: Mapping[int, StepFrame]) -> dict[int, float]:
+    """Returns the whole step's value of each scalar that all machines have in their losses."""
+    infos = [frames[machine].header.gradient for machine in _counted(frames)]
+    total = sum(info.divisor for info in infos)
+    means: dict[int, float] = {}
+    for place, _ in infos[0].losses if infos else ():
+        values = [dict(info.losses).get(place) for info in infos]
+        terms = [v * info.divisor for v, info in zip(values, infos, strict=True) if v is not None]
+        if len(terms) == len(infos):
+            means[place] = sum(terms) / total
+    return means

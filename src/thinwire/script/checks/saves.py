@@ -58,7 +58,6 @@ class _EqualWeights(NamedTuple):
 
     params: list[weakref.ref[Tensor]]
     steps: Callable[[], int]
-    is_shared: Callable[[], bool]
 
 
 class SaveCheck:
@@ -80,6 +79,7 @@ class SaveCheck:
         self._known: deque[tuple[frozenset[int], int]] = deque(maxlen=MAX_KNOWN_MODELS)
         self._global_step = 0
         self._last_step = 0
+        self._joined_at = 0
         self._checked_early: set[str] = set()
         self._is_writing = False
         self._pid = os.getpid()
@@ -93,6 +93,7 @@ class SaveCheck:
         self._pid = os.getpid()
         self._shapes.update(p.shape for p in params)
         self._sizes.add(sum(p.numel() for p in params))
+        self._equal.clear()
         followed = _Followed(self, rounds, closer)
         self._models.append(followed)
         closer.on_global_model.append(followed.remember)
@@ -102,25 +103,26 @@ class SaveCheck:
         for model in map(unwrapped_module, rounds.models):
             rounds.remove_at_detach(after_state_dict(model, _AfterStateHook(followed)))
 
-    def follow_equal_weights(
-        self, params: Sequence[Tensor], steps: Callable[[], int], is_shared: Callable[[], bool]
-    ) -> None:
-        """Follows the saves of tensors that are equal on all machines after every step.
+    def has_joined_at(self, step: int) -> None:
+        """Notes that the run has had so many steps before this script has trained."""
+        self._joined_at = step
+
+    def follow_equal_weights(self, params: Sequence[Tensor], steps: Callable[[], int]) -> None:
+        """Follows the saves of tensors that are the run's model after every step.
 
         Args:
             params: an optimizer's.
             steps: returns how many it has taken.
-            is_shared: returns False while no other machine has had a part in them.
         """
         trained = [p for p in params if p.requires_grad and p.numel() > 1]
         self._pid = os.getpid()
-        self._equal.append(_EqualWeights([weakref.ref(p) for p in trained], steps, is_shared))
+        self._equal.append(_EqualWeights([weakref.ref(p) for p in trained], steps))
 
     def _follow_shared(self) -> None:
-        """Takes the present weights of synchronous steps for the global model."""
+        """Takes the present weights of steps without rounds for the global model."""
         for each in self._equal:
             params = [p for weak in each.params if (p := weak()) is not None]
-            if params and each.is_shared() and not self._models:
+            if params and not self._models:
                 self._shapes.update(p.shape for p in params)
                 self._sizes.add(sum(p.numel() for p in params))
                 self._last_step = each.steps()
@@ -141,7 +143,7 @@ class SaveCheck:
         self, labels: list[str], checksums: frozenset[int], sketch: tuple[float, ...] = ()
     ) -> Saved:
         """Records a save. Without checksums, it is taken to hold the newest global model."""
-        saved = Saved(self._global_step, self._global_step, 0, sketch)
+        saved = Saved(self._global_step, self._global_step, 0, sketch, self._joined_at)
         if checksums:
             steps = (step for known, step in reversed(self._known) if known <= checksums)
             checksum = zlib.crc32(repr(sorted(checksums)).encode()) | 1
@@ -209,7 +211,7 @@ class SaveCheck:
         """Compares the first file of a name at once, so that a long run can be corrected."""
         board = self.board
         is_new = label not in self._checked_early and len(self._checked_early) < MAX_EARLY_CHECKS
-        if board is None or not is_new or board.is_stopping() or has_failed():
+        if board is None or not (is_new and board.others()) or board.is_stopping() or has_failed():
             return
         self._checked_early.add(label)
         topic = f"file-{len(self._checked_early)}"
@@ -238,6 +240,8 @@ class SaveCheck:
         board = self.board
         self.board = None
         if board is None or not self._saves or board.is_stopping() or has_failed():
+            return
+        if not board.others():
             return
         others = {m: verdict.read_saves(text) for m, text in _texts_at_end(board).items()}
         for member, other in others.items():

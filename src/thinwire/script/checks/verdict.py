@@ -23,6 +23,11 @@ OTHER_WEIGHTS = (
     "of state_dict() is the same everywhere"
 )
 
+CAME_LATE = (
+    "Take the file of {noun} {early}: {noun} {late} has joined at step {step:,}, and its script's "
+    "best score or average lacks the steps before"
+)
+
 
 class Saved(NamedTuple):
     """One model that a script has saved.
@@ -32,12 +37,14 @@ class Saved(NamedTuple):
         written_at: the step of the last round before it was saved.
         checksum: of its weights; 0 if they are sharded.
         sketch: its `sketch_of`; empty if it has none.
+        joined_at: the run's step at which its script has begun to train, if that was late.
     """
 
     step: int
     written_at: int
     checksum: int
     sketch: tuple[float, ...] = ()
+    joined_at: int = 0
 
 
 Saves = Mapping[str, Saved]
@@ -66,9 +73,16 @@ def read_saves(text: str) -> Saves:
 
 
 def _saved(
-    step: int, written_at: int, checksum: int, sketch: Sequence[float] = (), *_: object
+    step: int,
+    written_at: int,
+    checksum: int,
+    sketch: Sequence[float] = (),
+    joined_at: int = 0,
+    *_: object,
 ) -> Saved:
-    return Saved(int(step), int(written_at), int(checksum), tuple(map(float, sketch)))
+    return Saved(
+        int(step), int(written_at), int(checksum), tuple(map(float, sketch)), int(joined_at)
+    )
 
 
 def _distance(first: Saved, second: Saved) -> str:
@@ -106,6 +120,11 @@ def difference(noun: str, members: tuple[int, int], own: Saves, other: Saves) ->
         else:
             text += f"at step {first.written_at:,}, each has weights that no round has shared"
             advice = OTHER_WEIGHTS
+        if first.joined_at != second.joined_at:
+            (_, early), (step, late) = sorted(
+                zip((first.joined_at, second.joined_at), members, strict=True)
+            )
+            advice = CAME_LATE.format(noun=noun, early=early, late=late, step=step)
         return f"{text}{_distance(first, second)}. {advice.format(noun=noun)}"
     return ""
 

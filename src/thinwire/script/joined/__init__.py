@@ -10,7 +10,8 @@ Each room imports only those above it:
     progress/     its steps, losses and signals, for the launcher
     optimizers/   each optimizer's steps, alone or with rounds
     synchronous/  the same with synchronous steps
-    world.py      decides which of those an optimizer takes
+    stepping/     starts each of those two kinds of steps
+    world.py      tells them what the script does
 
 Every process of a command imports the first four, so they import nothing heavy.
 """

@@ -95,11 +95,13 @@ class JoinedCallback:
         self._pace: Pace | None = None
         self._skipper: Skipper | None = None
         self._windows: FitWindows | None = None
+        self._has_skipped = False
         self._follow_averages: Call = lambda: None
         self._undo = ExitStack()
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
         """Records what limits the fit, and wraps its averages and its strategy."""
+        from thinwire.script.libraries.trainer_state import LightningState
         from thinwire.trainers.lightning.averages import Averages, step_unless_only_looking
         from thinwire.trainers.lightning.pace import last_step
         from thinwire.trainers.patch import replaced
@@ -109,6 +111,7 @@ class JoinedCallback:
         role = machine_data().roles.newest_declared
         _end_trials(module)
         machine_data().has_trainer = True
+        machine_data().trainer_state = LightningState(trainer)
         machine_data().counts_epochs = trainer.max_steps == -1
         machine_data().last_step = int(last) if (last := last_step(trainer)) < inf else 0
         self._split_steps(trainer, role)
@@ -151,9 +154,9 @@ class JoinedCallback:
         self._follow_skipper(trainer)
 
     def _follow_skipper(self, trainer: Any) -> None:
-        from thinwire.trainers.lightning.pace import Pace, steps_of_epoch
+        from thinwire.trainers.lightning.pace import Pace
 
-        epoch = 0.0 if self._windows is None else steps_of_epoch(trainer)
+        epoch = 0.0 if self._windows is None else inf
         self._skipper = skipper = joined_world().skipper(self._skipper, epoch)
         if skipper is not None and self._pace is None:
             self._pace = Pace(trainer, skipper)
@@ -200,8 +203,12 @@ class JoinedCallback:
             step_counter_of(rounds).lead(skipper, self._pace.total)
         step_before = trainer.global_step
         self._pace.skip()
-        if self._windows is not None:
+        if self._windows is not None and trainer.global_step > step_before:
             self._windows.skipped += trainer.global_step - step_before
+            # After a missed round, what was due in it is made up for. So is a run's last save.
+            is_arrival = not (isinstance(skipper, StepSkipper) and self._has_skipped)
+            self._windows.is_on_way = is_arrival and not self._pace.has_reached_end
+            self._has_skipped = True
         if rounds is not None:
             rounds.script_steps += trainer.global_step - step_before
             if (scale := step_counter_of(rounds).scale or 1) != 1:
@@ -221,6 +228,7 @@ class JoinedCallback:
         of_strategy()
         follower().finish()
         machine_data().has_trainer = False
+        machine_data().trainer_state = None
         if self._pace is not None:
             self._pace.end()
         self._pace = None

@@ -68,6 +68,7 @@ class JoinedCallback:
         self._pace: Pace | None = None
         self._skipper: Skipper | None = None
         self._steps_of_epoch = 0.0
+        self._has_skipped = False
         self._windows: TrainerWindows | None = None
 
     def __getattr__(self, name: str) -> Any:
@@ -78,12 +79,14 @@ class JoinedCallback:
 
     def on_train_begin(self, args: Any, state: Any, *_: Any, **given: Any) -> None:
         """Claims the checkpoint folder, and wraps the trainer's `training_step` and `log`."""
+        from thinwire.script.libraries.trainer_state import HuggingFaceState
         from thinwire.trainers.huggingface.callback import logged_figures
         from thinwire.trainers.patch import replaced
         from thinwire.trainers.rank_state import own_folder
 
         self._undo.close()
         machine_data().has_trainer = True
+        machine_data().trainer_state = HuggingFaceState(self._trainer)
         machine_data().counts_epochs = args.max_steps <= 0
         machine_data().last_step = state.max_steps
         self._pace = None
@@ -127,11 +130,13 @@ class JoinedCallback:
             role = data.roles.of(loader)
             data.splits_steps = data.is_split(role)
             if data.splits_steps and hasattr(self._trainer, "get_batch_samples"):
-                self._windows = TrainerWindows(self._trainer, data, role, self._undo)
-                self._steps_of_epoch = inf
+                steps_of_epoch = inf
                 with suppress(TypeError):  # A stream may have no length.
                     window = self._trainer.args.gradient_accumulation_steps
-                    self._steps_of_epoch = ceil(len(prepared) / window)
+                    steps_of_epoch = ceil(len(prepared) / window)
+                windows = TrainerWindows(self._trainer, data, role, steps_of_epoch, self._undo)
+                self._windows = windows
+                self._steps_of_epoch = inf if windows.passes_epochs else steps_of_epoch
         data.splitter.can_skip = self._windows is not None
 
     def on_epoch_begin(self, *_: Any, **__: Any) -> None:
@@ -155,8 +160,12 @@ class JoinedCallback:
         step_before = state.global_step
         # The trainer has not yet counted the step that it has just taken.
         self._pace.skip(control, taken=1)
-        if self._windows is not None:
+        if self._windows is not None and state.global_step > step_before:
             self._windows.skipped += state.global_step - step_before
+            # After a missed round, what was due in it is made up for. So is a run's last save.
+            is_arrival = not (isinstance(skipper, StepSkipper) and self._has_skipped)
+            self._windows.is_on_way = is_arrival and state.global_step + 1 < state.max_steps
+            self._has_skipped = True
         if rounds is not None:
             scale = step_counter_of(rounds).scale or 1
             rounds.script_steps = ceil((state.global_step + 1) * scale)
@@ -172,5 +181,6 @@ class JoinedCallback:
         """Ends training with the same model on all machines."""
         follower().finish()
         machine_data().has_trainer = False
+        machine_data().trainer_state = None
         self._windows = None
         self._undo.close()

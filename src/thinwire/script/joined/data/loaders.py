@@ -30,10 +30,10 @@ from thinwire.script.joined.data.batch_size import batch_factor
 from thinwire.script.joined.split.choice import TOO_SLOW, log_fallback, log_no_loader, why_not_split
 from thinwire.script.joined.split.splitter import StepSplitter
 from thinwire.script.joined.watch.activity import Activity, SavedPosition
+from thinwire.script.joined.watch.advice import own_data_hint
 from thinwire.script.joined.watch.content import Probe
-from thinwire.script.joined.watch.generators import RNGSwitcher
+from thinwire.script.joined.watch.generators import IsolatedRNGState, RNGSwitcher
 from thinwire.script.joined.watch.roles import (
-    OWN_DATA_HINT,
     LoaderRole,
     LoaderRoles,
     is_first_rank,
@@ -43,6 +43,7 @@ from thinwire.script.joined.watch.roles import (
     sampler_chain,
     stack_of_script,
 )
+from thinwire.script.joined.watch.source import draw_epoch
 
 TRAINER_MODULES = ("lightning.pytorch", "pytorch_lightning", "transformers.trainer")
 
@@ -88,6 +89,8 @@ class OpenPass(Protocol):
 
     def is_training_pass(self) -> bool | None: ...
 
+    def cut_anew(self) -> None: ...
+
     @property
     def batches_yielded(self) -> int: ...
 
@@ -107,6 +110,16 @@ class OpenPass(Protocol):
     def remaining_and_total(self) -> tuple[int, int]: ...
 
     def saved_position(self) -> SavedPosition | None: ...
+
+
+class TrainerState(Protocol):
+    """What a trainer and its callbacks have learned from their metrics."""
+
+    def read(self) -> dict[str, Any]:
+        """Returns it as plain data and tensors."""
+
+    def write(self, state: dict[str, Any]) -> None:
+        """Takes that of another machine."""
 
 
 class MachineData:
@@ -145,6 +158,7 @@ class MachineData:
         counts_epochs: whether the script is known to end when a loader does; None before its first
             step.
         has_trainer: whether Hugging Face's `Trainer` or Lightning runs the training loop.
+        trainer_state: that trainer's; None without one.
         last_step: at which that trainer ends; 0 if that is not known.
         leader_stepped_at: the count of steps when the optimizer that plans has last stepped.
         has_suggested_speeds: whether the log has already named the right values of `--speed`.
@@ -172,6 +186,7 @@ class MachineData:
         self.lengths_given = 0
         self.has_promised_length = False
         self.has_trainer = False
+        self.trainer_state: TrainerState | None = None
         self.last_step = 0
         self.leader_stepped_at = 0
         self.has_suggested_speeds = False
@@ -186,6 +201,7 @@ class MachineData:
         self.splitter = StepSplitter(
             self.dealer, 2 if is_elastic else machines, self.activity, is_elastic
         )
+        self.splitter.on_new_cut = self._cut_anew
         self.splits_steps = False
         self.samples_trained = 0
         self.completed_epochs = 0
@@ -263,6 +279,35 @@ class MachineData:
         if self.wants_split and not self.splits_steps:
             self.dealer.cut = Cut("batch", why=why_sharded or TOO_SLOW)
             log_fallback(self.dealer.cut.why, self.machines)
+
+    def _cut_anew(self) -> None:
+        for each in self.open_passes():
+            each.cut_anew()
+
+    def follow_cut(self, cut: Cut | None) -> None:
+        """Takes another cut of the training loader than the one with which the run has begun."""
+        if cut is None:
+            return
+        if cut.unit != "batch":
+            self.dealer.cut = cut
+        elif self.activity.counts.steps:
+            self.splitter.warn_of_whole_steps(cut.why)
+        else:
+            self.splitter.require_shards(cut.why)
+
+    def training_begins(self) -> None:
+        """Meets the other machines, and drops a loader that has only been guessed to train."""
+        guess = self.roles.likeliest_training_loader()
+        has_fed = any(role.trains is not False for role in self.last_passes)
+        # A script may warm up on made-up data, before it reads a loader that shuffles.
+        is_wrong = guess is not None and not (has_fed or guess.shuffles or guess.declared)
+        is_first = self.activity.counts.backward and not self.activity.counts.steps
+        if self.is_elastic and self.sharding_enabled and is_first and is_wrong:
+            self._shapes = ()
+            self.dealer.cut = Cut("batch")
+            self.dealer.plans = []
+            self.sharding_enabled = False
+        self.shapes()
 
     def is_split(self, role: LoaderRole) -> bool:
         """Returns whether a training loader is split, and not sharded; may wait for others."""
@@ -429,6 +474,15 @@ class MachineData:
                 return True
         return self.is_split(role)
 
+    def pass_over_epoch(self) -> None:
+        """Leaves a trainer's loaders as an epoch would, without loading any sample."""
+        for loader in self.roles.declared_loaders():
+            role = self.roles.of(loader)
+            seeds = self.activity.new_seeds(role.size, self.activity.epochs)
+            with self.inside_loader(), IsolatedRNGState(seeds).active():
+                draw_epoch(loader, to_its_end=role.prefetches_last_batch or loader.num_workers > 0)
+            self.activity.on_epoch_begin()
+
     def open_passes(self) -> list[OpenPass]:
         """Returns the most recent pass of each loader, if the script still holds its iterator."""
         passes = (reference() for reference in self.last_passes.values())
@@ -469,7 +523,7 @@ class MachineData:
                 "with that machine's batch size", factor,
             )  # fmt: skip
         if 0 < full_length * shard.fraction < 1 and self.plan.steps[self.machine]:
-            text = f"has %d batches, too few to shard. Use a smaller batch size. {OWN_DATA_HINT}"
+            text = f"has %d batches, too few to shard. Use a smaller batch size. {own_data_hint()}"
             self.roles.warn(role, text, full_length)
 
 

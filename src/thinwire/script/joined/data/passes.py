@@ -24,6 +24,7 @@ from thinwire.script.joined.data.loaders import DataPosition, MachineData, drops
 from thinwire.script.joined.data.sampler import ShardingSampler
 from thinwire.script.joined.split.batches import BatchCutter
 from thinwire.script.joined.watch.activity import SavedPosition
+from thinwire.script.joined.watch.advice import own_data_hint
 from thinwire.script.joined.watch.content import (
     DIGESTED_BATCHES,
     Probe,
@@ -33,7 +34,6 @@ from thinwire.script.joined.watch.content import (
 )
 from thinwire.script.joined.watch.generators import IsolatedRNGState, Seeds, derive_seed
 from thinwire.script.joined.watch.roles import (
-    OWN_DATA_HINT,
     LoaderRole,
     is_first_rank,
     is_read_by_trainer,
@@ -205,6 +205,11 @@ class LoaderPass(Iterator[Any]):
         is_split = self.cut is not None
         if not role.is_stream and (self._is_expected or self._is_stateful):
             reader.start(self._seeds if self._is_expected else None, iterator_state, is_split)
+        if is_split and role.has_lists and not (role.batch_size or role.seen_batch_size):
+            role.seen_batch_size = max(
+                map(length_hint, reader.start_state.get("head", ())), default=0
+            )
+            self.cut_anew()
         is_guess = self._is_expected and not self._is_certain and not is_split
         if is_guess and role.shuffles and _is_ascending(reader.start_state["head"]):
             # An unknown sampler was assumed to shuffle, but does not. Predictions need its order.
@@ -225,6 +230,21 @@ class LoaderPass(Iterator[Any]):
             first = Slot(self.epoch, 0, self._full_length)
             self._cutter = BatchCutter(data.splitter, self.cut, self.role, first)
             self._cutter.is_cutting = self._may_cut_at_once()
+
+    def cut_anew(self) -> None:
+        """Chooses the cut again, since more is known of the script."""
+        if self.cut is None:
+            return
+        self.cut = None
+        self._cutter = None
+        self._choose_cut()
+        self._data.follow_cut(self.cut)
+        if self._cutter is not None and self._fetches:
+            issued = self._stream_indices if self.role.is_stream else self._issued - self._skips
+            self._cutter.begin_amid_pass(issued - self._fetches)
+            self._cutter.confirm()
+        if self.trains and self.cut is not None:
+            self._data.splitter.announce(self.cut)
 
     def _may_cut_at_once(self) -> bool:
         """Returns whether to cut before training is seen. A whole batch costs only time."""
@@ -421,7 +441,7 @@ class LoaderPass(Iterator[Any]):
                 role,
                 "has yielded all its batches to a pass that did not train. If that was to skip "
                 f"batches after a resume, the script has skipped too few of this machine's "
-                f"batches. {OWN_DATA_HINT}",
+                f"batches. {own_data_hint()}",
             )
         data.roles.record_training_pass(role, self._stack)
         self.trains = True
@@ -459,6 +479,7 @@ class LoaderPass(Iterator[Any]):
         self._grad_at_last_fetch = torch.is_grad_enabled()
         self._fetches += 1
         data.last_passes[role] = ref(self)
+        role.is_read = True
         role.single_batch_pass = (self._stack, activity.counts) if self._fetches == 1 else None
         # Batches before the pass is confirmed are counted at its confirmation. After a resume only
         # the last of them counts, since the script has skipped the others.
@@ -531,7 +552,7 @@ class LoaderPass(Iterator[Any]):
                 self.role,
                 "has resumed its stream at an earlier position than before, so samples train "
                 "twice. All machines read the whole stream: count the samples of all of them, or "
-                f"save the stream's own state. {OWN_DATA_HINT}",
+                f"save the stream's own state. {own_data_hint()}",
             )
 
     def _end(self, is_complete: bool) -> None:
@@ -565,7 +586,7 @@ class LoaderPass(Iterator[Any]):
                 data.roles.warn(
                     role,
                     "was expected to train, and has yielded its batches in another order. To "
-                    f"predict, read it under torch.no_grad(). {OWN_DATA_HINT}",
+                    f"predict, read it under torch.no_grad(). {own_data_hint()}",
                 )
 
     def __del__(self) -> None:

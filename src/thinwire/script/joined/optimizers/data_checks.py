@@ -32,8 +32,9 @@ from thinwire.script.joined.optimizers.overlap import (
     SKETCH_SAMPLES_PER_STEP,
     Overlap,
 )
+from thinwire.script.joined.watch.advice import own_data_hint
 from thinwire.script.joined.watch.content import Probe, differing_samples
-from thinwire.script.joined.watch.roles import OWN_DATA_HINT, is_first_rank
+from thinwire.script.joined.watch.roles import is_first_rank
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.hooked import innermost
 
@@ -92,12 +93,12 @@ class DataChecks:
         if kind not in self._warned and is_first_rank():
             self._warned.add(kind)
             if self._data.sharding_enabled and kind not in NOT_ABOUT_SHARDING:
-                text = f"{text}. {OWN_DATA_HINT}"
+                text = f"{text}. {own_data_hint()}"
             log_warning(name, text, *values)
 
     def _refuse(self, text: str) -> None:
         """Makes the script's next step raise an error."""
-        self.error = self.error or f"{text}. {OWN_DATA_HINT}"
+        self.error = self.error or f"{text}. {own_data_hint()}"
 
     def _newest_shard(self) -> Shard:
         """Returns this machine's shard of the newest sharded loader, of which there must be one."""

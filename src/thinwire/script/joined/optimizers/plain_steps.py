@@ -44,6 +44,7 @@ class PlainSteps(Deferred):
 
     Attributes:
         steps: the script's.
+        was_idle: whether its last step has only been run through, since the run had taken it.
         trained: the indices of all tensors that it has trained.
         on_step, on_end: are called after each step, and if it ends without any rounds.
     """
@@ -61,6 +62,7 @@ class PlainSteps(Deferred):
         self.phase = phase
         self.origin = origin
         self.steps = phase.step
+        self.was_idle = False
         self.trained = set(phase.trained)
         self.on_step: Callable[[], None] = lambda: None
         self.on_end: Callable[[], None] = lambda: None
@@ -76,6 +78,21 @@ class PlainSteps(Deferred):
             optimizer.register_step_post_hook(never_compiled(self._after_step)),
             optimizer.register_state_dict_post_hook(self._with_position),
         ]
+
+    @property
+    def steps_behind(self) -> int:
+        """How many of the run's steps the script has yet to run through."""
+        return 0
+
+    @property
+    def why_local(self) -> str:
+        """Why the run has turned from synchronous steps to local ones; "" if it has not."""
+        return ""
+
+    @property
+    def has_trained(self) -> bool:
+        """False if it has only run through steps that the run had taken."""
+        return True
 
     def needs_rounds(self, optimizer: Optimizer) -> bool:
         passes = self._follower.passes

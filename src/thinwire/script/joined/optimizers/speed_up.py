@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from thinwire.base.units import format_seconds
 from thinwire.bucket.metadata import StepReport
-from thinwire.script.joined.split.choice import option_for_shards
+from thinwire.script.joined.watch.advice import option_for_shards
 
 MAY_BE_LESS = (
     "If its steps were no quicker than alone, as on a GPU that the batch does not fill, give %s"

@@ -7,7 +7,6 @@ from itertools import islice
 from statistics import fmean
 
 from torch import Tensor
-from torch.optim import SGD
 
 from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning
@@ -18,7 +17,6 @@ from thinwire.join_mode.rounds.protocol import JoinProtocol
 from thinwire.runtime.forecaster import Elapsed
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.optimizers.speed_up import SpeedUp
-from thinwire.script.joined.split.choice import option_for_shards
 from thinwire.script.joined.split.splitter import StepPart
 from thinwire.script.joined.split.timer import (
     KEPT_STEPS,
@@ -27,6 +25,7 @@ from thinwire.script.joined.split.timer import (
     StepTimes,
     TimedStep,
 )
+from thinwire.script.joined.watch.advice import option_for_shards
 from thinwire.script.rounds import ScriptRounds
 
 MAX_WHOLE_STEPS = 64
@@ -38,11 +37,6 @@ MAX_JUDGED_FRACTION = 0.75
 SAVES_NO_TIME = (
     "%.0f %% of a step takes %.0f %% of its time, so splitting saves almost none. If the script "
     "counts epochs, a new run with %s ends sooner; otherwise take fewer, larger steps"
-)
-SUMMED_LOSS = (
-    "the loss seems to be a sum over the batch, and each machine has only a part of it. With SGD "
-    "the model then moves 1/%d as far as on one machine. Multiply the learning rate by %d, or use "
-    "the mean times the whole batch size"
 )
 
 
@@ -73,7 +67,7 @@ class SplitSteps:
         self._counts = data.activity.counts._replace(backward=0)
         self._seen_parts = 0
         self.parts_per_step = 1
-        self._weight: int | Tensor = 0
+        self._weight: float | Tensor = 0
         self._base = protocol.state.base
         self._idle_steps = 0
         self._trained = 0
@@ -114,6 +108,14 @@ class SplitSteps:
         self._steps += 1
         self._timer.step_ends(step)
 
+    def step_is_passed(self) -> None:
+        """Drops the parts and the time of a step that the script has only run through."""
+        self._counts = self._data.activity.counts
+        self._seen_parts = self._splitter.count
+        self._splitter.take_weight(())
+        self._data.samples_trained = self._trained
+        self._timer.step_begins()
+
     def _take_parts(self, backward_passes: int) -> list[StepPart]:
         """Returns this machine's parts of the last step, the newest first."""
         splitter = self._splitter
@@ -121,11 +123,12 @@ class SplitSteps:
         self.parts_per_step = max(1, min(splitter.count - self._seen_parts, backward_passes))
         self._seen_parts = splitter.count
         parts = list(islice(reversed(splitter.parts), self.parts_per_step))
+        weight = splitter.take_weight(parts)
         if self.is_idle:
             self._idle_steps += 1
             self._data.samples_trained = self._trained
         else:
-            self._weight = sum((part.weight for part in parts), self._weight)
+            self._weight = self._weight + weight
         self._trained = self._data.samples_trained
         return parts
 
@@ -138,17 +141,12 @@ class SplitSteps:
         self._whole_steps = self._whole_steps + 1 if is_whole and not is_trial else 0
         if self._whole_steps == MAX_WHOLE_STEPS:
             splitter.warn_of_whole_steps(f"the last {MAX_WHOLE_STEPS} steps could not be split")
-        # Adaptive optimizers do not depend on the scale of the loss.
-        if splitter.has_summed_loss and takers > 1 and isinstance(self._rounds.inner, SGD):
-            splitter.has_summed_loss = False
-            if self._rounds.worker.site.rank == 0:
-                log_warning("summed-loss", SUMMED_LOSS, takers, takers)
 
     # Rounds.
 
     def take_update_info(self) -> UpdateInfo:
         """Returns how the update of the steps since the last call counts."""
-        weight = int(self._weight)
+        weight = round(float(self._weight))
         lacks_share = self._data.machine not in self._data.plans[-1].takers
         is_idle = not weight and (self._idle_steps > 0 or lacks_share)
         self._weight = 0

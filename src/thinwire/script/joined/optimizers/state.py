@@ -1,9 +1,10 @@
 """Keeps the state of one optimizer's rounds in the run's folder.
 
 The global model is stored there, so the script's checkpoints need no state of the rounds. A script
-that was restarted, or runs on a slower machine, is behind the run, and its loop cannot be advanced.
-It uses the learning rates of the most advanced machine. When that machine has finished, the script
-keeps the final model unchanged.
+that was restarted, or runs on a slower machine, is behind the run. With split steps it runs through
+the steps that it has missed, without training. Otherwise it trains on its own batches, at the
+learning rates of the most advanced machine. When that machine has finished, the script keeps the
+final model unchanged.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from thinwire.bucket.metadata import (
 )
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import default_store, is_capturing
+from thinwire.join_mode.plans.dealer import MAX_READ_AHEAD
 from thinwire.join_mode.rounds.protocol import JoinProtocol
 from thinwire.join_mode.state.phases import Phase
 from thinwire.join_mode.state.run_state import Metadata, MostAdvanced, goes_further
@@ -42,6 +44,7 @@ from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.data.sample_counts import SampleCounts
 from thinwire.script.joined.launcher import launcher_channel
 from thinwire.script.joined.optimizers.data_checks import DataChecks
+from thinwire.script.joined.optimizers.handover import Handover
 from thinwire.script.joined.optimizers.step_counter import StepCounter
 from thinwire.script.loads import ROUNDS_STATE_KEY, SCRIPT_STEPS_KEY
 from thinwire.script.manual_steps import ManualSteps
@@ -57,11 +60,6 @@ MIN_STEPS_BETWEEN_REPLACEMENTS = 64
 """If a script replaces its weights again within this many steps, that is part of its training."""
 LOCAL_RANKS_TIMEOUT = 30.0
 """Seconds for which a rank whose weights were replaced waits for the others of its machine."""
-CANNOT_SKIP = (
-    "Its loop cannot skip steps, so the run is no longer exact: this machine takes its share from "
-    "earlier batches, in place of the run's, and at the learning rate of the last round. Its own "
-    "evaluations and checkpoints come late. To avoid that, start it from a recent checkpoint"
-)
 Rates = Sequence[Any]
 """The learning rate of each parameter group, or None for a group without one."""
 
@@ -147,6 +145,7 @@ class StateInStore(StateKeeper):
         self.in_block = False
         self._waits_in_block = False
         self._own_rates: list[tuple[dict[str, Any], Any]] = []
+        self._own_grads: list[tuple[Tensor, Tensor | None]] = []
         rounds.on_training_pass.append(self._on_training_pass)
         rounds.runner.on_begin.append(self._write_metadata)
         rounds.cycle.on_abandoned.append(self._restore_rates)
@@ -156,6 +155,7 @@ class StateInStore(StateKeeper):
         if (launcher := launcher_channel()) is not None:
             unsent.is_stopping = launcher.is_stopping
         self._apply_run_state()
+        self._handover = Handover(data, protocol, is_late=self.steps_behind > 0)
         self._epoch_began_at = rounds.runner.position
         self._batches_per_step = 1
         # Until a round compares them, only sharded loaders are known to have the same epochs.
@@ -214,6 +214,16 @@ class StateInStore(StateKeeper):
         if self.most_advanced is None:
             return False
         return self._follows or self._rounds.script_steps <= self.most_advanced.step
+
+    @property
+    def steps_behind(self) -> int:
+        """How many steps the run has taken that the script has not."""
+        rounds = self._rounds
+        return (
+            max(0, rounds.position - rounds.script_steps)
+            if self._protocol.membership.takes_over
+            else 0
+        )
 
     @property
     def _follows(self) -> bool:
@@ -447,7 +457,14 @@ class StateInStore(StateKeeper):
         """
         if self._data_error:
             raise ConfigError(self._data_error)
-        if self.step_counter.is_idle and not self._own_rates:
+        data = self._data
+        self.passes_step = data.splits_steps and not data.has_trainer and self.steps_behind > 0
+        if self.passes_step and not self._own_rates:
+            # Adam would long remember the large gradient of a tiny part.
+            self._own_grads = [(p, p.grad) for p in params_of(self._rounds.inner)]
+            for p, _ in self._own_grads:
+                p.grad = None
+        if (self.passes_step or self.step_counter.is_idle) and not self._own_rates:
             # The weights stay, and a new optimizer's state warms up before its steps count.
             self._set_rates([0.0] * len(self._rounds.inner.param_groups))
         most_advanced = self.most_advanced
@@ -468,8 +485,6 @@ class StateInStore(StateKeeper):
         text = f"{self._protocol.name}: this script is at step {step}, and the run at step {ahead}"
         if not self._data.splits_steps:
             LOG.info("%s. While it is behind, its steps take the run's learning rate", text)
-        elif not self._data.has_trainer:
-            log_warning("missed-round", "%s. %s", text, CANNOT_SKIP)
 
     def with_own_rates(self, closure: Callable[..., Any]) -> Callable[..., Any]:
         def run(*args: Any, **kwargs: Any) -> Any:
@@ -494,9 +509,22 @@ class StateInStore(StateKeeper):
 
     def step_ends(self) -> None:
         self._restore_rates()
-        for call in (*self.on_step, self.checks.step_ends, self.step_counter.step_ends):
-            call()
+        while self._own_grads:
+            p, grad = self._own_grads.pop()
+            p.grad = grad if p.grad is None else p.grad
         rounds = self._rounds
+        data = self._data
+        for call in self.on_step:
+            call()
+        if data.splits_steps and not data.has_trainer:
+            data.dealer.skims = self.steps_behind > MAX_READ_AHEAD
+        if self.passes_step:
+            self.step_counter.step_is_passed()
+            return
+        self.checks.step_ends()
+        self.step_counter.step_ends()
+        if data.splits_steps and not self.steps_behind:
+            self._handover.step_ends(rounds.inner)
         H = H_at(rounds.H, rounds.round)
         is_further = (
             self.most_advanced is not None

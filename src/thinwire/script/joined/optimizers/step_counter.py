@@ -172,6 +172,11 @@ class StepCounter:
         if self._split is not None:
             self._split.step_ends()
 
+    def step_is_passed(self) -> None:
+        """Runs after a step that the script has only run through."""
+        if self._split is not None:
+            self._split.step_is_passed()
+
     def _tell_missing_steps(self) -> None:
         """Tells the method how many times this run's steps one machine would take."""
         factor = batch_factor(self._data.work().samples, self._steps)
@@ -325,10 +330,7 @@ class StepCounter:
         self._planning.round_is_applied()
         self._last_of_fastest = state.last_step
         self._run_step = state.most_advanced.step if state.most_advanced else 0
-        if self._planning.leads and data.splits_steps:
-            is_behind = self._rounds.script_steps < state.step
-            data.dealer.is_behind = is_behind and not data.has_trainer
-        elif not before.splits_steps:
+        if not before.splits_steps:
             self._tell_ratio()
             if self._rounds.worker.site.rank == 0:
                 self._review_ratio(before, state.assignment)

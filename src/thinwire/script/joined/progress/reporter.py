@@ -93,6 +93,12 @@ class Reporter:
         """Removes the scale of a `GradScaler` from this step's loss."""
         self._losses.unscale(scaler.scale)
 
+    def is_behind(self, steps: int, trains: bool) -> None:
+        """Records by how many steps the run is ahead. A step that does not train has no loss."""
+        self._status.behind = steps
+        if not trains:
+            self._losses.drop_step()
+
     def stepped(self, optimizer: int, taken: int, last: int, weight: float) -> None:
         """Reports a step.
 

@@ -1,8 +1,14 @@
 """Splits a script's steps: all machines take them, and each computes a part of every one.
 
     cuts.py       chooses what is split, or says why nothing can be
-    coupling.py   finds models and losses that need the samples of a batch together
+    modules.py    finds modules that need the samples of a batch together
     choice.py     decides whether the machines of a new run split, and logs that
+    graph.py      reads the end of a loss's autograd graph
+    coupling.py   asks that graph whether the loss needs the samples together
+    terms.py      finds the loss's sums and means
+    divisors.py   weighs a part by what those divide by
+    values.py     gives the script the loss of the whole step
+    counts.py     finds a loop that counts the samples which it receives
     splitter.py   follows what this process splits, and the parts that the script receives
     batches.py    cuts the batches of one pass; script/libraries/windows/ deals micro-batches
     timer.py      times this machine's steps, and derives the time of a whole step

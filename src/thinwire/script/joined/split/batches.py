@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
+from math import prod
 from typing import Any
 
+import torch
 from numpy import ndarray
 from torch import Tensor
 
 from thinwire.join_mode.plans.deal import Cut
 from thinwire.join_mode.plans.plan import Slot
+from thinwire.script.joined.split.counts import IGNORED_LABEL
+from thinwire.script.joined.split.coupling import BatchShape
 from thinwire.script.joined.split.splitter import StepPart, StepSplitter
+from thinwire.script.joined.watch.content import tensors_of
 from thinwire.script.joined.watch.roles import LoaderRole, local_ranks
-
-IGNORED_LABEL = -100
-"""The default `ignore_index` of torch's cross-entropy."""
 
 
 class BatchCutter:
@@ -41,12 +43,21 @@ class BatchCutter:
         self._per_slot = local_ranks() if role.read_mode == "dispatched" else 1
         self._first = first._replace(length=first.length // self._per_slot)
         self._read_ahead = self._per_slot if role.prefetches_last_batch else 0
+        self._readers = local_ranks() if role.read_mode == "split" else 1
+        self._may_train = torch.is_grad_enabled()
+        self._is_of_trainer = bool(role.declared)
         self.is_cutting = False
         self.rests: deque[Any] = deque()
         self.cut_batches = 0
         self._trains = False
         self._loading: deque[StepPart] = deque()
         self._arrived: deque[StepPart] = deque()
+
+    def begin_amid_pass(self, loading: int) -> None:
+        """Accounts for so many whole batches that are being loaded, and for those read ahead."""
+        whole = StepPart(weight=self._cut.items)
+        self._loading.extend([whole] * loading)
+        self._arrived.extend([whole] * self._read_ahead)
 
     def confirm(self) -> None:
         """Marks the pass as training."""
@@ -81,8 +92,14 @@ class BatchCutter:
         part = self._loading.popleft() if self._loading else StepPart(weight=self._cut.items)
         if part.fraction < 1:
             self.cut_batches += 1
+        shape = _shape_of(batch, int(part.weight) // self._readers)
+        if part.fraction < 1 and not self._is_of_trainer:
+            self._splitter.watch_counts(batch, int(part.weight))
+        arrived = part._replace(weight=_tokens_in(batch) or part.weight, shape=shape)
         if self.is_cutting:
-            self._arrived.append(part._replace(weight=_tokens_in(batch) or part.weight))
+            self._arrived.append(arrived)
+        elif self._may_train:
+            self._splitter.parts.append(arrived)  # So that its loss is probed, if it has one.
         if len(self._arrived) > self._read_ahead:
             self._splitter.record(self._arrived.popleft())
         return int(part.weight)
@@ -97,6 +114,12 @@ def _picked(batch: Any, positions: list[int]) -> Any:
     if isinstance(batch, Tensor | ndarray):
         return batch[positions]
     return [batch[position] for position in positions]
+
+
+def _shape_of(batch: Any, samples: int) -> BatchShape | None:
+    tensors = tensors_of(batch)
+    lengths = {prod(each.shape[:dims]) for each in tensors for dims in (1, 2)}
+    return BatchShape(samples, lengths) if samples else None
 
 
 def _tokens_in(batch: Any) -> int:

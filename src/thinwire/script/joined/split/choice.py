@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from thinwire.base.command import command_options
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
@@ -55,18 +54,11 @@ def needs_machines(why: str) -> ConfigError:
     )
 
 
-def option_for_shards() -> str:
-    """Returns what a new run needs, to give each machine whole batches of its own."""
-    if command_options()["join"].get("elastic"):
-        return "--machines N --batch keep on the first machine"
-    return "--batch keep"
-
-
 def log_no_loader() -> None:
     """Logs how an elastic run trains a script that draws its batches itself."""
     if is_first_rank():
         LOG.info(
-            "the script has no DataLoader, so each machine takes whole steps on batches of its "
-            "own. To end sooner than on one machine, divide the script's batch size or its steps "
-            "by the number of machines"
+            "the script trains without a DataLoader, so each machine takes whole steps on batches "
+            "of its own. To end sooner than on one machine, divide the script's batch size or its "
+            "steps by the number of machines"
         )

@@ -1,104 +1,175 @@
-"""Finds models and losses whose result changes if a batch is cut.
+"""Asks autograd whether a loss couples the samples of a batch, so that a part has another one.
 
-Modules are known before the first batch. A loss that is a plain function shows only in the autograd
-graph of the first backward pass.
+The passes cover only the operations after the model's layers, and leave no gradient. Any one of
+three findings suffices:
+
+    the gradient of one sample's output changes with other samples' outputs
+    a row and a column of a matrix each come from the outputs of several samples
+    row i of such a matrix is to choose column i, as with keys that get no gradient
 """
 
 from __future__ import annotations
 
-import re
-from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from math import inf, prod
 from typing import Any, NamedTuple
 
-from torch import nn
+import torch
+from torch import Tensor
+from torch.autograd.graph import GradientEdge
 
-from thinwire.base.heap import objects_of
-from thinwire.internals.torch import reduces_by_sum
-
-COUPLED_CLASSES = re.compile(
-    r"(?i:cliploss|sigliploss|info_?nce|nt_?xent|supcon|simclr|barlow|vicreg|swav)"
-    r"|MultipleNegatives|^(\w*CLIP|Siglip2?|Clap|Align|VisionTextDualEncoder)Model$"
+from thinwire.script.joined.split.graph import (
+    Output,
+    is_function_of_weights,
+    is_layer,
+    operands_of,
+    outputs_before,
 )
-COUPLED_PACKAGES = re.compile(
-    r"(sentence_transformers|pylate|pytorch_metric_learning|lightly|open_clip)\b.*\.loss"
-)
-"""Most losses of these packages compare samples, so an unknown one is assumed to."""
-LOSSES_OF_SINGLE_SAMPLES = re.compile(
-    r"(CosineSimilarity|Softmax|(Margin)?MSE|(Binary)?CrossEntropy|DistillKLDiv|Contrastive|Triplet"
-    r"|DenoisingAutoEncoder|Matryoshka(2d)?|AdaptiveLayer)Loss"
-)
-"""Those of sentence-transformers. The last ones wrap another loss, which is judged by itself."""
-BATCH_NORMS = (
-    nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm,
-    nn.LazyBatchNorm1d, nn.LazyBatchNorm2d, nn.LazyBatchNorm3d,
-)  # fmt: skip
-LAYERS = ("Mm", "Addmm", "Bmm", "Convolution", "Embedding", "NativeLayerNorm", "Compiled")
-PAIRWISE = ("Mm", "Cdist", "EuclideanDist")
-SCALINGS = ("AddBackward", "MulBackward", "NegBackward", "ToCopy")
-"""The beginnings of autograd's names for operations."""
-MAX_NODES = 64
-"""So many operations before a tensor are searched."""
+
+MAX_ENTRIES = 1 << 24
+"""A loss with a larger tensor is not probed, since the copies might not fit into memory."""
+MAX_PROBES = 4
+"""Of each kind."""
+MIN_ROWS_OF_DIAGONAL = 4
+"""Fewer labels may count upwards by chance."""
+VIEWS = (1, 2, 3)
+"""A model may get each sample several times, in one tensor."""
 
 
-class Modules(NamedTuple):
-    """What the script's modules mean for a `Recipe`, which documents the fields."""
+class BatchShape(NamedTuple):
+    """The batch behind a loss.
 
-    coupled_by: str = ""
-    has_batch_norm: bool = False
+    Args:
+        samples: how many it has.
+        lengths: the first dimensions of its tensors, also with the second one flattened into it.
+    """
+
+    samples: int
+    lengths: Collection[int] = ()
+
+    def fits(self, length: int) -> bool:
+        """Returns whether a dimension of this length may count the batch's samples."""
+        is_known = length in self.lengths and length % self.samples == 0
+        return is_known or length / self.samples in VIEWS
 
 
-def inspect_modules() -> Modules:
-    """Searches all modules that exist now; the script has not said which of them train."""
-    modules = objects_of(nn.Module, None)
-    coupled = (type(each).__name__ for each in modules if _couples_samples(each))
-    has_batch_norm = any(isinstance(each, BATCH_NORMS) and _may_train(each) for each in modules)
-    return Modules(min(coupled, default=""), has_batch_norm)
+def couples_samples(loss: Tensor, batch: BatchShape, may_probe: bool = True) -> bool:
+    """Returns whether a loss has other terms than those of single samples.
 
-
-def _couples_samples(module: nn.Module) -> bool:
-    name = type(module).__name__
-    package = type(module).__module__
-    if package.startswith("sentence_transformers") and LOSSES_OF_SINGLE_SAMPLES.fullmatch(name):
+    Args:
+        loss: a scalar, whose backward pass has not run.
+        batch: that it is of.
+        may_probe: False if no further pass must run, so that only the graph's shapes can tell.
+    """
+    if loss.grad_fn is None or batch.samples < 2:
         return False
-    is_loss_of_package = name.endswith("Loss") and COUPLED_PACKAGES.match(package)
-    is_known = is_loss_of_package or COUPLED_CLASSES.search(name)
-    return bool(is_known) and _may_train(module)
+    every = list(outputs_before([Output(loss.grad_fn)], lambda node: not is_layer(node)))
+    squares = [each for each in every if _is_square(each, batch) and not is_layer(each.node)]
+    if not may_probe or max(prod(each.shape) for each in every) > MAX_ENTRIES:
+        return any(map(_is_product_of_outputs, squares))
+    layers = [each for each in every if is_layer(each.node) and not is_function_of_weights(each)]
+    outputs = [each for each in layers if each.shape and batch.fits(each.shape[0])]
+    for probe in (_has_diagonal, _has_mixed_rows, _has_cross_terms):
+        # Some operations have no second derivative, and a checkpoint may allow no such pass.
+        with suppress(RuntimeError, TypeError, AttributeError), torch.enable_grad():
+            if probe(_Head(loss, batch.samples, outputs, squares[:MAX_PROBES])):
+                return True
+    return False
 
 
-def _may_train(module: nn.Module) -> bool:
-    """Returns False for a frozen module in eval mode, such as a teacher."""
-    return getattr(module, "training", True) or any(p.requires_grad for p in module.parameters())
+class _Head(NamedTuple):
+    """What the probes get.
+
+    Args:
+        loss, samples: see `couples_samples`.
+        outputs: the results of the last layers that have a row for each sample.
+        squares: the later tensors whose first two dimensions may both count samples.
+    """
+
+    loss: Tensor
+    samples: int
+    outputs: Sequence[Output]
+    squares: Sequence[Output]
+
+    def gradients(self, of: Sequence[Output], **options: Any) -> Sequence[Tensor | None]:
+        """Returns those of the loss, without a scaler's factor, at which they might overflow."""
+        size = self.loss.detach().abs().nan_to_num(1, 1).clamp(min=1)
+        return _backward(self.loss, 1 / size, of, **options)
+
+    def is_spread(self, gradient: Tensor | None) -> bool:
+        """Returns whether a gradient has entries in the rows of more than one sample."""
+        if gradient is None:
+            return False
+        is_set = gradient.isfinite() & (gradient != 0)
+        # Sequences may have their samples in the second dimension.
+        is_second = gradient.dim() > 2 and gradient.shape[1] == self.samples
+        rows = (is_set.transpose(0, dim) for dim in range(1 + is_second))
+        return all(
+            each.reshape(len(each), -1).any(1).sum() * self.samples > len(each) for each in rows
+        )
 
 
-def compares_samples(loss: Any) -> bool:
-    """Returns whether a loss comes from a matrix of all pairs of a model's outputs."""
-    for node in _nodes(loss.grad_fn, lambda name: not name.startswith(LAYERS)):
-        operands = (before for before, _ in node.next_functions)
-        if node.name().startswith(PAIRWISE) and all(map(_is_output_of_layer, operands)):
+def _backward(
+    start: Any, gradient: Tensor, ends: Sequence[Output], **options: Any
+) -> Sequence[Tensor | None]:
+    if not ends:
+        return ()
+    edges: Any = [GradientEdge(*each) for each in ends]
+    return torch.autograd.grad(
+        [start], edges, [gradient], retain_graph=True, allow_unused=True, **options
+    )
+
+
+def _is_square(output: Output, batch: BatchShape) -> bool:
+    return len(output.shape) > 1 and all(map(batch.fits, output.shape[:2]))
+
+
+def _is_product_of_outputs(square: Output) -> bool:
+    return len(operands_of(square.node)) == 2 and square.node.name().startswith(("Mm", "Cdist"))
+
+
+def _has_diagonal(head: _Head) -> bool:
+    for gradient in head.gradients([each for each in head.squares if len(each.shape) == 2]):
+        if gradient is not None and len(gradient) >= MIN_ROWS_OF_DIAGONAL:
+            strides = set(gradient.argmin(1).diff().tolist())
+            if len(strides) == 1 and min(strides) > 0:
+                return True
+    return False
+
+
+def _has_mixed_rows(head: _Head) -> bool:
+    for square, gradient in zip(head.squares, head.gradients(head.squares), strict=True):
+        if gradient is None:
+            continue
+        row = _probe_at(gradient, 0)
+        column = _probe_at(gradient.transpose(0, 1), 0).transpose(0, 1)
+        passes = (_backward(GradientEdge(*square), each, head.outputs) for each in (row, column))
+        if all(any(map(head.is_spread, each)) for each in passes):
             return True
     return False
 
 
-def _is_output_of_layer(node: Any) -> bool:
-    return any(each.name().startswith(LAYERS) for each in _nodes(node, lambda _: True))
+def _has_cross_terms(head: _Head) -> bool:
+    # A pass to an earlier layer would cross the later ones, which takes memory, and BatchNorm.
+    operands = (each for output in head.outputs for each in operands_of(output.node))
+    earlier = {each.node for each in outputs_before(operands, lambda _: True, inf)}
+    last = [each for each in head.outputs if each.node not in earlier]
+    for gradient in head.gradients(last, create_graph=True)[:MAX_PROBES]:
+        if gradient is None or not gradient.requires_grad:
+            continue
+        # A sample without a label has no gradient.
+        sizes = gradient.detach().abs().reshape(*gradient.shape[: 1 + (gradient.dim() > 2)], -1)
+        largest = torch.unravel_index(sizes.sum(-1).argmax(), sizes.shape[:-1])
+        if any(map(head.is_spread, _backward(gradient, _probe_at(gradient, largest), last))):
+            return True
+    return False
 
 
-def is_summed(loss: Any) -> bool:
-    """Returns whether a loss is a sum with no division, and so grows with the batch."""
-    nodes = _nodes(loss.grad_fn, lambda name: name.startswith(SCALINGS))
-    sums = (each for each in nodes if each.name().startswith("Sum") or reduces_by_sum(each))
-    return any(map(_is_output_of_layer, sums))  # A penalty on the weights is a sum, too.
-
-
-def _nodes(last: Any, passes: Callable[[str], bool]) -> Iterator[Any]:
-    """Yields the operations up to `last`, the nearest first, and looks behind those that pass."""
-    queue = deque([] if last is None else [last])
-    seen = set(queue)
-    while queue:
-        node = queue.popleft()
-        yield node
-        if passes(node.name()) and len(seen) < MAX_NODES:
-            new = [each for each, _ in node.next_functions if each is not None and each not in seen]
-            seen.update(new)
-            queue.extend(new)
+def _probe_at(like: Tensor, index: Any) -> Tensor:
+    """Returns zeros, with unequal numbers at an index. Equal ones would cancel in a softmax."""
+    probe = torch.zeros_like(like, requires_grad=False)
+    shape = probe[index].shape
+    numbers = torch.arange(1, prod(shape) + 1, device=like.device).sin()
+    probe[index] = numbers.reshape(shape).to(like.dtype)
+    return probe

@@ -8,20 +8,24 @@ from thinwire.join_mode.plans.deal import Cut
 
 MIN_SAMPLES_FOR_BATCH_NORM = 8
 """The statistics of fewer samples are so noisy that the model learns less."""
-NO_LOADER = "the script has no DataLoader with a batch size"
+MIN_SAMPLES = 2
+"""Of a single sample, `squeeze()` removes the batch's dimension, and a variance is NaN."""
+NO_LOADER = "the script trains without a DataLoader"
 
 
 class Recipe(NamedTuple):
     """What is known of a script's step.
 
     Args:
-        batch: the samples in a batch of its loader; 0 if that is unknown.
+        batch: the items of the dataset in a batch of its loader; 0 if that is unknown.
         window: the micro-batches of a step if a trainer accumulates them; otherwise 1.
         has_groups: whether it generates groups of answers, and reuses them in later batches.
         coupled_by: names a loss that compares the samples of a batch; "" if none is known.
         has_batch_norm: whether its model has BatchNorm.
         multiple: a number by which the size of a batch must divide.
         prefers_batch: whether its loop logs a loss that it divides by the window's length.
+        has_lists: whether a batch sampler yields the indices of each batch.
+        why_no_window: why micro-batches that it accumulates cannot be dealt out.
     """
 
     batch: int
@@ -31,6 +35,8 @@ class Recipe(NamedTuple):
     has_batch_norm: bool = False
     multiple: int = 1
     prefers_batch: bool = False
+    has_lists: bool = False
+    why_no_window: str = ""
 
 
 def choose_cut(recipe: Recipe, machines: int) -> Cut:
@@ -51,20 +57,21 @@ def choose_cut(recipe: Recipe, machines: int) -> Cut:
 
 
 def _cut_of_batch(recipe: Recipe, machines: int) -> Cut:
-    batch = recipe.batch
+    least = MIN_SAMPLES_FOR_BATCH_NORM if recipe.has_batch_norm else MIN_SAMPLES
+    # Until a batch sampler has yielded a batch, that is taken to be large enough.
+    batch = recipe.batch or (least * machines if recipe.has_lists else 0)
     multiple = 1 if batch % recipe.multiple else recipe.multiple
-    least = MIN_SAMPLES_FOR_BATCH_NORM if recipe.has_batch_norm else 1
     least += -least % multiple
-    if not batch:
-        why = NO_LOADER
+    no_window = recipe.why_no_window or (
+        f"no Trainer, Lightning or `accelerator.accumulate` accumulates {machines} batches or more"
+    )
+    if batch <= 1:
+        why = f"its loader takes one item of the dataset at a time, and {no_window}"
     elif batch < multiple * machines:
-        why = (
-            f"a batch of {batch} is too small for {machines} machines, and no trainer accumulates "
-            f"{machines} batches or more"
-        )
+        why = f"a batch of {batch} is too small for {machines} machines, and {no_window}"
     elif recipe.coupled_by:
         why = f"{recipe.coupled_by} compares the samples of a batch with each other"
-    elif batch < least * machines:
+    elif recipe.has_batch_norm and batch < least * machines:
         why = f"BatchNorm would see fewer than {least} of a batch's {batch} samples"
     else:
         return Cut("sample", batch, least, multiple)

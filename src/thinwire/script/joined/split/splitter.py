@@ -4,26 +4,28 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor
 
 from thinwire.base.log import LOG
 from thinwire.base.system import REAL
-from thinwire.base.warning import log_warning
+from thinwire.base.warning import log_warning, warn_once
+from thinwire.internals.torch import is_capturing
 from thinwire.join_mode.plans.deal import Cut
 from thinwire.join_mode.plans.dealer import Dealer
 from thinwire.join_mode.plans.plan import Plan
-from thinwire.script.joined.split.choice import needs_machines, option_for_shards
-from thinwire.script.joined.split.coupling import (
-    Modules,
-    compares_samples,
-    inspect_modules,
-    is_summed,
-)
-from thinwire.script.joined.split.cuts import Recipe, choose_cut
+from thinwire.script.joined.split.choice import needs_machines
+from thinwire.script.joined.split.counts import CountWatch, line_that_skips_short_batches
+from thinwire.script.joined.split.coupling import BatchShape, couples_samples
+from thinwire.script.joined.split.cuts import MIN_SAMPLES, NO_LOADER, Recipe, choose_cut
+from thinwire.script.joined.split.divisors import Divisor, LossDivisors
+from thinwire.script.joined.split.modules import Modules, inspect_modules
+from thinwire.script.joined.split.terms import LossGraph
+from thinwire.script.joined.split.values import LossValues
 from thinwire.script.joined.watch.activity import Activity
+from thinwire.script.joined.watch.advice import option_for_shards
 from thinwire.script.joined.watch.roles import LoaderRole, is_first_rank, local_ranks
 
 KEPT_PARTS = 256
@@ -34,6 +36,18 @@ NOT_SPLIT = (
 )
 
 
+INEXACT = (
+    "%s, and a part of a batch has only one weight. So the steps differ a little from one "
+    "machine's, as under DDP. They are exact if a trainer or Accelerate accumulates micro-batches"
+)
+COUNTS_PARTS = (
+    "the script's `%s` counts only this machine's part of each batch, so a schedule or a limit "
+    "that follows it is off by that share. Count steps, or add the loader's batch size"
+)
+MAX_PROBED_LOSSES = 8
+"""A script may build another graph in every step."""
+
+
 class StepPart(NamedTuple):
     """What this machine has taken of a window or a batch.
 
@@ -41,11 +55,13 @@ class StepPart(NamedTuple):
         fraction: of its items.
         weight: the micro-batches, samples or tokens over which the loss is a mean.
         plan: the one that has dealt it; None if none has.
+        shape: of this rank's part of a batch; None for micro-batches.
     """
 
     fraction: float = 1.0
     weight: int | Tensor = 1
     plan: Plan | None = None
+    shape: BatchShape | None = None
 
 
 class Loop(NamedTuple):
@@ -54,6 +70,7 @@ class Loop(NamedTuple):
     window: int = 1
     coupled_by: str = ""
     prefers_batch: bool = False
+    why_no_window: str = ""
 
 
 class StepSplitter:
@@ -73,7 +90,8 @@ class StepSplitter:
         parts: the latest ones that the script has received.
         count: of all parts so far.
         began_at: when the present training got its first part; 0 before.
-        has_summed_loss: whether the loss of a cut batch seems to be a sum over its samples.
+        losses: the scalars of the step under way, if the machines are to average them.
+        on_new_cut: is called when the first step has shown that micro-batches cannot be dealt.
         fall_back: takes a reason, and has the command start again with shards if it still can.
             None after the first step.
         first_pass_at: when that training's first backward pass has ended; 0 before.
@@ -103,11 +121,17 @@ class StepSplitter:
         self.micro_batches_left: int | None = None
         self.lacks_other_parts = False
         self.can_skip = False
-        self.has_summed_loss = False
+        self.losses = LossValues()
+        self.on_new_cut: Callable[[], None] = lambda: None
         self.fall_back: Callable[[str], None] | None = None
         self.on_micro_batch: list[Callable[[], None]] = []
         self._modules: Modules | None = None
-        self._has_seen_loss = False
+        self._divisors = LossDivisors()
+        self._counts = CountWatch()
+        # The operations of each kind of loss that has been probed.
+        self._probed: set[tuple[str, ...]] = set()
+        # Those of the backward passes since the last `take_weight`.
+        self._weights: list[Divisor | None] = []
         self._keeps_batches = False
         self._has_warned = False
         self._logged: set[Cut] = set()
@@ -122,7 +146,7 @@ class StepSplitter:
             is_final: False if the script may still give this loader to Accelerate.
         """
         if role is None:
-            return choose_cut(Recipe(batch=0), self.machines)
+            return Cut("batch", why=NO_LOADER)
         loop = Loop()
         if role.declared:
             loop = self.trainer
@@ -132,7 +156,9 @@ class StepSplitter:
         if "timm.data.mixup" in sys.modules and role.batch_size >= 2 * multiple * self.machines:
             multiple *= 2  # It refuses a batch of an odd size.
         recipe = Recipe(
-            batch=role.batch_size,
+            batch=role.batch_size or role.seen_batch_size,
+            has_lists=role.has_lists,
+            why_no_window=loop.why_no_window,
             window=loop.window,
             has_groups=role.group_size > 1 or role.repeats > 1,
             multiple=multiple,
@@ -181,25 +207,79 @@ class StepSplitter:
         self._keeps_batches = True
         self.warn_of_whole_steps(why)
 
+    def keep_windows(self, why: str) -> None:
+        """Cuts batches in place of micro-batches, if it can; `accelerated` knows the reason."""
+        if self.fall_back is not None:
+            self.fall_back(why)
+        self.on_new_cut()
+
     def warn_of_whole_steps(self, why: str) -> None:
         """Warns once that all machines do the same work."""
         if not self._has_warned and is_first_rank():
             log_warning("whole-steps", NOT_SPLIT, why, option_for_shards())
         self._has_warned = True
 
+    # Losses.
+
     def look_at(self, losses: Any) -> None:
-        """Takes the argument of a backward pass, and inspects the first one of a cut batch."""
-        if self._has_seen_loss or self.dealer.cut.unit != "sample":
-            return
-        self._has_seen_loss = True
+        """Takes the argument of a backward pass that trains, before that pass runs."""
         given = losses if isinstance(losses, list | tuple) else (losses,)
-        tensors = [each for each in given if isinstance(each, Tensor)]
-        if any(map(compares_samples, tensors)):
+        loss = given[0] if len(given) == 1 else None
+        if not isinstance(loss, Tensor) or loss.numel() != 1 or is_capturing():
+            self._weights.append(None)
+            return
+        graph = LossGraph(loss)
+        part = self.parts[-1]
+        if part.shape is None or not self.applies(self.dealer.cut):
+            self._weights.append(None)
+            self.losses.add(loss, graph, 1.0)
+            return
+        self._probe(loss, graph, part.shape)
+        samples = part.shape.samples
+        whole = round(samples / part.fraction)
+        divisors = self._divisors
+        weighing = divisors.weigh(graph, samples, whole, is_first=not self._weights)
+        self._weights.append(weighing.divisor)
+        self.losses.add(loss, graph, weighing.scale)
+        if divisors.ignores_parts:
+            self.keep_batches("the loss does not shrink with the batch, so it has other data")
+        elif divisors.why_inexact and part.fraction < 1 and not self.is_idle and is_first_rank():
+            warn_once("inexact-split", INEXACT % divisors.why_inexact)
+
+    def _probe(self, loss: Tensor, graph: LossGraph, shape: BatchShape) -> None:
+        """Looks for a reason against cut batches, once for each kind of loss."""
+        kind = tuple(node.name() for node in graph.scalars)
+        if kind in self._probed or len(self._probed) >= MAX_PROBED_LOSSES:
+            return
+        is_first = not self._probed
+        self._probed.add(kind)
+        items = self.dealer.cut.items
+        why = ""
+        if couples_samples(loss, shape, not (self._modules and self._modules.has_backward_hooks)):
             why = "the loss compares the samples of a batch with each other"
+        elif is_first and (line := line_that_skips_short_batches(shape.samples)):
+            why = f"line {line} of the script leaves out a batch that has fewer samples"
+        if why and is_first:
             self.require_shards(why)
+        if not why and items < MIN_SAMPLES * self.machines:
+            why = f"a batch of {items} would leave a machine with a single sample"
+        if why:
             self.keep_batches(why)
-        else:
-            self.has_summed_loss = any(map(is_summed, tensors))
+
+    def take_weight(self, parts: Sequence[StepPart]) -> Divisor:
+        """Returns how the backward passes since the last call count, given their parts."""
+        divisors = self._weights
+        self._weights = []
+        known = [each for each in divisors if each is not None]
+        # DDP has given all ranks the same weight, whatever their divisors.
+        if known and len(known) == len(divisors) and local_ranks() == 1:
+            return sum(known)
+        return sum(part.weight for part in parts)
+
+    def watch_counts(self, batch: Any, samples: int) -> None:
+        """Takes a batch that was cut, before the script gets it."""
+        if (name := self._counts.counter_before(batch, samples)) and is_first_rank():
+            log_warning("inexact-split", COUNTS_PARTS, name)
 
     # Parts.
 
@@ -214,6 +294,12 @@ class StepSplitter:
         self.parts.append(part)
         self.count += 1
 
+    def backward_ended(self) -> None:
+        """Notes the time."""
+        if self.micro_batches_left is not None:
+            self.mark_micro_batch()
+        self.first_pass_at = self.first_pass_at or REAL.monotonic()
+
     def mark_micro_batch(self) -> None:
         """Calls the functions in `on_micro_batch`."""
         for call in self.on_micro_batch:
@@ -224,7 +310,9 @@ class StepSplitter:
         self.dealer.training_begins()
         self.plain_steps = 0
         self.seconds_alone = 0.0
-        self._has_seen_loss = False
+        self._divisors = LossDivisors()
+        self._counts = CountWatch()
+        self._probed = set()
         self._keeps_batches = False
         self._modules = None
         self.parts.append(StepPart())

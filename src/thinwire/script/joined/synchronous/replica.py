@@ -6,6 +6,7 @@ The entries of a state, for the optimizer with the number 0:
     export/0          what `thinwire export` needs beside those
     state/0/7         the optimizer's state of its eighth tensor
     optimizer/0       the rest of its `state_dict`
+    learned/0         its `Learned`: the rates, and what follows a metric
     sizes/0           those of its `GradientCodec`
     scaler            the state of the script's `GradScaler`
 """
@@ -36,12 +37,15 @@ from thinwire.replica.held import params_of
 from thinwire.replica.model_files import files_beside
 from thinwire.replica.parameters import unwrapped_module
 from thinwire.replica.statistics import layers_of
+from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.optimizers.learned import (
+    load_state,
+    read_learned,
+    state_of,
+    write_learned,
+)
 from thinwire.script.joined.optimizers.state import training_in
-from thinwire.script.loads import ROUNDS_STATE_KEY
 from thinwire.trainers.rollouts import tensors_in
-
-OWN_KEYS = ("params", "param_names", "lr", "initial_lr")
-"""Of a parameter group. A script that runs through missed steps computes its rate from its own."""
 
 
 class Trained:
@@ -106,6 +110,9 @@ class Trained:
 class ScriptReplica:
     """The `Replica` of this process.
 
+    Args:
+        data: this process's.
+
     Attributes:
         trained: by the optimizer's number.
         scaler: returns the script's `GradScaler`, if it has one.
@@ -113,7 +120,8 @@ class ScriptReplica:
         lacking: the steps that the script has run through beyond its state.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, data: MachineData) -> None:
+        self._data = data
         self.trained: dict[int, Trained] = {}
         self.scaler: Callable[[], Any] = lambda: None
         self.step_costs: Callable[[int], StepCosts]
@@ -160,7 +168,7 @@ class ScriptReplica:
 
     def has_plain_state(self) -> bool:
         optimizers = (each.optimizer() for each in self.trained.values())
-        return all(tensor_file.is_plain(_state_of(o)) for o in optimizers if o is not None)
+        return all(tensor_file.is_plain(state_of(o)) for o in optimizers if o is not None)
 
     def frozen(self) -> dict[str, str]:
         found: dict[str, str] = {}
@@ -177,11 +185,12 @@ class ScriptReplica:
             optimizer = each.optimizer()
             if content == "weights" or optimizer is None or each.has_ended:
                 continue
-            saved = _state_of(optimizer)
+            saved = state_of(optimizer)
             if not tensor_file.is_plain(saved):
                 continue
             entries |= {f"state/{number}/{i}": s for i, s in saved.pop("state", {}).items()}
             entries[f"optimizer/{number}"] = saved
+            entries[f"learned/{number}"] = read_learned(optimizer, self._data)
             if each.mean is not None:
                 entries[f"sizes/{number}"] = each.mean.codec.sizes
         if (scaler := self.scaler()) is not None:
@@ -248,7 +257,8 @@ class ScriptReplica:
                 state = {
                     int(n[len(prefix) :]): s for n, s in entries.items() if n.startswith(prefix)
                 }
-                _load(optimizer, deepcopy(state), deepcopy(entries[f"optimizer/{number}"]))
+                load_state(optimizer, deepcopy(state), deepcopy(entries[f"optimizer/{number}"]))
+                write_learned(optimizer, self._data, deepcopy(entries.get(f"learned/{number}", {})))
         if (scaler := self.scaler()) is not None and entries.get("scaler"):
             before = scaler.get_scale()
             scaler.load_state_dict(entries["scaler"])
@@ -291,26 +301,6 @@ class ScriptReplica:
                 tensor.data.copy_(stored)
                 if isinstance(tensor, nn.Parameter) and tensor.requires_grad:
                     self._has_trained[tensor] = True
-
-
-def _state_of(optimizer: Optimizer) -> dict[str, Any]:
-    return {key: each for key, each in optimizer.state_dict().items() if key != ROUNDS_STATE_KEY}
-
-
-def _load(optimizer: Optimizer, state: dict[int, Any], rest: dict[str, Any]) -> None:
-    groups = optimizer.param_groups
-    optimizer.load_state_dict({**rest, "state": state})
-    # Schedulers and trainers may hold the groups themselves.
-    for group, loaded in zip(groups, optimizer.param_groups, strict=True):
-        group.update({key: value for key, value in loaded.items() if key not in OWN_KEYS})
-    optimizer.param_groups = groups
-    # torch casts all state to its parameter's dtype, but some optimizers keep a wider one.
-    for index, p in enumerate(params_of(optimizer)):
-        own = optimizer.state.get(p, {})
-        for key, sent in state.get(index, {}).items():
-            held = own.get(key)
-            if isinstance(sent, Tensor) and isinstance(held, Tensor) and held.dtype != sent.dtype:
-                own[key] = sent.to(held.device)
 
 
 def checksum_of_tensors(tensors: Iterable[Tensor]) -> int:

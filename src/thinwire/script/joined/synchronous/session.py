@@ -6,7 +6,6 @@ so the other ranks only receive the result.
 
 from __future__ import annotations
 
-import io
 from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
 from statistics import fmean
@@ -19,7 +18,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from thinwire.algorithm.waits import Wait
-from thinwire.base import host, tensor_file
+from thinwire.base import host
 from thinwire.base.command import command_options
 from thinwire.base.ending import has_failed
 from thinwire.base.host import Bytes
@@ -32,12 +31,13 @@ from thinwire.errors import FrameError
 from thinwire.gradients.codec import encoded_bytes
 from thinwire.internals.torch import copy_each, default_store
 from thinwire.join_mode.machine.channel import Channel
+from thinwire.join_mode.plans.dealer import MAX_READ_AHEAD
 from thinwire.join_mode.plans.plan import Plan, plans_in, stored_plans
 from thinwire.join_mode.rounds.status import StatusTracker
 from thinwire.join_mode.state.phases import Phase
 from thinwire.join_mode.steps.choice import StepCosts
 from thinwire.join_mode.steps.frames import Checksums, GradientInfo, StepFrame, StepHeader
-from thinwire.join_mode.steps.mean import GradientMean, mean_of_statistics
+from thinwire.join_mode.steps.mean import GradientMean, mean_of_losses, mean_of_statistics
 from thinwire.join_mode.steps.protocol import CatchUp, SyncProtocol, is_wanted
 from thinwire.join_mode.steps.states import TrainingState, steps_in
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
@@ -46,8 +46,10 @@ from thinwire.runtime.pacer import round_seconds
 from thinwire.script.ending import all_agree
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.optimizers.ddp import store_key
+from thinwire.script.joined.optimizers.learned import set_rates
 from thinwire.script.joined.optimizers.plain_steps import RANKS_TIMEOUT, TRAINED_INTERVAL
 from thinwire.script.joined.optimizers.state import training_in
+from thinwire.script.joined.process.broadcast import broadcast_value
 from thinwire.script.joined.process.machine import bytes_on_link, own_identity, own_ranks
 from thinwire.script.joined.process.store import of_first_rank, open_driver, own_training
 from thinwire.script.joined.split.timer import MIN_STEPS, StepTimer, StepTimes, TimedStep
@@ -56,8 +58,6 @@ from thinwire.script.joined.synchronous.replica import ScriptReplica, Trained, c
 from thinwire.script.joined.synchronous.summary import StepSummary
 from thinwire.script.joined.synchronous.support import asked_for
 
-MAX_READ_AHEAD = 32
-"""No loader is expected to have cut the batches of more steps."""
 CHANGED_BEFORE_MEAN = (
     "at step %d the script has changed its gradients before the machines had averaged them, so "
     "that change has seen only this machine's part. This happens at a first step, and at one with "
@@ -106,7 +106,7 @@ class SyncSession:
     def __init__(
         self, data: MachineData, channel: Channel, tracker: StatusTracker, why_local: str = ""
     ) -> None:
-        self.replica = ScriptReplica()
+        self.replica = ScriptReplica(data)
         self.replica.step_costs = self._costs
         self.why_local = why_local
         self.has_trained = False
@@ -120,6 +120,8 @@ class SyncSession:
         self._timer: StepTimer | None = None
         self._counts = data.activity.counts._replace(backward=0)
         self._seen_parts = 0
+        self._weight: float | Tensor = 1.0
+        self._losses = data.splitter.losses
         self._first_step_seconds = max(0.0, data.splitter.first_pass_at - data.splitter.began_at)
         self._device = host.CPU
         self._in_group = False
@@ -230,7 +232,7 @@ class SyncSession:
             return entries
         # One at a time, since NCCL passes each through the GPU's memory.
         for name in of_first_rank(lambda: list(entries), self._rank, self._size):
-            entries[name] = _broadcast(entries.get(name), self._device)
+            entries[name] = broadcast_value(entries.get(name), self._device)
         return entries
 
     # A step.
@@ -251,6 +253,7 @@ class SyncSession:
         self._is_met = False
         if self.replica.steps_behind(trained):
             _clear_gradients(optimizer)
+            self._losses.clear()
             return
         if self.replica.lacking and not (self._in_group or self.why_local) and self._rank == 0:
             log_warning("missing-checkpoint", LOST_STEPS, self.replica.lacking)
@@ -266,6 +269,8 @@ class SyncSession:
             self._train_alone(trained)
         self.has_trained = self.has_trained or not self.why_local
         self._has_gradient = True
+        self._losses.clear()
+        self._losses.is_wanted = self._in_group and self._rank == 0 and not self.why_local
         self.replica.training_continues()
         self._tell_launcher(trained)
         self._timer.step_begins()
@@ -283,7 +288,9 @@ class SyncSession:
         parts = list(islice(reversed(splitter.parts), count))
         plan = parts[0].plan
         number = self._data.dealer.valid_plan(plan).number
-        weight = sum(part.weight for part in parts)
+        if passes:
+            self._weight = splitter.take_weight(parts)
+        weight = self._weight
         return _StepTotal(
             fmean(part.fraction for part in parts), weight, plan, number, has_evaluated
         )
@@ -332,6 +339,9 @@ class SyncSession:
                 self._drive(unless_stopped(protocol.refuse_frames(error)))
                 return None
             averaged[0] = mean_of_statistics(frames)
+            self._losses.write(mean_of_losses(frames))
+            if why := self._summary.why_no_gain(frames, REAL.monotonic()):
+                self._data.splitter.warn_of_whole_steps(why)
             self._summary.exchange_ends(frames, protocol.assignment.newest.number, REAL.monotonic())
             return [missing, _rates_of_step(frames), averaged[0] is not None]
 
@@ -344,7 +354,7 @@ class SyncSession:
         if self._size > 1:
             dist.broadcast(mean.flat, 0)
         mean.write({*missing}, loss_scale)
-        _set_rates(optimizer, rates)
+        set_rates(optimizer, rates)
         if has_statistics:
             self._write_statistics(statistics, averaged[0])
 
@@ -372,7 +382,9 @@ class SyncSession:
         optimizer = trained.optimizer()
         assert optimizer is not None
         rates = [None if g.get("lr") is None else float(g["lr"]) for g in optimizer.param_groups]
-        info = info._replace(layout=mean.layout, rates=rates)
+        info = info._replace(
+            layout=mean.layout, rates=rates, losses=(*self._losses.means().items(),)
+        )
         info, body = mean.encode(info, protocol.choice.bits, loss_scale)
         checksums = self._checksums(trained, mean) if protocol.is_check_due else Checksums()
         statistics: Bytes = b""
@@ -466,41 +478,16 @@ class _StepTotal(NamedTuple):
     """All parts of one step: as `StepPart`, with the number of the run's plan for them."""
 
     fraction: float
-    weight: int | Tensor
+    weight: float | Tensor
     plan: Plan | None
     number: int
     has_evaluated: bool
-
-
-def _broadcast(value: Any, device: torch.device) -> Any:
-    """Returns the first rank's plain data and tensors, on the host."""
-    file = io.BytesIO()
-    tensor_file.save(value, file)
-    size = torch.tensor([file.tell()], device=device)
-    dist.broadcast(size, 0)
-    if dist.get_rank() == 0:
-        dist.broadcast(torch.frombuffer(file.getbuffer(), dtype=torch.uint8).to(device), 0)
-        return value
-    data = torch.empty(int(size), dtype=torch.uint8, device=device)
-    dist.broadcast(data, 0)
-    return tensor_file.load(io.BytesIO(host.bytes_of(data.cpu())))
 
 
 def _rates_of_step(frames: Mapping[int, StepFrame]) -> Sequence[float | None]:
     """Returns the rates of the first machine that has had a share, and so is no newcomer."""
     infos = [frame.header.gradient for _, frame in sorted(frames.items())]
     return next((info for info in infos if info.divisor), infos[0]).rates
-
-
-def _set_rates(optimizer: Optimizer, rates: Sequence[float | None]) -> None:
-    for group, rate in zip(optimizer.param_groups, rates, strict=False):
-        own = group.get("lr")
-        if rate is None or own is None or float(own) == rate:
-            continue
-        if isinstance(own, Tensor):
-            own.fill_(rate)
-        else:
-            group["lr"] = rate
 
 
 def _clear_gradients(optimizer: Optimizer) -> None:

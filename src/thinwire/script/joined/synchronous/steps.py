@@ -52,12 +52,19 @@ class SynchronousSteps(PlainSteps):
         session.meet(self._trained)
 
     @property
-    def is_behind(self) -> bool:
-        """Whether the script runs through steps that the run has taken without it."""
-        return self._session.replica.steps_behind(self._trained) > 0
+    def steps_behind(self) -> int:
+        return self._session.replica.steps_behind(self._trained)
+
+    @property
+    def why_local(self) -> str:
+        return self._session.why_local
+
+    @property
+    def has_trained(self) -> bool:
+        return self._session.has_trained
 
     def _is_wanted(self, optimizer: Optimizer) -> bool:
-        return bool(self._session.why_local) and not self.is_behind
+        return bool(self._session.why_local) and not self.steps_behind
 
     # The gradient.
 
@@ -87,7 +94,9 @@ class SynchronousSteps(PlainSteps):
             and self._counter.exchanges(self._follower.passes)
         ):
             self._session.average(self._trained, self._marks)
-            self._is_idle = self.is_behind
+            self._is_idle = self.steps_behind > 0
+            if self._is_idle:
+                self._follower.saves.has_joined_at(self.steps + self.steps_behind)
 
     # The step.
 
@@ -125,13 +134,14 @@ class SynchronousSteps(PlainSteps):
             group["lr"] = rate
         self._counter.step_ends()
         self._data.splitter.plain_steps = self.steps - self.phase.step
+        self.was_idle = self._is_idle
         if self._is_idle:
             self._is_idle = False
             self._session.replica.idle_step_ends(self._trained)
 
     def steps_to_skip(self, most: float) -> int:
         """Returns how many steps a trainer is to skip, up to a limit, and counts them."""
-        skipped = int(min(most, self._session.replica.steps_behind(self._trained)))
+        skipped = int(min(most, self.steps_behind))
         self.steps += skipped
         self._data.dealer.skims = False
         return skipped
@@ -144,13 +154,11 @@ class SynchronousSteps(PlainSteps):
 
 
 class CatchUpSkipper:
-    """Tells a trainer how many steps to skip, but never one beyond its present epoch.
-
-    A trainer takes the first step of each epoch in any case, and that must be at its own count.
+    """Tells a trainer how many steps to skip, up to the end of its present epoch.
 
     Args:
         steps: of the trainer's optimizer.
-        steps_of_epoch: infinite if its data has no length.
+        steps_of_epoch: infinite if its data has no length, or if it can pass over whole epochs.
     """
 
     def __init__(self, steps: SynchronousSteps, steps_of_epoch: float) -> None:

@@ -17,6 +17,13 @@ FORECAST_STEPS = 8
 """A forecast is made once so many steps in a row have had the same plan and bits."""
 
 
+MAX_WHOLE_STEPS = 64
+MIN_WHOLE_STEPS = 12
+MAX_WHOLE_SECONDS = 30.0
+"""So many whole steps in a row are no longer those that a loader has read ahead. If they take so
+many seconds, the smaller number suffices."""
+
+
 class StepSummary:
     """Follows the exchanges of a machine's first rank."""
 
@@ -28,6 +35,8 @@ class StepSummary:
         self._steady: tuple[object, ...] = ()
         self._steady_times: list[float] = []
         self._ended_at = 0.0
+        self._whole_steps = 0
+        self._whole_since = 0.0
         self._has_forecast = False
         self._has_warned_of_data = False
 
@@ -56,6 +65,19 @@ class StepSummary:
             self._steady_times.append(now)
             self._forecast()
         self._compare_data(frames)
+
+    def why_no_gain(self, frames: Mapping[int, StepFrame], now: float) -> str:
+        """Returns a reason once all machines have long computed whole steps; else ""."""
+        if not all(frame.header.gradient.is_whole for frame in frames.values()):
+            self._whole_steps = 0
+            return ""
+        self._whole_steps += 1
+        if self._whole_steps == 1:
+            self._whole_since = now
+        is_long = now - self._whole_since > MAX_WHOLE_SECONDS
+        if self._whole_steps < (MIN_WHOLE_STEPS if is_long else MAX_WHOLE_STEPS):
+            return ""
+        return f"the last {self._whole_steps} steps have had no batch that could be cut"
 
     def is_alone(self) -> None:
         """Notes a step without other machines, which says nothing of the speed-up."""

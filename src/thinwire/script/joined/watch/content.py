@@ -49,6 +49,12 @@ def _fields(value: Any, depth: int = 0) -> Iterator[Any]:
         yield value
 
 
+def tensors_of(batch: Any) -> list[Tensor]:
+    """Returns the plain tensors of a batch that have a dimension."""
+    fields = (each for each in islice(_fields(batch), MAX_FIELDS) if type(each) is Tensor)
+    return [t for t in fields if t.layout == torch.strided and not t.is_nested and t.dim()]
+
+
 def _entries(field: Any) -> np.ndarray[Any, Any] | None:
     """Returns some entries of a field, as a vector; None if it is of an unknown kind."""
     if isinstance(field, Tensor):

@@ -32,6 +32,7 @@ from torch.utils.data import IterableDataset, SequentialSampler
 from thinwire.base.warning import log_warning
 from thinwire.internals.python import divides_by_result, has_loop_ahead, loop_calls
 from thinwire.script.joined.watch.activity import Activity, EventCounts
+from thinwire.script.joined.watch.advice import own_data_hint
 from thinwire.script.loops import LIBRARY_PACKAGES
 
 CallStack = tuple[tuple[str, int], ...]
@@ -47,9 +48,6 @@ PROGRESS_BAR_PACKAGES = ("tqdm", "rich", "fastprogress", "alive_progress", "prog
 TRAINER_PACKAGES = ("transformers", "lightning", "pytorch_lightning")
 PRINT_STATEMENT = re.compile(r"""\s*(f["']|([\w.]+\.)?(print|info|debug|write)\()""")
 """Matches the start of a source line that only prints or logs a length."""
-OWN_DATA_HINT = (
-    "With --own-data nothing is sharded: each machine reads all data, in an order of its own"
-)
 
 
 @dataclass(eq=False)
@@ -86,6 +84,9 @@ class LoaderRole:
         has_own_length: whether its class computes that length without torch.
         group_size: how many samples of a batch belong together, as the answers to a prompt do.
         is_split: whether all machines read all its batches, and split each step; None if undecided.
+        is_read: whether this very loader has yielded a batch, and not only a copy of it.
+        has_lists: whether a batch sampler yields the indices of its batches.
+        seen_batch_size: the largest of that sampler's first batches; 0 before they are read.
         dealt_batches: how many its last pass has yielded, if Accelerate's windows were split; or 0.
     """
 
@@ -113,6 +114,9 @@ class LoaderRole:
     has_own_length: bool = False
     group_size: int = 1
     is_split: bool | None = None
+    is_read: bool = False
+    has_lists: bool = False
+    seen_batch_size: int = 0
     dealt_batches: int = 0
 
 
@@ -164,6 +168,7 @@ class LoaderRoles:
             shuffles=not is_stream and bool(getattr(innermost, "shuffle", not is_sequential)),
             is_stream=is_stream,
             created_at_step=self._activity.counts.steps,
+            has_lists=loader.batch_sampler is not None and not is_stream,
         )
         recent = self._recent_roles.setdefault((stack, role.shuffles), [])
         already_read = [each for each in recent if each.trains is not None]
@@ -183,6 +188,7 @@ class LoaderRoles:
                 unverified_lengths={},
                 told_length=0,
                 has_own_length=False,
+                is_read=False,
             )
         elif already_read:
             # Of the loaders from this call stack, take the closest in size; in a tie, the newest.
@@ -198,6 +204,10 @@ class LoaderRoles:
         role.accumulates = max(1, accumulates)
         if role.declared:
             self.newest_declared = role
+
+    def declared_loaders(self) -> list[Any]:
+        """Returns the loaders from which a trainer has read to train."""
+        return [loader for loader, role in self._roles.items() if role.declared and role.is_read]
 
     def forget_declared(self) -> None:
         """Clears the declarations when a trainer ends, since the script may reuse its loaders."""
@@ -290,7 +300,7 @@ class LoaderRoles:
             role,
             "has yielded all its batches to a pass that does not train, but %s got the length of "
             "this machine's part. A mean over that length is too large: count the batches, or ask "
-            f"for the length under torch.no_grad(). {OWN_DATA_HINT}",
+            f"for the length under torch.no_grad(). {own_data_hint()}",
             format_source_line(stack),
         )
 
@@ -303,7 +313,7 @@ class LoaderRoles:
                 role,
                 "has yielded %d batches in an epoch, but its length was %d. What the script does "
                 "at its last batch, such as validating or saving, may be left out. Let `__len__` "
-                f"count the batches of a whole pass. {OWN_DATA_HINT}",
+                f"count the batches of a whole pass. {own_data_hint()}",
                 batches,
                 told,
             )
@@ -345,7 +355,7 @@ class LoaderRoles:
                 self.warn(
                     role,
                     "trains, but %s got its unsharded length. %s Create the loader with "
-                    f"shuffle=True, and call len() before the first step. {OWN_DATA_HINT}",
+                    f"shuffle=True, and call len() before the first step. {own_data_hint()}",
                     format_source_line(length_stack),
                     consequence,
                 )

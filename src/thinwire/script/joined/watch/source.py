@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
 from itertools import chain, islice
 from typing import Any
+
+import torch
+from torch.utils.data import IterableDataset
 
 from thinwire.internals.torch import cloned
 from thinwire.script.joined.watch.content import digest_of
@@ -132,3 +136,17 @@ def rotated(source: Iterator[Any], length: int, fraction: float) -> Iterator[Any
     while window := list(islice(source, window_size)):
         first = int(fraction * (len(window) - 1))
         yield from (*window[first:-1], *window[:first], window[-1])
+
+
+def draw_epoch(loader: Any, to_its_end: bool) -> None:
+    """Draws an epoch's indices, since a sampler's own generator decides the later epochs, too.
+
+    Args:
+        loader: any `DataLoader`.
+        to_its_end: whether its reader would ask for a batch after the last one.
+    """
+    if loader.generator is not None and not loader.persistent_workers:
+        torch.empty((), dtype=torch.int64).random_(generator=loader.generator)  # The workers' seed.
+    if not isinstance(loader.dataset, IterableDataset):
+        source = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
+        deque(islice(source, len(source) + to_its_end), maxlen=0)

@@ -264,11 +264,11 @@ def _attach(engine: Any) -> EngineAdapter | None:
     # The log names an optimizer by its class, so the proxy's class gets the real one's name.
     proxy_class = type(type(real).__name__, (ProxyOptimizer,), {})
     optimizer = proxy_class(real, groups, deepspeed.device_of_masters(engine.optimizer))
-    phase = Phase(world.number_of(optimizer))
+    phase = Phase(world.roster.number_of(optimizer))
     LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: engine.global_steps}
-    world.takes_local_steps("DeepSpeed reduces and clips the gradients itself")
-    world.arrive(optimizer, phase.optimizer)
-    rounds = world.start_phase([model], optimizer, phase, may_pause=False)
+    world.local.explain("DeepSpeed reduces and clips the gradients itself")
+    world.roster.arrive(optimizer, phase.optimizer)
+    rounds = world.local.start_phase([model], optimizer, phase, may_pause=False)
     return EngineAdapter(engine, view, rounds)
 
 

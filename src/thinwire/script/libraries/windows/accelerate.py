@@ -21,14 +21,19 @@ from torch import Tensor
 
 from thinwire.internals.python import loop_calls
 from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.split.counts import is_used
 from thinwire.script.joined.split.splitter import Loop
 from thinwire.script.joined.watch.roles import LoaderRole, stack_of_script
+from thinwire.script.libraries.windows.first_window import FirstWindow
 from thinwire.script.libraries.windows.window import Window, window_cut
 from thinwire.script.loops import loops_of_file
 
 ACCUMULATES = re.compile(r"with .*\.accumulate\(")
 COUNTS_WINDOW = re.compile(r"(% |// |range\()[\w.\[\]']*acc", re.IGNORECASE)
 DIVIDES_BY_WINDOW = re.compile(r"/=? [\w.\[\]']*acc", re.IGNORECASE)
+
+SIMPLE_STATEMENTS = (ast.Assign, ast.AugAssign, ast.AnnAssign, ast.Expr)
+COUNTS_MICRO_BATCHES = "the loop uses its own count of the micro-batches"
 
 
 @cache
@@ -42,12 +47,12 @@ def loop_in(file: str, window: int) -> Loop | None:
     source = ast.unparse(loops[-1])
     # A loop that counts micro-batches itself must get them all.
     if COUNTS_WINDOW.search(source) or not _counts_only_steps(loops[-1]):
-        return Loop()
+        return Loop(why_no_window=COUNTS_MICRO_BATCHES)
     return Loop(window, prefers_batch=bool(DIVIDES_BY_WINDOW.search(source)))
 
 
 def _counts_only_steps(loop: ast.For | ast.While) -> bool:
-    """Returns False if a loop's end, or an interval in it, depends on a count of its iterations."""
+    """Returns False if a loop does more with a count of its iterations than to show it."""
     if isinstance(loop, ast.For) and "range(" in ast.unparse(loop.iter):
         return False
     blocks = [loop.body, *(each.body for each in loop.body if isinstance(each, ast.With))]
@@ -57,7 +62,11 @@ def _counts_only_steps(loop: ast.For | ast.While) -> bool:
         counters.add(ast.unparse(getattr(loop.target, "elts", [loop.target])[0]))
     tests = [loop.test] if isinstance(loop, ast.While) else []
     tests += (each.test for each in ast.walk(loop) if isinstance(each, ast.If) and _acts(each))
-    return counters.isdisjoint(ast.unparse(node) for test in tests for node in ast.walk(test))
+    if not counters.isdisjoint(ast.unparse(node) for test in tests for node in ast.walk(test)):
+        return False
+    # It may index a cache, or decide a rate.
+    simple = (each for each in ast.walk(loop) if isinstance(each, SIMPLE_STATEMENTS))
+    return not any(is_used(counter, each) for each in simple for counter in counters)
 
 
 def _acts(branch: ast.If) -> bool:
@@ -83,18 +92,25 @@ class LoopWindows:
         # The calls of `accumulate`: all so far, and those before the present window.
         self._calls = 0
         self._calls_before = 0
+        self._check: FirstWindow | None = FirstWindow()
+        self._why_no_window = ""
 
     def follow(self, accelerator: Any) -> None:
         """Takes the accelerator that the script has made last."""
         self._accelerator = ref(accelerator)
+        self._check = FirstWindow()
+        self._why_no_window = ""
         self._window = None
 
     def loop(self) -> Loop:
         """Returns what the script's loop allows."""
         window = getattr(self._accelerator(), "gradient_accumulation_steps", 1)
-        # These engines count micro-batches themselves.
-        if window == 1 or self._accelerator().distributed_type in ("DEEPSPEED", "MEGATRON_LM"):
+        if window == 1:
             return Loop()
+        if self._accelerator().distributed_type in ("DEEPSPEED", "MEGATRON_LM"):
+            return Loop(why_no_window="the engine counts the micro-batches itself")
+        if self._why_no_window:
+            return Loop(why_no_window=self._why_no_window)
         loops = (loop_in(file, window) for file, _ in stack_of_script())
         return next(filter(None, loops), Loop())
 
@@ -110,7 +126,7 @@ class LoopWindows:
         first_call = self._calls
         role.dealt_batches = 0
         for batch in source:
-            if accumulates and (cut := find_cut()) is not None:
+            if accumulates and not self._why_no_window and (cut := find_cut()) is not None:
                 window = Window(data, cut, self._steps(), self._filled([batch], loader, source))
                 try:
                     accumulates = yield from self._own_batches(window, loader, role)
@@ -121,7 +137,7 @@ class LoopWindows:
                 calls = self._calls
                 yield batch
                 accumulates = self._calls == calls + 1 and self._accelerator().sync_gradients
-        role.dealt_batches = self._calls - first_call
+        role.dealt_batches = 0 if self._why_no_window else self._calls - first_call
 
     def _filled(self, batches: list[Any], loader: Any, source: Iterator[Any]) -> list[Any]:
         """Adds the other micro-batches of the step, and does not read beyond the epoch's last."""
@@ -148,12 +164,25 @@ class LoopWindows:
             if number > count:
                 break
             loader.end_of_dataloader = is_last and number == count
+            if self._check is not None:
+                self._check.hands_out(batch)
             yield batch
+            if self._check is not None:
+                self._follow_check(self._check, is_last=number == count)
             if self._calls != first_call + number:
                 accumulates = False
                 count = len(batches)
                 self._window = None
         return accumulates
+
+    def _follow_check(self, check: FirstWindow, is_last: bool) -> None:
+        """Deals no further window, if a micro-batch of the first one has shown a reason."""
+        why = check.why_not_dealt(has_stepped=is_last)
+        if why or is_last:
+            self._check = None
+        if why:
+            self._why_no_window = why
+            self._data.splitter.keep_windows(why)
 
     def accumulate_begins(self, accelerator: Any) -> None:
         """Makes this machine's last micro-batch the last of the accelerator's window."""

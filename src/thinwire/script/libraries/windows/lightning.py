@@ -11,14 +11,16 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import islice
+from math import ceil
 from typing import Any
 
 from torch import Tensor
 
-from thinwire.internals.lightning import skips_backward, zero_grad_of
+from thinwire.internals.lightning import count_as_stepped, skips_backward, zero_grad_of
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.watch.roles import LoaderRole
-from thinwire.script.libraries.windows.window import Window, window_cut
+from thinwire.script.libraries.windows.window import Window, drop_batches, window_cut
+from thinwire.trainers.lightning.pace import steps_of_epoch
 from thinwire.trainers.patch import replaced
 
 
@@ -39,6 +41,7 @@ class FitWindows(Iterator[Any]):
 
     Attributes:
         skipped: the steps that the trainer has skipped, and whose batches are still to be dropped.
+        is_on_way: whether it has skipped to the run's step, and has yet to train there.
     """
 
     def __init__(self, trainer: Any, data: MachineData, role: LoaderRole, undo: ExitStack) -> None:
@@ -46,6 +49,7 @@ class FitWindows(Iterator[Any]):
         self._data = data
         self._role = role
         self.skipped = 0
+        self.is_on_way = False
         self._cut = window_cut(data, role)
         self._window: Window | None = None
         self._queue: deque[tuple[Any, bool]] = deque()
@@ -56,6 +60,10 @@ class FitWindows(Iterator[Any]):
         self._run = loop.automatic_optimization.run
         self._backward = trainer.strategy.backward
         self._make_zero_grad = zero_grad_of(trainer)
+        self._validate = loop.val_loop.run
+        self._end_epoch = trainer.fit_loop.on_advance_end
+        undo.enter_context(replaced(loop.val_loop, "run", self._validate_unless_on_way))
+        undo.enter_context(replaced(trainer.fit_loop, "on_advance_end", self._end_epochs))
         undo.enter_context(replaced(loop, "advance", self._advance_or_count))
         undo.enter_context(replaced(loop.automatic_optimization, "run", self._run_if_own))
         undo.enter_context(replaced(trainer.strategy, "backward", self._scaled_backward))
@@ -66,33 +74,65 @@ class FitWindows(Iterator[Any]):
         return self._fetcher.done and not self._queue
 
     def __next__(self) -> Any:
-        ready = self._loop.batch_progress.current.ready
-        if not (self._queue and ready):  # The last epoch may have ended amid a window.
-            self._queue = deque(self._next_window(ready))
+        progress = self._loop.batch_progress.current
+        if not (self._queue and progress.ready):  # The last epoch may have ended amid a window.
+            self._drop_skipped()
+            self._queue = deque(self._next_window(progress.ready))
         if not self._queue:
             raise StopIteration
         fetched, self._is_own = self._queue.popleft()
         return fetched
 
+    def _drop_skipped(self) -> None:
+        """Drops the batches of skipped steps, up to the end of the epoch."""
+        trainer = self._trainer
+        window = trainer.accumulate_grad_batches
+        left = trainer.num_training_batches - self._loop.batch_progress.current.ready
+        due = int(min(self.skipped * window, left))
+        if due <= 0:
+            return
+        fetched = self._fetcher.fetched
+        dropped = drop_batches(self._data, self._role, self._batches(), due)
+        self._fetcher.fetched = fetched + dropped
+        self._fetcher.done |= dropped == left
+        self._count_skipped(dropped, ceil(dropped / window))
+
+    def _count_skipped(self, batches: int, steps: int) -> None:
+        self.skipped -= steps
+        count_as_stepped(self._trainer, steps)
+        _advance(self._loop.batch_progress, batches)
+
+    def _end_epochs(self) -> None:
+        """Ends an epoch, and passes over those that the run has taken in full."""
+        trainer = self._trainer
+        epochs = trainer.fit_loop.epoch_progress
+        if self.is_on_way:  # Its callbacks would save, or miss the metrics of a validation.
+            epochs.increment_processed()
+            epochs.increment_completed()
+        else:
+            self._end_epoch()
+        while self.skipped >= (steps := steps_of_epoch(trainer)) > 0 and not trainer.should_stop:
+            self._count_skipped(trainer.num_training_batches, int(steps))
+            _advance(epochs, 1)
+            self._data.pass_over_epoch()
+
+    def _validate_unless_on_way(self) -> Any:
+        return [] if self.is_on_way else self._validate()
+
+    def _batches(self) -> Iterator[Any]:
+        return iter(self._fetcher.__next__, None)  # `iter(fetcher)` would start the epoch again.
+
     def _next_window(self, ready: int) -> list[tuple[Any, bool]]:
         trainer = self._trainer
         self._window = None
-        # A pass without any training would not count as an epoch.
-        is_skipped = self.skipped and ready >= trainer.accumulate_grad_batches
         # The last epoch of SWA is one window, in which nothing trains.
-        if skips_backward(trainer) or (self._cut is None and not is_skipped):
-            return [(next(self._fetcher), True)]
+        is_single = skips_backward(trainer) or self._cut is None
         count = trainer.accumulate_grad_batches - ready % trainer.accumulate_grad_batches
-        count = min(count, trainer.num_training_batches - ready)
-        trained = self._data.samples_trained
-        # `iter(fetcher)` would start the epoch again.
-        batches = list(islice(iter(self._fetcher.__next__, None), count))
-        if not batches:
-            return []
-        if is_skipped or self._cut is None:
-            self.skipped -= 1
-            self._data.samples_trained = trained
-            return [(batch, False) for batch in batches]
+        count = min(1 if is_single else count, trainer.num_training_batches - ready)
+        batches = list(islice(self._batches(), max(0, count)))
+        self.is_on_way &= not batches
+        if is_single or self._cut is None or not batches:
+            return [(batch, True) for batch in batches]
         self._window = Window(self._data, self._cut, trainer.global_step, batches)
         self._window.begin(self._role)
         return self._window.in_order()
@@ -117,3 +157,10 @@ class FitWindows(Iterator[Any]):
         if self._window is None:
             return self._backward(loss, *args, **kwargs)
         return self._window.backward(self._backward, loss, *args, **kwargs)
+
+
+def _advance(progress: Any, count: int) -> None:
+    """Counts batches or epochs as done."""
+    for tracker in (progress.total, progress.current):
+        for stage in ("ready", "started", "processed", "completed"):
+            setattr(tracker, stage, getattr(tracker, stage) + count)

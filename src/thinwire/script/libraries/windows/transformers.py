@@ -14,10 +14,11 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire.internals.transformers import LOG_SAVE_EVALUATE, RUN_EPOCH
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.split.splitter import Loop
 from thinwire.script.joined.watch.roles import LoaderRole
-from thinwire.script.libraries.windows.window import Window, window_cut
+from thinwire.script.libraries.windows.window import Window, drop_batches, window_cut
 from thinwire.trainers.patch import replaced
 
 COUPLED_TRAINERS = re.compile(r"(KTO|BCO)Trainer")
@@ -26,10 +27,11 @@ COUPLED_TRAINERS = re.compile(r"(KTO|BCO)Trainer")
 
 def loop_of(trainer: Any) -> Loop:
     """Returns what a trainer's steps allow."""
-    # DeepSpeed counts micro-batches itself.
-    owns_window = hasattr(trainer, "get_batch_samples") and not trainer.is_deepspeed_enabled
     names = (each.__name__ for each in type(trainer).__mro__)
     coupled_by = next(filter(COUPLED_TRAINERS.search, names), "")
+    if trainer.is_deepspeed_enabled:
+        return Loop(1, coupled_by, why_no_window="DeepSpeed counts the micro-batches itself")
+    owns_window = hasattr(trainer, "get_batch_samples")
     return Loop(trainer.args.gradient_accumulation_steps if owns_window else 1, coupled_by)
 
 
@@ -38,13 +40,29 @@ class TrainerWindows:
 
     Attributes:
         skipped: the steps that the trainer has skipped, and whose batches are still to be dropped.
+        is_on_way: whether it has skipped to the run's step, and has yet to train there.
+        passes_epochs: whether it can skip beyond its present epoch.
     """
 
-    def __init__(self, trainer: Any, data: MachineData, role: LoaderRole, undo: ExitStack) -> None:
+    def __init__(
+        self,
+        trainer: Any,
+        data: MachineData,
+        role: LoaderRole,
+        steps_of_epoch: float,
+        undo: ExitStack,
+    ) -> None:
         self._trainer = trainer
         self._data = data
         self._role = role
         self.skipped = 0
+        self.is_on_way = False
+        self._steps_of_epoch = steps_of_epoch
+        self.passes_epochs = steps_of_epoch < math.inf and hasattr(trainer, RUN_EPOCH)
+        for name, unless in ((RUN_EPOCH, self._passes_epoch), (LOG_SAVE_EVALUATE, self._is_on_way)):
+            if hasattr(trainer, name):
+                call = partial(_call_unless, unless, getattr(trainer, name))
+                undo.enter_context(replaced(trainer, name, call))
         self._cut = window_cut(data, role)
         self._window: Window | None = None
         self._is_own: deque[bool] = deque()
@@ -65,17 +83,30 @@ class TrainerWindows:
         self._is_new_epoch = True
         self._has_dropped = False
 
+    def _is_on_way(self) -> bool:
+        return self.is_on_way
+
+    def _passes_epoch(self) -> bool:
+        """Leaves out the epoch that begins, if the run has taken all its steps."""
+        if self.skipped < self._steps_of_epoch:
+            return False
+        self.skipped -= int(self._steps_of_epoch)
+        self._data.pass_over_epoch()
+        return True
+
     def _next_window(self, source: Iterator[Any], count: int, *args: Any, **kwargs: Any) -> Any:
         # An epoch without any batch would end the training.
-        if not self._is_new_epoch:
+        if self.passes_epochs or not self._is_new_epoch:
             self._drop_skipped(source)
         self._is_new_epoch = False
         if self._cut is None:
             batches, tokens = self._get_batches(source, count, *args, **kwargs)
+            self.is_on_way &= not batches
             return batches, _at_least_one(tokens)
         batches = list(islice(source, count))
         if not batches:
             return batches, None
+        self.is_on_way = False
         trainer = self._trainer
         window = self._window = Window(self._data, self._cut, trainer.state.global_step, batches)
         if self._has_dropped:
@@ -94,17 +125,11 @@ class TrainerWindows:
         return batches, None if tokens is None else _at_least_one(tokens) * window.scale
 
     def _drop_skipped(self, source: Iterator[Any]) -> None:
-        trained = self._data.samples_trained
         count = self._trainer.args.gradient_accumulation_steps
         due = self.skipped * count
-        # A trainer that has resumed reads a copy of its loader, which has a role of its own.
-        is_read = due and self._role in self._data.last_passes
-        latest = self._data.last_passes[self._role]() if is_read else None
-        unloaded = 0 if latest is None else latest.skip(due)
-        dropped = unloaded + sum(1 for _ in islice(source, due - unloaded))
+        dropped = drop_batches(self._data, self._role, source, due)
         self._has_dropped |= dropped > 0
         self.skipped -= math.ceil(dropped / count)  # An epoch's last step may be short.
-        self._data.samples_trained = trained
 
     def _step_if_own(self, *args: Any, **kwargs: Any) -> Any:
         if self._window is None or not self._is_own:  # A subclass has a loop of its own.
@@ -142,6 +167,12 @@ class TrainerWindows:
         if self._window is None:
             return self._backward(loss, **kwargs)
         return self._window.backward(self._backward, loss, **kwargs)
+
+
+def _call_unless(
+    unless: Callable[[], bool], call: Callable[..., Any], *args: Any, **kwargs: Any
+) -> Any:
+    return None if unless() else call(*args, **kwargs)
 
 
 def _at_least_one(tokens: Any) -> Any:

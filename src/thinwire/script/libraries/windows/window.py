@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 from typing import Any
 
 from torch import Tensor
@@ -21,6 +22,19 @@ def window_cut(data: MachineData, role: LoaderRole | None) -> Cut | None:
         return None
     cut = data.splitter.cut_for(role, is_final=True)
     return cut if cut.unit == "micro-batch" else None
+
+
+def drop_batches(data: MachineData, role: LoaderRole, source: Iterator[Any], count: int) -> int:
+    """Drops a training pass's next batches, loads as few as it can, and returns how many it had."""
+    trained = data.samples_trained
+    dropped = sum(1 for _ in islice(source, min(1, count)))  # A pass begins with its first batch.
+    # A trainer that has resumed reads a copy of its loader, which has a role of its own.
+    latest = data.last_passes[role]() if dropped and role in data.last_passes else None
+    if latest is not None and len(data.roles.declared_loaders()) == 1:
+        dropped += latest.skip(count - dropped)
+    dropped += sum(1 for _ in islice(source, count - dropped))
+    data.samples_trained = trained
+    return dropped
 
 
 class Window:

@@ -1,0 +1,171 @@
+"""Makes the mean of the parts' gradients the gradient of the whole batch.
+
+A part's loss is S / D, with its sum S and its divisor D: samples, tokens, a mask, or weights. The
+whole batch's is sum(S) / sum(D), which is the parts' mean if each is weighted by its D. A term that
+grows with its samples, as a sum does, is first multiplied by the whole batch over the part.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from math import isclose, prod
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from thinwire.script.joined.split.graph import depends_on_samples
+from thinwire.script.joined.split.terms import LossGraph, Term, has_normalized_weights
+
+CHECKED_PASSES = 32
+"""So many are checked, which waits for a GPU."""
+MIN_EQUAL_PASSES = 8
+"""A loss that has the whole batch's divisor in so many parts is not computed from them."""
+Divisor = float | Tensor
+
+
+class Weighing(NamedTuple):
+    """How one backward pass counts.
+
+    Args:
+        divisor: its weight among the machines; None if the graph does not show one.
+        scale: turns its loss into an estimate of the whole batch's.
+    """
+
+    divisor: Divisor | None = None
+    scale: float = 1.0
+
+
+@dataclass
+class _History:
+    """The values of one Python number in a loss, which may be a constant or a count."""
+
+    value: float
+    samples: int
+    has_varied: bool = False
+    has_had_other_samples: bool = False
+    equals_samples: bool = True
+
+    def add(self, value: float, samples: int) -> None:
+        self.has_varied |= value != self.value
+        self.has_had_other_samples |= samples != self.samples
+        self.equals_samples &= isclose(value, samples) or isclose(value * samples, 1)
+
+    @property
+    def follows_samples(self) -> bool:
+        """Whether it has been shown to be `len(batch)`, or one over that."""
+        return self.equals_samples and self.has_had_other_samples
+
+    def is_count(self, whole: int) -> bool:
+        """Returns whether it seems to count something in the part; `whole` is the batch's size."""
+        if self.has_varied or self.has_had_other_samples:
+            return self.has_varied
+        return self.value % self.samples == 0 and (self.value != whole or self.samples == whole)
+
+
+class LossDivisors:
+    """Weighs the backward passes of one training.
+
+    Attributes:
+        why_inexact: why no single weight makes a step one machine's; "" while one does.
+        ignores_parts: whether the loss has stayed as large as that of a whole batch.
+    """
+
+    def __init__(self) -> None:
+        self.why_inexact = ""
+        self.ignores_parts = False
+        self._numbers: dict[tuple[int, str, int], _History] = {}
+        self._is_mean: dict[tuple[int, str], bool] = {}
+        self._has_one_divisor: bool | None = None
+        self._passes = 0
+        self._first: list[float] = []
+        self._first_samples = 0
+        self._equal_passes = 0
+        self._last_of_step: list[float] = []
+
+    def weigh(self, graph: LossGraph, samples: int, whole: int, is_first: bool) -> Weighing:
+        """Prepares a backward pass, and returns how it counts.
+
+        Args:
+            graph: of its loss.
+            samples: those of this machine's part.
+            whole: those of the batch.
+            is_first: whether it is the first pass of its step.
+        """
+        terms = [each for each in graph.terms if depends_on_samples(each.node)]
+        if not terms:
+            return Weighing()
+        found = [self._read(index, term, samples, whole) for index, term in enumerate(terms)]
+        divisors = [divisor for divisor, _ in found]
+        scales = {(whole / samples) ** degree for _, degree in found}
+        for term, (_, degree) in zip(terms, found, strict=True):
+            if samples < whole:
+                _correct(term, (whole / samples) ** degree)
+        self._passes += 1
+        if self._passes <= CHECKED_PASSES:
+            self._check([float(each) for each in divisors], samples, is_first)
+        divisor = divisors[0] if self._has_one_divisor else samples
+        return Weighing(divisor, scales.pop() if len(scales) == 1 else 1.0)
+
+    def _read(self, index: int, term: Term, samples: int, whole: int) -> tuple[Divisor, int]:
+        """Returns a term's divisor, and the power of the samples with which the term grows."""
+        divisors: list[Any] = [] if term.count is None else [term.count]
+        degree = 0
+        for position, factor in reversed([*enumerate(term.factors)]):
+            if isinstance(factor.value, Tensor):
+                divisors += [factor.value] if factor.divides else []
+                continue
+            key = (index, term.node.name(), position)
+            history = self._numbers.setdefault(key, _History(factor.value, samples))
+            history.add(factor.value, samples)
+            if factor.divides and not divisors and history.is_count(whole):
+                divisors.append(factor.value)
+            elif history.follows_samples:
+                degree += 1 if (factor.value > 1) != factor.divides else -1
+        if divisors:
+            return prod(divisors), degree
+        name = (index, term.node.name())
+        if name not in self._is_mean:
+            self._is_mean[name] = has_normalized_weights(term)
+        return samples, degree + (not self._is_mean[name])
+
+    def _check(self, divisors: list[float], samples: int, is_first: bool) -> None:
+        if self._has_one_divisor is None:
+            # All machines must weigh in the same unit, so this choice stays.
+            self._has_one_divisor = _are_close(divisors, divisors[:1] * len(divisors))
+            self._first = divisors
+            self._first_samples = samples
+        by_samples = [each * samples / self._first_samples for each in self._first]
+        is_regular = _are_close(divisors, by_samples)
+        is_one = self._has_one_divisor and _are_close(divisors, divisors[:1] * len(divisors))
+        is_same_in_step = is_first or _are_close(divisors, self._last_of_step)
+        self._last_of_step = divisors
+        if not (is_regular or is_one):
+            self.why_inexact = "the loss adds means with different divisors"
+        elif not (is_regular or is_same_in_step):
+            self.why_inexact = "the script accumulates batches whose losses have unequal divisors"
+        if samples < self._first_samples and self._equal_passes >= 0:
+            self._equal_passes = self._equal_passes + 1 if divisors == self._first else -1
+            self.ignores_parts = self._equal_passes >= MIN_EQUAL_PASSES
+
+
+def _are_close(first: Sequence[float], second: Sequence[float]) -> bool:
+    return all(isclose(a, b, rel_tol=1e-3) for a, b in zip(first, second, strict=False))
+
+
+def _correct(term: Term, scale: float) -> None:
+    """Scales a term's gradient, and makes it zero, not NaN, if the part has no label."""
+    if scale != 1:
+        term.node.register_prehook(
+            lambda grads: tuple(g if g is None else g * scale for g in grads)
+        )
+    for factor in term.factors:
+        if factor.divides and (isinstance(factor.value, Tensor) or not factor.value):
+            factor.node.register_hook(partial(_zero_without_divisor, factor.value))
+
+
+def _zero_without_divisor(divisor: Divisor, grads: Sequence[Tensor | None], _: Any) -> Any:
+    is_empty = torch.as_tensor(divisor == 0)
+    return tuple(g if g is None else g.masked_fill(is_empty.to(g.device), 0) for g in grads)

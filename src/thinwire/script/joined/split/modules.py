@@ -1,0 +1,72 @@
+"""Finds, before the first batch, the modules whose result changes if a batch is cut."""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from torch import nn
+
+from thinwire.base.heap import objects_of
+
+SHARDED_CLASSES = re.compile("FSDP|FullySharded|DeepSpeedEngine")
+COUPLED_CLASSES = re.compile(
+    r"(?i:cliploss|sigliploss|info_?nce|nt_?xent|supcon|simclr|barlow|vicreg|swav)"
+    r"|MultipleNegatives|^(\w*CLIP|Siglip2?|Clap|Align|VisionTextDualEncoder)Model$"
+)
+
+
+COUPLED_PACKAGES = re.compile(
+    r"(sentence_transformers|pylate|pytorch_metric_learning|lightly|open_clip)\b.*\.loss"
+)
+"""Most losses of these packages compare samples, so an unknown one is assumed to."""
+
+
+LOSSES_OF_SINGLE_SAMPLES = re.compile(
+    r"(CosineSimilarity|Softmax|(Margin)?MSE|(Binary)?CrossEntropy|DistillKLDiv|Contrastive|Triplet"
+    r"|DenoisingAutoEncoder|Matryoshka(2d)?|AdaptiveLayer)Loss"
+)
+"""Those of sentence-transformers. The last ones wrap another loss, which is judged by itself."""
+
+
+BATCH_NORMS = (
+    nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm,
+    nn.LazyBatchNorm1d, nn.LazyBatchNorm2d, nn.LazyBatchNorm3d,
+)  # fmt: skip
+
+
+class Modules(NamedTuple):
+    """What the script's modules mean for its steps.
+
+    Args:
+        coupled_by, has_batch_norm: see `Recipe`.
+        has_backward_hooks: whether an engine takes any pass through the graph for the script's.
+    """
+
+    coupled_by: str = ""
+    has_batch_norm: bool = False
+    has_backward_hooks: bool = False
+
+
+def inspect_modules() -> Modules:
+    """Searches all modules that exist now; the script has not said which of them train."""
+    modules = objects_of(nn.Module, None)
+    coupled = (type(each).__name__ for each in modules if _couples_samples(each))
+    has_batch_norm = any(isinstance(each, BATCH_NORMS) and _may_train(each) for each in modules)
+    has_hooks = any(SHARDED_CLASSES.match(name) for name in {type(m).__name__ for m in modules})
+    return Modules(min(coupled, default=""), has_batch_norm, has_hooks)
+
+
+def _couples_samples(module: nn.Module) -> bool:
+    name = type(module).__name__
+    package = type(module).__module__
+    if package.startswith("sentence_transformers") and LOSSES_OF_SINGLE_SAMPLES.fullmatch(name):
+        return False
+    is_loss_of_package = name.endswith("Loss") and COUPLED_PACKAGES.match(package)
+    is_known = is_loss_of_package or COUPLED_CLASSES.search(name)
+    return bool(is_known) and _may_train(module)
+
+
+def _may_train(module: nn.Module) -> bool:
+    """Returns False for a frozen module in eval mode, such as a teacher."""
+    return getattr(module, "training", True) or any(p.requires_grad for p in module.parameters())

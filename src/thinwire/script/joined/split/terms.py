@@ -1,0 +1,154 @@
+"""Reads in a loss's autograd graph how it reduces its samples to one number.
+
+    loss = sum over its terms of  factors * (sum over samples) / divisors
+
+Autograd has saved the divisors for the backward pass, so they are the very ones of the script.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from math import prod
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from thinwire.internals.torch import saved_in
+from thinwire.script.joined.split.graph import Output, operands_of
+
+LINEAR = (
+    "Add", "Sub", "Rsub", "Neg", "Mul", "Div", "ToCopy", "Clone", "Alias", "View", "Reshape",
+    "Squeeze", "Unsqueeze", "Stack", "Cat", "Select", "Unbind", "AsStrided", "Copy", "CopySlices",
+)  # fmt: skip
+"""Autograd's names for the operations by which a loss is put together from its terms."""
+MAX_TERMS = 64
+"""A larger tensor holds samples, and no terms."""
+MEAN = 1
+SUM = 2
+"""torch's numbers for the `reduction` of a loss function."""
+
+
+class Factor(NamedTuple):
+    """A scalar that multiplies a term, or divides it.
+
+    Args:
+        node: of that operation.
+        value: a tensor if the script has given one.
+        divides: whether it is a divisor.
+    """
+
+    node: Any
+    value: float | Tensor
+    divides: bool
+
+
+class Term(NamedTuple):
+    """One sum or mean over samples.
+
+    Args:
+        node: of that reduction.
+        count: by which a mean divides; None for a sum.
+        factors: of the term, from the loss downwards.
+    """
+
+    node: Any
+    count: float | Tensor | None
+    factors: tuple[Factor, ...]
+
+
+class LossGraph:
+    """The terms of a loss. What it cannot look into, such as a compiled function, has none.
+
+    Attributes:
+        terms: in an order that only the script's code decides.
+        scalars: the nodes of the loss, of its terms, and of all between them.
+    """
+
+    def __init__(self, loss: Tensor) -> None:
+        self.scalars: list[Any] = []
+        self.terms = [] if loss.grad_fn is None else list(self._terms(loss.grad_fn, ()))
+
+    def _terms(self, node: Any, factors: tuple[Factor, ...]) -> Iterator[Term]:
+        if node in self.scalars or len(self.scalars) > 4 * MAX_TERMS:
+            return
+        self.scalars.append(node)
+        operands = operands_of(node)
+        name = _name_of(node)
+        reduction = saved_in(node, "reduction")
+        if name in LINEAR:
+            factors = (*factors, *_factor_of(node))
+            for operand in operands:
+                yield from self._terms(operand.node, factors)
+        elif operands and (name in ("Sum", "Mean") or reduction in (MEAN, SUM)):
+            may_hold_terms = reduction is None and prod(operands[0].shape) <= MAX_TERMS
+            known = len(self.scalars)
+            if may_hold_terms and (inner := list(self._terms(operands[0].node, factors))):
+                yield from inner
+                return
+            del self.scalars[known:]
+            if _reduces_first_dimension(node, operands[0]):
+                yield _term_of(node, operands[0], factors)
+
+
+def _name_of(node: Any) -> str:
+    return str(node.name()).rpartition("::")[2].partition("Backward")[0]
+
+
+def _reduces_first_dimension(node: Any, operand: Output) -> bool:
+    rank = len(operand.shape)
+    # Autograd shows a negative dimension as an unsigned number.
+    dims = [(dim + (1 << 63)) % (1 << 64) - (1 << 63) for dim in saved_in(node, "dim") or [0]]
+    return rank > 0 and any(dim % rank == 0 for dim in dims)
+
+
+def _term_of(node: Any, operand: Output, factors: tuple[Factor, ...]) -> Term:
+    if _name_of(node) == "Sum":
+        inner = [each for scaling in _scalings(operand) for each in _factor_of(scaling)]
+        return Term(node, None, (*factors, *inner))
+    if saved_in(node, "reduction") == SUM:
+        return Term(node, None, factors)
+    # That of a cross-entropy has the weights of the classes, and leaves out ignored labels.
+    weight = saved_in(node, "total_weight")
+    return Term(node, prod(operand.shape) if weight is None else weight, factors)
+
+
+def _scalings(output: Output) -> Iterator[Any]:
+    """Yields the operations that have multiplied a tensor by constants, the last one first."""
+    while _name_of(output.node) in ("Mul", "Div", "Neg") and len(operands_of(output.node)) == 1:
+        yield output.node
+        output = operands_of(output.node)[0]
+
+
+def _constant_of(node: Any) -> Any:
+    """Returns the operand without a gradient of a product or a quotient; None if it has none."""
+    name = _name_of(node)
+    if name not in ("Mul", "Div") or len(operands_of(node)) != 1:
+        return None
+    if node.next_functions[0][0] is not None:
+        return saved_in(node, "other")
+    return saved_in(node, "self") if name == "Mul" else None
+
+
+def _factor_of(node: Any) -> Sequence[Factor]:
+    value = _constant_of(node)
+    if isinstance(value, Tensor):
+        if value.numel() != 1:
+            return ()
+        value = float(value) if _was_number(value) else value.detach().reshape(())
+    if value is None:
+        return ()
+    return [Factor(node, value, divides=_name_of(node) == "Div")]
+
+
+def _was_number(value: Tensor) -> bool:
+    """Returns whether torch has made a tensor of a Python number, which never decides a dtype."""
+    narrow = torch.float16 if value.is_floating_point() else torch.int8
+    return value.dtype != narrow == torch.result_type(value, torch.empty((), dtype=narrow))
+
+
+def has_normalized_weights(term: Term) -> bool:
+    """Returns whether a sum is a weighted mean, since its weights add up to one."""
+    constants = map(_constant_of, _scalings(operands_of(term.node)[0]))
+    weights = (each for each in constants if isinstance(each, Tensor) and each.numel() > 1)
+    return any(abs(float(each.sum()) - 1) < 0.01 for each in weights)

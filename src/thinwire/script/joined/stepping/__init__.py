@@ -1,0 +1,6 @@
+"""The two kinds of steps, behind one interface.
+
+kind.py         the interface
+local.py        local steps, with rounds
+synchronous.py  synchronous steps, which leave to local ones what they cannot serve
+"""

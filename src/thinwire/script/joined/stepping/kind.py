@@ -1,0 +1,36 @@
+"""The interface of the two kinds of steps."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from typing import Any
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from thinwire.trainers.follow import Skipper
+
+
+class Stepping(ABC):
+    """One way in which machines train together. Each is told what the script does."""
+
+    @abstractmethod
+    def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
+        """Takes an optimizer at its first step; returns False if it cannot train in this way."""
+
+    @abstractmethod
+    def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
+        """Returns what tells a trainer how many steps to skip; `last` if that still holds."""
+
+    def scaler_scales(self, scaler: Any) -> None:  # noqa: B027
+        """Notes the scaler whose factor the next gradients have."""
+
+    def backward_ended(self) -> None:  # noqa: B027
+        """Runs after each backward pass."""
+
+    def gradients_are_needed(self, params: Sequence[Tensor]) -> None:  # noqa: B027
+        """Runs before the script clips or unscales the gradients of these tensors."""
+
+    def script_has_ended(self) -> None:  # noqa: B027
+        """Runs when the script's main thread ends."""

@@ -1,0 +1,164 @@
+"""Gives an optimizer synchronous steps, if the script, the link and the run allow them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
+from weakref import WeakKeyDictionary, ref
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from thinwire.join_mode.state.phases import has_rounds
+from thinwire.join_mode.steps.meeting import read_why_local
+from thinwire.join_mode.steps.protocol import HAS_ROUNDS
+from thinwire.join_mode.steps.states import stored_states
+from thinwire.replica.held import params_of
+from thinwire.replica.parameters import unwrapped_module
+from thinwire.script.joined.launcher import launcher_channel
+from thinwire.script.joined.optimizers.roster import OptimizerRoster, indices_of
+from thinwire.script.joined.optimizers.state import (
+    training_in,
+)
+from thinwire.script.joined.process.fallback import confirm_split
+from thinwire.script.joined.process.machine import (
+    own_ranks,
+)
+from thinwire.script.joined.process.store import (
+    of_first_rank,
+    training_driver,
+)
+from thinwire.script.joined.stepping.kind import Stepping
+from thinwire.script.joined.stepping.local import LocalStepping
+from thinwire.script.joined.synchronous.gradients import marks_of
+from thinwire.script.joined.synchronous.session import SyncSession
+from thinwire.script.joined.synchronous.steps import CatchUpSkipper, SynchronousSteps
+from thinwire.script.joined.synchronous.support import (
+    has_listener,
+    refuse_if_asked,
+    why_command_is_local,
+    why_unsupported,
+)
+from thinwire.trainers.follow import Skipper
+from thinwire.trainers.hooked import innermost
+
+
+class SynchronousStepping(Stepping):
+    """Starts this process's session, and tells its optimizers of the script's gradients.
+
+    Args:
+        roster: this process's.
+        local: is told why an optimizer cannot take synchronous steps.
+    """
+
+    def __init__(self, roster: OptimizerRoster, local: LocalStepping) -> None:
+        self._roster = roster
+        self._data = roster.data
+        self._follower = roster.follower
+        self._local = local
+        self._session: SyncSession | None = None
+        self._scaler: Callable[[], Any] = lambda: None
+        # Of the gradients of each new optimizer, after the last backward pass.
+        self._marks: WeakKeyDictionary[Optimizer, list[Tensor]] = WeakKeyDictionary()
+
+    def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
+        data = self._data
+        data.training_begins()
+        confirm_split(data)
+        if data.machines == 1:
+            return False
+        if not data.splits_steps:
+            refuse_if_asked("its steps are not split")
+            return False
+        why = why_unsupported(optimizer, models, self._roster.reporter is not None)
+        if why:
+            self._local.explain(why)
+            return False
+        session = self._session
+        if session is None:
+            why, has_state = of_first_rank(
+                partial(_why_run_is_local, optimizer, number), *own_ranks()
+            )
+            if why and not has_state:
+                self._local.explain(why)
+                return False
+        elif session.why_local or self._follower.rounds:
+            return False
+        if session is None:  # Otherwise the machines have met for an earlier optimizer.
+            self._roster.arrive(optimizer, number, awaits_models=False)
+            assert self._roster.reporter is not None
+            channel = launcher_channel()
+            assert channel is not None
+            session = self._session = SyncSession(data, channel, self._roster.reporter.tracker, why)
+            session.replica.scaler = self._own_scaler
+        passes = self._roster.new.get(optimizer, self._follower.passes - 1)
+        data.activity.models.update(map(unwrapped_module, models))
+        trained = indices_of(training_in(optimizer), params_of(optimizer))
+        steps = self._roster.defer(optimizer, number, trained, kind=SynchronousSteps)
+        assert isinstance(steps, SynchronousSteps)
+        steps.synchronize(optimizer, session, models, passes, self._marks.pop(optimizer, []))
+        if session.why_local and not steps.steps_behind:
+            del self._follower.deferred[optimizer]
+            self._local.take_over(steps, optimizer, models)
+        return True
+
+    def gradients_are_needed(self, params: Sequence[Tensor]) -> None:
+        data = self._data
+        # A loop may clip after each micro-batch, of which machines have unequally many.
+        if not (data.splits_steps and has_listener()) or data.splitter.micro_batches_left:
+            return
+        ids = set(map(id, params))
+        follower = self._follower
+        for optimizer in dict.fromkeys([*self._roster.new, *follower.deferred]):
+            if ids.isdisjoint(map(id, params_of(optimizer))):
+                continue
+            if self._may_begin_early(optimizer):
+                follower.ensure_rounds(optimizer)
+            if (deferred := follower.deferred.get(optimizer)) is not None:
+                deferred.gradient_is_needed(optimizer)
+
+    def _may_begin_early(self, optimizer: Optimizer) -> bool:
+        """Returns whether a new optimizer is certain to take the step that is under way."""
+        params = set(map(id, params_of(optimizer)))
+        others = (each for each in self._roster.new if each is not optimizer)
+        is_only_one = all(params.isdisjoint(map(id, params_of(each))) for each in others)
+        is_new = optimizer not in self._follower.deferred and not self._follower.rounds
+        is_plain = not (why_command_is_local() or why_unsupported(optimizer, [], True))
+        return is_new and is_only_one and is_plain and innermost(optimizer) is optimizer
+
+    def _own_scaler(self) -> Any:
+        return self._scaler()
+
+    def scaler_scales(self, scaler: Any) -> None:
+        self._scaler = ref(scaler)
+
+    def backward_ended(self) -> None:
+        if not (self._data.splits_steps and has_listener()):
+            return
+        for optimizer in self._roster.new:
+            self._marks[optimizer] = marks_of(optimizer)
+        for optimizer, deferred in list(self._follower.deferred.items()):
+            deferred.backward_ended(optimizer)
+
+    def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
+        deferred = [*self._follower.deferred.values()]
+        if self._follower.rounds or not (deferred and steps_of_epoch):
+            return None
+        if not isinstance(deferred[-1], SynchronousSteps):
+            return None
+        is_same = isinstance(last, CatchUpSkipper) and last.steps is deferred[-1]
+        return last if is_same else CatchUpSkipper(deferred[-1], steps_of_epoch)
+
+    def script_has_ended(self) -> None:
+        if self._session is not None:
+            self._session.script_ends()
+
+
+def _why_run_is_local(optimizer: Optimizer, number: int) -> tuple[str, bool]:
+    """Returns why the run takes local steps, or ""; and whether only a state has its model."""
+    drive = training_driver().drive
+    if drive(has_rounds(number, len(params_of(optimizer)))):
+        return why_command_is_local() or drive(read_why_local()) or HAS_ROUNDS, False
+    why = why_command_is_local()
+    return why, bool(why and drive(stored_states()))

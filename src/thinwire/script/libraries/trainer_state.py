@@ -1,0 +1,85 @@
+"""What trainers have learned from their metrics, for a machine that joins late.
+
+Paths are left out: they name files of another machine, which a trainer would load or delete.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from thinwire.base import tensor_file
+
+BEST = ("best_metric", "best_global_step")
+"""Of Hugging Face's `TrainerState`."""
+
+
+def _named(callbacks: list[Any]) -> Iterator[tuple[str, Any]]:
+    """Yields each callback with a name that it has on all machines."""
+    kinds = [type(each).__name__ for each in callbacks]
+    for place, (kind, callback) in enumerate(zip(kinds, callbacks, strict=True)):
+        if not type(callback).__module__.startswith("thinwire"):
+            yield f"{kind}/{kinds[:place].count(kind)}", callback
+
+
+def _numbers_of(callback: Any) -> dict[str, Any]:
+    """Returns the counts and scores of a callback of the script's own."""
+    if type(callback).__module__.startswith(("transformers", "lightning", "pytorch_lightning")):
+        return {}
+    held = getattr(callback, "__dict__", {})
+    return {name: value for name, value in held.items() if type(value) in (int, float)}
+
+
+class HuggingFaceState:
+    """That of a `Trainer`."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+
+    def read(self) -> dict[str, Any]:
+        """Returns the best score, and the attributes of each callback."""
+        state = self._trainer.state
+        best = {name: getattr(state, name, None) for name in BEST}
+        found = {"best": {n: x.item() if hasattr(x, "item") else x for n, x in best.items()}}
+        for name, callback in _named(self._trainer.callback_handler.callbacks):
+            is_exportable = hasattr(callback, "from_state")
+            exported = callback.state().get("attributes", {}) if is_exportable else {}
+            attributes = _numbers_of(callback) | exported
+            found[name] = attributes if tensor_file.is_plain(attributes) else {}
+        return found
+
+    def write(self, state: dict[str, Any]) -> None:
+        """Takes what `read` has returned."""
+        for name in BEST:
+            setattr(self._trainer.state, name, state["best"].get(name))
+        for name, callback in _named(self._trainer.callback_handler.callbacks):
+            _set_existing(callback, state.get(name, {}))
+
+
+class LightningState:
+    """That of a fit."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+
+    def _callbacks(self) -> Iterator[tuple[str, Any]]:
+        saving = self._trainer.checkpoint_callbacks
+        return _named([each for each in self._trainer.callbacks if each not in saving])
+
+    def read(self) -> dict[str, Any]:
+        """Returns the state of each callback."""
+        found = {name: [c.state_dict(), _numbers_of(c)] for name, c in self._callbacks()}
+        return {name: each for name, each in found.items() if tensor_file.is_plain(each)}
+
+    def write(self, state: dict[str, Any]) -> None:
+        """Takes what `read` has returned."""
+        for name, callback in self._callbacks():
+            saved, numbers = state.get(name, ({}, {}))
+            if saved:
+                callback.load_state_dict(saved)
+            _set_existing(callback, numbers)
+
+
+def _set_existing(callback: Any, attributes: dict[str, Any]) -> None:
+    for name in attributes.keys() & getattr(callback, "__dict__", {}).keys():
+        setattr(callback, name, attributes[name])

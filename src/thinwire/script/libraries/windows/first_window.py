@@ -1,0 +1,59 @@
+"""Watches whether a script's own loop would miss the micro-batches of other machines."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import Tensor
+from torch.optim.lr_scheduler import LRScheduler
+
+from thinwire.base.heap import objects_of
+from thinwire.internals.torch import has_called_compile
+from thinwire.script.joined.watch.content import tensors_of
+
+SCHEDULES_MICRO_BATCHES = "a scheduler counts the micro-batches"
+HAS_OTHER_DATA = "the loop does not train on the micro-batches that its loader yields"
+
+
+class _Unused(Tensor):
+    """The class of a tensor until anything reads it."""
+
+    @classmethod
+    def __torch_function__(cls, call: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        for each in _FOLLOWED:
+            each.__class__ = Tensor
+        _FOLLOWED.clear()
+        return call(*args, **kwargs or {})
+
+
+_FOLLOWED: list[Tensor] = []
+
+
+class FirstWindow:
+    """Judges by what the loop does with each micro-batch of its first step."""
+
+    def __init__(self) -> None:
+        self._schedulers: list[LRScheduler] | None = None
+        self._counts: list[int] = []
+        self._largest: Tensor | None = None
+
+    def hands_out(self, batch: Any) -> None:
+        """Takes the micro-batch that the script gets next."""
+        if self._schedulers is None:
+            self._schedulers = objects_of(LRScheduler, None)
+        self._counts = self._counts_now()
+        self._largest = max(tensors_of(batch), key=Tensor.numel, default=None)
+        # The compiler would trace the class.
+        if self._largest is not None and not has_called_compile():
+            _FOLLOWED.append(self._largest)
+            self._largest.__class__ = _Unused
+
+    def why_not_dealt(self, has_stepped: bool) -> str:
+        """Returns what that micro-batch has shown against dealing them out; "" for nothing."""
+        if type(self._largest) is _Unused:
+            self._largest.dim()  # This gives it its own class again.
+            return HAS_OTHER_DATA
+        return "" if has_stepped or self._counts == self._counts_now() else SCHEDULES_MICRO_BATCHES
+
+    def _counts_now(self) -> list[int]:
+        return [getattr(each, "last_epoch", 0) for each in self._schedulers or ()]

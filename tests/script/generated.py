@@ -1,0 +1,238 @@
+"""Writes ordinary training scripts from a seed, and says what may keep each from being split."""
+
+from __future__ import annotations
+
+import random
+from textwrap import dedent, indent
+from typing import NamedTuple
+
+LOSSES = {
+    "mean": "F.cross_entropy(out, y)",
+    "ignored labels": "F.cross_entropy(out, y.masked_fill(~mask, -100), label_smoothing=0.1)",
+    "mask": "(F.cross_entropy(out, y, reduction='none') * mask).sum() / mask.sum()",
+    "class weights": "F.cross_entropy(out, y, weight=torch.tensor([0.1, 1, 3, 0.5]))",
+    "selected": "F.cross_entropy(out, y, reduction='none')[mask].mean()",
+    "sum": "0.1 * F.cross_entropy(out, y, reduction='sum')",
+    "over a constant": "F.cross_entropy(out, y, reduction='sum') / BATCH",
+    "over the length": "F.cross_entropy(out, y, reduction='sum') / len(y)",
+    "times the length": "0.1 * len(y) * F.cross_entropy(out, y)",
+    "a sum and a mean": "F.cross_entropy(out, y) + 0.01 * out.square().sum()",
+    "a penalty": "F.cross_entropy(out, y) + 0.01 * model[0].weight.square().sum()",
+    "squeezed": "F.binary_cross_entropy_with_logits(out[:, :1].squeeze(), (y > 1).float())",
+    "cosine": "F.cross_entropy(F.cosine_similarity(out[:, None], model(-x), dim=-1), rows(y))",
+    "einsum": "F.cross_entropy(torch.einsum('id,jd->ij', out, model(-x)), rows(y))",
+    "detached keys": "F.cross_entropy(out @ model(-x).detach().T, rows(y))",
+    "ranking": "(1 - (out[:, :1] - out[:, 0]) * (y[:, None] - y).sign()).relu().mean()",
+    "centered": "F.cross_entropy(out - out.mean(0), y)",
+}
+"""Of the model's output `out` for `x`, with the labels `y`, some of which are in `mask`."""
+COUPLED = ("cosine", "einsum", "detached keys", "ranking", "centered")
+IRREGULAR = ("ignored labels", "mask", "class weights", "selected")
+LOADERS = {
+    "in order": "DataLoader(data, BATCH)",
+    "shuffled": "DataLoader(data, BATCH, shuffle=True, generator=order)",
+    "workers": "DataLoader(data, BATCH, shuffle=True, generator=order, num_workers=1)",
+    "batch sampler": "DataLoader(data, batch_sampler=Groups())",
+    "stream": "DataLoader(Stream(), BATCH)",
+}
+LOOPS = ("plain", "Accelerate", "accumulating", "Trainer", "plain", "Lightning", "Accelerate")
+SCHEDULES = ("steps", "plateau", "batches", "samples", "none")
+EXTRAS = ("average", "early stop", "none", "cache", "clip")
+HEAD = """
+import os, sys, time
+from pathlib import Path
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.data import DataLoader, IterableDataset, default_collate
+
+BATCH, SIZE, EPOCHS = 8, 96, 5
+name = sys.argv[1]
+torch.manual_seed(0)
+inputs = torch.randn(SIZE, 16)
+labels = (inputs @ torch.randn(16, 4) + 2 * torch.randn(SIZE, 4)).argmax(1)
+data = [dict(x=inputs[n], y=labels[n], mask=torch.tensor(n % 16 in (0, 1, 2, 5, 8, 11, 12, 14, 15)))
+        for n in range(SIZE)]
+order = torch.Generator().manual_seed(1)
+model = nn.Sequential(nn.Linear(16, 24), nn.Tanh(), nn.Linear(24, 4))
+first = nn.utils.parameters_to_vector(model.parameters()).detach()
+average = first.clone()
+optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.8)
+sizes = []
+
+class Groups:
+    def __len__(self):
+        return SIZE // BATCH
+    def __iter__(self):
+        return iter(torch.randperm(SIZE, generator=order).view(-1, BATCH).tolist())
+
+class Stream(IterableDataset):
+    def __len__(self):
+        return SIZE
+    def __iter__(self):
+        return iter(data)
+
+def rows(y):
+    return torch.arange(len(y))
+
+def wait_for(file):
+    for _ in range(1200):
+        time.sleep(0 if name == "alone" or Path(file).exists() else 0.1)
+
+def loss_of(x, y, mask):
+    sizes.append(len(y))
+    Path(name + ".computes").touch()
+    if len(sizes) == WAITS_AT and name == "machine-0":
+        Path("is-due").touch()
+        wait_for("machine-1.computes")
+        time.sleep(0 if name == "alone" else 3)
+    out = model(x)
+    return LOSS
+
+Path(name + ".ready").touch()
+if name == "machine-1" and WAITS_AT:
+    wait_for("is-due")
+elif not WAITS_AT:
+    wait_for("machine-0.ready"), wait_for("machine-1.ready")
+loader = LOADER
+"""
+TAIL = """
+last = nn.utils.parameters_to_vector(model.parameters()).detach()
+rate = optimizer.param_groups[0]["lr"]
+torch.save(dict(first=first, last=last, average=average, rate=rate, sizes=sizes), name + ".pt")
+"""
+TRAINER = """
+import transformers as hf
+
+class Own(hf.Trainer):
+    def compute_loss(self, model, inputs, **_):
+        return loss_of(**inputs)
+    def get_train_dataloader(self):
+        return self.accelerator.prepare(loader)
+
+given = hf.TrainingArguments(
+    name, num_train_epochs=EPOCHS, gradient_accumulation_steps=WINDOW, save_strategy="no",
+    use_cpu=True, disable_tqdm=True, report_to=[],
+)
+Own(model, given, train_dataset=data, optimizers=(optimizer, None)).train()
+"""
+LIGHTNING = """
+import lightning as L
+
+class Module(L.LightningModule):
+    def training_step(self, batch):
+        return loss_of(**batch)
+    def configure_optimizers(self):
+        return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8)]
+
+module = Module()
+module.model = model
+quiet = dict(logger=False, enable_checkpointing=False, enable_progress_bar=False)
+L.Trainer(max_epochs=EPOCHS, accumulate_grad_batches=WINDOW, **quiet).fit(module, loader)
+"""
+
+
+class Script(NamedTuple):
+    """One choice of each kind. A trainer has its own schedule, and no extra."""
+
+    loop: str = "plain"
+    loader: str = "shuffled"
+    loss: str = "mean"
+    schedule: str = "none"
+    extra: str = "none"
+    window: int = 1
+    is_late: bool = False
+
+    @property
+    def deals_micro_batches(self) -> bool:
+        counts = self.schedule == "batches" or self.extra == "cache"
+        return self.window > 1 and self.loop != "accumulating" and not counts
+
+    @property
+    def true_reasons(self) -> list[str]:
+        """What the log may give as a reason for another result than one machine's."""
+        reasons = []
+        if not self.deals_micro_batches:
+            reasons += ["the loss compares the samples"] * (self.loss in COUPLED)
+            is_uneven = self.loss in IRREGULAR and self.window > 1
+            reasons += ["losses have unequal divisors"] * is_uneven
+        return reasons + ["`seen` counts only this machine's"] * (self.schedule == "samples")
+
+    @property
+    def source(self) -> str:
+        body = {"Trainer": TRAINER, "Lightning": LIGHTNING}.get(self.loop) or self._own_loop()
+        text = HEAD + body + TAIL
+        values = {"LOSS": LOSSES[self.loss], "LOADER": LOADERS[self.loader]}
+        values |= {"WINDOW": str(self.window), "WAITS_AT": str(16 * self.is_late)}
+        for name, value in values.items():
+            text = text.replace(name, value)
+        return text
+
+    def _own_loop(self) -> str:
+        schedules = "torch.optim.lr_scheduler"
+        before = ["seen, best = 0, 1e9"]
+        fetch = ["loss = loss_of(**batch)"]
+        step = ["optimizer.step()", "optimizer.zero_grad()"]
+        each_batch = ["losses.append(loss.item())"]
+        after_step = []
+        after_epoch = ["mean = sum(losses) / len(losses)"]
+        if self.schedule in ("steps", "batches"):
+            before.append(f"schedule = {schedules}.CosineAnnealingLR(optimizer, 70)")
+            (after_step if self.schedule == "steps" else each_batch).append("schedule.step()")
+        if self.schedule == "plateau":
+            before.append(f"schedule = {schedules}.ReduceLROnPlateau(optimizer, 'min', .5, 0, .1)")
+            after_epoch.append("schedule.step(mean)")
+        if self.schedule == "samples":
+            each_batch += [
+                "seen += len(batch['y'])",
+                "optimizer.param_groups[0]['lr'] = 9 / (180 + seen)",
+            ]
+        if self.extra == "average":
+            after_step.append(
+                "average.lerp_(nn.utils.parameters_to_vector(model.parameters()).detach(), 0.5)"
+            )
+        if self.extra == "early stop":
+            after_epoch += ["if epoch > 2 and mean > 0.9 * best: break", "best = mean"]
+        if self.extra == "cache":
+            before.append(
+                "cache = [default_collate(data[n : n + BATCH]) for n in range(0, SIZE, BATCH)]"
+            )
+            fetch = ["loss = loss_of(**cache[index])"]
+        if self.extra == "clip" and self.window == 1:
+            step.insert(0, "nn.utils.clip_grad_norm_(model.parameters(), 0.5)")
+        if self.loop == "Accelerate":
+            before += [
+                "from accelerate import Accelerator",
+                "accelerator = Accelerator(cpu=True, gradient_accumulation_steps=WINDOW)",
+                "model, optimizer, loader = accelerator.prepare(model, optimizer, loader)",
+            ]
+            inside = [*fetch, "accelerator.backward(loss)", *step]
+            body = [_block("with accelerator.accumulate(model):", inside)]
+            body.append(_block("if accelerator.sync_gradients:", after_step))
+        else:
+            body = [*fetch, "(loss / WINDOW).backward()"]
+            body.append(_block("if (index + 1) % WINDOW == 0:", step + after_step))
+        batches = _block("for index, batch in enumerate(loader):", body + each_batch)
+        epochs = _block("for epoch in range(EPOCHS):", ["losses = []", batches, *after_epoch])
+        return dedent("\n".join([*before, epochs]))
+
+
+def _block(head: str, lines: list[str]) -> str:
+    return head + "\n" + indent("\n".join(lines or ["pass"]), "    ")
+
+
+def script_of(seed: int) -> Script:
+    """Returns a script. Seeds in a row go through all choices of each kind."""
+
+    def choice(kind: str, among) -> str:
+        turn, place = divmod(seed, len(among))
+        return random.Random(f"{kind} {turn}").sample(list(among), len(among))[place]
+
+    loop = choice("loop", LOOPS)
+    window = {"plain": 1, "accumulating": 2}.get(loop) or int(choice("window", "1223"))
+    script = Script(loop, choice("loader", LOADERS), choice("loss", LOSSES), window=window)
+    if loop not in ("Trainer", "Lightning"):
+        script = script._replace(
+            schedule=choice("schedule", SCHEDULES), extra=choice("extra", EXTRAS)
+        )
+    return script._replace(is_late=choice("late", "nny") == "y")

@@ -1,0 +1,70 @@
+"""Two machines must save one machine's weights, or the log gives a true reason why not."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+
+from tests.cli.test_run_join import line_with, machines  # noqa: F401
+from tests.ports import free_port
+from tests.script.generated import Script, script_of
+from thinwire_cli.invite import invitation_in
+
+pytestmark = pytest.mark.network
+IN_CI = 5
+TOLERANCE = 0.01
+"""Of the whole move of the weights."""
+
+
+def assert_one_training(script: Script, machines, monkeypatch) -> None:  # noqa: F811
+    pytest.importorskip("grpc")
+    libraries = {"Accelerate": "accelerate", "Trainer": "transformers", "Lightning": "lightning"}
+    pytest.importorskip(libraries.get(script.loop, "torch"))
+    monkeypatch.setenv("XDG_CACHE_HOME", str(Path("cache").resolve()))
+    monkeypatch.setenv("OMP_NUM_THREADS", "1")
+    Path("train.py").write_text(script.source)
+    command = sys.executable, "train.py"
+    options = f"--listen 127.0.0.1:{free_port()} --join run --sync gradients --speed 1"
+    first = machines.start(options, *command, "machine-0")
+    line_with("this is machine", first.stderr)
+    monkeypatch.setenv("THINWIRE_JOIN", invitation_in(Path("run")).text)
+    second = machines.start("--speed 1", *command, "machine-1")
+    log = " ".join(first.communicate(timeout=200)[1].split())
+    if any(reason in log for reason in script.true_reasons):
+        return
+    said = script, log, second.communicate(timeout=200)[1]
+    assert (first.returncode, second.returncode) == (0, 0), said
+    subprocess.run([*command, "alone"], check=True, capture_output=True)
+    alone, *joined = (torch.load(f"{name}.pt") for name in ("alone", "machine-0", "machine-1"))
+    move = (alone["last"] - alone["first"]).norm()
+    assert joined[0]["last"].equal(joined[1]["last"]), said
+    for each in joined:
+        assert (each["last"] - alone["last"]).norm() < TOLERANCE * move, said
+        assert (each["average"] - alone["average"]).norm() < TOLERANCE * move, said
+        assert each["rate"] == pytest.approx(alone["rate"]), said
+        assert min(each["sizes"]) > 1, said
+    if script.extra == "cache":
+        assert "the loss does not shrink with the batch" in log, said
+    else:
+        assert sum(joined[0]["sizes"]) < 0.85 * sum(alone["sizes"]), said
+        assert "[inexact-split]" not in log, said
+
+
+@pytest.mark.parametrize(
+    "seed", [pytest.param(n, marks=[pytest.mark.exhaustive] * (n >= IN_CI)) for n in range(51)]
+)
+def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines, monkeypatch):  # noqa: F811
+    assert_one_training(script_of(seed), machines, monkeypatch)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        Script("plain", "batch sampler", "mask", "plateau", "early stop"),
+        Script("Accelerate", "in order", "sum", "batches", window=2),
+    ],
+)
+def test_a_chosen_script_ends_with_the_weights_of_one_machine(script, machines, monkeypatch):  # noqa: F811
+    assert_one_training(script, machines, monkeypatch)

@@ -1,0 +1,117 @@
+"""The weighted mean of the parts' gradients is the whole batch's, or the loss is found coupled."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from hypothesis import assume, given, settings
+from hypothesis import strategies as st
+from torch import nn
+
+from tests.script.generated import COUPLED, LOSSES, Script, script_of
+from thinwire.script.joined.split.coupling import BatchShape, couples_samples
+from thinwire.script.joined.split.divisors import LossDivisors
+from thinwire.script.joined.split.terms import LossGraph
+
+EACH = "F.cross_entropy(out, y, reduction='none')"
+SEPARATE = {name: each for name, each in LOSSES.items() if name not in COUPLED} | {
+    "a full softmax": "F.cross_entropy(out @ model[2](model[0](torch.eye(16)[:13])).T, y)",
+    "prototypes": "F.cross_entropy(F.normalize(model[0](x)) @ F.normalize(model[2].weight).T, y)",
+    "a counted mask": f"({EACH} * mask).sum() / max(1, mask.sum().item())",
+    "divided first": f"({EACH} * mask / mask.sum()).sum()",
+    "two means": f"({EACH} * mask).mean() / mask.float().mean()",
+    "squares": "F.mse_loss(out, x[:, :4])",
+    "by columns": "out.square().mean(0).sum()",
+    "by rows": "out.square().mean(-1).sum()",
+    "divergence": "F.kl_div(out.log_softmax(1), x[:, :4].softmax(1), reduction='batchmean')",
+    "detection": f"(torch.stack([{EACH}.sum(), out.abs().sum()]) / (1 + y).sum() * len(y)).sum()",
+    "pairs": "F.cosine_similarity(out, model(-x)).mean()",
+    "two views": "model(torch.cat([x, -x])).view(2, -1, 4).prod(0).mean()",
+}
+TOGETHER = {name: LOSSES[name] for name in COUPLED} | {
+    "a product": "F.cross_entropy(out @ model(-x).T, rows(y))",
+    "distances": "torch.cdist(out, model(-x)).mean()",
+    "fixed keys": "F.cross_entropy(F.cosine_similarity(out[:, None], x[:, :4], dim=-1), rows(y))",
+    "covariance": "(out.T @ out).square().mean()",
+    "root": "F.mse_loss(out, x[:, :4]).sqrt()",
+    "dice": "(out.sigmoid() * x[:, :4].abs()).sum() / out.sigmoid().sum()",
+    "survival": "(out[:, 0].logcumsumexp(0) - out[:, 0]).mean()",
+}
+
+
+def made(seed, samples):
+    torch.manual_seed(seed)
+    model = nn.Sequential(nn.Linear(16, 24), nn.Tanh(), nn.Linear(24, 4))
+    return model, (
+        torch.randn(samples, 16),
+        torch.randint(4, (samples,)),
+        torch.rand(samples) < 0.4,
+    )
+
+
+def loss_of(text, model, x, y, mask):
+    names = {"F": F, "torch": torch, "BATCH": 8, "rows": lambda y: torch.arange(len(y))}
+    return eval(text, names | {"model": model, "out": model(x), "x": x, "y": y, "mask": mask})
+
+
+def weighed(divisors, text, model, batch, rows):
+    """Returns a part's divisor, and its gradient."""
+    model.zero_grad()
+    loss = loss_of(text, model, *(each[rows] for each in batch)) / 3
+    weighing = divisors.weigh(LossGraph(loss), len(rows), len(batch[0]), is_first=True)
+    loss.backward()
+    return float(weighing.divisor), torch.cat(
+        [p.grad.flatten() for p in model.parameters() if p.grad is not None]
+    )
+
+
+@pytest.mark.parametrize("name", SEPARATE)
+@settings(max_examples=6, derandomize=True, deadline=None)
+@given(seed=st.integers(0, 99), samples=st.integers(4, 32), share=st.floats(0, 1))
+def test_the_weighted_parts_have_the_gradient_of_the_whole(name, seed, samples, share) -> None:
+    model, batch = made(seed, samples)
+    rows = torch.arange(samples)
+    parts = rows.tensor_split([2 + round(share * (samples - 4))])
+    assume(batch[2].any())
+    # A count in Python that equals the first batch's by chance looks like a constant.
+    assume(name != "a counted mask" or all(batch[2][part].any() for part in parts))
+    found = []
+    for part in parts:
+        divisors = LossDivisors()
+        _, whole = weighed(divisors, SEPARATE[name], model, batch, rows)
+        found.append(weighed(divisors, SEPARATE[name], model, batch, part))
+        assert not divisors.why_inexact
+    mean = sum(divisor * gradient for divisor, gradient in found) / sum(d for d, _ in found)
+    torch.testing.assert_close(mean, whole, atol=1e-5, rtol=1e-4)
+
+
+@pytest.mark.parametrize("samples", [4, 8, 12, 24])
+@pytest.mark.parametrize("name", SEPARATE | TOGETHER)
+def test_autograd_shows_whether_a_loss_couples_its_samples(name, samples) -> None:
+    model, batch = made(1, samples)
+    loss = 2.0**16 * loss_of((SEPARATE | TOGETHER)[name], model, *batch)
+    assert couples_samples(loss, BatchShape(samples)) == (name in TOGETHER)
+    assert all(p.grad is None for p in model.parameters())
+    loss.backward()
+
+
+def test_batch_norm_between_two_losses_does_not_couple_the_loss() -> None:
+    model, (x, y, _) = made(0, 16)
+    hidden = model[0](x)
+    loss = F.cross_entropy(model[2](nn.BatchNorm1d(24)(hidden)), y) + hidden.square().mean()
+    assert not couples_samples(loss, BatchShape(16))
+
+
+def test_means_with_different_divisors_are_called_inexact() -> None:
+    model, batch = made(0, 32)
+    divisors = LossDivisors()
+    for rows in (torch.arange(32), torch.arange(16)):
+        weighed(divisors, f"{LOSSES['mask']} + out.square().mean()", model, batch, rows)
+    assert "different divisors" in divisors.why_inexact
+
+
+def test_the_generated_scripts_have_every_choice() -> None:
+    scripts = [script_of(seed) for seed in range(51)]
+    assert {each.loss for each in scripts} == set(LOSSES)
+    assert all(len({getattr(each, kind) for each in scripts}) > 1 for kind in Script._fields)
+    for script in scripts:
+        compile(script.source, "train.py", "exec")
