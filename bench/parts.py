@@ -64,7 +64,7 @@ def _headline(job: str, minutes: int, options: str = "") -> Part:
 
 IMAGES = "--mnist {mnist} --cifar {cifar10}"
 PARTS = {
-    "synchronous": Part("synchronous", 7, LAB, ["bench.headline.synchronous"]),
+    "synchronous": Part("synchronous", 9, LAB, ["bench.headline.synchronous"]),
     "lora": _headline("lora", 15),
     "banking": _headline("banking", 15, "--data {text}/banking77"),
     "unequal": _headline("unequal", 5, "--data {text}/banking77"),

@@ -18,49 +18,89 @@ LINKS = {FAST_LINK: (1e9, 0.0), "two machines, 50 Mbit/s and 50 ms": (RATE, TRIP
 METHODS = {"lora": (ALONE, *LINKS, FAST_DDP), "banking": (ALONE, FAST_LINK, FAST_DDP)}
 ABOUT = """\
 The machines have the README's commands, with default settings. They are timed and counted as in
-[the runs with local steps](headline.md), which also have DDP on the slower link."""
+[the runs with local steps](headline.md), which also have DDP on the slower link. A cell has the
+median of the runs. Each has another seed, and is compared with one machine's of that seed."""
+BANKING = """\
+A `Trainer` fine-tunes all 22.7 M weights of all-MiniLM-L6-v2 for one epoch of Banking77, in 313
+steps of 32 samples."""
 NOTES = """\
-A step's loss on two machines is the mean of what they have logged for their halves. The limit is a
-speed-up of 2. The two cores that train also compress the gradients, and run the listener.
+A step's loss on two machines is the mean of what they have logged. The limit is a speed-up of 2,
+but both machines share one processor: half a step takes them 0.77 s, where a whole one takes 1.44
+alone. Their two cores also compress the gradients, and run the listener. An exchange takes a
+machine's own thread 11 ms, and about 3 s pass before the first one and after the last.
 
-On the slower link, the run began with synchronous steps. Even two bits added 264 ms to a step of
-719 ms there, so it took local steps from step 34 on. Its losses differ from then."""
+On the slower link, the run begins with synchronous steps. Even two bits add 190 to 270 ms to a step
+there, where the link's rate and its round trip account for 170. So the run turns to local steps,
+and its losses differ from then on. Local steps from the start, by `--sync updates`,
+[end sooner](headline.md#lora-on-smollm2-135m), at a slightly higher loss."""
+NOTES_ON_BANKING = """\
+A gradient of 4 bits has 12 MB. Coding takes 62 ms of a step, and the link about 150. Each step also
+waits for the part with the longest text, which a profile shows to cost as much again."""
 
 
 def _line(rows: Sequence[Row], method: str) -> list[str]:
     runs = find(rows, method=method)
     pairs = [(run, find(rows, method=ALONE, seed=run["seed"])[0]) for run in runs]
+    is_alone = method == ALONE
+    cells = [
+        method,
+        str(len(runs)),
+        ", ".join(map(str, runs[0].get("bits", ()))),
+        f"{median(run['seconds'] for run in runs):.0f}",
+        f"{median(one['seconds'] / run['seconds'] for run, one in pairs):.2f}",
+        "" if is_alone else format_size(median(run["bytes"] for run in runs)),
+        f"{median(run['loss'] for run in runs):.4f}",
+        f"{median(run['loss'] / one['loss'] for run, one in pairs):.4f}",
+    ]
+    if "accuracy" in runs[0]:
+        return [*cells, f"{100 * median(run['accuracy'] for run in runs):.1f} %"]
     apart = max(
         abs(own / alone - 1)
         for run, one in pairs
         for own, alone in zip(run["losses"], one["losses"], strict=True)
     )
-    is_alone = method == ALONE
-    return [
-        method,
-        str(len(runs)),
-        "" if is_alone else ", ".join(map(str, runs[0]["bits"])),
-        f"{median(run['seconds'] for run in runs):.0f}",
-        f"{median(one['seconds'] / run['seconds'] for run, one in pairs):.2f}",
-        "" if is_alone else format_size(median(run["bytes"] for run in runs)),
-        f"{median(run['loss'] for run in runs):.4f}",
-        "" if is_alone else f"{100 * apart:.2f} %",
+    return [*cells, "" if is_alone else f"{100 * apart:.2f} %"]
+
+
+def _table(rows: Sequence[Row], job: str, last: str) -> list[str]:
+    rows = find(rows, job=job)
+    head = [
+        "",
+        "runs",
+        "bits",
+        "seconds",
+        "speed-up",
+        "traffic",
+        "held-out loss",
+        "over one machine's",
     ]
+    lines = [_line(rows, method) for method in METHODS[job] if find(rows, method=method)]
+    return [table([*head, last], lines), source(rows)]
 
 
 def page(rows: Sequence[Row]) -> list[str]:
     """Returns the page's paragraphs."""
-    head = ["", "runs", "bits", "seconds", "speed-up", "traffic", "held-out loss"]
-    head.append("largest difference of a step's loss")
-    lines = [_line(rows, method) for method in (ALONE, *LINKS)]
     picture = f"![The loss of each step, on one machine and on two]({NAME}.png)"
-    return ["# Synchronous steps", LORA, ABOUT, table(head, lines), source(rows), picture, NOTES]
+    return [
+        "# Synchronous steps",
+        ABOUT,
+        "## LoRA on SmolLM2-135M",
+        LORA,
+        *_table(rows, "lora", "largest difference of a step's loss"),
+        picture,
+        NOTES,
+        "## MiniLM on Banking77",
+        BANKING,
+        *_table(rows, "banking", "accuracy"),
+        NOTES_ON_BANKING,
+    ]
 
 
 def draw(rows: Sequence[Row], file: Path) -> None:
     """Draws the loss of each step over one machine's."""
     from matplotlib.figure import Figure
 
+    rows = find(rows, job="lora")
     figure = Figure(figsize=(8, 4.6), dpi=110, layout="constrained")
     losses, apart = figure.subplots(2, sharex=True, height_ratios=(2, 1))
     seed = min(row["seed"] for row in rows)

@@ -131,8 +131,6 @@ def _one_model(cluster: Cluster, history: History) -> Iterator[str]:
         if cluster.store.names("state") or not _has_lost_store(cluster):
             yield f"the run's model cannot be exported: {error}"
     for number, weights in saved:
-        if _has_ended_first(cluster, history, number):
-            continue
         if not all(torch.equal(weights[name], reference[name]) for name in reference):
             yield f"machine {number} has saved another model than the run's"
 
@@ -147,16 +145,6 @@ def _members_agree(cluster: Cluster) -> Iterator[str]:
         protocol = getattr(script, "sync", None)
         if protocol and protocol.why_local and cluster.scenario.sync == "gradients":
             yield f"machine {script.rank} takes local steps, since {protocol.why_local}"
-
-
-def _has_ended_first(cluster: Cluster, history: History, number: int) -> bool:
-    """Returns whether a slower machine has ended its epochs while a fault kept a faster one behind.
-
-    It then saves the model of its last round, and the comparison of the saves says so.
-    """
-    script = cluster.machines[number].scripts[-1]
-    is_slower = script.shards is not None and script.shards.is_slower
-    return is_slower and bool(cluster.struck) and script.exited_at < history.last_time
 
 
 def _split_steps_hold(cluster: Cluster) -> Iterator[str]:
@@ -244,10 +232,7 @@ def _data_is_accounted_for(cluster: Cluster, history: History, machine: Machine)
             lost = f"steps {counted + 1} to {script.step}"
             yield f"machine {machine.number} has trained on {lost} in vain"
     counted = max((history.last_counted_step(machine, s) for s in machine.scripts), default=0)
-    # A much slower machine may miss rounds before its shard has shrunk, and is then behind.
-    has_missed = "missed-round" in cluster.timeline.warnings(machine.node.name)
-    is_behind = has_missed and any(s.shards and s.shards.is_slower for s in machine.scripts)
-    if cluster.is_done and not (cluster.struck or is_behind) and counted < steps:
+    if cluster.is_done and not cluster.struck and counted < steps:
         yield f"without a fault, {steps - counted} batches of machine {machine.number} are left out"
     # A script that learns of the end warns by itself; else the launcher must.
     knows = any(script.ended_at_step is not None for script in machine.scripts)

@@ -146,6 +146,11 @@ class MachineMembership:
         """Returns whether the model is final for the scripts with this metadata."""
         if has_ended(metadata, last, members.left, H):
             return True
+        # A slower machine is never the most advanced by a few steps, but it has saved its model.
+        own = self._last_steps.get(self._machine, 0)
+        ends = [self._last_steps.get(m, 0) for m in members.left - metadata.keys()]
+        if own < max(ends, default=0) >= max(each.script.step for each in metadata.values()):
+            return True
         # Of several machines at the last step, a manifest names one, which may have failed since.
         advanced = most_advanced_of(last)
         if (

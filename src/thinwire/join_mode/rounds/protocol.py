@@ -95,6 +95,9 @@ from thinwire.runtime.runner import RoundRunner
 R = TypeVar("R")
 WAIT_WITHOUT_SHARE = 1800.0
 """Seconds for which a machine without a share waits for those that take whole steps meanwhile."""
+UNMEASURED_ROUNDS = 3
+UNMEASURED_SLOWDOWN = 3
+"""The first rounds, before a plan fits the speeds, wait for a machine that is so much slower."""
 STOP_UPLOAD_TIMEOUT = 300.0
 """Seconds for which the last round before a stop waits for a model that only this machine has."""
 MEETS_AGAIN = "If it meets the run again, the more advanced model is kept"
@@ -513,6 +516,9 @@ class JoinProtocol(StoreRounds):
         # Beside overlapped rounds a machine falls behind until the others must wait for it. And one
         # that is a tenth slower keeps its share of the steps.
         steps = self._pacer.late_at(round.worker.round) + round.local_steps / 4
+        if round.worker.round < UNMEASURED_ROUNDS and not self.membership.takes_over:
+            # A machine that misses a round before its shard has shrunk stays behind for good.
+            steps += (UNMEASURED_SLOWDOWN - 1) * round.local_steps
         return steps * self._pacer.step_seconds * self._pacer.speed
 
     def check_round_is_needed(self, round: int, frames: Frames, members: RoundMembership) -> None:

@@ -39,7 +39,7 @@ class HuggingFaceState:
     def read(self) -> dict[str, Any]:
         """Returns the best score, and the attributes of each callback."""
         state = self._trainer.state
-        best = {name: getattr(state, name, None) for name in BEST}
+        best: dict[str, Any] = {name: getattr(state, name, None) for name in BEST}
         found = {"best": {n: x.item() if hasattr(x, "item") else x for n, x in best.items()}}
         for name, callback in _named(self._trainer.callback_handler.callbacks):
             is_exportable = hasattr(callback, "from_state")

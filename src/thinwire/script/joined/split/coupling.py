@@ -116,9 +116,10 @@ def _backward(
     if not ends:
         return ()
     edges: Any = [GradientEdge(*each) for each in ends]
-    return torch.autograd.grad(
+    found: Sequence[Tensor | None] = torch.autograd.grad(
         [start], edges, [gradient], retain_graph=True, allow_unused=True, **options
     )
+    return found
 
 
 def _is_square(output: Output, batch: BatchShape) -> bool:

@@ -46,17 +46,18 @@ class _History:
     samples: int
     has_varied: bool = False
     has_had_other_samples: bool = False
-    equals_samples: bool = True
+    powers: tuple[int, ...] = (1, -1)
 
     def add(self, value: float, samples: int) -> None:
         self.has_varied |= value != self.value
         self.has_had_other_samples |= samples != self.samples
-        self.equals_samples &= isclose(value, samples) or isclose(value * samples, 1)
+        growth = samples / self.samples
+        self.powers = tuple(n for n in self.powers if isclose(value, self.value * growth**n))
 
     @property
-    def follows_samples(self) -> bool:
-        """Whether it has been shown to be `len(batch)`, or one over that."""
-        return self.equals_samples and self.has_had_other_samples
+    def power(self) -> int:
+        """1 if it has been shown to grow with the samples, -1 with their inverse; else 0."""
+        return self.powers[0] if len(self.powers) == 1 else 0
 
     def is_count(self, whole: int) -> bool:
         """Returns whether it seems to count something in the part; `whole` is the batch's size."""
@@ -111,7 +112,7 @@ class LossDivisors:
 
     def _read(self, index: int, term: Term, samples: int, whole: int) -> tuple[Divisor, int]:
         """Returns a term's divisor, and the power of the samples with which the term grows."""
-        divisors: list[Any] = [] if term.count is None else [term.count]
+        divisors: list[Any] = [] if term.entries is None else [term.entries]
         degree = 0
         for position, factor in reversed([*enumerate(term.factors)]):
             if isinstance(factor.value, Tensor):
@@ -122,8 +123,8 @@ class LossDivisors:
             history.add(factor.value, samples)
             if factor.divides and not divisors and history.is_count(whole):
                 divisors.append(factor.value)
-            elif history.follows_samples:
-                degree += 1 if (factor.value > 1) != factor.divides else -1
+            else:
+                degree += -history.power if factor.divides else history.power
         if divisors:
             return prod(divisors), degree
         name = (index, term.node.name())

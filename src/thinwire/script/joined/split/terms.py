@@ -48,12 +48,12 @@ class Term(NamedTuple):
 
     Args:
         node: of that reduction.
-        count: by which a mean divides; None for a sum.
+        entries: by which a mean divides; None for a sum.
         factors: of the term, from the loss downwards.
     """
 
     node: Any
-    count: float | Tensor | None
+    entries: float | Tensor | None
     factors: tuple[Factor, ...]
 
 
