@@ -219,11 +219,8 @@ class StateInStore(StateKeeper):
     def steps_behind(self) -> int:
         """How many steps the run has taken that the script has not."""
         rounds = self._rounds
-        return (
-            max(0, rounds.position - rounds.script_steps)
-            if self._protocol.membership.takes_over
-            else 0
-        )
+        ahead = self.earlier_steps + rounds.runner.position - rounds.script_steps
+        return max(0, ahead) if self._protocol.membership.takes_over else 0
 
     @property
     def _follows(self) -> bool:
