@@ -31,6 +31,7 @@ class Rows(torch.utils.data.Dataset):
         return STEPS * BATCH
 
     def __getitem__(self, row):
+        Path(f"{name}.loads").touch()
         found["loaded"] += not found["steps"][2:]
         return {"input": row}
 
@@ -42,10 +43,9 @@ def wait_for(file):
 
 def loss_of(rows, step):
     found["steps"].append([step, rows.tolist()])
-    Path(f"{name}.computes").touch()
     if step == 45 and name == "machine-0":
         Path("is-due").touch()
-        wait_for("machine-1.computes")
+        wait_for("machine-1.loads")
     time.sleep(0 if name == "alone" or step < 45 else 0.01 * len(rows))
     return cross_entropy(model(x[rows]), y[rows])
 

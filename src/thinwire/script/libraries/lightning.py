@@ -95,7 +95,6 @@ class JoinedCallback:
         self._pace: Pace | None = None
         self._skipper: Skipper | None = None
         self._windows: FitWindows | None = None
-        self._has_skipped = False
         self._follow_averages: Call = lambda: None
         self._undo = ExitStack()
 
@@ -192,8 +191,8 @@ class JoinedCallback:
         from thinwire.trainers.follow import StepSkipper
 
         rounds = newest_rounds()
-        if rounds is None and len(trainer.optimizers) == 1:
-            self._follow_skipper(trainer)  # Other machines wait while it catches up.
+        if len(trainer.optimizers) == 1:
+            self._follow_skipper(trainer)  # Its first step has shown where the run is.
         skipper = self._skipper
         if skipper is None or self._pace is None:
             return
@@ -206,9 +205,8 @@ class JoinedCallback:
         if self._windows is not None and trainer.global_step > step_before:
             self._windows.skipped += trainer.global_step - step_before
             # After a missed round, what was due in it is made up for. So is a run's last save.
-            is_arrival = not (isinstance(skipper, StepSkipper) and self._has_skipped)
+            is_arrival = not (isinstance(skipper, StepSkipper) and machine_data().is_member)
             self._windows.is_on_way = is_arrival and not self._pace.has_reached_end
-            self._has_skipped = True
         if rounds is not None:
             rounds.script_steps += trainer.global_step - step_before
             if (scale := step_counter_of(rounds).scale or 1) != 1:

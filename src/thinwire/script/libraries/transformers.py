@@ -68,7 +68,6 @@ class JoinedCallback:
         self._pace: Pace | None = None
         self._skipper: Skipper | None = None
         self._steps_of_epoch = 0.0
-        self._has_skipped = False
         self._windows: TrainerWindows | None = None
 
     def __getattr__(self, name: str) -> Any:
@@ -163,9 +162,8 @@ class JoinedCallback:
         if self._windows is not None and state.global_step > step_before:
             self._windows.skipped += state.global_step - step_before
             # After a missed round, what was due in it is made up for. So is a run's last save.
-            is_arrival = not (isinstance(skipper, StepSkipper) and self._has_skipped)
+            is_arrival = not (isinstance(skipper, StepSkipper) and machine_data().is_member)
             self._windows.is_on_way = is_arrival and state.global_step + 1 < state.max_steps
-            self._has_skipped = True
         if rounds is not None:
             scale = step_counter_of(rounds).scale or 1
             rounds.script_steps = ceil((state.global_step + 1) * scale)

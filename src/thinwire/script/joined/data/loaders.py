@@ -340,6 +340,11 @@ class MachineData:
         return Shard(self.machine, self.work().samples, steps=self.plan.steps).fractions
 
     @property
+    def is_member(self) -> bool:
+        """Whether the newest plan knows of this machine."""
+        return self.machine in self.plans[-1].members
+
+    @property
     def shards(self) -> int:
         """Among how many machines an epoch's batches are divided."""
         return 1 if self.splits_steps else self.machines

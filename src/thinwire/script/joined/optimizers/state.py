@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from fractions import Fraction
 from functools import partial
-from math import inf
+from math import inf, sqrt
 from typing import Any
 
 import torch
@@ -145,7 +145,6 @@ class StateInStore(StateKeeper):
         self.in_block = False
         self._waits_in_block = False
         self._own_rates: list[tuple[dict[str, Any], Any]] = []
-        self._own_grads: list[tuple[Tensor, Tensor | None]] = []
         rounds.on_training_pass.append(self._on_training_pass)
         rounds.runner.on_begin.append(self._write_metadata)
         rounds.cycle.on_abandoned.append(self._restore_rates)
@@ -457,10 +456,7 @@ class StateInStore(StateKeeper):
         data = self._data
         self.passes_step = data.splits_steps and not data.has_trainer and self.steps_behind > 0
         if self.passes_step and not self._own_rates:
-            # Adam would long remember the large gradient of a tiny part.
-            self._own_grads = [(p, p.grad) for p in params_of(self._rounds.inner)]
-            for p, _ in self._own_grads:
-                p.grad = None
+            self._shrink_gradients()
         if (self.passes_step or self.step_counter.is_idle) and not self._own_rates:
             # The weights stay, and a new optimizer's state warms up before its steps count.
             self._set_rates([0.0] * len(self._rounds.inner.param_groups))
@@ -476,6 +472,14 @@ class StateInStore(StateKeeper):
         if is_newly_behind and self._rounds.worker.members.is_first and not self._follows:
             self._log_behind(most_advanced.step)
         self._set_rates(most_advanced.rates)
+
+    def _shrink_gradients(self) -> None:
+        """Gives a tiny part the noise of a usual one, since Adam would long remember its own."""
+        usual = 1 / len({*self._data.plans[-1].takers, self._data.machine})
+        ratio = self._data.splitter.parts[-1].fraction / usual
+        for p in params_of(self._rounds.inner) if ratio < 1 else ():
+            if p.grad is not None:
+                p.grad.detach().mul_(sqrt(ratio))
 
     def _log_behind(self, ahead: int) -> None:
         step = self._rounds.script_steps
@@ -506,9 +510,6 @@ class StateInStore(StateKeeper):
 
     def step_ends(self) -> None:
         self._restore_rates()
-        while self._own_grads:
-            p, grad = self._own_grads.pop()
-            p.grad = grad if p.grad is None else p.grad
         rounds = self._rounds
         data = self._data
         for call in self.on_step:

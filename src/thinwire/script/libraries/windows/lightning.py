@@ -84,12 +84,12 @@ class FitWindows(Iterator[Any]):
         return fetched
 
     def _drop_skipped(self) -> None:
-        """Drops the batches of skipped steps, up to the end of the epoch."""
+        """Drops the batches of skipped steps unseen, up to the end of the epoch."""
         trainer = self._trainer
         window = trainer.accumulate_grad_batches
         left = trainer.num_training_batches - self._loop.batch_progress.current.ready
         due = int(min(self.skipped * window, left))
-        if due <= 0:
+        if due <= 0 or not self.is_on_way:
             return
         fetched = self._fetcher.fetched
         dropped = drop_batches(self._data, self._role, self._batches(), due)
@@ -126,11 +126,17 @@ class FitWindows(Iterator[Any]):
         trainer = self._trainer
         self._window = None
         # The last epoch of SWA is one window, in which nothing trains.
-        is_single = skips_backward(trainer) or self._cut is None
+        is_skipped = self.skipped > 0 and not skips_backward(trainer)
+        is_single = not is_skipped and (skips_backward(trainer) or self._cut is None)
         count = trainer.accumulate_grad_batches - ready % trainer.accumulate_grad_batches
         count = min(1 if is_single else count, trainer.num_training_batches - ready)
+        trained = self._data.samples_trained
         batches = list(islice(self._batches(), max(0, count)))
         self.is_on_way &= not batches
+        if is_skipped and batches:  # Lightning counts them, and so validates when that is due.
+            self.skipped -= 1
+            self._data.samples_trained = trained
+            return [(batch, False) for batch in batches]
         if is_single or self._cut is None or not batches:
             return [(batch, True) for batch in batches]
         self._window = Window(self._data, self._cut, trainer.global_step, batches)
