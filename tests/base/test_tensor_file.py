@@ -6,9 +6,11 @@ import io
 import os
 import random
 import re
-from collections import Counter
+from collections import Counter, defaultdict
+from pathlib import Path
 from zipfile import ZipFile
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -127,3 +129,23 @@ def test_no_other_module_lets_torch_unpickle() -> None:
     call = re.compile(r"torch\.load\(|dist\.\w+_object(_list)?\(")
     library = (SRC / "thinwire").rglob("*.py")
     assert [p.name for p in library if call.search(p.read_text("utf-8"))] == ["torch_archive.py"]
+
+
+def test_arrays_and_defaultdicts_come_back_as_they_were() -> None:
+    arrays = [
+        np.arange(6.0).reshape(2, 3).T,
+        np.array(True),
+        np.zeros((0, 2), "i2"),
+        np.array(["a"]),
+    ]
+    value = [*arrays, defaultdict(list, a=[torch.ones(1)]), defaultdict(None, {1: 2})]
+    found = tensor_file.load(written(tensor_file.save, value))
+    assert repr(found) == repr(value)
+    assert found[0].flags.writeable
+
+
+@pytest.mark.parametrize("with_classes", [False, True])
+@pytest.mark.parametrize("value", [np.array([None]), defaultdict(str, a="b"), Path("a")])
+def test_a_class_that_cannot_be_read_is_named_and_is_no_damage(value, with_classes) -> None:
+    with pytest.raises(tensor_file.UnknownClass, match=r"it names '(numpy|collections|pathlib)"):
+        tensor_file.load(written(tensor_file.save, value), with_classes=with_classes)

@@ -17,7 +17,7 @@ import json
 import math
 import pickle
 from base64 import b64decode, b64encode
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable
 from typing import IO, Any, Protocol
 from zipfile import BadZipFile
@@ -36,8 +36,15 @@ __all__ = ["UnknownClass", "is_tensor_file", "load", "save"]
 MAGIC = b"thinTns1"
 _SEQUENCES = {kind.__name__: kind for kind in (list, tuple, set, torch.Size)}
 _MAPPINGS: dict[str, Any] = {kind.__name__: kind for kind in (dict, OrderedDict, Counter)}
+_FACTORIES: dict[str | None, Any] = {
+    None: None,
+    **{kind.__name__: kind for kind in (dict, list, set, int, float)},
+}
+"""What a `defaultdict` may call for a missing key."""
 _OTHERS: dict[str, Callable[..., Any]] = {
     "bytes": b64decode,
+    "defaultdict": lambda factory, items: defaultdict(_FACTORIES[factory], items),
+    "ndarray": lambda dtype, shape, data: np.frombuffer(data, dtype).reshape(shape).copy(),
     "complex": complex,
     "device": torch.device,
     "dtype": lambda name: named(torch.dtype, name),
@@ -119,6 +126,10 @@ def _outline(value: Any, tensors: dict[Tensor, int]) -> Any:
             getattr(value, STATE_METADATA, None),
             *(each for item in value.items() for each in item),
         ]
+    elif kind is defaultdict and value.default_factory in _FACTORIES.values():
+        inside = [getattr(value.default_factory, "__name__", None), dict(value)]
+    elif kind is np.ndarray and value.dtype.kind in "biufcSU" and value.itemsize:
+        inside = [value.dtype.str, value.shape, value.tobytes()]
     elif kind is bytes:
         inside = [b64encode(value).decode()]
     elif kind in (complex, torch.device, torch.dtype):

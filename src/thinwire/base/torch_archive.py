@@ -87,6 +87,12 @@ class _Call:
         call.arguments = arguments
         return call
 
+    def __setitem__(self, *_: Any) -> None:
+        name = type(self).__name__
+        if name.startswith("torch."):
+            raise pickle.UnpicklingError("it has an item assignment, which torch.save never makes")
+        raise UnknownClass(f"it names {name!r}")
+
     def __setstate__(self, _: Any) -> None:
         if type(self).__name__.startswith(("torch._utils.", "torch._tensor.")):
             raise pickle.UnpicklingError("it changes a tensor, which torch.save never does")
@@ -202,13 +208,20 @@ def load(file: IO[bytes], with_values: bool, with_classes: bool) -> Any:
         recorded = _Unpickler(archive).load()
         try:
             return _Builder(archive, with_values).build(recorded)
-        except UnknownClass:
+        except UnknownClass as error:
             if not with_classes:
                 raise
-        if torch.__version__ >= FIRST_SAFE_TORCH:
-            file.seek(0)
-            return torch.load(file, map_location="cpu", weights_only=True)
-        return _load_checked(archive)
+            unknown = str(error)
+        try:
+            if torch.__version__ >= FIRST_SAFE_TORCH:
+                file.seek(0)
+                return torch.load(file, map_location="cpu", weights_only=True)
+            return _load_checked(archive)
+        except pickle.UnpicklingError as error:
+            raise UnknownClass(
+                f"{unknown}, and holds a class that torch does not allow. If you trust the file, "
+                "call torch.serialization.add_safe_globals with that class"
+            ) from error
 
 
 def _load_checked(archive: ZipFile) -> Any:
