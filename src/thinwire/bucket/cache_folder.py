@@ -7,21 +7,19 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
-import psutil
-
 from thinwire.base.log import LOG
 from thinwire.base.store import FolderStore
 from thinwire.base.units import format_size
+from thinwire.base.volumes import is_network_volume
 from thinwire.base.warning import log_warning
 from thinwire.bucket.cache import DiskCache
 
 MAX_MODELS = 3
 MAX_AGE = 7 * 86400.0
 """Seconds after its last round at which the cache of an unfinished run is removed."""
-NETWORK_FILE_SYSTEMS = ("nfs", "fuse.", "ceph", "lustre", "gpfs", "beegfs", "wekafs", "cifs", "smb")
-"""These report the free space of their cluster, and not what is left of the user's quota."""
 ASSUMED_QUOTA = 2 << 30
-"""The free bytes that such a volume is taken to have, unless the user has chosen it."""
+"""The free bytes that a network volume is taken to have, unless the user has chosen it. It reports
+the free space of its cluster, and not what is left of the user's quota."""
 
 
 def caches_folder() -> Path:
@@ -51,7 +49,7 @@ def open_cache(run: int, machine: int, model_bytes: int, now: float) -> DiskCach
         needed = (1 if folder.exists() else MAX_MODELS) * model_bytes
         free = shutil.disk_usage(root).free
         room = f"it has {format_size(free)} free"
-        if free >= 2 * needed > ASSUMED_QUOTA and _is_network_volume(root):
+        if free >= 2 * needed > ASSUMED_QUOTA and is_network_volume(root):
             room = "it is a network volume, whose quota is not known"
             if os.environ.get("XDG_CACHE_HOME"):
                 LOG.info("%s: %s. Leave %s there for the cache", root, room, format_size(needed))
@@ -69,13 +67,6 @@ def open_cache(run: int, machine: int, model_bytes: int, now: float) -> DiskCach
         "whole model again. Set XDG_CACHE_HOME to a folder that has room", root, why,
     )  # fmt: skip
     return None
-
-
-def _is_network_volume(folder: Path) -> bool:
-    path = folder.resolve()
-    mounts = [m for m in psutil.disk_partitions(all=True) if path.is_relative_to(m.mountpoint)]
-    kind = max(reversed(mounts), key=lambda each: len(each.mountpoint)).fstype if mounts else ""
-    return kind == "fuse" or kind.startswith(NETWORK_FILE_SYSTEMS)
 
 
 def caches_of(run: int) -> list[DiskCache]:
