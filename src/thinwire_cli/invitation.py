@@ -1,6 +1,6 @@
-"""An invitation: a listener's address and its key, as one word that survives copying.
+"""An invitation: a listener's addresses and its key, as one word that survives copying.
 
-    tw1-  base32( key 32 | HOST:PORT | CRC-32 4 )
+    tw1-  base32( key 32 | HOST:PORT[,HOST:PORT...] | CRC-32 4 )
 
 It is a secret. So it travels in an environment variable, since process lists show arguments, and
 no error repeats any part of it.
@@ -34,6 +34,11 @@ _LIKE_ONE = re.compile(rf"{PREFIX}\w{{40}}")
 class Invitation:
     r"""All that a machine needs to join a listener.
 
+    Args:
+        address: at which it is most likely reached.
+        secret: its key.
+        alternatives: its other addresses.
+
     Example:
         >>> text = Invitation(Address("10.0.0.1", 7077), bytes(32)).text
         >>> Invitation.read(f" {text[:30]}\r\n  {text[30:].upper()}").address.target
@@ -42,11 +47,17 @@ class Invitation:
 
     address: Address
     secret: bytes = field(repr=False)
+    alternatives: tuple[Address, ...] = ()
+
+    @property
+    def addresses(self) -> list[Address]:
+        """All of the listener's, the likeliest first."""
+        return [self.address, *self.alternatives]
 
     @property
     def text(self) -> str:
         """What `read` takes."""
-        body = self.secret + self.address.target.encode()
+        body = self.secret + ",".join(each.target for each in self.addresses).encode()
         data = body + zlib.crc32(body).to_bytes(CHECKSUM, "little")
         return PREFIX + base64.b32encode(data).decode().rstrip("=").lower()
 
@@ -57,7 +68,8 @@ class Invitation:
         letters = word.removeprefix(PREFIX)
         with suppress(ValueError, ConfigError):
             data = base64.b32decode(letters + "=" * (-len(letters) % 8), casefold=True)
-            found = Invitation(Address.of(data[SECRET:-CHECKSUM].decode()), data[:SECRET])
+            first, *others = map(Address.of, data[SECRET:-CHECKSUM].decode().split(","))
+            found = Invitation(first, data[:SECRET], tuple(others))
             if found.text == word:
                 return found
         why = f"its {len(word)} characters are incomplete, or one is wrong"

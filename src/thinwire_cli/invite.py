@@ -1,34 +1,32 @@
-"""`thinwire invite`, and the files by which a listener's invitation survives its restarts.
-
-Their names begin with a dot, so the listener does not serve them.
-"""
+"""`thinwire invite`, and how a listener gets the invitation that its folder holds."""
 
 from __future__ import annotations
 
 import os
 import shlex
-import socket
 import sys
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from thinwire.base.encryption import make_key_file, read_key_file
+from thinwire.base.encryption import SECRET, make_key_file, read_key_file
+from thinwire.base.files import NoLocks, lock, open_lock_of_machine
 from thinwire.base.log import LOG
-from thinwire.base.network import address_towards, interfaces, is_loopback
+from thinwire.base.store import open_store
 from thinwire.errors import ConfigError
 from thinwire.port.address import Address
+from thinwire_cli.addresses import addresses_of
 from thinwire_cli.invitation import VARIABLE, Invitation
-
-KEY_FILE = ".key"
-ADDRESS_FILE = ".address"
-WILDCARD_HOSTS = {"0.0.0.0": "127.0.0.1", "[::]": "localhost"}
-"""Maps each wildcard address to a loopback address at which this machine reaches itself."""
-ELSEWHERE = "192.0.2.1"
-"""An address for documentation, which only serves to look up the default route."""
+from thinwire_cli.listener_key import (
+    ADDRESS_FILE,
+    KEY_FILE,
+    remember,
+    replace_remembered,
+    secret_of_directory,
+)
+from thinwire_cli.old_runs import OLD, set_aside, shortest
 
 
 def invite(
@@ -43,20 +41,34 @@ def invite(
             help="Where other machines reach the listener, if its port is remapped or tunnelled.",
         ),
     ] = None,
+    new_key: Annotated[
+        bool,
+        typer.Option(
+            "--new-key",
+            help="Make a new key, so that earlier invitations open no later run. The listener must "
+            "be stopped. Its run is kept beside the folder, with the old key.",
+        ),
+    ] = False,
 ) -> None:
     """Print the invitation of this machine's run, with which others join it.
 
     THINWIRE_JOIN=INVITATION thinwire run python train.py
 
     It holds the run's key: whoever has it can read and change the model.
+    It stays valid for later experiments in this directory, until --new-key.
     """
-    found = invitation_in(folder or _run_folder_here())
-    typer.echo(found.text if address is None else replace(found, address=Address.of(address)).text)
+    folder = folder or _run_folder_here()
+    public = None if address is None else Address.of(address)
+    if new_key:
+        _renew_key(folder)
+    found = invitation_in(folder)
+    typer.echo(found.text if public is None else Invitation(public, found.secret).text)
 
 
 def _run_folder_here() -> Path:
     """Returns the one listener's folder in the working directory; else raises a ConfigError."""
-    folders = sorted(path for path in Path().glob("thinwire-run-*") if path.is_dir())
+    found = Path().glob("thinwire-run-*")
+    folders = sorted(path for path in found if path.is_dir() and OLD not in path.name)
     if len(folders) != 1:
         raise ConfigError(
             f"{len(folders) or 'no'} folders here are named thinwire-run-PORT: give the listener's"
@@ -67,19 +79,21 @@ def _run_folder_here() -> Path:
 def invitation_in(folder: Path) -> Invitation:
     """Returns that of a listener's folder; raises a ConfigError if it has none."""
     try:
-        address = Address.of((folder / ADDRESS_FILE).read_text(errors="replace").strip())
+        lines = (folder / ADDRESS_FILE).read_text(errors="replace").strip().split("\n")
     except OSError as error:
         raise ConfigError(
             f"{folder} has no invitation ({error.strerror}). `thinwire run --listen PORT` makes "
             "one, unless it is given --key"
         ) from None
-    return Invitation(address, read_key_file(folder / KEY_FILE).secret)
+    first, *others = map(Address.of, lines)
+    return Invitation(first, read_key_file(folder / KEY_FILE).secret, tuple(others))
 
 
 def key_of_listener(folder: Path, listen: Address, given: Invitation | None) -> Path:
     """Returns the key file in a listener's folder, after making it if the run is new.
 
-    A listener that replaces a lost one is `given` that one's invitation, and takes its key.
+    A listener that replaces a lost one is `given` that one's invitation, and takes its key. Any
+    other takes the key that listeners in the working directory have had.
     """
     file = folder / KEY_FILE
     try:
@@ -92,8 +106,10 @@ def key_of_listener(folder: Path, listen: Address, given: Invitation | None) -> 
             if not folder.exists():
                 folder.mkdir(parents=True)
                 (folder / ".gitignore").write_text("*\n")  # It may lie in the user's repository.
-            make_key_file(file, os.urandom if given is None else lambda _: given.secret)
-        (folder / ADDRESS_FILE).write_text(f"{reachable(listen).target}\n")
+            secret = secret_of_directory() if given is None else given.secret
+            make_key_file(file, lambda _: secret)
+        remember(read_key_file(file).secret)
+        (folder / ADDRESS_FILE).write_text("".join(f"{a.target}\n" for a in addresses_of(listen)))
     except OSError as error:
         raise ConfigError(
             f"{folder} cannot be written: {error.strerror}. Name another folder with --join"
@@ -101,30 +117,51 @@ def key_of_listener(folder: Path, listen: Address, given: Invitation | None) -> 
     return file
 
 
-def reachable(listen: Address) -> Address:
-    """Returns the address at which other machines most likely reach a listener."""
-    if listen.host not in WILDCARD_HOSTS:
-        return listen
-    with suppress(ConfigError):
-        return replace(listen, host=address_towards(ELSEWHERE))
-    own = sorted(
-        (a for each in interfaces().values() for a in each if ":" not in a), key=is_loopback
-    )
-    return replace(listen, host=own[0] if own else socket.gethostname())
+def _renew_key(folder: Path) -> None:
+    """Gives a listener's folder a new key. Its run is encrypted with the old one, and is moved."""
+    from thinwire_cli.join.registry import Registry
+
+    old = invitation_in(folder).secret
+    new = os.urandom(SECRET)
+    try:
+        if _is_served(folder):
+            raise ConfigError(f"a listener serves {folder}: stop it before you make a new key")
+        seed = Registry(open_store(folder, key=folder / KEY_FILE)).find(0)
+        if seed is not None:
+            kept = set_aside(folder, seed)
+            if kept is None:
+                raise ConfigError(f"{folder}{OLD}{seed:08x} exists: rename it, and try again")
+            print(
+                f"thinwire: the run is encrypted with the old key, and is kept in {kept}: to "
+                f"return to it, give the listener --join {shlex.quote(shortest(kept))}",
+                file=sys.stderr,
+            )
+        replace_remembered(old, new)
+        (folder / KEY_FILE).unlink()
+        make_key_file(folder / KEY_FILE, lambda _: new)
+    except OSError as error:
+        raise ConfigError(f"{error.filename} cannot be written: {error.strerror}") from None
+
+
+def _is_served(folder: Path) -> bool:
+    """Returns whether a listener holds the lock of a folder; see `port/listener.py`."""
+    with suppress(NoLocks), (folder / ".lock").open("a") as file:
+        return not lock(file.fileno())
+    with open(open_lock_of_machine(folder)) as file:
+        return not lock(file.fileno())
 
 
 def show_invitation(folder: Path, options: list[str]) -> None:
     """Tells the user how others join. Only a terminal gets the secret, and never the logger."""
     invitation = invitation_in(folder)
     prefix = shlex.join(["thinwire", "run", *options])
-    text = f"to add a machine that reaches {invitation.address.target}, put this before its command"
+    targets = " or ".join(each.target for each in invitation.addresses)
+    text = f"to add a machine that reaches {targets}, put this before its command"
     if sys.stderr.isatty():
         LOG.info("%s, and keep it secret:", text)
         print(f"  {VARIABLE}={invitation.text} {prefix}", file=sys.stderr, flush=True)
     else:
-        command = shlex.join(
-            ["thinwire", "invite", min(os.path.relpath(folder), str(folder), key=len)]
-        )
+        command = shlex.join(["thinwire", "invite", shortest(folder)])
         LOG.info(
             "%s, with the invitation that `%s` prints here:\n  %s=... %s",
             text,

@@ -17,7 +17,8 @@ from thinwire.base.text import brief
 from thinwire.errors import ConfigError
 from thinwire.port.address import HOST_AND_PORT, SCHEME, Address
 from thinwire_cli.invitation import VARIABLE, Invitation, looks_like_one, take_from_environment
-from thinwire_cli.invite import ADDRESS_FILE, KEY_FILE
+from thinwire_cli.listener_key import ADDRESS_FILE, KEY_FILE
+from thinwire_cli.reach import find_listener
 
 Place = Annotated[
     str,
@@ -93,6 +94,8 @@ def place_and_key(text: str | None, key: Path | None) -> Iterator[tuple[str, Pat
         invitation = take_from_environment() if is_listener and key is None else None
     if invitation is not None:
         with invitation.key_file() as file:
+            if text is None and invitation.alternatives:
+                text = find_listener(invitation.addresses, file, timeout=0.0).target
             yield text or invitation.address.target, file
         return
     if text is None:

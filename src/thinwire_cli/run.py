@@ -22,6 +22,7 @@ from thinwire.base.text import brief
 from thinwire.base.units import format_rate, rate_or_volume
 from thinwire.base.warning import WarningName, with_name
 from thinwire.errors import ConfigError
+from thinwire.port.address import Address
 from thinwire.script import prefix
 from thinwire_cli.invitation import take_from_environment
 from thinwire_cli.invite import key_of_listener
@@ -207,8 +208,10 @@ def run(
     if limit is not None:
         chosen["max_bandwidth"] = limit
     invitation = take_from_environment()
+    alternatives: tuple[Address, ...] = ()
     if invitation is not None and join is None and listen is None:
         join = invitation.address.target
+        alternatives = invitation.alternatives
     joining = None
     if own_data or restart or (join, listen, machine, machines, speed, batch) != (None,) * 6:
         from thinwire_cli.join.options import check, parse_join_options
@@ -266,7 +269,7 @@ def run(
         elif key is None and invitation is not None and joining.by_port:
             key = stack.enter_context(invitation.key_file())
         chosen["key"] = key and str(key.resolve())
-        code = run_machine(joining, command, key, shared, variables, limit)
+        code = run_machine(joining, command, key, shared, variables, limit, alternatives)
     exit_like(code)
 
 

@@ -278,6 +278,9 @@ class Machine:
     def command_checksum(self, seed: int) -> int:
         return 1
 
+    def earlier_checksum(self, seed: int) -> int:
+        return 1
+
     def claims(self, seed: int) -> list[Claim]:
         return [self.disk.claims[seed]] if seed in self.disk.claims else []
 

@@ -12,6 +12,8 @@ from thinwire.errors import ConfigError
 # Set before gRPC is loaded, which reads it once: in Python its own fork handlers do nothing but
 # print a line each time. `base/forks.py` does what a fork needs.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+# Names resolve as in other programs, and not by gRPC's c-ares.
+os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
 
 
 @contextmanager

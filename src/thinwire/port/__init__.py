@@ -27,6 +27,8 @@ def loading_grpc() -> Iterator[None]:
     # gRPC reads these once. base/forks.py does what a fork needs, and we report failures ourselves.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+    # Its own resolver, c-ares, knows nothing of nsswitch.conf, and so of names such as `pc.local`.
+    os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
     try:
         yield
     except ImportError as error:

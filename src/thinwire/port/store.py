@@ -60,6 +60,8 @@ class PortStore(Store):
         self._unanswered: dict[str, set[bytes]] = {}
 
     def __str__(self) -> str:
+        if self._traffic is None:  # The listener's script calls it at a loopback address.
+            return f"this machine's own folder {self._address.folder}".rstrip("/ ")
         return str(self._address)
 
     def create(self, name: str, data: bytes) -> bool:

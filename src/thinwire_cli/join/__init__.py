@@ -4,6 +4,7 @@ These modules decide. They are given a clock and a store, so tests/simulator run
 
     launcher.py     admits the machine, runs its command, and chooses the exit code
     numbering.py    gives a machine its number, if the user has given none
+    experiment.py   decides whether a changed command begins a new experiment
     supervisor.py   sends this machine's heartbeats, and acts on those of the others
     shutdown.py     ends the command after `thinwire stop`, or when the run is done without it
     hangs.py        tells a script that hangs from one that evaluates or waits
@@ -23,6 +24,7 @@ These connect them to the operating system:
     child.py        runs the command, through the process of keeper.py
     serving.py      opens the port, also in a process that outlives the launcher
     command.py      compares and hides command lines, which may hold tokens
+    sources.py      finds the files that belong to a command
 
 What happens inside the command's processes is in `thinwire/script/joined/`.
 """

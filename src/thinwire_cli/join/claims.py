@@ -8,6 +8,7 @@ import zlib
 from contextlib import suppress
 from pathlib import Path
 
+from thinwire_cli.addresses import hardware_addresses
 from thinwire_cli.join.host import Claim
 
 
@@ -23,13 +24,22 @@ def read_claims(seed: int) -> list[Claim]:
     claims = []
     for file in sorted(_folder(seed).glob("*")):
         with suppress(OSError, ValueError):
-            start, host = file.read_text().split(" ", 1)
-            claims.append(Claim(int(file.name), int(start), host == socket.gethostname()))
+            line, *hardware = file.read_text().split("\n")
+            start, host = line.split(" ", 1)
+            claims.append(Claim(int(file.name), int(start), _is_this_host(host, hardware)))
     return claims
+
+
+def _is_this_host(name: str, hardware: list[str]) -> bool:
+    """Returns whether a claim is of this machine. A clone keeps the name, but not the MACs."""
+    # One in common is enough, since interfaces come and go.
+    has_same_hardware = not hardware or not hardware_addresses().isdisjoint(hardware)
+    return name == socket.gethostname() and has_same_hardware
 
 
 def write_claim(seed: int, claim: Claim) -> None:
     """Remembers a claim. If that fails, the machine only gets another number next time."""
     with suppress(OSError):
         _folder(seed).mkdir(parents=True, exist_ok=True)
-        (_folder(seed) / str(claim.machine)).write_text(f"{claim.start} {socket.gethostname()}")
+        lines = [f"{claim.start} {socket.gethostname()}", *sorted(hardware_addresses())]
+        (_folder(seed) / str(claim.machine)).write_text("\n".join(lines))

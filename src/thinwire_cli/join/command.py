@@ -14,11 +14,8 @@ from itertools import pairwise
 from pathlib import Path
 
 from thinwire.base.location import HIDDEN
+from thinwire_cli.join.sources import SOURCE_SUFFIXES, read_source, sources_of
 
-SOURCE_SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".toml", ".json")
-"""Files of these types are hashed together with the command that names them."""
-MAX_SOURCE_BYTES = 1 << 20
-"""Larger files are not hashed."""
 MIN_SECRET_LENGTH = 6
 """A word with fewer characters is not treated as a secret."""
 _SECRET_VARIABLE = re.compile("SECRET|PASS|TOKEN|KEY|CREDENTIAL|AUTH", re.IGNORECASE)
@@ -30,13 +27,22 @@ def checksum(command: list[str], seed: int) -> int:
     return 1 + int.from_bytes(digest(command, seed)[:2], "little")
 
 
+def checksum_of_experiment(command: list[str], options: list[str], seed: int) -> int:
+    """Like `checksum`, but also of thinwire's options and of the modules that a script imports.
+
+    It is above every value of `checksum`, so the two are never mistaken for each other.
+    """
+    hasher = hashlib.sha256(repr((seed, command, options)).encode(errors="replace"))
+    for source in sources_of(command):
+        hasher.update(source)
+    return (2 << 16) + int.from_bytes(hasher.digest()[:2], "little")
+
+
 def digest(command: list[str], seed: int) -> bytes:
     """Returns a hash of the command, of the source files that it names, and of a seed."""
     hasher = hashlib.sha256(repr((seed, command)).encode(errors="replace"))
     for file in (Path(word) for word in command if word.endswith(SOURCE_SUFFIXES)):
-        with suppress(OSError, ValueError):
-            if file.is_file() and file.stat().st_size <= MAX_SOURCE_BYTES:
-                hasher.update(file.read_bytes())
+        hasher.update(read_source(file) or b"")
     return hasher.digest()
 
 

@@ -38,6 +38,7 @@ class Heartbeat:
         incarnation: a random number that names this start.
         by_port: whether its command uses a listener.
         command: 16 bits that depend on the command with which it has last trained; 0 for none.
+        may_replace: whether its command has changed, and may yet begin a new experiment.
         time: when this was written, by the machine's own clock.
         step: that of its script.
         steps: at which the script is expected to end; 0 if that is not known.
@@ -63,6 +64,7 @@ class Heartbeat:
     incarnation: int = field(default=0, metadata={"key": "life"})
     by_port: bool = False
     command: int = 0
+    may_replace: bool = False
     time: float = 0.0
     step: int = 0
     steps: int = 0
@@ -107,7 +109,7 @@ class Heartbeat:
         """What the other machines must learn at once when it changes."""
         script = (self.first_step, self.holds, self.has_rounds, self.idle_at, self.is_hung)
         link = (self.is_transferring, self.transfer[:3], bool(self.upload))
-        return self.state, self.reason, script, link, self.trains, self.alone
+        return self.state, self.reason, script, link, self.trains, self.alone, self.may_replace
 
     def to_bytes(self) -> bytes:
         """Returns what `read` takes."""

@@ -80,6 +80,9 @@ class Host(Protocol):
     def command_checksum(self, seed: int) -> int:
         """Returns a number above 0 that changes with the command."""
 
+    def earlier_checksum(self, seed: int) -> int:
+        """Returns the one that earlier releases have stored for the same command."""
+
     def claims(self, seed: int) -> list[Claim]:
         """Returns those that its disk remembers of a run."""
 

@@ -13,8 +13,17 @@ from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.join_mode.machine.channel import State, Status
-from thinwire.port.address import SCHEME
 from thinwire_cli.join import registry as timing
+from thinwire_cli.join.experiment import (
+    FOLLOWS,
+    REPLACES,
+    ExperimentChoice,
+    NewExperiment,
+    await_new_run,
+    is_deciding,
+    recent_heartbeats,
+    remaining_trainers,
+)
 from thinwire_cli.join.heartbeat import BY_REQUEST, MAX_REASON, RECENT, Heartbeat
 from thinwire_cli.join.host import Admission, Command, Host
 from thinwire_cli.join.keeper import STOP_SIGNALS
@@ -23,8 +32,8 @@ from thinwire_cli.join.options import JoinOptions
 from thinwire_cli.join.port_keeper import PortKeeper
 from thinwire_cli.join.registry import (
     HEARTBEATS,
-    NEW_RUN,
     SILENCE_TIMEOUT,
+    OtherSize,
     Registry,
     Unreachable,
     Version,
@@ -32,6 +41,7 @@ from thinwire_cli.join.registry import (
 from thinwire_cli.join.resize import settle_size
 from thinwire_cli.join.shutdown import Shutdown
 from thinwire_cli.join.supervisor import Intervals, Supervisor
+from thinwire_cli.old_runs import cannot_move
 from thinwire_cli.signals import Interrupted
 
 TIMEOUT_AFTER_SIGNAL = 1.0
@@ -40,6 +50,7 @@ MAX_FUTILE_STARTS = 5
 """With `--restart`, so many starts in a row may fail without getting anywhere."""
 FRUITFUL_SECONDS = 600.0
 """A start has got somewhere if it has reached a new step, or has trained for so long."""
+CANNOT_RENAME = "a bucket cannot rename it"
 
 
 class Outcome(NamedTuple):
@@ -69,6 +80,60 @@ class Launcher:
         self._futile_starts = 0
         self._hangs = 0
 
+    def check_stored_run(self) -> None:
+        """Refuses or replaces a stored run that this command cannot continue, whatever it loads.
+
+        A listener calls it before it opens its port, so that no machine enters such a run.
+
+        Raises:
+            NewExperiment: the run must be moved aside.
+            ConfigError: it has another key or size, or cannot be moved.
+        """
+        options = self._options
+        registry = self._registry
+        try:
+            settle_size(registry, decides=options.listen is not None or options.machine == 0)
+        except OtherSize:
+            old = self._stored_run()
+            is_other_kind = (old.numbering, old.data) != (registry.numbering, registry.data)
+            if self._own_heartbeats(old) and (is_other_kind or old.call(old.finisher) is not None):
+                self._replace_if_unused(old)
+            raise
+        old = self._stored_run()
+        finished = (each for each in self._own_heartbeats(old) if each.state == "finished")
+        has_changed = any(self._has_changed(each, old.seed) for each in finished)
+        if has_changed and old.call(old.finisher) is not None:
+            self._replace_if_unused(old)
+
+    def _stored_run(self) -> Registry:
+        old = Registry(self._registry.store, None, self._system)
+        old.seed = old.find() or 0
+        old.call(old.poll)
+        return old
+
+    def _own_heartbeats(self, run: Registry) -> list[Heartbeat]:
+        """Returns this machine's last ones in a run that it may replace; none in any other."""
+        if run.numbering == "user" or not self._options.may_replace_run:
+            return []
+        machines = [self._machine]
+        if self._options.listen is None:
+            machines = [claim.machine for claim in self._host.claims(run.seed)]
+        return [run.seen[machine].heartbeat for machine in machines if machine in run.seen]
+
+    def _has_changed(self, last: Heartbeat, seed: int) -> bool:
+        host = self._host
+        if last.command in (0, host.command_checksum(seed)):
+            return False
+        return last.command != host.earlier_checksum(seed)
+
+    def _replace_if_unused(self, run: Registry) -> None:
+        """Raises `NewExperiment`, unless other machines still train a run."""
+        if remaining_trainers(run):
+            return
+        if self._options.is_bucket:
+            raise cannot_move(str(run.store), CANNOT_RENAME)
+        raise NewExperiment(run.seed)
+
     def run(self, port: PortKeeper | None) -> int:
         """Returns the exit code for a loop around the command.
 
@@ -79,6 +144,7 @@ class Launcher:
 
         Raises:
             ConfigError: this machine cannot take part; the others notice nothing.
+            NewExperiment: the run must be moved aside.
         """
         if port is not None and self._registry.wait_for_restore(self._machine):
             log_warning(
@@ -151,17 +217,21 @@ class Launcher:
         seen = registry.seen.get(self._machine)
         last = Heartbeat() if seen is None else seen.heartbeat
         checksum = self._host.command_checksum(seed)
-        has_changed = last.command not in (0, checksum)
+        has_changed = self._has_changed(last, seed)
+        may_replace = has_changed and self._options.may_replace_run
 
-        if finisher is not None:
+        # A machine that was away at the end may only mean to resume, which its script will show.
+        if finisher is not None and (last.state == "finished" or not may_replace):
+            if not may_replace and self._awaits_new_run(has_changed and last.state == "finished"):
+                return None
             text = f"the run in {registry.store} has ended; `thinwire export` writes its model"
             if finisher in registry.seen and registry.seen[finisher].heartbeat.alone:
                 text = (
                     f"the run in {registry.store} has ended, and machine {finisher} has its model"
                 )
             if has_changed and last.state == "finished":
-                raise ConfigError(f"{text}. {NEW_RUN}")
-            log_warning("old-run", "%s. %s", text, NEW_RUN)
+                raise ConfigError(f"{text}. {registry.new_run}")
+            log_warning("old-run", "%s. %s", text, registry.new_run)
             if last.state != "finished" and registry.seen:
                 self._send_only(last, start, "finished", f"machine {finisher} has finished the run")
             return 0
@@ -190,21 +260,39 @@ class Launcher:
             by_port=self._options.by_port,
             listens=self._options.listen is not None,
             command=last.command,
+            may_replace=may_replace,
             reached=last.reached,
         )
         with self._host.new_command() as command:
             kills = self._hangs if self._options.restarts else None
+            choice = ExperimentChoice(registry, self._machine, command, has_changed, may_replace)
             supervisor = Supervisor(
-                registry, self._machine, first, command, checksum, self._intervals(), kills
+                registry, self._machine, first, command, checksum, self._intervals(), kills, choice
             )
             began = self._system.monotonic()
-            code = self._supervise(supervisor, command, admission)
+            code = self._supervise(supervisor, command, admission, choice)
             status = command.channel.status() or Status()
         has_lasted = status.rounds > 0 and self._system.monotonic() - began > FRUITFUL_SECONDS
         # A script that fails at the same step again will do so for ever, however long it takes.
         if supervisor.reached > last.reached or (has_lasted and status.step != last.step):
             self._futile_starts = 0
         return code
+
+    def _awaits_new_run(self, has_changed: bool) -> bool:
+        """Returns whether another machine replaces a finished run; waits if one may."""
+        registry = self._registry
+
+        def is_expected() -> bool:
+            others = recent_heartbeats(registry, self._machine).values()
+            return has_changed or any(is_deciding(e) or e.reason == REPLACES for e in others)
+
+        if registry.numbering == "user" or not is_expected():
+            return False
+        LOG.info(
+            "the run in %s has ended; waiting up to %g s for the first machine to begin a new "
+            "experiment", registry.store, timing.CONNECT_TIMEOUT,
+        )  # fmt: skip
+        return await_new_run(registry, is_expected)
 
     def _admit(self, seed: int) -> int:
         """Takes this machine's number, and returns how often that has been started."""
@@ -218,9 +306,7 @@ class Launcher:
 
     def _intervals(self) -> Intervals:
         status = self._host.status_interval
-        where = self._options.where
-        is_object_store = "://" in where and not where.startswith(SCHEME)
-        if is_object_store:  # Each request costs money.
+        if self._options.is_bucket:  # Each request costs money.
             return Intervals(status, timing.HEARTBEAT_INTERVAL, timing.IDLE_INTERVAL)
         return Intervals(status, timing.HEARTBEAT_INTERVAL / 5, idle=0.0)
 
@@ -273,7 +359,11 @@ class Launcher:
     # The command.
 
     def _supervise(
-        self, supervisor: Supervisor, command: Command, admission: Admission
+        self,
+        supervisor: Supervisor,
+        command: Command,
+        admission: Admission,
+        choice: ExperimentChoice,
     ) -> int | None:
         supervisor.start()
         try:
@@ -289,6 +379,9 @@ class Launcher:
         if supervisor.why_restart and not self._stopped_by:
             log_warning("old-run", "%s", supervisor.why_restart)
             supervisor.end("stopped", "", 0.0)
+            return None
+        if choice.verdict in ("replace", "follow") and not self._stopped_by:
+            self._leave_old_run(supervisor, replaces=choice.verdict == "replace")
             return None
         state, reason, code = outcome_of(command, code, supervisor.shutdown)
         if supervisor.hung_for and state == "failed":
@@ -306,6 +399,21 @@ class Launcher:
         if state == "stopped":
             LOG.info("this machine was stopped %s. The same command continues the run", reason)
         return code
+
+    def _leave_old_run(self, supervisor: Supervisor, replaces: bool) -> None:
+        """Returns once the command may start again; the choice has killed it."""
+        registry = self._registry
+        if replaces and self._options.is_bucket:
+            supervisor.end("failed", "its command is another experiment", timing.TAKEOVER_TIMEOUT)
+            raise cannot_move(str(registry.store), CANNOT_RENAME)
+        supervisor.end("stopped", REPLACES if replaces else FOLLOWS, timing.TAKEOVER_TIMEOUT)
+        if replaces:
+            self._replace_if_unused(registry)
+            return
+        LOG.info("another machine begins a new experiment, so the command starts again in that")
+        await_new_run(
+            registry, lambda: any(e.heartbeat.reason == REPLACES for e in registry.seen.values())
+        )
 
 
 def outcome_of(command: Command, code: int, shutdown: Shutdown) -> Outcome:

@@ -7,8 +7,8 @@ import os
 import shlex
 import socket
 import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,24 +17,30 @@ from thinwire.base.log import LOG, show_log
 from thinwire.base.traffic import Traffic
 from thinwire.join_mode.machine.channel import RESTART, FolderChannel, Status
 from thinwire.port import open_place
-from thinwire.port.address import Address
-from thinwire_cli.invite import WILDCARD_HOSTS, show_invitation
+from thinwire.port.address import SCHEME, Address
+from thinwire_cli.addresses import WILDCARD_HOSTS, why_unreachable
+from thinwire_cli.invite import show_invitation
+from thinwire_cli.join import registry as timing
 from thinwire_cli.join import slurm
 from thinwire_cli.join.child import Child
 from thinwire_cli.join.claims import read_claims, write_claim
 from thinwire_cli.join.command import (
     checksum,
+    checksum_of_experiment,
     digest,
     read_error,
     redact_secrets,
     training_has_failed,
 )
+from thinwire_cli.join.experiment import NewExperiment
 from thinwire_cli.join.host import Admission, Claim, Command
-from thinwire_cli.join.launcher import Launcher
+from thinwire_cli.join.launcher import MAX_FUTILE_STARTS, Launcher
 from thinwire_cli.join.options import JoinOptions, registry_for
-from thinwire_cli.join.resize import settle_size
+from thinwire_cli.join.registry import Registry
 from thinwire_cli.join.serving import Server
 from thinwire_cli.join.shutdown import SAVE_TIMEOUT
+from thinwire_cli.old_runs import OLD, cannot_move, set_aside, shortest
+from thinwire_cli.reach import find_listener
 
 Variables = Callable[[dict[str, Any]], dict[str, str]]
 
@@ -46,6 +52,7 @@ def run_machine(
     shared: list[str],
     variables: Variables,
     max_bandwidth: float | None = None,
+    alternatives: Sequence[Address] = (),
 ) -> int:
     """Runs the command as one machine of a run, and returns what `Launcher.run` does.
 
@@ -56,25 +63,61 @@ def run_machine(
         shared: the user's options that the other machines need, too.
         variables: returns the environment variables that carry the option "join" to the command.
         max_bandwidth: the user's cap on this machine's link, in bits a second.
+        alternatives: further addresses of the listener that this machine joins.
     """
     show_log()
     traffic = Traffic(max_bandwidth)
-    # A listener reads its own disk.
-    store = open_place(options.where, key=key, traffic=None if options.listen else traffic)
-    registry = registry_for(options, store)
-    host = _RealHost(options, command, str(store), shared, variables, traffic)
-    with ExitStack() as serving:
-        port = None
-        if options.listen is not None:
-            assert key is not None
-            settle_size(registry, decides=True)  # It refuses a wrong key before the port opens.
-            server = Server(
-                Path(options.where), options.listen, key.resolve(), options.machine, traffic
-            )
-            port = server.keeper()
-            server.open()
-            serving.callback(server.close)
-        return Launcher(options, registry, host).run(port)
+    if options.where.startswith(SCHEME):
+        assert key is not None
+        timeout = timing.CONNECT_TIMEOUT * (MAX_FUTILE_STARTS if options.restarts else 1)
+        address = find_listener([Address.of(options.where), *alternatives], key, timeout)
+        options = replace(options, where=str(address))
+    moved = None
+    while True:
+        # A listener reads its own disk.
+        store = open_place(options.where, key=key, traffic=None if options.listen else traffic)
+        host = _RealHost(options, command, str(store), shared, variables, traffic)
+        try:
+            return _launch(options, registry_for(options, store), host, key)
+        except NewExperiment as old:
+            if old.seed == moved:
+                why = f"the name {Path(options.where).name}{OLD}{old.seed:08x} is taken"
+                raise cannot_move(options.where, why) from None
+            moved = old.seed
+        _begin_experiment(Path(options.where), moved, key)
+
+
+def _launch(options: JoinOptions, registry: Registry, host: _RealHost, key: Path | None) -> int:
+    launcher = Launcher(options, registry, host)
+    if options.listen is None:
+        if options.may_replace_run:
+            launcher.check_stored_run()
+        return launcher.run(None)
+    assert key is not None
+    server = Server(
+        Path(options.where), options.listen, key.resolve(), options.machine, host.traffic
+    )
+    with closing(server):
+        try:
+            launcher.check_stored_run()  # It refuses a wrong key before the port opens.
+        except NewExperiment:
+            server.open()  # That ends a successor, and fails if another listener has the folder.
+            raise
+        port = server.keeper()
+        server.open()
+        return launcher.run(port)
+
+
+def _begin_experiment(folder: Path, seed: int, key: Path | None) -> None:
+    kept = set_aside(folder, seed, key)
+    if kept is None:
+        LOG.info("the command has changed, so it joins a new experiment")
+        return
+    LOG.info(
+        "the command has changed, so it starts as a new experiment. The old run is kept in %s: to "
+        "return to it, give the earlier command with --join %s",
+        kept, shlex.quote(shortest(kept)),
+    )  # fmt: skip
 
 
 class _RealHost:
@@ -99,6 +142,15 @@ class _RealHost:
         self._variables = variables
 
     def command_checksum(self, seed: int) -> int:
+        options = self._options
+        if options.numbering == "user":
+            return checksum(self.words, seed)
+        pairs = zip(self._shared[::2], self._shared[1::2], strict=True)
+        method = [f"{option} {value}" for option, value in pairs if option != "--key"]
+        data = f"{options.numbering} {options.machines} {options.batch} {options.own_data}"
+        return checksum_of_experiment(self.words, [*method, data], seed)
+
+    def earlier_checksum(self, seed: int) -> int:
         return checksum(self.words, seed)
 
     def claims(self, seed: int) -> list[Claim]:
@@ -139,7 +191,7 @@ class _RealHost:
             "seed": admission.seed,
             "life": admission.incarnation,
             "launcher": str(folder),
-            "changed": admission.has_changed,
+            "changed": admission.has_changed and options.numbering == "user",
         })  # fmt: skip
         environment["THINWIRE_MACHINE"] = str(options.machine)
         if not options.is_elastic:
@@ -162,6 +214,8 @@ class _RealHost:
         LOG.info("this is machine %d%s, and the run is kept in %s", machine, of_all, self._place)
         if options.listen is not None and options.machines > 1:
             self._invite(options, options.listen)
+            if why := why_unreachable(options.listen):
+                LOG.info("%s", why)
 
     def _invite(self, options: JoinOptions, listen: Address) -> None:
         is_numbered = options.numbering == "user"

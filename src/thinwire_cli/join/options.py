@@ -16,7 +16,7 @@ from thinwire.base.system import REAL, System
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
 from thinwire.port.address import SCHEME, Address
-from thinwire_cli.invite import WILDCARD_HOSTS
+from thinwire_cli.addresses import WILDCARD_HOSTS
 from thinwire_cli.join import slurm
 from thinwire_cli.join.host import Admission
 from thinwire_cli.join.registry import DataOptions, Numbering, Registry
@@ -81,6 +81,16 @@ class JoinOptions:
     def by_port(self) -> bool:
         """Whether this machine's command reaches the run through a listener."""
         return self.listen is not None or self.where.startswith(SCHEME)
+
+    @property
+    def is_bucket(self) -> bool:
+        """Whether the run is kept at a URL, and not by a listener."""
+        return "://" in self.where and not self.where.startswith(SCHEME)
+
+    @property
+    def may_replace_run(self) -> bool:
+        """Whether a changed command on this machine may begin a new experiment."""
+        return self.numbering != "user" and not self.where.startswith(SCHEME)
 
     @property
     def creates(self) -> bool | None:
@@ -178,10 +188,15 @@ def check(joining: JoinOptions, command: list[str], options: Mapping[str, Any]) 
             "prints on the listener's machine"
         )
     if joining.is_elastic and (joining.own_data or joining.batch == "keep"):
+        option = "--own-data" if joining.own_data else "--batch keep"
+        if joining.where.startswith(SCHEME):
+            raise ConfigError(
+                f"{option} is the listener's choice: leave it out here, and give --machines 2 "
+                f"{option} beside the listener's --listen"
+            )
         raise ConfigError(
-            f"{'--own-data' if joining.own_data else '--batch keep'} needs the number of machines: "
-            "give it beside --machines 2 on the first machine, which tells the others. Or number "
-            "each machine, as in --machine 0/2"
+            f"{option} needs the number of machines: give it beside --machines 2 on the first "
+            "machine, which tells the others. Or number each machine, as in --machine 0/2"
         )
     if joining.batch not in ("split", "keep"):
         raise ConfigError(f"--batch {brief(joining.batch)}: give --batch split, or --batch keep")

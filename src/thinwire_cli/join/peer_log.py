@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from thinwire.base.warning import log_warning
+from thinwire_cli.join.experiment import FOLLOWS, REPLACES
 from thinwire_cli.join.heartbeat import BY_REQUEST, Heartbeat, far_from_others, name_far
 
 
@@ -38,12 +39,18 @@ class PeerLog:
                 event = f"has failed: {reason}"
             else:
                 continue
-            is_new = reason not in (BY_REQUEST, self._logged_reasons.get(machine))
+            is_new = reason not in (
+                BY_REQUEST,
+                REPLACES,
+                FOLLOWS,
+                self._logged_reasons.get(machine),
+            )
             if is_new and machine != self._machine:
                 self._logged_reasons[machine] = reason
-                log_warning(
-                    "machine-away", "machine %d %s. The same command brings it back", machine, event
-                )
+                advice = "The same command brings it back"
+                if heartbeat.state == "failed" and not heartbeat.step:
+                    advice = "Fix that there, and then start it again"
+                log_warning("machine-away", "machine %d %s. %s", machine, event, advice)
 
     def log_outliers(self, heartbeats: Mapping[int, Heartbeat]) -> None:
         """Logs the machines whose loss stays far from the others'."""

@@ -68,7 +68,6 @@ TRAINED = "run.json"
 """Exists once some machine has begun to train; see `bucket/layout.py`, which imports torch."""
 STATES = "states"
 """Holds the model of a run with synchronous steps; see `join_mode/steps/states.py`."""
-NEW_RUN = "For a new run, name another folder with --join"
 _NAME = re.compile(r"(\d{1,5})\.(\d{1,9})\.(\d{1,12})(?:\.(\d{1,9}))?")
 
 
@@ -169,6 +168,13 @@ class Registry:
         """Whether machines may come and go."""
         return self.numbering == "elastic"
 
+    @property
+    def new_run(self) -> str:
+        """The sentence that tells this reader's user how to get a new run."""
+        if self.store.restarts:  # With a folder of its own, this machine would leave the listener.
+            return "For a new run, name another folder with --join, beside the listener's --listen"
+        return "For a new run, name another folder with --join"
+
     # The run.
 
     def open(self, machine: int, creates: bool | None) -> int:
@@ -185,7 +191,7 @@ class Registry:
         began = self.system.monotonic()
         seed = self.find()
         if seed is None and self.call(self._holds_run_of_bucket):
-            raise ConfigError(f"{store} holds a run that did not begin with --join. {NEW_RUN}")
+            raise ConfigError(f"{store} holds a run that did not begin with --join. {self.new_run}")
         if creates is None:
             is_exclusive = self.call(lambda: store.probe(f"{TRIED}/{machine}"))
             if self.numbering != "user" and not is_exclusive:
@@ -267,7 +273,7 @@ class Registry:
                 raise
             raise ConfigError(
                 f"the run in {store} began with another key than {store.key.name}, or with none: "
-                f"give all machines the same --key. {NEW_RUN}"
+                f"give all machines the same --key. {self.new_run}"
             ) from None
         try:
             run = json.loads(text)
@@ -278,7 +284,7 @@ class Registry:
             N = seed = 0
         if not 0 < N < MAX_MACHINES:
             raise ConfigError(
-                f"{store}: {RUN} is encrypted or damaged; give the run's --key. {NEW_RUN}"
+                f"{store}: {RUN} is encrypted or damaged; give the run's --key. {self.new_run}"
             )
         numbering: Numbering = "elastic" if run.get("elastic") else "user"
         if "fixed" in run:
@@ -299,17 +305,17 @@ class Registry:
                 "fixed": f"numbers its {N} machines itself: leave out --machine",
                 "elastic": "numbers its machines as they come: leave out --machine and --machines",
             }[numbering]
-            raise OtherSize(f"the run in {store} {how}. {NEW_RUN}")
+            raise OtherSize(f"the run in {store} {how}. {self.new_run}")
         option, value = ("--machine", f"I/{N}") if numbering == "user" else ("--machines", N)
         if self.N != N:
             raise OtherSize(
                 f"{option} gives {self.N} machines, but the run in {store} has {N} machines: "
                 f"give {option} {value}. To change the number, call `thinwire stop`, and start all "
-                f"machines with the new one. {NEW_RUN}"
+                f"machines with the new one. {self.new_run}"
             )
         if numbering == "fixed" and data != self.data:
             given = "--own-data" if data.own_data else f"--batch {data.batch}"
-            raise OtherSize(f"the run in {store} has begun with {given}: give that. {NEW_RUN}")
+            raise OtherSize(f"the run in {store} has begun with {given}: give that. {self.new_run}")
 
     def _seed_of_heartbeats(self) -> int | None:
         """Returns the seed that the heartbeats name: in some stores old objects expire."""

@@ -20,6 +20,7 @@ from thinwire.join_mode.machine.channel import (
     transfer_of,
 )
 from thinwire_cli.join import registry as timing
+from thinwire_cli.join.experiment import ExperimentChoice
 from thinwire_cli.join.hangs import HangWatch
 from thinwire_cli.join.heartbeat import ENDED, Heartbeat
 from thinwire_cli.join.host import Command
@@ -63,6 +64,7 @@ class Supervisor:
         checksum: of that command.
         intervals: how often it looks.
         kills: how often the command was killed for a hang; None if nothing would restart it.
+        choice: decides whether the command belongs to this run.
 
     Attributes:
         shutdown: ends the command when it must.
@@ -79,10 +81,12 @@ class Supervisor:
         checksum: int,
         intervals: Intervals,
         kills: int | None,
+        choice: ExperimentChoice,
     ) -> None:
         self.shutdown = Shutdown(registry, command)
         self.why_restart = ""
         self.hung_for = 0.0
+        self._choice = choice
         self._hangs = HangWatch(kills or 0)
         self._ends_hangs = kills is not None
         self._began = registry.system.monotonic()
@@ -212,6 +216,7 @@ class Supervisor:
             error=reason if state == "failed" else heartbeat.error,
             command=self._checksum if status.taken else heartbeat.command,
             is_hung=self._hangs.is_hung and state == "training",
+            may_replace=self._choice.may_replace,
         )
         if before.urgent != self._heartbeat.urgent:
             self._changed_at = now
@@ -287,6 +292,9 @@ class Supervisor:
         if self._final is not None:
             return
         heartbeats = self._publish_view()
+        self._choice.look(self._status, now)
+        if self._choice.is_open:
+            return
         self._peer_log.log_stops(heartbeats)
         if reads_all:
             self._peer_log.log_outliers(heartbeats)

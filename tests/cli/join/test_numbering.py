@@ -6,6 +6,7 @@ import pytest
 
 from thinwire.errors import ConfigError
 from thinwire.port import open_place
+from thinwire_cli.join import claims
 from thinwire_cli.join.claims import read_claims, write_claim
 from thinwire_cli.join.host import Claim
 from thinwire_cli.join.numbering import take_number
@@ -44,3 +45,12 @@ def test_a_disk_remembers_a_number_for_one_run_and_one_directory(tmp_path, monke
     assert (read_claims(7), read_claims(8)) == ([Claim(3, 2)], [])
     monkeypatch.chdir(tmp_path)
     assert read_claims(7) == []
+
+
+@pytest.mark.parametrize(("now", "is_own"), [({"b", "c"}, True), ({"c"}, False)])
+def test_a_clone_with_the_same_name_is_another_host(tmp_path, monkeypatch, now, is_own) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setattr(claims, "hardware_addresses", lambda: {"a", "b"})
+    write_claim(7, Claim(3, 2))
+    monkeypatch.setattr(claims, "hardware_addresses", lambda: now)
+    assert read_claims(7) == [Claim(3, 2, is_own)]

@@ -7,6 +7,8 @@
     halted          exists after the last round that `thinwire stop` asks for
     notified        exists for a few steps after SIGUSR1 or SIGUSR2, which may mean "save and exit"
     restart         the script has saved nothing yet, and must start again with sharded data
+    undecided       from the launcher: the run may yet be replaced by a new experiment
+    first_step      the steps that the script had when it came to its first one
     begun, trained  the last training that a process of the command has begun, and has finished
     trains.123      the process with this number has rounds
     signalled.123   its own handler has been called
@@ -35,6 +37,8 @@ STOPPING = "stopping"
 HALTED = "halted"
 NOTIFIED = "notified"
 RESTART = "restart"
+UNDECIDED = "undecided"
+FIRST_STEP = "first_step"
 BEGUN = "begun"
 TRAINED = "trained"
 STATUS_BYTES = 3072

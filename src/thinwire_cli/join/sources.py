@@ -1,0 +1,77 @@
+"""Finds the user's files that make up an experiment: those that a command names, and imports."""
+
+from __future__ import annotations
+
+import ast
+import re
+import warnings
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import pairwise
+from pathlib import Path
+
+SOURCE_SUFFIXES = (".py", ".sh", ".yaml", ".yml", ".toml", ".json")
+"""Files of these types are hashed together with the command that names them."""
+MAX_SOURCE_BYTES = 1 << 20
+"""Larger files are not hashed."""
+MAX_SOURCES = 500
+_OUTPUT_OPTION = re.compile(
+    r"--?(?:\w+[-_])*(?:o|out|output|log|save|results?|metrics|report|dump)(?:[-_](?:file|path|to))?"
+)
+"""A script writes the file after such an option, so its content is no part of the command."""
+
+
+def read_source(file: Path) -> bytes | None:
+    """Returns a file's content; None if it is missing or large."""
+    with suppress(OSError, ValueError):
+        if file.is_file() and file.stat().st_size <= MAX_SOURCE_BYTES:
+            return file.read_bytes()
+    return None
+
+
+def sources_of(command: list[str]) -> list[bytes]:
+    """Returns the content of the files that a command names, and of the local modules in them."""
+    # A shell's command is one argument, and so is an option with an equals sign.
+    words = [word for argument in command for word in re.split(r"[\s=;]+", argument)]
+    pending: list[tuple[Path, Path]] = []
+    for option, word in [*pairwise(["", *command]), *pairwise(["", *words])]:
+        if option == "-m":
+            files = _files_of(Path(), [*word.split("."), "__main__"])
+            pending += [(file, Path()) for file in files]
+        elif word.endswith(SOURCE_SUFFIXES) and not _OUTPUT_OPTION.fullmatch(option):
+            pending.append((Path(word), Path(word).parent))
+    found: dict[Path, bytes] = {}
+    while pending and len(found) < MAX_SOURCES:
+        file, root = pending.pop(0)
+        if file in found or (source := read_source(file)) is None:
+            continue
+        found[file] = source
+        if file.suffix == ".py":
+            pending += [(each, root) for each in _imported(source, file, root)]
+    return list(found.values())
+
+
+def _imported(source: bytes, file: Path, root: Path) -> Iterator[Path]:
+    """Yields the files that a module's imports may mean, if `root` is first on Python's path."""
+    try:
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")  # The script's own start reports them.
+            tree = ast.parse(source)
+    except (SyntaxError, ValueError, RecursionError, MemoryError):
+        return
+    for node in ast.walk(tree):
+        if isinstance(node, ast.Import):
+            for alias in node.names:
+                yield from _files_of(root, alias.name.split("."))
+        elif isinstance(node, ast.ImportFrom) and node.level <= len(file.parents):
+            folder = file.parents[node.level - 1] if node.level else root
+            package = node.module.split(".") if node.module else []
+            for alias in node.names:
+                yield from _files_of(folder, [*package, alias.name])
+
+
+def _files_of(folder: Path, names: list[str]) -> Iterator[Path]:
+    for name in names:
+        yield folder / f"{name}.py"
+        folder /= name
+        yield folder / "__init__.py"
