@@ -26,6 +26,7 @@ from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.optimizers.ddp import DDPTracker
 from thinwire.script.joined.optimizers.plain_steps import PlainSteps
 from thinwire.script.joined.optimizers.roster import OptimizerRoster
+from thinwire.script.joined.process.experiment import confirm_run
 from thinwire.script.joined.process.fallback import fall_back
 from thinwire.script.joined.process.machine import (
     own_ranks,
@@ -248,6 +249,7 @@ class JoinedWorld(World):
         if (plain := self.follower.deferred.pop(optimizer, None)) is not None:
             self.local.take_over(cast(PlainSteps, plain), optimizer, models)
             return
+        confirm_run(self.roster.steps_of(optimizer))
         number = self.roster.number_of(optimizer)
         for kind in self._kinds:
             if kind.attach(optimizer, number, models):

@@ -24,6 +24,7 @@ from thinwire.internals.torch import is_running
 from thinwire.join_mode.state.phases import Phase
 from thinwire.replica.held import params_of
 from thinwire.script.joined.optimizers.state import StateInStore
+from thinwire.script.joined.process.experiment import confirm_run
 from thinwire.script.joined.world import JoinedWorld
 from thinwire.script.libraries.deepspeed.partitions import Zero3ModelView
 from thinwire.script.libraries.deepspeed.stand_in import ProxyOptimizer
@@ -264,6 +265,7 @@ def _attach(engine: Any) -> EngineAdapter | None:
     # The log names an optimizer by its class, so the proxy's class gets the real one's name.
     proxy_class = type(type(real).__name__, (ProxyOptimizer,), {})
     optimizer = proxy_class(real, groups, deepspeed.device_of_masters(engine.optimizer))
+    confirm_run(engine.global_steps)
     phase = Phase(world.roster.number_of(optimizer))
     LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: engine.global_steps}
     world.local.explain("DeepSpeed reduces and clips the gradients itself")
