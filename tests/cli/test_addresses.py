@@ -2,6 +2,8 @@
 
 import os
 import socket
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
@@ -120,6 +122,19 @@ def test_a_machine_takes_the_address_that_answers(listen) -> None:
         with pytest.raises(ConfigError, match="has another key"):
             reach.find_listener(tried[1:], Path("other"), 30)
         assert str(open_place(str(tried[2]), key="key", is_own=True)) == "this machine's own folder"
+
+
+def test_a_name_resolves_as_it_does_for_other_programs(listen) -> None:
+    # In a new process, since gRPC chooses its resolver once. Only the C library knows this form.
+    with listen() as listener:
+        program = (
+            "from thinwire.port import open_place; "
+            f"open_place('thinwire://127.1:{listener.port}', key='key').names('')"
+        )
+        own = {
+            n: v for n, v in os.environ.items() if not n.lower().endswith(("resolver", "_proxy"))
+        }
+        subprocess.run([sys.executable, "-c", program], env=own, check=True, timeout=30)
 
 
 def test_it_says_once_what_it_has_tried_and_keeps_trying(listen, monkeypatch, caplog) -> None:

@@ -151,7 +151,8 @@ def test_a_machine_that_comes_just_after_its_listener_has_failed_learns_why(mach
     at = f"127.0.0.1:{free_port()}"
     assert machines.start(f"--listen {at} --key key --machine 0/2 false").wait(30) == 1
     second = machines.start(f"--join {at} --key key --machine 1/2 cat")
-    assert "before its first step: exit code 1" in line_with("machine 0", second.stderr)
+    line = line_with("machine 0", second.stderr)
+    assert "before its first step: exit code 1. Fix that there" in line
 
 
 @pytest.mark.slow
@@ -381,6 +382,7 @@ def test_a_port_that_cannot_be_reached_is_waited_for(caplog: pytest.LogCaptureFi
         ("--machine 0/2", "give --join"),
         ("--own-data", "give --join"),
         ("--join run --own-data", "needs the number of machines"),
+        ("--join 127.0.0.1:7077 --key key --batch keep", "beside the listener's --listen"),
         ("--join run --machine 2/2", "counted from 0"),
         ("--join memory://run --machine 0/2", "one process only"),
         ("--join 127.0.0.1:70000 --machine 0/2", "from 1 to 65535"),

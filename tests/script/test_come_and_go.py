@@ -1,12 +1,15 @@
 """Machines without numbers, each with its launcher; tests/simulator has the rarer faults."""
 
+import os
 import re
+import signal
 import subprocess
 import sys
 from functools import partial
 from pathlib import Path
 
 import pytest
+import torch
 
 from tests.cli.test_run_join import kill_group, line_with, machines  # noqa: F401
 from tests.ports import free_port
@@ -156,3 +159,24 @@ def test_a_machine_alone_is_stopped_and_leaves_its_model(machines, monkeypatch, 
     thinwire("export", f"thinwire-run-{port}", "out")
     (file,) = Path("out").glob("*.safetensors")
     assert pytest.importorskip("safetensors.torch").load_file(file)["weight"].shape == (1, 8)
+
+
+@pytest.mark.parametrize(
+    "sync", ["gradients", pytest.param("updates", marks=pytest.mark.exhaustive)]
+)
+def test_a_changed_script_begins_with_its_own_weights(machines, monkeypatch, sync) -> None:  # noqa: F811
+    first, start = invited(machines, monkeypatch, f"--sync {sync}", (*PYTHON, "8", "0.02"))
+    invitation = invitation_in(Path("run"))
+    options = f"--listen {invitation.address.target} --join run --sync {sync}"
+    for each in (first, second := start()):
+        line_with("stepped on 4", each.stdout)
+    for each in (second, first):
+        os.killpg(each.pid, signal.SIGINT)
+        each.wait(60)
+    Path("train.py").write_text(SCRIPT.replace("0.02)", "0.0)").replace("300 *", "20 *"))
+    torch.manual_seed(0)
+    own = torch.nn.Linear(8, 1).weight[0, 0].item()
+    outputs, logs = ended(machines.start(options, *PYTHON, "8", "0.02"))
+    assert outputs[0].splitlines()[-1] == f"saved {own}."
+    assert "The old run is kept in" in logs[0]
+    assert invitation_in(Path("run")) == invitation

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -251,4 +252,6 @@ def _reason(failed: grpc.Call) -> str:
     if failed.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
         return "no answer"
     details = failed.details() or failed.code().name
-    return "its name has no address" if "resol" in details else details.rpartition(": ")[2][:100]
+    if "resol" in details:
+        return "its name has no address"
+    return re.sub(r" \(\d+\)$", "", details.rpartition(": ")[2])[:100]

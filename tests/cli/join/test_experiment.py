@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cli.test_run_join import machines  # noqa: F401
+from tests.cli.test_run_join import QUICK, machines  # noqa: F401
 from tests.ports import free_port
 from tests.waiting import until
 from thinwire.errors import ConfigError
@@ -149,6 +149,18 @@ def test_a_finished_run_and_one_of_another_kind_are_replaced_at_once(desk) -> No
         seeds.add(desk.trains(first := desk.start("first", 2, options=options)))
         assert interrupt(first).count("this is machine 0") == 1
     assert (len(seeds), len(desk.kept), invitation_in(desk.folder)) == (3, 2, invitation)
+
+
+@pytest.mark.slow
+def test_a_bucket_refuses_a_new_experiment_and_keeps_its_run(desk, monkeypatch) -> None:
+    pretends = "from thinwire_cli.join import options; options.JoinOptions.is_bucket = True; main()"
+    monkeypatch.setattr("tests.cli.test_run_join.QUICK", QUICK.replace("main()", pretends))
+    old = desk.trains(first := desk.start("first", 1))
+    interrupt(first)
+    out, log = (first := desk.start("first", 2)).communicate(timeout=30)
+    assert (first.returncode, out, desk.kept) == (2, "", [])
+    assert "a bucket cannot rename it. Name another place" in log
+    assert desk.trains(desk.start("first", 1)) == old
 
 
 @pytest.mark.slow
