@@ -13,6 +13,7 @@ from thinwire.errors import ConfigError
 from thinwire.port import open_place
 from thinwire.port.address import Address
 from thinwire_cli.addresses import ip_of, is_neighbour
+from thinwire_cli.interfaces import resolved_soon
 
 EXPLAIN_AFTER = 6.0
 """Seconds without an answer after which the log says what was tried."""
@@ -131,7 +132,8 @@ def likely_cause(address: Address, failure: str) -> str:
                 f"If the listener runs, the proxy in {name} may not pass the call on: add "
                 f"{address.host.strip('[]')} to no_proxy"
             )
-    if "name has no address" in failure:
+    # A name server that does not answer looks like a listener that does not.
+    if "name has no address" in failure or (ip is None and not resolved_soon(address.host)):
         return f"This machine cannot resolve {address.host}: {other_address}"
     if _is_refusal(failure):
         return (
