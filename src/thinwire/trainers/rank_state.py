@@ -21,6 +21,7 @@ import torch.distributed as dist
 
 from thinwire.base import tensor_file
 from thinwire.base.files import lock
+from thinwire.base.volumes import open_lock_of_folder
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.optimizer import LocalSGD
@@ -210,7 +211,7 @@ def own_folder(folder: str | Path, name: str, argument: str) -> Iterator[None]:
     if "://" not in str(folder) and path not in _LOCKED:
         with suppress(OSError):
             path.mkdir(parents=True, exist_ok=True)
-            handle = _LOCKED[path] = os.open(path, os.O_RDONLY)
+            handle = _LOCKED[path] = open_lock_of_folder(path)
             free = lock(handle)
     try:
         if not free:
