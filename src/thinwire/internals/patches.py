@@ -118,6 +118,19 @@ PATCHES = {
             "script.libraries.windows.lightning:__init__",
         ),
         Patch(
+            "the class of one tensor in Accelerate's first micro-batches, until it is read",
+            "see whether the loop trains on them",
+            "script.libraries.windows.first_window:hands_out "
+            "script.libraries.windows.first_window:__torch_function__",
+        ),
+        Patch(
+            "the trainer's `_run_epoch` and `_maybe_log_save_evaluate`; Lightning's validation, "
+            "`on_advance_end` and counters; the best score, and the numbers in callbacks",
+            "take a late machine to the run's step",
+            "internals.lightning:count_as_stepped script.libraries.windows.lightning:_advance "
+            "script.libraries.trainer_state:write script.libraries.trainer_state:_set_existing",
+        ),
+        Patch(
             "`clip_grad_norm_` and `clip_grad_value_`; `scale` and `unscale_` of `GradScaler`",
             "average the gradients before the script looks at them",
             "script.libraries.torch:_watch_gradients",

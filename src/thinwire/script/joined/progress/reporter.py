@@ -117,7 +117,7 @@ class Reporter:
         status.left_out = self._counts.missed
         self._count(optimizer, taken)
         status.loss_sum, status.losses = self._losses.step_ends()
-        if self._fall is not None and not status.alone:
+        if self._fall is not None and status.holds and not status.alone:  # Only rounds can stray.
             self._fall.step_ends(status.loss_sum, status.losses)
         step = max(self._steps.values())
         last = last or self._end.after_step(step)

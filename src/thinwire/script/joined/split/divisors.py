@@ -168,5 +168,5 @@ def _correct(term: Term, scale: float) -> None:
 
 
 def _zero_without_divisor(divisor: Divisor, grads: Sequence[Tensor | None], _: Any) -> Any:
-    is_empty = torch.as_tensor(divisor == 0)
+    is_empty = divisor == 0 if isinstance(divisor, Tensor) else torch.tensor(True, device="cpu")
     return tuple(g if g is None else g.masked_fill(is_empty.to(g.device), 0) for g in grads)

@@ -144,7 +144,7 @@ def _factor_of(node: Any) -> Sequence[Factor]:
 def _was_number(value: Tensor) -> bool:
     """Returns whether torch has made a tensor of a Python number, which never decides a dtype."""
     narrow = torch.float16 if value.is_floating_point() else torch.int8
-    return value.dtype != narrow == torch.result_type(value, torch.empty((), dtype=narrow))
+    return value.dtype != narrow == torch.result_type(value, value.new_empty((), dtype=narrow))
 
 
 def has_normalized_weights(term: Term) -> bool:

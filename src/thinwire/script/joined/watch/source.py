@@ -146,7 +146,8 @@ def draw_epoch(loader: Any, to_its_end: bool) -> None:
         to_its_end: whether its reader would ask for a batch after the last one.
     """
     if loader.generator is not None and not loader.persistent_workers:
-        torch.empty((), dtype=torch.int64).random_(generator=loader.generator)  # The workers' seed.
+        seed_of_workers = torch.empty((), dtype=torch.int64, device=loader.generator.device)
+        seed_of_workers.random_(generator=loader.generator)
     if not isinstance(loader.dataset, IterableDataset):
         source = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
         deque(islice(source, len(source) + to_its_end), maxlen=0)
