@@ -13,7 +13,7 @@ from tests.script.generated import Script, script_of
 from thinwire_cli.invite import invitation_in
 
 pytestmark = pytest.mark.network
-IN_CI = 5
+IN_CI = 4
 TOLERANCE = 0.01
 """Of the whole move of the weights."""
 
@@ -64,6 +64,7 @@ def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines,
     [
         Script("plain", "batch sampler", "mask", "plateau", "early stop"),
         Script("Accelerate", "in order", "sum", "batches", window=2),
+        Script("plain", "in order", "mask", "samples"),
     ],
 )
 def test_a_chosen_script_ends_with_the_weights_of_one_machine(script, machines, monkeypatch):  # noqa: F811

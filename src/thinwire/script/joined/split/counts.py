@@ -25,6 +25,7 @@ MIN_MATCHES = 2
 """A sum that counts something else may once grow by the batch's size, by chance."""
 SHOWS = re.compile(r"print|log|info|debug|write|scalar|postfix|description|format")
 """Matches the names of functions that only show a value."""
+GUARD = re.compile(r"(max|float|1|1\.0|1e-\d+|[(), +])*")
 SIZE_OF_BATCH = re.compile(r"len\((.+)\)|(.+)\.size\(0\)|(.+)\.shape\[0\]")
 
 
@@ -87,7 +88,7 @@ def is_used(name: str, node: ast.AST) -> bool:
     """Returns whether code reads a count for more than to show it, or to divide a sum by it.
 
     Example:
-        >>> [is_used("n", ast.parse(each)) for each in ("x = sum / n", "print(n)", "x = n / 9")]
+        >>> [is_used("n", ast.parse(each)) for each in ("sum / max(n, 1)", "print(n)", "a / (9 + n)")]
         [False, False, True]
     """
     if isinstance(node, ast.Name | ast.Attribute | ast.Subscript) and ast.unparse(node) == name:
@@ -97,10 +98,20 @@ def is_used(name: str, node: ast.AST) -> bool:
     if isinstance(node, ast.Call) and SHOWS.search(ast.unparse(node.func).rpartition(".")[2]):
         return False
     if isinstance(node, ast.BinOp | ast.AugAssign) and isinstance(node.op, ast.Div):
-        return isinstance(node, ast.BinOp) and is_used(name, node.left)
+        sides = (
+            (node.left, node.right) if isinstance(node, ast.BinOp) else (node.target, node.value)
+        )
+        if not isinstance(sides[0], ast.Constant) and _is_only(name, sides[1]):
+            return is_used(name, sides[0])
     if isinstance(node, ast.Compare) and ast.unparse(node.comparators[0]) == "0":
         return not isinstance(node.left, ast.Name) and is_used(name, node.left)
     return any(is_used(name, each) for each in ast.iter_child_nodes(node))
+
+
+def _is_only(name: str, divisor: ast.expr) -> bool:
+    """Returns whether a divisor is a count itself, perhaps kept from zero."""
+    rest = ast.unparse(divisor).replace(name, "", 1)
+    return name in ast.unparse(divisor) and bool(GUARD.fullmatch(rest))
 
 
 def line_that_skips_short_batches(samples: int) -> int:

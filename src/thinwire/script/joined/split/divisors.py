@@ -16,13 +16,13 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from thinwire.script.joined.split.graph import depends_on_samples
+from thinwire.script.joined.split.graph import depends_on_samples, operands_of
 from thinwire.script.joined.split.terms import LossGraph, Term, has_normalized_weights
 
 CHECKED_PASSES = 32
-"""So many are checked, which waits for a GPU."""
+"""So many parts are checked, which waits for a GPU."""
 MIN_EQUAL_PASSES = 8
-"""A loss that has the whole batch's divisor in so many parts is not computed from them."""
+"""A loss that has the whole batch's shape in so many parts is not computed from them."""
 Divisor = float | Tensor
 
 
@@ -82,6 +82,7 @@ class LossDivisors:
         self._has_one_divisor: bool | None = None
         self._passes = 0
         self._first: list[float] = []
+        self._first_shapes: list[tuple[int, ...]] = []
         self._first_samples = 0
         self._equal_passes = 0
         self._last_of_step: list[float] = []
@@ -104,9 +105,10 @@ class LossDivisors:
         for term, (_, degree) in zip(terms, found, strict=True):
             if samples < whole:
                 _correct(term, (whole / samples) ** degree)
-        self._passes += 1
-        if self._passes <= CHECKED_PASSES:
+        if self._passes < (CHECKED_PASSES if samples < whole else 1):
+            self._passes += 1
             self._check([float(each) for each in divisors], samples, is_first)
+            self._check_shapes([operands_of(each.node)[0].shape for each in terms], samples)
         divisor = divisors[0] if self._has_one_divisor else samples
         return Weighing(divisor, scales.pop() if len(scales) == 1 else 1.0)
 
@@ -147,8 +149,11 @@ class LossDivisors:
             self.why_inexact = "the loss adds means with different divisors"
         elif not (is_regular or is_same_in_step):
             self.why_inexact = "the script accumulates batches whose losses have unequal divisors"
+
+    def _check_shapes(self, shapes: list[tuple[int, ...]], samples: int) -> None:
+        self._first_shapes = self._first_shapes or shapes
         if samples < self._first_samples and self._equal_passes >= 0:
-            self._equal_passes = self._equal_passes + 1 if divisors == self._first else -1
+            self._equal_passes = self._equal_passes + 1 if shapes == self._first_shapes else -1
             self.ignores_parts = self._equal_passes >= MIN_EQUAL_PASSES
 
 

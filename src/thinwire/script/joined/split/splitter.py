@@ -41,8 +41,8 @@ INEXACT = (
     "machine's, as under DDP. They are exact if a trainer or Accelerate accumulates micro-batches"
 )
 COUNTS_PARTS = (
-    "the script's `%s` counts only this machine's part of each batch, so a schedule or a limit "
-    "that follows it is off by that share. Count steps, or add the loader's batch size"
+    "the script's `%s` counts only this machine's part of each step, so a schedule or a limit "
+    "that follows it is off by that share. Count steps instead"
 )
 MAX_PROBED_LOSSES = 8
 """A script may build another graph in every step."""
@@ -277,7 +277,7 @@ class StepSplitter:
         return sum(part.weight for part in parts)
 
     def watch_counts(self, batch: Any, samples: int) -> None:
-        """Takes a batch that was cut, before the script gets it."""
+        """Takes a part of a batch or of a step, before the script gets it."""
         if (name := self._counts.counter_before(batch, samples)) and is_first_rank():
             log_warning("inexact-split", COUNTS_PARTS, name)
 

@@ -23,6 +23,7 @@ from thinwire.internals.python import loop_calls
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.split.counts import is_used
 from thinwire.script.joined.split.splitter import Loop
+from thinwire.script.joined.watch.content import samples_in
 from thinwire.script.joined.watch.roles import LoaderRole, stack_of_script
 from thinwire.script.libraries.windows.first_window import FirstWindow
 from thinwire.script.libraries.windows.window import Window, window_cut
@@ -164,6 +165,8 @@ class LoopWindows:
             if number > count:
                 break
             loader.end_of_dataloader = is_last and number == count
+            if window.others:
+                self._data.splitter.watch_counts(batch, samples_in(batch, role.batch_size))
             if self._check is not None:
                 self._check.hands_out(batch)
             yield batch
