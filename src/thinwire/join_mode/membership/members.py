@@ -65,6 +65,7 @@ class MachineMembership:
         self._machine = identity.machine
         self._tracker = PeerTracker(identity.machine, identity.machines)
         self._last_steps: dict[int, int] = {}
+        self._steps_of_slower: dict[int, int] = {}
 
     @property
     def view(self) -> ClusterView:
@@ -147,9 +148,8 @@ class MachineMembership:
         if has_ended(metadata, last, members.left, H):
             return True
         # A slower machine is never the most advanced by a few steps, but it has saved its model.
-        own = self._last_steps.get(self._machine, 0)
-        ends = [self._last_steps.get(m, 0) for m in members.left - metadata.keys()]
-        if own < max(ends, default=0) >= max(each.script.step for each in metadata.values()):
+        ends = [self._steps_of_slower.get(m, 0) for m in members.left - metadata.keys()]
+        if max(ends, default=0) >= max(1, *(each.script.step for each in metadata.values())):
             return True
         # Of several machines at the last step, a manifest names one, which may have failed since.
         advanced = most_advanced_of(last)
@@ -175,6 +175,11 @@ class MachineMembership:
         return self.has_ended({self._machine: own}, last, members)
 
     # What a round shows.
+
+    def see_round(self, metadata: Metadata) -> None:
+        """Takes any round that this machine applies, also one that it only replays."""
+        for machine, each in metadata.items():
+            self._steps_of_slower[machine] = each.script.step if each.script.lead else 0
 
     def take_round(
         self, state: RunState, own: RoundMetadata, manifest: RoundManifest, metadata: Metadata

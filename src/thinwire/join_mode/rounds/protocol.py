@@ -577,6 +577,13 @@ class JoinProtocol(StoreRounds):
 
     # What a round changes in the run state.
 
+    def _apply_frames(
+        self, worker: Worker, frames: Frames, update: bytes
+    ) -> tuple[bool, dict[int, RoundMetadata]]:
+        counts, metadata = super()._apply_frames(worker, frames, update)
+        self.membership.see_round(metadata)
+        return counts, metadata
+
     def _took_part(self, round: int, manifest: RoundManifest, metadata: Metadata) -> None:
         self.membership.take_round(self.state, self.metadata, manifest, metadata)
         for call in self.on_metadata:

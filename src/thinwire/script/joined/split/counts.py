@@ -88,7 +88,7 @@ def is_used(name: str, node: ast.AST) -> bool:
     """Returns whether code reads a count for more than to show it, or to divide a sum by it.
 
     Example:
-        >>> [is_used("n", ast.parse(each)) for each in ("sum / max(n, 1)", "print(n)", "a / (9 + n)")]
+        >>> [is_used("n", ast.parse(each)) for each in ("a / max(n, 1)", "log(n)", "a / (9 + n)")]
         [False, False, True]
     """
     if isinstance(node, ast.Name | ast.Attribute | ast.Subscript) and ast.unparse(node) == name:
