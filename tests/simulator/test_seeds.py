@@ -11,7 +11,24 @@ from tests.simulator.scenario import QUICK_SEEDS, FaultKind, from_seed
 SEEDS = 5000
 AT_ONCE = 20
 """The seeds of one exhaustive test."""
-FOUND_A_FAULT = (211, 554, 637, 843, 853, 908, 941, 988, 1027, 1427, 2053, 2413, 2543, 3589, 3922)
+FOUND_A_FAULT = (
+    211,
+    554,
+    637,
+    843,
+    853,
+    908,
+    941,
+    988,
+    1027,
+    1427,
+    2053,
+    2413,
+    2543,
+    3214,
+    3589,
+    3922,
+)
 """Further seeds that are worth their time in each run of the tests."""
 
 

@@ -147,9 +147,7 @@ class MachineMembership:
         """Returns whether the model is final for the scripts with this metadata."""
         if has_ended(metadata, last, members.left, H):
             return True
-        # A slower machine is never the most advanced by a few steps, but it has saved its model.
-        ends = [self._steps_of_slower.get(m, 0) for m in members.left - metadata.keys()]
-        if max(ends, default=0) >= max(1, *(each.script.step for each in metadata.values())):
+        if self._repeats_finished_steps(metadata, members.left - metadata.keys()):
             return True
         # Of several machines at the last step, a manifest names one, which may have failed since.
         advanced = most_advanced_of(last)
@@ -163,6 +161,16 @@ class MachineMembership:
         return bool(finished) and all(
             each.script.step <= advanced.step for each in metadata.values()
         )
+
+    def _repeats_finished_steps(self, metadata: Metadata, left: set[int]) -> bool:
+        """Returns whether a machine has saved its model at these steps, though another one leads.
+
+        A slower machine never leads by a few steps, and of two at the same step only one does.
+        """
+        own = self._last_steps.get(self._machine)
+        ends = [self._steps_of_slower.get(machine, 0) for machine in left]
+        ends += [own for machine in left if own and self._last_steps.get(machine) == own]
+        return max(ends, default=0) >= max([1, *(each.script.step for each in metadata.values())])
 
     def comes_after_end(
         self, own: RoundMetadata, last: RoundManifest | None, members: RoundMembership
