@@ -65,7 +65,8 @@ class MachineMembership:
         self._machine = identity.machine
         self._tracker = PeerTracker(identity.machine, identity.machines)
         self._last_steps: dict[int, int] = {}
-        self._steps_of_slower: dict[int, int] = {}
+        # The same, with the rounds that it has only replayed.
+        self._seen_steps: dict[int, int] = {}
 
     @property
     def view(self) -> ClusterView:
@@ -147,7 +148,7 @@ class MachineMembership:
         """Returns whether the model is final for the scripts with this metadata."""
         if has_ended(metadata, last, members.left, H):
             return True
-        if self._repeats_finished_steps(metadata, members.left - metadata.keys()):
+        if self._repeats_finished_steps(metadata, last, members.left - metadata.keys()):
             return True
         # Of several machines at the last step, a manifest names one, which may have failed since.
         advanced = most_advanced_of(last)
@@ -162,15 +163,19 @@ class MachineMembership:
             each.script.step <= advanced.step for each in metadata.values()
         )
 
-    def _repeats_finished_steps(self, metadata: Metadata, left: set[int]) -> bool:
-        """Returns whether a machine has saved its model at these steps, though another one leads.
+    def _repeats_finished_steps(
+        self, metadata: Metadata, last: RoundManifest | None, left: set[int]
+    ) -> bool:
+        """Returns whether a machine has saved its model after these steps, though another leads.
 
-        A slower machine never leads by a few steps, and of two at the same step only one does.
+        A slower machine never leads by a few steps, nor does an idle one. Of two machines at the
+        same step, only one does.
         """
-        own = self._last_steps.get(self._machine)
-        ends = [self._steps_of_slower.get(machine, 0) for machine in left]
-        ends += [own for machine in left if own and self._last_steps.get(machine) == own]
-        return max(ends, default=0) >= max([1, *(each.script.step for each in metadata.values())])
+        advanced = most_advanced_of(last)
+        if advanced is None:
+            return False
+        end = max((self._seen_steps.get(machine, 0) for machine in left), default=0)
+        return end >= max([1, advanced.step, *(each.script.step for each in metadata.values())])
 
     def comes_after_end(
         self, own: RoundMetadata, last: RoundManifest | None, members: RoundMembership
@@ -186,8 +191,7 @@ class MachineMembership:
 
     def see_round(self, metadata: Metadata) -> None:
         """Takes any round that this machine applies, also one that it only replays."""
-        for machine, each in metadata.items():
-            self._steps_of_slower[machine] = each.script.step if each.script.lead else 0
+        self._seen_steps |= {machine: each.script.step for machine, each in metadata.items()}
 
     def take_round(
         self, state: RunState, own: RoundMetadata, manifest: RoundManifest, metadata: Metadata
