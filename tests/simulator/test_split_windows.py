@@ -91,3 +91,7 @@ def test_after_a_partition_both_say_which_model_is_kept_and_share_again() -> Non
 def test_seeds_keep_all_invariants_while_machines_come_and_go(seeds) -> None:
     for seed in seeds:
         check(play(elastic_from_seed(seed)))
+
+
+def test_a_machine_that_returns_after_idle_ones_have_finished_ends_with_their_model() -> None:
+    check(play(elastic_from_seed(3683)))

@@ -219,7 +219,7 @@ def load(file: IO[bytes], with_values: bool, with_classes: bool) -> Any:
             return _load_checked(archive)
         except pickle.UnpicklingError as error:
             raise UnknownClass(
-                f"{unknown}, and holds a class that torch does not allow. If you trust the file, "
+                f"{unknown}, which torch does not allow among weights. If you trust the file, "
                 "call torch.serialization.add_safe_globals with that class"
             ) from error
 
