@@ -77,7 +77,7 @@ def plain(me, sizes, workers=0, speeds=None):
     is_joined = enter_split(me, sizes, is_exact=True, speed=speed)
     model, optimizer = made()
     context = "fork" if workers else None
-    loader = shuffled(7, num_workers=workers, multiprocessing_context=context)
+    loader = shuffled(15, num_workers=workers, multiprocessing_context=context)
     found = {"length": len(loader), "seen": [], "scored": []}
     for _ in range(2):
         found["seen"] += epoch(model, optimizer, loader)

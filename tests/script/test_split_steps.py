@@ -43,7 +43,7 @@ def test_a_plain_loop_trains_and_evaluates_as_alone(tmp_path, speeds, workers) -
         assert machine["ratio"] == 1
         share = sum(map(len, machine["seen"])) / (2 * split_jobs.SIZE)
         assert share == pytest.approx(speed / sum(speeds), abs=0.02)
-    assert run.logs[0].count("the machines split the 7 samples of each batch") == 1
+    assert run.logs[0].count("the machines split the 15 samples of each batch") == 1
 
 
 @pytest.mark.parametrize(
