@@ -80,7 +80,8 @@ class Overview:
             return False
         own = self.heartbeats[machine]
         if own.alone or not own.has_rounds:
-            return bool(own.alone)
+            takes_synchronous_steps = not own.holds and bool(own.share)
+            return bool(own.alone) or takes_synchronous_steps
         ahead = (each for each in self.heartbeats.values() if each.round > own.round + 1)
         return all(own.since_round <= each.since_round + ROUND_LAG for each in ahead)
 
@@ -152,7 +153,9 @@ class Overview:
         text += f", at step {front.step:,}"
         if front.steps and not self.is_done:
             text += f" of {front.steps:,} ({min(1.0, front.step / front.steps):.0%})"
-        text += f", round {max(heartbeat.round for heartbeat in self.heartbeats.values()):,}"
+        newest = max(heartbeat.round for heartbeat in self.heartbeats.values())
+        if newest or not self._is_split:  # Synchronous steps have none.
+            text += f", round {newest:,}"
         if (left := self.seconds_left) is not None and left < 1e9:
             end = time.strftime("%a %H:%M" if left > 43200 else "%H:%M", _local(left))
             text += f"; expected to end in {format_seconds(round(left))}, at {end}"

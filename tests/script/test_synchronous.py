@@ -124,6 +124,7 @@ def test_a_run_takes_a_newcomer_and_continues_after_a_stop(run) -> None:
     line_with("computed 24", first.stdout)
     second = run.join()
     line_with("computed 12", first.stdout)
+    assert "round 0" not in thinwire("status", "run")
     assert "the run is stopped" in thinwire("stop")
     ended(first, second)
     assert re.search(r"after \d+ steps", thinwire("export", "run", "out"))
