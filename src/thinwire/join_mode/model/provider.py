@@ -193,6 +193,12 @@ class ModelProvider:
         except RuntimeError:  # Python is shutting down, and the run is over.
             self._cache_is_idle.set()
 
+    def save_in_cache(self, worker: Worker, last: RoundManifest | None) -> None:
+        """Like `renew_cache`, but returns only when the model is on the disk."""
+        self._system.wait(self._cache_is_idle)
+        self.renew_cache(worker, last, None)
+        self._system.wait(self._cache_is_idle)
+
     # The end.
 
     def finish(

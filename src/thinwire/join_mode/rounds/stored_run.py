@@ -108,12 +108,12 @@ class StoredRun:
             if self.site.round is None:
                 return None
             return (yield from self.model.downloader.cheapest(None))
+        # The manifests that lead on from the cached model are lost. Once the settings are stored,
+        # no new run can begin, so the model must outlive this process by then.
+        self.model.provider.save_in_cache(worker, last)
         # Of the machines at one round, the first one stores the model.
-        copy = None
         if (yield write_settings(self.incarnation.run, f"settings/{worker.round}")):
-            copy = yield from self.model.provider.store_again(worker, last)
-        # The manifests that lead on from the cached model are lost.
-        self.model.provider.renew_cache(worker, last, copy)
+            yield from self.model.provider.store_again(worker, last)
         return None
 
     def replace_model(
