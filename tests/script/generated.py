@@ -18,6 +18,7 @@ LOSSES = {
     "times the length": "0.1 * len(y) * F.cross_entropy(out, y)",
     "a sum and a mean": "F.cross_entropy(out, y) + 0.01 * out.square().sum()",
     "a penalty": "F.cross_entropy(out, y) + 0.01 * model[0].weight.square().sum()",
+    "two divisors": "F.cross_entropy(out, y.masked_fill(~mask, -100)) + out.square().mean()",
     "squeezed": "F.binary_cross_entropy_with_logits(out[:, :1].squeeze(), (y > 1).float())",
     "cosine": "F.cross_entropy(F.cosine_similarity(out[:, None], model(-x), dim=-1), rows(y))",
     "einsum": "F.cross_entropy(torch.einsum('id,jd->ij', out, model(-x)), rows(y))",
@@ -27,7 +28,6 @@ LOSSES = {
 }
 """Of the model's output `out` for `x`, with the labels `y`, some of which are in `mask`."""
 COUPLED = ("cosine", "einsum", "detached keys", "ranking", "centered")
-IRREGULAR = ("ignored labels", "mask", "class weights", "selected")
 LOADERS = {
     "in order": "DataLoader(data, BATCH)",
     "shuffled": "DataLoader(data, BATCH, shuffle=True, generator=order)",
@@ -59,6 +59,7 @@ first = nn.utils.parameters_to_vector(model.parameters()).detach()
 average = first.clone()
 optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.8)
 sizes = []
+decided_by = []
 
 class Groups:
     def __len__(self):
@@ -99,7 +100,8 @@ loader = LOADER
 TAIL = """
 last = nn.utils.parameters_to_vector(model.parameters()).detach()
 rate = optimizer.param_groups[0]["lr"]
-torch.save(dict(first=first, last=last, average=average, rate=rate, sizes=sizes), name + ".pt")
+found = dict(first=first, last=last, average=average, rate=rate, sizes=sizes, loss=decided_by[-1:])
+torch.save(found, name + ".pt")
 """
 TRAINER = """
 import transformers as hf
@@ -121,7 +123,11 @@ import lightning as L
 
 class Module(L.LightningModule):
     def training_step(self, batch):
-        return loss_of(**batch)
+        loss = loss_of(**batch)
+        self.log("loss", loss, on_step=False, on_epoch=True, batch_size=len(batch["y"]))
+        return loss
+    def on_train_epoch_end(self):
+        decided_by.append(self.trainer.callback_metrics["loss"].item())
     def configure_optimizers(self):
         return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8)]
 
@@ -142,6 +148,7 @@ class Script(NamedTuple):
     extra: str = "none"
     window: int = 1
     is_late: bool = False
+    reads_early: bool = False
 
     @property
     def deals_micro_batches(self) -> bool:
@@ -154,8 +161,6 @@ class Script(NamedTuple):
         reasons = []
         if not self.deals_micro_batches:
             reasons += ["the loss compares the samples"] * (self.loss in COUPLED)
-            is_uneven = self.loss in IRREGULAR and self.window > 1
-            reasons += ["losses have unequal divisors"] * is_uneven
         return reasons + ["`seen` counts only this machine's"] * (self.schedule == "samples")
 
     @property
@@ -175,7 +180,7 @@ class Script(NamedTuple):
         step = ["optimizer.step()", "optimizer.zero_grad()"]
         each_batch = ["losses.append(loss.item())"]
         after_step = []
-        after_epoch = ["mean = sum(losses) / len(losses)"]
+        after_epoch = ["mean = sum(losses) / len(losses)", "decided_by.append(mean)"]
         if self.schedule in ("steps", "batches"):
             before.append(f"schedule = {schedules}.CosineAnnealingLR(optimizer, 70)")
             (after_step if self.schedule == "steps" else each_batch).append("schedule.step()")
@@ -198,6 +203,8 @@ class Script(NamedTuple):
                 "cache = [default_collate(data[n : n + BATCH]) for n in range(0, SIZE, BATCH)]"
             )
             fetch = ["loss = loss_of(**cache[index])"]
+        if self.reads_early:
+            fetch.append(each_batch.pop(0))
         if self.extra == "clip" and self.window == 1:
             step.insert(0, "nn.utils.clip_grad_norm_(model.parameters(), 0.5)")
         if self.loop == "Accelerate":
@@ -233,6 +240,8 @@ def script_of(seed: int) -> Script:
     script = Script(loop, choice("loader", LOADERS), choice("loss", LOSSES), window=window)
     if loop not in ("Trainer", "Lightning"):
         script = script._replace(
-            schedule=choice("schedule", SCHEDULES), extra=choice("extra", EXTRAS)
+            schedule=choice("schedule", SCHEDULES),
+            extra=choice("extra", EXTRAS),
+            reads_early=choice("read", "ny") == "y",
         )
     return script._replace(is_late=choice("late", "nny") == "y")

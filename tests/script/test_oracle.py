@@ -40,6 +40,7 @@ def assert_one_training(script: Script, machines, monkeypatch) -> None:  # noqa:
     alone, *joined = (torch.load(f"{name}.pt") for name in ("alone", "machine-0", "machine-1"))
     move = (alone["last"] - alone["first"]).norm()
     assert joined[0]["last"].equal(joined[1]["last"]), said
+    assert joined[0]["loss"] == pytest.approx(joined[1]["loss"], rel=1e-5, nan_ok=True), said
     for each in joined:
         assert (each["last"] - alone["last"]).norm() < TOLERANCE * move, said
         assert (each["average"] - alone["average"]).norm() < TOLERANCE * move, said
@@ -65,6 +66,8 @@ def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines,
         Script("plain", "batch sampler", "mask", "plateau", "early stop"),
         Script("Accelerate", "in order", "sum", "batches", window=2),
         Script("plain", "in order", "mask", "samples"),
+        Script("accumulating", "in order", "two divisors", "plateau", window=2, reads_early=True),
+        Script("Lightning", "in order", "class weights"),
     ],
 )
 def test_a_chosen_script_ends_with_the_weights_of_one_machine(script, machines, monkeypatch):  # noqa: F811

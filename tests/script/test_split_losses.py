@@ -1,5 +1,8 @@
 """The weighted mean of the parts' gradients is the whole batch's, or the loss is found coupled."""
 
+from concurrent.futures import ThreadPoolExecutor
+from threading import Barrier
+
 import pytest
 import torch
 import torch.nn.functional as F
@@ -10,10 +13,13 @@ from torch import nn
 from tests.script.generated import COUPLED, LOSSES, Script, script_of
 from thinwire.script.joined.split.coupling import BatchShape, couples_samples
 from thinwire.script.joined.split.divisors import LossDivisors
+from thinwire.script.joined.split.others import OtherParts
+from thinwire.script.joined.split.shares import REGULAR_PASSES
 from thinwire.script.joined.split.terms import LossGraph
 
 EACH = "F.cross_entropy(out, y, reduction='none')"
-SEPARATE = {name: each for name, each in LOSSES.items() if name not in COUPLED} | {
+UNLIKE = (*COUPLED, "two divisors")
+SEPARATE = {name: each for name, each in LOSSES.items() if name not in UNLIKE} | {
     "a full softmax": "F.cross_entropy(out @ model[2](model[0](torch.eye(16)[:13])).T, y)",
     "prototypes": "F.cross_entropy(F.normalize(model[0](x)) @ F.normalize(model[2].weight).T, y)",
     "a counted mask": f"({EACH} * mask).sum() / max(1, mask.sum().item())",
@@ -105,8 +111,73 @@ def test_means_with_different_divisors_are_called_inexact() -> None:
     model, batch = made(0, 32)
     divisors = LossDivisors()
     for rows in (torch.arange(32), torch.arange(16)):
-        weighed(divisors, f"{LOSSES['mask']} + out.square().mean()", model, batch, rows)
+        weighed(divisors, LOSSES["two divisors"], model, batch, rows)
     assert "different divisors" in divisors.why_inexact
+
+
+def on_two_machines(work):
+    """Returns what a function of a machine's number and its `OtherParts` gives, and the notes."""
+    notes = [[], []]
+    both = Barrier(2, timeout=20)
+
+    def run(machine):
+        def swap(_, numbers):
+            number = len(notes[machine])
+            notes[machine].append(numbers)
+            both.wait()
+            return [each[number] for each in notes]
+
+        others = OtherParts()
+        others.follow(("group",), swap)
+        return work(machine, others)
+
+    with ThreadPoolExecutor(2) as pool:
+        return list(pool.map(run, range(2))), len(notes[0])
+
+
+@pytest.mark.parametrize("name", ["two divisors", "mask", "selected", "sum", "a sum and a mean"])
+@pytest.mark.parametrize("seed", range(4))
+def test_accumulated_parts_with_any_divisors_have_the_gradient_of_the_whole(name, seed) -> None:
+    models = [made(seed, 0)[0] for _ in range(3)]
+    batches = [made(seed + n, samples)[1] for n, samples in enumerate([12, 12, 8], 1)]
+    batches[1][2][:4] = False
+    batches[1][2][5] = batches[2][2][0] = True
+
+    def step(model, divisors, share):
+        model.zero_grad()
+        weight = 0
+        for number, batch in enumerate(batches):
+            rows = share(len(batch[0]))
+            loss = loss_of(LOSSES[name], model, *(each[rows] for each in batch))
+            weight += divisors.weigh(LossGraph(loss), len(rows), len(batch[0]), not number).divisor
+            loss.backward()
+        return weight, torch.cat([p.grad.flatten() for p in model.parameters()])
+
+    def work(machine, others):
+        divisors = LossDivisors(others)
+        group = others.group
+        others.group = ()
+        step(models[machine], divisors, torch.arange)
+        others.group = group
+        return step(models[machine], divisors, lambda n: torch.arange(n).tensor_split([4])[machine])
+
+    found, _ = on_two_machines(work)
+    mean = sum(weight * gradient for weight, gradient in found) / sum(w for w, _ in found)
+    torch.testing.assert_close(mean, step(models[2], LossDivisors(), torch.arange)[1])
+
+
+@pytest.mark.parametrize(
+    ("name", "notes"), [("mask", 0), ("a sum and a mean", REGULAR_PASSES), ("two divisors", 40)]
+)
+def test_machines_ask_for_divisors_only_where_one_weight_may_not_suffice(name, notes) -> None:
+    made_for = [made(0, 16) for _ in range(2)]
+
+    def work(machine, others):
+        divisors = LossDivisors(others)
+        for _ in range(40):
+            weighed(divisors, LOSSES[name], *made_for[machine], torch.arange(16).chunk(2)[machine])
+
+    assert on_two_machines(work)[1] == notes
 
 
 def test_the_generated_scripts_have_every_choice() -> None:

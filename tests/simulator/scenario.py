@@ -93,6 +93,7 @@ class Scenario:
             sharded, and the script takes as many epochs as equal machines need for `steps`.
         is_elastic: whether they are started without numbers.
         sync: as `--sync`; with "auto", a script ends when the run has chosen local steps.
+        swaps_notes: whether scripts with synchronous steps ask each other for numbers amid some.
         seed: of the random numbers that processes draw.
     """
 
@@ -115,6 +116,7 @@ class Scenario:
     epoch: int = 0
     is_elastic: bool = False
     sync: Literal["updates", "gradients", "auto"] = "updates"
+    swaps_notes: bool = False
     seed: int = 0
 
     @property
@@ -211,7 +213,9 @@ def synchronous_from_seed(seed: int) -> Scenario:
     scenario = elastic_from_seed(seed)
     faster = max(1, scenario.crossing_seconds() / scenario.machines[0].step_seconds / 2)
     machines = tuple(replace(each, mbit=faster * each.mbit) for each in scenario.machines)
-    return replace(scenario, machines=machines, listener=0, frozen=0, sync="gradients")
+    return replace(
+        scenario, machines=machines, listener=0, frozen=0, sync="gradients", swaps_notes=True
+    )
 
 
 def _drawn(seed: int) -> Scenario:

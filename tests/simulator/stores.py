@@ -23,8 +23,8 @@ from thinwire.port.volatile import is_ephemeral, is_volatile
 from thinwire.wire.frame import HEADER
 
 UPDATE = re.compile(r"rounds/(\d+)/(\d+)")
-_OF_MODEL_SIZE = re.compile(r"(pieces|frozen)/.*/\d+|probes/.*|states/.*-\d+")
-_STEP_FRAME = re.compile(r"steps/[0-9a-f]{8}/.*")
+_OF_MODEL_SIZE = re.compile(r"(pieces|frozen)/.*/\d+|probes/.*|(states|steps)/.*-\d+")
+_STEP_FRAME = re.compile(r"steps/[0-9a-f]{8}/\d+/\d+")
 _TEXT = bytes(range(32, 127))
 
 

@@ -26,12 +26,16 @@ from thinwire.join_mode.steps.frames import Checksums, GradientInfo, StepFrame, 
 from thinwire.join_mode.steps.mean import GradientMean
 from thinwire.join_mode.steps.protocol import CatchUp, SyncProtocol, is_wanted
 
+BUCKETS = 2
+"""In every other step, the second is sent ahead."""
+
 
 class SynchronousScript(Script):
     """It is its own `Replica`. With a loader it is a plain loop, and else a trainer that can skip.
 
     Attributes:
         bits: of each of its exchanges with other machines.
+        notes: how many it has swapped with others.
         last_exchange: the group and the index of its last step; None if it was alone in that.
     """
 
@@ -48,6 +52,7 @@ class SynchronousScript(Script):
         self.windows = SplitData(self._identity, scenario, loaded)
         self.can_skip = not scenario.epoch
         self.bits: list[int] = []
+        self.notes = 0
         self.last_exchange: tuple[str, int] | None = None
         self.sync: SyncProtocol | None = None
         self._mean: GradientMean | None = None
@@ -76,6 +81,8 @@ class SynchronousScript(Script):
         windows = self.windows
         self._fraction = windows.deal(self.step)
         self._machine.compute_step(self.process, self._fraction)
+        if self.sync is not None and self._scenario.swaps_notes:
+            self._swap_notes()
         if self.sync is None:
             self._arrive()
         has_gradient = self._meet()
@@ -94,6 +101,15 @@ class SynchronousScript(Script):
         status.step = self.step
         status.steps = self._scenario.steps
         self._tracker.trains("", is_alone=self.sync.group is None)
+
+    def _swap_notes(self) -> None:
+        """Most steps have none. In some, the scripts differ in their notes' count or topic."""
+        count = {0: 1, 3: 2, 5: self.rank}.get(self.step % 8, 0)
+        for number in range(count):
+            topic = str(self.rank * number)
+            rows = self._drive(self.sync.swap_notes(topic, [self.step]))
+            assert all(row == [self.step] for row in rows), rows
+            self.notes += bool(rows)
 
     def _arrive(self) -> None:
         identity = self._identity
@@ -168,7 +184,7 @@ class SynchronousScript(Script):
         """Gives the weight the mean gradient, and returns the samples in that."""
         sync = self.sync
         if self._mean is None:
-            self._mean = GradientMean([self._model.trained])
+            self._mean = GradientMean(self._model.trained.detach().chunk(BUCKETS), least=1)
             if self._sizes is not None:
                 self._mean.codec.sizes.copy_(self._sizes)
         exchange = sync.group.name, sync.group.index
@@ -176,7 +192,14 @@ class SynchronousScript(Script):
         parts[exchange, self.rank] = samples
         bits = sync.choice.bits
         info = GradientInfo(self._mean.layout, len(samples), is_whole=self._fraction == 1)
-        info, body = self._mean.encode(info, bits, 1.0)
+        for half, grad in zip(
+            self._mean.params, self._model.trained.grad.chunk(BUCKETS), strict=True
+        ):
+            half.grad = grad
+        ahead = sync.begin_buckets() if samples and self.step % 2 else None
+        if ahead is not None:
+            ahead.send(1, self._mean.encode_bucket(1, bits, len(samples)))
+        info, body = self._mean.encode(info, bits, 1.0, ahead.sent if ahead else ())
         checksums = Checksums(self.digest()) if sync.is_check_due else Checksums()
         own = StepFrame(StepHeader(info, self._report(), checksums), b"", body)
         size = encoded_bytes(PARAMETERS, bits)

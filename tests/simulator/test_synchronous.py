@@ -11,7 +11,7 @@ from tests.simulator.scenario import Fault, Hardware, Scenario, synchronous_from
 
 QUICK_SEEDS = 24
 SEEDS = 2000
-FOUND_A_FAULT = (33, 37, 43, 134, 147, 154, 244)
+FOUND_A_FAULT = (33, 37, 43, 134, 147, 154, 244, 272)
 
 
 def run_of(*machines: Hardware, steps: int = 100, sync: str = "auto", **more) -> Cluster:
@@ -48,6 +48,13 @@ def test_machines_take_each_sample_once_and_gain_by_their_speeds(seconds, least)
 def test_the_link_decides_the_bits(mbit, bits) -> None:
     cluster = run_of(Hardware(mbit, 4), Hardware(mbit, 4), steps=30)
     assert [machine.scripts[-1].bits[-1] for machine in cluster.machines] == [bits, bits]
+
+
+def test_scripts_that_differ_in_their_notes_do_not_wait_for_each_other() -> None:
+    cluster = run_of(*[Hardware(1000, 4)] * 3, steps=40, swaps_notes=True)
+    check(cluster)
+    assert all(machine.scripts[-1].notes >= 9 for machine in cluster.machines)
+    assert 40 * 4 / seconds_of(cluster) > 2
 
 
 def test_a_slow_link_gets_local_steps_at_once() -> None:

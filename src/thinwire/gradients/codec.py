@@ -20,6 +20,7 @@ Differs: it compresses gradients before the optimizer, and scales their entries.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from copy import copy
 
 import torch
 from torch import Tensor
@@ -71,6 +72,14 @@ class GradientCodec:
     def device(self) -> torch.device:
         """Where gradients, bodies and the state are."""
         return self.sizes.device
+
+    def part(self, entries: slice) -> GradientCodec:
+        """Returns the codec of a range of whole blocks, which shares this one's state."""
+        part = copy(self)
+        part.residual = self.residual[entries]
+        part.sizes = self.sizes[entries]
+        part.entries = len(part.sizes)
+        return part
 
     def encode(self, gradient: Tensor, bits: int, factor: float = 1.0) -> Tensor | None:
         """Returns the body of u = factor * gradient + residual. The codec does not change.

@@ -45,7 +45,7 @@ class PaddedGradients:
         self.vector = host.zeros(sum(self._lengths), device)
         parts = torch.split(self.vector, self._lengths)
         self._views = [part.view(shape) for part, shape in zip(parts[::2], shapes, strict=True)]
-        self._gaps = [gap for gap in parts[1::2] if len(gap)]
+        self._gaps = parts[1::2]
 
     @cached_property
     def codec(self) -> GradientCodec:
@@ -58,19 +58,30 @@ class PaddedGradients:
         sizes = torch.split(self.codec.sizes, self._lengths)[::2]
         return [TensorFeedback(*pair) for pair in zip(residuals, sizes, strict=True)]
 
-    def read(self, gradients: Sequence[Tensor | None]) -> None:
-        """Copies gradients of any floating-point dtype into the vector; None counts as zeros."""
-        views, present = self._pairs(gradients)
-        copy_each(views, present)
-        missing = [view for view, each in zip(self._views, gradients, strict=True) if each is None]
-        zero_each(self._gaps + missing)  # A skipped step has left NaN there.
+    def span(self, tensors: range) -> slice:
+        """Returns the entries of some tensors in a row, with the zeros after each."""
+        return slice(*(sum(self._lengths[: 2 * end]) for end in (tensors.start, tensors.stop)))
+
+    def read(self, gradients: Sequence[Tensor | None], first: int = 0) -> None:
+        """Copies gradients of any floating-point dtype into the vector; None counts as zeros.
+
+        They are those of all tensors, or of some in a row from the index `first` on.
+        """
+        places = slice(first, first + len(gradients))
+        views = self._views[places]
+        copy_each(*_present(views, gradients))
+        missing = [view for view, each in zip(views, gradients, strict=True) if each is None]
+        # A skipped step has left NaN there.
+        zero_each([gap for gap in self._gaps[places] if len(gap)] + missing)
 
     def write(self, gradients: Sequence[Tensor | None]) -> None:
         """Copies the vector into the gradients that exist."""
-        views, present = self._pairs(gradients)
+        views, present = _present(self._views, gradients)
         copy_each(present, views)
 
-    def _pairs(self, gradients: Sequence[Tensor | None]) -> tuple[list[Tensor], list[Tensor]]:
-        pairs = zip(self._views, gradients, strict=True)
-        views = [view for view, each in pairs if each is not None]
-        return views, [each for each in gradients if each is not None]
+
+def _present(
+    views: Sequence[Tensor], gradients: Sequence[Tensor | None]
+) -> tuple[list[Tensor], list[Tensor]]:
+    kept = [view for view, each in zip(views, gradients, strict=True) if each is not None]
+    return kept, [each for each in gradients if each is not None]

@@ -8,6 +8,9 @@ gradient. So they keep equal weights and optimizer state, and take the steps of 
     meeting.py    how machines find each other, and who gives whom its state
     frames.py     what a machine sends in a step
     mean.py       from gradients to a frame's body, and from all bodies to their mean
+    buckets.py    the parts of a gradient that travel by themselves, without their zeros
+    ahead.py      sends those during the backward pass
+    notes.py      numbers that machines tell each other before that pass
     choice.py     how many bits the link affords, or that local steps are faster
     states.py     weights and optimizer state in the run's folder
     export.py     the model in such a state

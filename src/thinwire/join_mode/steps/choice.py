@@ -34,31 +34,51 @@ MAX_LOST_SECONDS = 60.0
 seconds; or two that have lost the second."""
 
 
+class Overlap(NamedTuple):
+    """What a backward pass hides of a gradient's transfer.
+
+    Args:
+        seconds: from its first bucket to its end.
+        share: of the transfer that has run in that time.
+    """
+
+    seconds: float = 0.0
+    share: float = 0.0
+
+
 class StepCosts(NamedTuple):
     """What decides the time of a step.
 
     Args:
         step: the seconds in which the slowest machine computes its part.
-        link: the wait of an exchange, for each byte of one body.
+        link: the time of an exchange, for each byte of one body.
         entries: of a gradient.
         round: the seconds for which a round of local steps would compute.
+        overlap: with the backward pass.
     """
 
     step: float
     link: Wait
     entries: int
     round: float = 0.0
+    overlap: Overlap = Overlap()
 
-    @property
-    def little(self) -> float:
-        """The seconds that more bits may add to a step."""
-        return max(LITTLE_SHARE * self.step, LITTLE_SECONDS)
+    def transfer(self, bits: int) -> float:
+        """Returns the seconds for which a gradient of so many bits is on the link."""
+        return self.link.per_byte * encoded_bytes(self.entries, bits)
+
+    def is_cheap(self, bits: int, slack: float = 1.0) -> bool:
+        """Returns whether these bits add little to four. A hidden transfer costs the host, too."""
+        little = max(LITTLE_SHARE * self.step, LITTLE_SECONDS)
+        return self.transfer(bits) <= self.transfer(SAFE_BITS) + slack * little
 
     def seconds(self, bits: int) -> float:
         """Returns the time of a step with so many bits, or with `LOCAL`."""
         if bits == LOCAL:
             return LOCAL_SLOWDOWN * self.step + LOCAL_SECONDS + self.round / STEPS_OF_ROUND
-        return self.step + self.link.of(encoded_bytes(self.entries, bits))
+        transfer = self.transfer(bits)
+        hidden = min(self.overlap.seconds, self.overlap.share * transfer)
+        return self.step + self.link.latency + transfer - hidden
 
 
 def best_bits(costs: StepCosts, may_be_local: bool = True) -> int:
@@ -76,7 +96,7 @@ def best_bits(costs: StepCosts, may_be_local: bool = True) -> int:
     rival = costs.seconds(LOCAL if may_be_local else fewest)
     if safe > MIN_GAIN * rival:
         return fewest
-    return max(bits for bits in BITS if costs.seconds(bits) <= safe + costs.little)
+    return max(filter(costs.is_cheap, BITS))
 
 
 class Choice(NamedTuple):
@@ -107,7 +127,7 @@ class Choice(NamedTuple):
                 return Choice(LOCAL)
             best = best_bits(costs, may_be_local=False)
         # The times are noisy, so bits that have cost little may cost up to twice that.
-        is_cheap = costs.seconds(self.bits) <= costs.seconds(SAFE_BITS) + 2 * costs.little
+        is_cheap = costs.is_cheap(self.bits, slack=2)
         is_right = best == self.bits or (SAFE_BITS <= best < self.bits and is_cheap)
         steps = 0 if is_right else self.steps + 1
         if steps >= MIN_STEPS:

@@ -5,21 +5,24 @@ Its body has:
     4 bytes      the length of the header, little-endian
     header       a `StepHeader`, as JSON
     statistics   the running statistics of its normalization layers, in float32
-    gradient     the body of a `GradientCodec`
+    gradient     the packed body of each bucket that was not sent ahead; see buckets.py
 
-A machine without samples, or with an overflow, sends no gradient.
+A bucket that is sent ahead is a frame by itself, whose part is the bucket's number plus one. A
+machine without samples, or with an overflow, sends no gradient.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from types import MappingProxyType
 from typing import NamedTuple
 
 from thinwire.base.host import Bytes
 from thinwire.bucket.metadata import StepReport
 from thinwire.errors import FrameError
+from thinwire.join_mode.steps.buckets import MAX_BUCKETS
 from thinwire.wire.frame import Address, Kind, seal, unseal
 
 MAX_HEADER = 1 << 20
@@ -36,6 +39,7 @@ class GradientInfo(NamedTuple):
         rates: the learning rate of each parameter group.
         is_whole: whether it is of all samples of the step.
         losses: the place and the value of each scalar in its loss.
+        ahead: the numbers of the buckets that were sent ahead.
     """
 
     layout: int = 0
@@ -45,6 +49,7 @@ class GradientInfo(NamedTuple):
     rates: Sequence[float | None] = ()
     is_whole: bool = False
     losses: Sequence[tuple[int, float]] = ()
+    ahead: Sequence[int] = ()
 
     @property
     def is_sent(self) -> bool:
@@ -87,6 +92,7 @@ class LinkReport(NamedTuple):
         latency, per_byte: a `Wait`, for each byte of one body.
         round_seconds, entries: see `StepCosts`.
         is_fixed: whether the user has ruled out local steps.
+        overlap_seconds, overlap_share: an `Overlap`; that of the slowest link counts.
     """
 
     latency: float = 0.0
@@ -94,6 +100,8 @@ class LinkReport(NamedTuple):
     round_seconds: float = 0.0
     entries: int = 1
     is_fixed: bool = False
+    overlap_seconds: float = 0.0
+    overlap_share: float = 0.0
 
 
 class StepHeader(NamedTuple):
@@ -107,11 +115,12 @@ class StepHeader(NamedTuple):
 
 
 class StepFrame(NamedTuple):
-    """One machine's part of a step."""
+    """One machine's part of a step; `ahead` has the buckets that another one has sent ahead."""
 
     header: StepHeader
     statistics: Bytes = b""
     body: Bytes = b""
+    ahead: Mapping[int, Bytes] = MappingProxyType({})
 
     def sealed(self, address: Address) -> bytes:
         """Returns its bytes."""
@@ -127,10 +136,10 @@ def read_frame(data: bytes, address: Address, own: StepFrame, body_bytes: int) -
         data: its bytes.
         address: where it must belong.
         own: this machine's frame of the same step.
-        body_bytes: the size of a gradient.
+        body_bytes: the size of a gradient without any zeros.
 
     Raises:
-        FrameError: it is damaged, has another size, or is of another model.
+        FrameError: it is damaged, is too large, or is of another model.
     """
     where = f"the frame of machine {address.rank}"
     _, rest = unseal(data, address, Kind.UPDATE)
@@ -149,6 +158,8 @@ def read_frame(data: bytes, address: Address, own: StepFrame, body_bytes: int) -
         header = header._replace(gradient=header.gradient._replace(losses=tuple(losses)))
         numbers = (header.gradient.divisor, header.report.seconds, *header.link)
         is_valid = all(0 <= number < math.inf for number in numbers)
+        ahead = header.gradient.ahead
+        is_valid &= [*ahead] == [bucket for bucket in range(MAX_BUCKETS + 1) if bucket in ahead]
     except (ValueError, TypeError, RecursionError, OverflowError):
         is_valid = False
     if not is_valid:
@@ -156,7 +167,7 @@ def read_frame(data: bytes, address: Address, own: StepFrame, body_bytes: int) -
     if header.gradient.layout != own.header.gradient.layout:
         raise FrameError(f"{where} is of another optimizer, or of other tensors")
     tensors = rest[4 + length :]
-    expected = len(own.statistics) + (body_bytes if header.gradient.is_sent else 0)
-    if len(tensors) != expected:
-        raise FrameError(f"{where} has {len(tensors):,} bytes of tensors, and not {expected:,}")
+    most = len(own.statistics) + (body_bytes if header.gradient.is_sent else 0)
+    if not len(own.statistics) <= len(tensors) <= most:
+        raise FrameError(f"{where} has {len(tensors):,} bytes of tensors, and not {most:,}")
     return StepFrame(header, tensors[: len(own.statistics)], tensors[len(own.statistics) :])

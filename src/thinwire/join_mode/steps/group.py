@@ -1,21 +1,25 @@
 """The machines that take synchronous steps together, and one exchange among them.
 
-    steps/5e0c1d2f/17/2    the frame of machine 2 in exchange 17 of that group
-    steps/present/2.81723  exists while that incarnation of machine 2 is connected to the listener
+    steps/5e0c1d2f/17/2     the frame of machine 2 in exchange 17 of that group
+    steps/5e0c1d2f/17/2-3   its bucket 3, which it has sent ahead, during its backward pass
+    steps/5e0c1d2f/17/2-n0  its first note: some numbers that the others need before that pass
+    steps/present/2.81723   exists while that incarnation of machine 2 is connected to the listener
 
 Each member creates its frame, and the listener pushes it to the others. If a member is gone,
 another one creates `GONE` under that name. An object is created once, so all members find the same
 frames, without a further message. A member that finds `GONE` in its own place was dropped.
+The same holds for a bucket that a frame names: without it, that frame counts for no member.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Protocol
 
+from thinwire.base.host import Bytes
 from thinwire.bucket.calls import Create, Get, Names, Pause, Remove, StoreCoroutine, now
 from thinwire.bucket.layout import numbers
-from thinwire.wire.frame import Address
+from thinwire.wire.frame import Address, Kind, seal, unseal
 
 GONE = b"gone"
 """Stands in the place of a frame: its machine has left the group, or was dropped."""
@@ -66,12 +70,17 @@ class StepGroup:
         """The member that admits newcomers, and stores the state."""
         return min(self.members)
 
-    def address(self, machine: int) -> Address:
+    def address(self, machine: int, part: int = 0) -> Address:
         """Returns that of a machine's frame in the next exchange."""
-        return Address(int(self.name, 16) >> 1, self.index, machine)
+        return Address(int(self.name, 16) >> 1, self.index, machine, part)
 
-    def _name_of(self, machine: int) -> str:
-        return f"steps/{self.name}/{self.index}/{machine}"
+    @property
+    def folder(self) -> str:
+        """That of the next exchange."""
+        return f"steps/{self.name}/{self.index}"
+
+    def _name_of(self, machine: int, piece: str = "") -> str:
+        return f"{self.folder}/{machine}{piece}"
 
     def post(self, frame: bytes) -> StoreCoroutine[None]:
         """Posts this machine's frame; raises `Dropped` if the others have given it up."""
@@ -86,37 +95,77 @@ class StepGroup:
         self, members: Mapping[int, int], absences: Absences
     ) -> StoreCoroutine[dict[int, bytes]]:
         """Returns the frames of these machines, without those that are gone."""
+        return self._await(members, absences, "")
+
+    def bucket_to_post(self, bucket: int, body: Bytes) -> Create:
+        """Returns the call that sends a bucket ahead."""
+        frame = seal(Kind.UPDATE, self.address(self._machine, bucket + 1), body)
+        return Create(self._name_of(self._machine, f"-{bucket}"), frame)
+
+    def buckets_of(
+        self, machine: int, buckets: Sequence[int], absences: Absences
+    ) -> StoreCoroutine[dict[int, Bytes] | None]:
+        """Returns what another machine has sent ahead of its frame; None if some is gone.
+
+        Raises:
+            FrameError: one of them is damaged.
+        """
+        bodies: dict[int, Bytes] = {}
+        for bucket in buckets:
+            found = yield from self._await({machine: self.members[machine]}, absences, f"-{bucket}")
+            if not found:
+                return None
+            bodies[bucket] = unseal(found[machine], self.address(machine, bucket + 1), Kind.UPDATE)[
+                1
+            ]
+        return bodies
+
+    def swap_notes(
+        self, number: int, note: bytes, absences: Absences
+    ) -> StoreCoroutine[dict[int, bytes]]:
+        """Posts a note, and returns the notes of that number of the members that have one."""
+        piece = f"-n{number}"
+        yield Create(self._name_of(self._machine, piece), note)
+        return (yield from self._await(self.members, absences, piece, is_note=True))
+
+    def _await(
+        self, members: Mapping[int, int], absences: Absences, piece: str, is_note: bool = False
+    ) -> StoreCoroutine[dict[int, bytes]]:
+        """Returns one object of each of these machines, without those that are gone."""
         began = yield from now()
         found: dict[int, bytes] = {}
         absent_since: dict[int, float] = {}
         while missing := [m for m in members if m not in found and m != self._machine]:
+            # A machine writes no note after its frame, so that ends the wait, too.
+            have_gone_on = numbers((yield Names(self.folder))) if is_note else []
             asked_at = yield from now()
-            objects = yield Get(tuple(map(self._name_of, missing)))
+            objects = yield Get(tuple(self._name_of(m, piece) for m in missing))
             time = yield from now()
-            arrived = {m: data for m, data in zip(missing, objects, strict=True) if data}
+            arrived = {m: GONE for m in missing if m in have_gone_on}
+            arrived |= {m: data for m, data in zip(missing, objects, strict=True) if data}
             found |= arrived
             if arrived:
-                self.link_seconds += time - asked_at
+                self.link_seconds += 0.0 if is_note else time - asked_at
                 continue
             yield from absences.check_listener()
-            if (yield from self._is_left_behind()):
+            if (yield from self._is_left_behind(piece if is_note else "")):
                 raise Dropped
             absent = yield from self._disconnected({m: members[m] for m in missing})
             absent_since = {m: absent_since.get(m, time) for m in absent}
             gone = {m for m in absent if time - absent_since[m] > self._grace}
             gone |= {m for m in missing if absences.is_gone(m, members[m], time - began)}
             for machine in sorted(gone):
-                yield Create(self._name_of(machine), GONE)
+                yield Create(self._name_of(machine, "" if is_note else piece), GONE)
             if not gone:
                 yield Pause(MAX_POLL)
         self._have_posted |= found.keys()
         return {machine: data for machine, data in found.items() if data != GONE}
 
-    def _is_left_behind(self) -> StoreCoroutine[bool]:
-        """Returns whether the others have gone on, and have removed this exchange's frames."""
+    def _is_left_behind(self, piece: str) -> StoreCoroutine[bool]:
+        """Returns whether the others have gone on, and have removed this machine's last object."""
         newest = max(numbers((yield Names(f"steps/{self.name}"))), default=0)
-        posted = numbers((yield Names(f"steps/{self.name}/{self.index}")))
-        return newest > self.index + 1 or self._machine not in posted
+        posted = yield Names(self.folder)
+        return newest > self.index + 1 or f"{self._machine}{piece}" not in posted
 
     def _disconnected(self, members: Mapping[int, int]) -> StoreCoroutine[list[int]]:
         """Shows that this machine is connected, and returns those of these that no longer are."""

@@ -8,7 +8,10 @@ It keeps 12 bytes for each parameter: a flat buffer, the residual, and the entri
 from __future__ import annotations
 
 import math
+from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
+from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -17,9 +20,21 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.base.host import Bytes
+from thinwire.errors import FrameError
 from thinwire.gradients.codec import GradientCodec
 from thinwire.gradients.padded import PaddedGradients
+from thinwire.internals.torch import version_of
+from thinwire.join_mode.steps.buckets import MIN_BUCKET, buckets_of, packed, unpacked
 from thinwire.join_mode.steps.frames import GradientInfo, StepFrame
+
+
+class _Encoded(NamedTuple):
+    """A bucket's body, on the gradients' device, and what it was made of."""
+
+    body: Tensor
+    bits: int
+    factor: float
+    versions: list[tuple[int, int]]
 
 
 class GradientMean:
@@ -28,42 +43,76 @@ class GradientMean:
     Args:
         params: those that train, in the same order on all machines.
         optimizer: the number of their optimizer.
+        least: entries of a bucket.
 
     Attributes:
         layout: see `GradientInfo`.
         flat: (entries,) float32; after `apply`, the mean.
+        buckets: the indices of each one's tensors.
     """
 
-    def __init__(self, params: Sequence[Tensor], optimizer: int = 0) -> None:
+    def __init__(
+        self, params: Sequence[Tensor], optimizer: int = 0, least: int = MIN_BUCKET
+    ) -> None:
         self.params = list(params)
-        self.layout = crc32(repr((optimizer, [p.numel() for p in params])).encode())
+        sizes = [p.numel() for p in params]
+        self.layout = crc32(repr((optimizer, sizes)).encode())
         self._padded = PaddedGradients([p.shape for p in params], params[0].device)
         self.flat = self._padded.vector
-        self._body: Tensor | None = None
+        self.buckets = buckets_of(sizes, least)
+        self._spans = [self._padded.span(each) for each in self.buckets]
+        self._encoded: dict[int, _Encoded] = {}
 
     @property
     def codec(self) -> GradientCodec:
         """Has the residual, and the entries' sizes."""
         return self._padded.codec
 
+    @cached_property
+    def _codecs(self) -> list[GradientCodec]:
+        return [self.codec.part(span) for span in self._spans]
+
+    def _grads(self, bucket: int) -> list[Tensor | None]:
+        return [self.params[index].grad for index in self.buckets[bucket]]
+
+    def _versions(self, bucket: int) -> list[tuple[int, int]]:
+        return [(id(each), version_of(each)) for each in self._grads(bucket) if each is not None]
+
     @torch.no_grad()
+    def encode_bucket(self, bucket: int, bits: int, factor: float) -> bytes | None:
+        """Returns the packed body of `factor` times a bucket's gradients; None if they overflow."""
+        codec = self._codecs[bucket]
+        self._encoded.pop(bucket, None)
+        self._padded.read(self._grads(bucket), self.buckets[bucket].start)
+        body = codec.encode(self.flat[self._spans[bucket]], bits, factor)
+        if body is None:
+            return None
+        self._encoded[bucket] = _Encoded(body, bits, factor, self._versions(bucket))
+        return packed(body, codec.entries, bits)
+
     def encode(
-        self, info: GradientInfo, bits: int, loss_scale: float
+        self, info: GradientInfo, bits: int, loss_scale: float, sent: Collection[int] = ()
     ) -> tuple[GradientInfo, Bytes]:
         """Returns a frame's `info`, with what the gradients show, and its body.
 
-        The residual is kept without the loss scale, so that may change from step to step.
+        The residual is kept without the loss scale, so that may change from step to step. The body
+        lacks the buckets that were `sent` ahead, unless they have changed since.
         """
-        self._body = None
         if not info.divisor:
             return info, b""
-        grads = [p.grad for p in self.params]
-        missing = [index for index, grad in enumerate(grads) if grad is None]
-        self._padded.read(grads)
-        self._body = self.codec.encode(self.flat, bits, info.divisor / loss_scale)
-        if self._body is None:
-            return info._replace(overflows=True), b""
-        return info._replace(missing=missing), host.bytes_of(host.to_cpu(self._body))
+        factor = info.divisor / loss_scale
+        ahead = []
+        bodies = []
+        for bucket in range(len(self.buckets)):
+            known = self._encoded.get(bucket) if bucket in sent else None
+            if known is not None and known[1:] == (bits, factor, self._versions(bucket)):
+                ahead.append(bucket)
+            elif (body := self.encode_bucket(bucket, bits, factor)) is not None:
+                bodies.append(body)
+            else:
+                return info._replace(overflows=True), b""
+        missing = [index for index, p in enumerate(self.params) if p.grad is None]
+        return info._replace(missing=missing, ahead=ahead), b"".join(bodies)
 
     @torch.no_grad()
     def apply(self, frames: Mapping[int, StepFrame], machine: int, bits: int) -> list[int]:
@@ -74,6 +123,8 @@ class GradientMean:
         Raises:
             FrameError: a body is damaged; nothing has changed.
         """
+        encoded = self._encoded
+        self._encoded = {}
         infos = {m: frame.header.gradient for m, frame in sorted(frames.items())}
         senders = _counted(frames)
         if any(info.overflows for info in infos.values()):
@@ -82,17 +133,31 @@ class GradientMean:
         if not senders:
             self.flat.zero_()
             return []
-        bodies = []
-        for sender in senders:
-            body = self._body if sender == machine else None
-            if body is None:
-                body = torch.from_numpy(np.frombuffer(frames[sender].body, np.uint8).copy())
-                self.codec.check(body, bits)
-            bodies.append(host.to_device(body, self.flat.device) if body.is_cpu else body)
         own = senders.index(machine) if machine in senders else None
-        self.codec.apply(self.flat, bodies, bits, own, 1 / sum(infos[m].divisor for m in senders))
-        self._body = None
+        bodies = [self._bodies_in(frames[m], bits) for m in senders if m != machine]
+        if own is not None:
+            bodies.insert(own, [encoded[bucket].body for bucket in range(len(self.buckets))])
+        factor = 1 / sum(infos[m].divisor for m in senders)
+        for codec, span, *of_bucket in zip(self._codecs, self._spans, *bodies, strict=True):
+            codec.apply(self.flat[span], of_bucket, bits, own, factor)
         return sorted(set.intersection(*({*infos[m].missing} for m in senders)))
+
+    def _bodies_in(self, frame: StepFrame, bits: int) -> list[Tensor]:
+        """Returns the checked body of each bucket of another machine, on this one's device."""
+        bodies = []
+        rest = frame.body
+        extra = 0
+        for bucket, codec in enumerate(self._codecs):
+            if bucket in frame.ahead:
+                body, after = unpacked(frame.ahead[bucket], codec.entries, bits)
+                extra += len(after)
+            else:
+                body, rest = unpacked(rest, codec.entries, bits)
+            codec.check(body, bits)
+            bodies.append(host.to_device(body, self.flat.device))
+        if extra := extra + len(rest):
+            raise FrameError(f"a gradient's body is damaged: it has {extra:,} bytes too many")
+        return bodies
 
     @torch.no_grad()
     def write(self, missing: Collection[int], loss_scale: float) -> None:
@@ -129,13 +194,12 @@ def mean_of_statistics(frames: Mapping[int, StepFrame]) -> Tensor | None:
 
 
 def mean_of_losses(frames: Mapping[int, StepFrame]) -> dict[int, float]:
-    """Returns the whole step's value of each scalar that all machines have in their losses."""
-    infos = [frames[machine].header.gradient for machine in _counted(frames)]
-    total = sum(info.divisor for info in infos)
-    means: dict[int, float] = {}
-    for place, _ in infos[0].losses if infos else ():
-        values = [dict(info.losses).get(place) for info in infos]
-        terms = [v * info.divisor for v, info in zip(values, infos, strict=True) if v is not None]
-        if len(terms) == len(infos):
-            means[place] = sum(terms) / total
-    return means
+    """Returns the whole step's value of each scalar in the machines' losses."""
+    sums: defaultdict[int, float] = defaultdict(float)
+    divisors: defaultdict[int, float] = defaultdict(float)
+    for machine in _counted(frames):
+        info = frames[machine].header.gradient
+        for place, value in info.losses:
+            sums[place] += info.divisor * value
+            divisors[place] += info.divisor
+    return {place: total / divisors[place] for place, total in sums.items()}

@@ -22,7 +22,7 @@ import re
 from collections import deque
 from collections.abc import Mapping, Sequence
 from functools import partial
-from statistics import median
+from statistics import median_low
 from typing import Any, Literal, NamedTuple, Protocol
 
 from thinwire.algorithm.routes import MeasuredLink, Route
@@ -56,10 +56,12 @@ from thinwire.join_mode.membership.waits import OFFLINE_AFTER
 from thinwire.join_mode.plans.plan import KEPT_PLANS, Plan
 from thinwire.join_mode.plans.planner import Assignment, replan
 from thinwire.join_mode.plans.ratio import Workload
+from thinwire.join_mode.steps.ahead import AheadTimes, BucketsAhead
 from thinwire.join_mode.steps.choice import (
     LOCAL,
     SAFE_BITS,
     Choice,
+    Overlap,
     StepCosts,
     best_bits,
     sizes_of_probe,
@@ -83,6 +85,7 @@ from thinwire.join_mode.steps.meeting import (
     read_wants,
     read_why_local,
 )
+from thinwire.join_mode.steps.notes import Notes
 from thinwire.join_mode.steps.states import (
     Steps,
     TrainingState,
@@ -220,7 +223,11 @@ class SyncProtocol:
         self._orders = Orders()
         self._link = MeasuredLink(0.0, 0.0, 0.0)
         self._has_probed = identity.listens
-        self._per_byte: deque[float] = deque(maxlen=KEPT_TIMES)
+        self._timings: deque[tuple[float, Overlap]] = deque(maxlen=KEPT_TIMES)
+        self._ahead: BucketsAhead | None = None
+        self._notes: Notes | None = None
+        # An outage that a note has met, and for which the step must not wait a second time.
+        self._outage: Stopped | None = None
         self._next_store = math.inf
         self._has_served_export = False
         self._repairs = 0
@@ -233,6 +240,34 @@ class SyncProtocol:
         if self.group is not None or self._is_new or is_waiting:
             return True
         return is_wanted(view) and not self._channel.is_stopping()
+
+    # Amid a step.
+
+    def swap_notes(self, topic: str, numbers: Sequence[float]) -> StoreCoroutine[list[list[float]]]:
+        """Returns the numbers of the members on a topic, with this machine's; see notes.py."""
+        group = self.group
+        if group is None or self._admitted_by is not None:
+            return []
+        if self._notes is None or self._notes.folder != group.folder:
+            self._notes = Notes(group, self._machine)
+        try:
+            return (yield from self._notes.swap(topic, numbers, self))
+        except Dropped:
+            pass  # The exchange finds that, too.
+        except Stopped as error:
+            self._outage = error
+        return []
+
+    def begin_buckets(self) -> BucketsAhead | None:
+        """Returns what sends the buckets of the next exchange ahead; once for each exchange."""
+        if self.group is None or self._admitted_by is not None or self._own_buckets() is not None:
+            return None
+        self._ahead = BucketsAhead(self._driver, self.group)
+        return self._ahead
+
+    def _own_buckets(self) -> BucketsAhead | None:
+        ahead = self._ahead
+        return ahead if ahead and self.group and ahead.folder == self.group.folder else None
 
     # Before an exchange.
 
@@ -253,6 +288,10 @@ class SyncProtocol:
         return catch_up
 
     def _meet(self) -> StoreCoroutine[CatchUp | None]:
+        outage = self._outage
+        self._outage = None
+        if outage is not None:
+            raise outage
         while True:
             if self.group is None and (catch_up := (yield from self._find_group())):
                 return catch_up
@@ -269,7 +308,7 @@ class SyncProtocol:
         """Returns when this machine has the best bid, or has got an answer to its want."""
         began = yield from now()
         want = ""
-        has_waited = self._is_new or self._has_state
+        has_waited = self._is_new or self._has_state or bool(self._stands_by_for)
         while not self.why_local:
             bids = yield from self._read_bids()
             if not self._stands_by_for <= bids.keys():
@@ -549,16 +588,17 @@ class SyncProtocol:
         """Returns the frames of all members; only this machine's if it has become alone."""
         group = self.group
         assert group is not None
-        per_byte = median(self._per_byte) if self._per_byte else self._link.up
-        costs = self._replica.costs(2)
-        is_fixed = not self._may_be_local
-        link = LinkReport(self._link.trip, per_byte, costs.round, costs.entries, is_fixed)
+        link = self._link_report(group)
         own = own._replace(header=own.header._replace(link=link, orders=self._orders))
         frames = {self._machine: own}
         try:
-            frames = yield from self._swap_frames(group, own, body_bytes)
+            began = yield from now()
+            yield from group.post(own.sealed(group.address(self._machine)))
+            ahead = self._own_buckets()
+            times = ahead.wait(began, self._link.trip) if ahead else AheadTimes()
+            frames = yield from self._collect_frames(group, own, body_bytes)
             if body_bytes >= MIN_TIMED_BYTES and not self._identity.listens:
-                self._per_byte.append(max(0.0, group.link_seconds - self._link.trip) / body_bytes)
+                self._take_times(times, group.link_seconds, body_bytes)
             yield from self._after_exchange(group, frames, work)
         except Dropped:
             log_warning(
@@ -576,15 +616,33 @@ class SyncProtocol:
             self.take_whole_steps()
         return frames
 
-    def _swap_frames(
+    def _link_report(self, group: StepGroup) -> LinkReport:
+        per_byte, overlap = median_low(self._timings or [(self._link.up, Overlap())])
+        notes = self._notes.count if self._notes and self._notes.folder == group.folder else 0
+        latency = (1 + notes) * self._link.trip
+        costs = self._replica.costs(2)
+        is_fixed = not self._may_be_local
+        return LinkReport(latency, per_byte, costs.round, costs.entries, is_fixed, *overlap)
+
+    def _take_times(self, ahead: AheadTimes, link_seconds: float, body_bytes: int) -> None:
+        transfer = ahead.hidden + max(0.0, link_seconds - self._link.trip)
+        overlap = Overlap(ahead.window, ahead.hidden / transfer if transfer else 0.0)
+        self._timings.append((transfer / body_bytes, overlap))
+
+    def _collect_frames(
         self, group: StepGroup, own: StepFrame, body_bytes: int
     ) -> StoreCoroutine[dict[int, StepFrame]]:
-        def read(objects: Mapping[int, bytes]) -> dict[int, StepFrame]:
-            return {m: read_frame(x, group.address(m), own, body_bytes) for m, x in objects.items()}
+        def collect(members: Mapping[int, int]) -> StoreCoroutine[dict[int, StepFrame]]:
+            frames = {}
+            for machine, data in (yield from group.collect(members, self)).items():
+                frame = read_frame(data, group.address(machine), own, body_bytes)
+                ahead = yield from group.buckets_of(machine, frame.header.gradient.ahead, self)
+                if ahead is not None:
+                    frames[machine] = frame._replace(ahead=ahead)
+            return frames
 
         leader = group.leader if self._admitted_by is None else self._admitted_by
-        yield from group.post(own.sealed(group.address(self._machine)))
-        frames = {self._machine: own} | read((yield from group.collect(group.members, self)))
+        frames = {self._machine: own} | (yield from collect(group.members))
         if leader not in frames:
             if self._admitted_by is not None:  # No other member knows of this machine.
                 raise Dropped
@@ -593,7 +651,7 @@ class SyncProtocol:
         admitted = frames[leader].header.orders.admitted
         new = {m: each for m, each in admitted if m not in group.members}
         group.members |= new
-        return frames | read((yield from group.collect(new, self)))
+        return frames | (yield from collect(new))
 
     def _after_exchange(
         self, group: StepGroup, frames: Mapping[int, StepFrame], work: Workload
@@ -629,15 +687,18 @@ class SyncProtocol:
         seconds = [each.report.seconds for each in headers.values() if each.gradient.divisor]
         if len(seconds) < 2 or not all(seconds):
             return
-        link = LinkReport(*map(max, zip(*(each.link for each in headers.values()), strict=True)))
+        links = [each.link for each in headers.values()]
+        link = LinkReport(*map(max, zip(*links, strict=True)))
+        slowest = max(links, key=lambda each: each.per_byte)
         wait = Wait(link.latency, link.per_byte)
-        self.costs = StepCosts(max(seconds), wait, link.entries, link.round_seconds)
+        overlap = Overlap(slowest.overlap_seconds, min(1.0, slowest.overlap_share))
+        self.costs = StepCosts(max(seconds), wait, link.entries, link.round_seconds, overlap)
         choice = self.choice.after_step(self.costs, may_be_local=not link.is_fixed)
         if choice.bits == LOCAL:
             self.why_local = why_local(self.costs)
             return
         if choice.bits != self.choice.bits:
-            self._per_byte.clear()
+            self._timings.clear()
         self.choice = choice
 
     def _follow_orders(self, orders: Orders) -> None:

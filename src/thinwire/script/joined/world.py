@@ -164,6 +164,8 @@ class JoinedWorld(World):
             self._data.splitter.look_at(losses)
         if self.reporter is not None and not self._activity.is_evaluating:
             self.reporter.backward_begins(losses)
+        for kind in self._kinds:
+            kind.backward_begins()
         if self.follower.passes == MAX_PASSES_WITHOUT_STEP:
             self._warn_if_untrained(MAX_PASSES_WITHOUT_STEP)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import ExitStack
-from functools import cache, partial
+from functools import cache, partial, wraps
 from importlib import import_module
 from math import ceil, inf
 from typing import TYPE_CHECKING, Any
@@ -36,6 +36,28 @@ def install(module: Any) -> None:
     if command_options().get("join"):
         # This cannot wait for a `Trainer`: the processes that "ddp_spawn" starts construct none.
         _patch_loops(*loops_of(import_module(module.Trainer.__module__)))
+        _patch_metrics(module.Trainer)
+
+
+@cache
+def _patch_metrics(trainer_class: Any) -> None:
+    """Gives callbacks and schedulers the metrics of whole steps, so that they decide alike."""
+    own_metrics = trainer_class.callback_metrics.fget
+
+    def callback_metrics(trainer: Any) -> Any:
+        metrics = own_metrics(trainer)
+        if machine_data().has_trainer and machine_data().splitter.others.group:
+            scalars = {name: float(each) for name, each in metrics.items() if _is_scalar(each)}
+            for name, mean in machine_data().splitter.whole_metrics(scalars).items():
+                metrics[name] = torch.full_like(metrics[name], mean)
+        return metrics
+
+    trainer_class.callback_metrics = property(wraps(own_metrics)(callback_metrics))
+
+
+def _is_scalar(metric: Any) -> bool:
+    is_plain = type(metric) is torch.Tensor and not metric.requires_grad
+    return is_plain and metric.numel() == 1 and metric.is_floating_point()
 
 
 def _plug_into(trainer: Any) -> None:

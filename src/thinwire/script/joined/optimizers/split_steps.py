@@ -17,7 +17,7 @@ from thinwire.join_mode.rounds.protocol import JoinProtocol
 from thinwire.runtime.forecaster import Elapsed
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.optimizers.speed_up import SpeedUp
-from thinwire.script.joined.split.splitter import StepPart
+from thinwire.script.joined.split.part import StepPart
 from thinwire.script.joined.split.timer import (
     KEPT_STEPS,
     MIN_STEPS,

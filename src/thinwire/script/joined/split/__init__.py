@@ -7,7 +7,11 @@
     coupling.py   asks that graph whether the loss needs the samples together
     terms.py      finds the loss's sums and means
     divisors.py   weighs a part by what those divide by
+    shares.py     and by the other parts' divisors, where one weight does not suffice
     values.py     gives the script the loss of the whole step
+    reads.py      also if it reads that before the backward pass
+    others.py     asks the other machines for their divisors and losses
+    part.py       what one machine computes of a step
     counts.py     finds a loop that counts the samples which it receives
     splitter.py   follows what this process splits, and the parts that the script receives
     batches.py    cuts the batches of one pass; script/libraries/windows/ deals micro-batches

@@ -15,7 +15,8 @@ from thinwire.join_mode.plans.deal import Cut
 from thinwire.join_mode.plans.plan import Slot
 from thinwire.script.joined.split.counts import IGNORED_LABEL
 from thinwire.script.joined.split.coupling import BatchShape
-from thinwire.script.joined.split.splitter import StepPart, StepSplitter
+from thinwire.script.joined.split.part import StepPart
+from thinwire.script.joined.split.splitter import StepSplitter
 from thinwire.script.joined.watch.content import tensors_of
 from thinwire.script.joined.watch.roles import LoaderRole, local_ranks
 

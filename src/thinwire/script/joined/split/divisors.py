@@ -3,6 +3,9 @@
 A part's loss is S / D, with its sum S and its divisor D: samples, tokens, a mask, or weights. The
 whole batch's is sum(S) / sum(D), which is the parts' mean if each is weighted by its D. A term that
 grows with its samples, as a sum does, is first multiplied by the whole batch over the part.
+
+One weight does not suffice for terms with unlike divisors, or for several passes in a step. The
+machines then tell each other their divisors before each pass, and scale each term by its own share.
 """
 
 from __future__ import annotations
@@ -11,12 +14,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import isclose, prod
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
 
-from thinwire.script.joined.split.graph import depends_on_samples, operands_of
+from thinwire.script.joined.split.graph import operands_of
+from thinwire.script.joined.split.others import OtherParts
+from thinwire.script.joined.split.shares import DivisorShares, are_close
 from thinwire.script.joined.split.terms import LossGraph, Term, has_normalized_weights
 
 CHECKED_PASSES = 32
@@ -24,6 +29,7 @@ CHECKED_PASSES = 32
 MIN_EQUAL_PASSES = 8
 """A loss that has the whole batch's shape in so many parts is not computed from them."""
 Divisor = float | Tensor
+T = TypeVar("T")
 
 
 class Weighing(NamedTuple):
@@ -32,10 +38,12 @@ class Weighing(NamedTuple):
     Args:
         divisor: its weight among the machines; None if the graph does not show one.
         scale: turns its loss into an estimate of the whole batch's.
+        may_be_nan: whether a term has nothing to divide by, in this part only.
     """
 
     divisor: Divisor | None = None
     scale: float = 1.0
+    may_be_nan: bool = False
 
 
 @dataclass
@@ -69,12 +77,16 @@ class _History:
 class LossDivisors:
     """Weighs the backward passes of one training.
 
+    Args:
+        others: have the other parts.
+
     Attributes:
         why_inexact: why no single weight makes a step one machine's; "" while one does.
         ignores_parts: whether the loss has stayed as large as that of a whole batch.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, others: OtherParts | None = None) -> None:
+        self._shares = DivisorShares(others or OtherParts())
         self.why_inexact = ""
         self.ignores_parts = False
         self._numbers: dict[tuple[int, str, int], _History] = {}
@@ -87,7 +99,9 @@ class LossDivisors:
         self._equal_passes = 0
         self._last_of_step: list[float] = []
 
-    def weigh(self, graph: LossGraph, samples: int, whole: int, is_first: bool) -> Weighing:
+    def weigh(
+        self, graph: LossGraph, samples: int, whole: int, is_first: bool, counts: bool = True
+    ) -> Weighing:
         """Prepares a backward pass, and returns how it counts.
 
         Args:
@@ -95,22 +109,40 @@ class LossDivisors:
             samples: those of this machine's part.
             whole: those of the batch.
             is_first: whether it is the first pass of its step.
+            counts: False if other machines train on these samples.
         """
-        terms = [each for each in graph.terms if depends_on_samples(each.node)]
+        self._shares.pass_begins(is_first)
+        terms = graph.of_samples
         if not terms:
             return Weighing()
-        found = [self._read(index, term, samples, whole) for index, term in enumerate(terms)]
-        divisors = [divisor for divisor, _ in found]
-        scales = {(whole / samples) ** degree for _, degree in found}
-        for term, (_, degree) in zip(terms, found, strict=True):
-            if samples < whole:
-                _correct(term, (whole / samples) ** degree)
+        divisors, scales = self._read_all(terms, samples, whole)
         if self._passes < (CHECKED_PASSES if samples < whole else 1):
             self._passes += 1
             self._check([float(each) for each in divisors], samples, is_first)
             self._check_shapes([operands_of(each.node)[0].shape for each in terms], samples)
-        divisor = divisors[0] if self._has_one_divisor else samples
-        return Weighing(divisor, scales.pop() if len(scales) == 1 else 1.0)
+        by_divisor = bool(self._has_one_divisor)
+        divisor = divisors[0] if by_divisor else samples
+        may_be_nan = False
+        if agreed := self._shares.scales(divisors, samples, counts * samples / whole, by_divisor):
+            divisor, factors = agreed
+            scales = [scale * factor for scale, factor in zip(scales, factors, strict=True)]
+            may_be_nan = not all(factors)
+        for term, scale in zip(terms, scales, strict=True):
+            if samples < whole:
+                _correct(term, scale)
+        return Weighing(divisor, _common(scales, 1.0), may_be_nan)
+
+    def of_value(self, graph: LossGraph, samples: int, whole: int) -> tuple[float | None, float]:
+        """Returns a scalar's divisor, or None unless it has just one; and its `Weighing.scale`."""
+        divisors, scales = self._read_all(graph.of_samples, samples, whole)
+        return _common([float(each) for each in divisors], None), _common(scales, 1.0)
+
+    def _read_all(
+        self, terms: Sequence[Term], samples: int, whole: int
+    ) -> tuple[list[Divisor], list[float]]:
+        """Returns each term's divisor, and the factor by which it grows up to the whole batch."""
+        found = [self._read(index, term, samples, whole) for index, term in enumerate(terms)]
+        return [each for each, _ in found], [(whole / samples) ** degree for _, degree in found]
 
     def _read(self, index: int, term: Term, samples: int, whole: int) -> tuple[Divisor, int]:
         """Returns a term's divisor, and the power of the samples with which the term grows."""
@@ -137,13 +169,13 @@ class LossDivisors:
     def _check(self, divisors: list[float], samples: int, is_first: bool) -> None:
         if self._has_one_divisor is None:
             # All machines must weigh in the same unit, so this choice stays.
-            self._has_one_divisor = _are_close(divisors, divisors[:1] * len(divisors))
+            self._has_one_divisor = are_close(divisors, divisors[:1] * len(divisors))
             self._first = divisors
             self._first_samples = samples
         by_samples = [each * samples / self._first_samples for each in self._first]
-        is_regular = _are_close(divisors, by_samples)
-        is_one = self._has_one_divisor and _are_close(divisors, divisors[:1] * len(divisors))
-        is_same_in_step = is_first or _are_close(divisors, self._last_of_step)
+        is_regular = are_close(divisors, by_samples)
+        is_one = self._has_one_divisor and are_close(divisors, divisors[:1] * len(divisors))
+        is_same_in_step = is_first or are_close(divisors, self._last_of_step)
         self._last_of_step = divisors
         if not (is_regular or is_one):
             self.why_inexact = "the loss adds means with different divisors"
@@ -157,8 +189,8 @@ class LossDivisors:
             self.ignores_parts = self._equal_passes >= MIN_EQUAL_PASSES
 
 
-def _are_close(first: Sequence[float], second: Sequence[float]) -> bool:
-    return all(isclose(a, b, rel_tol=1e-3) for a, b in zip(first, second, strict=False))
+def _common(numbers: list[float], otherwise: T) -> float | T:
+    return numbers[0] if numbers and are_close(numbers, numbers[:1] * len(numbers)) else otherwise
 
 
 def _correct(term: Term, scale: float) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -15,13 +15,15 @@ from thinwire.base.warning import log_warning, warn_once
 from thinwire.internals.torch import is_capturing
 from thinwire.join_mode.plans.deal import Cut
 from thinwire.join_mode.plans.dealer import Dealer
-from thinwire.join_mode.plans.plan import Plan
 from thinwire.script.joined.split.choice import needs_machines
 from thinwire.script.joined.split.counts import CountWatch, line_that_skips_short_batches
 from thinwire.script.joined.split.coupling import BatchShape, couples_samples
 from thinwire.script.joined.split.cuts import MIN_SAMPLES, NO_LOADER, Recipe, choose_cut
-from thinwire.script.joined.split.divisors import Divisor, LossDivisors
+from thinwire.script.joined.split.divisors import Divisor, LossDivisors, Weighing
 from thinwire.script.joined.split.modules import Modules, inspect_modules
+from thinwire.script.joined.split.others import OtherParts, weighted_mean
+from thinwire.script.joined.split.part import StepPart
+from thinwire.script.joined.split.reads import LossReads
 from thinwire.script.joined.split.terms import LossGraph
 from thinwire.script.joined.split.values import LossValues
 from thinwire.script.joined.watch.activity import Activity
@@ -37,8 +39,9 @@ NOT_SPLIT = (
 
 
 INEXACT = (
-    "%s, and a part of a batch has only one weight. So the steps differ a little from one "
-    "machine's, as under DDP. They are exact if a trainer or Accelerate accumulates micro-batches"
+    "%s, and with local steps or several ranks a part of a batch has only one weight. So the steps "
+    "differ a little from one machine's, as under DDP. They are exact if a trainer or Accelerate "
+    "accumulates micro-batches"
 )
 COUNTS_PARTS = (
     "the script's `%s` counts only this machine's part of each step, so a schedule or a limit "
@@ -46,22 +49,6 @@ COUNTS_PARTS = (
 )
 MAX_PROBED_LOSSES = 8
 """A script may build another graph in every step."""
-
-
-class StepPart(NamedTuple):
-    """What this machine has taken of a window or a batch.
-
-    Args:
-        fraction: of its items.
-        weight: the micro-batches, samples or tokens over which the loss is a mean.
-        plan: the one that has dealt it; None if none has.
-        shape: of this rank's part of a batch; None for micro-batches.
-    """
-
-    fraction: float = 1.0
-    weight: int | Tensor = 1
-    plan: Plan | None = None
-    shape: BatchShape | None = None
 
 
 class Loop(NamedTuple):
@@ -91,6 +78,7 @@ class StepSplitter:
         count: of all parts so far.
         began_at: when the present training got its first part; 0 before.
         losses: the scalars of the step under way, if the machines are to average them.
+        others: the machines with the other parts.
         on_new_cut: is called when the first step has shown that micro-batches cannot be dealt.
         fall_back: takes a reason, and has the command start again with shards if it still can.
             None after the first step.
@@ -122,11 +110,13 @@ class StepSplitter:
         self.lacks_other_parts = False
         self.can_skip = False
         self.losses = LossValues()
+        self.others = OtherParts()
+        self._reads = LossReads(self.others, self._present_part)
         self.on_new_cut: Callable[[], None] = lambda: None
         self.fall_back: Callable[[str], None] | None = None
         self.on_micro_batch: list[Callable[[], None]] = []
         self._modules: Modules | None = None
-        self._divisors = LossDivisors()
+        self._divisors = LossDivisors(self.others)
         self._counts = CountWatch()
         # The operations of each kind of loss that has been probed.
         self._probed: set[tuple[str, ...]] = set()
@@ -229,26 +219,30 @@ class StepSplitter:
             self._weights.append(None)
             return
         graph = LossGraph(loss)
+        self._reads.pass_begins(graph)
         part = self.parts[-1]
         if part.shape is None or not self.applies(self.dealer.cut):
             self._weights.append(None)
-            self.losses.add(loss, graph, 1.0)
+            self.losses.add(loss, graph, Weighing())
             return
         self._probe(loss, graph, part.shape)
         samples = part.shape.samples
         whole = round(samples / part.fraction)
         divisors = self._divisors
-        weighing = divisors.weigh(graph, samples, whole, is_first=not self._weights)
+        weighing = divisors.weigh(graph, samples, whole, not self._weights, not self.is_idle)
         self._weights.append(weighing.divisor)
-        self.losses.add(loss, graph, weighing.scale)
+        self.losses.add(loss, graph, weighing)
         if divisors.ignores_parts:
             self.keep_batches("the loss does not shrink with the batch, so it has other data")
-        elif divisors.why_inexact and part.fraction < 1 and not self.is_idle and is_first_rank():
+        # The kind of steps is chosen at the first of them.
+        may_ask = self.others.is_open or self._activity.has_new_optimizer
+        is_part = part.fraction < 1 and not self.is_idle
+        if divisors.why_inexact and is_part and not may_ask and is_first_rank():
             warn_once("inexact-split", INEXACT % divisors.why_inexact)
 
     def _probe(self, loss: Tensor, graph: LossGraph, shape: BatchShape) -> None:
         """Looks for a reason against cut batches, once for each kind of loss."""
-        kind = tuple(node.name() for node in graph.scalars)
+        kind = graph.kind
         if kind in self._probed or len(self._probed) >= MAX_PROBED_LOSSES:
             return
         is_first = not self._probed
@@ -266,15 +260,33 @@ class StepSplitter:
         if why:
             self.keep_batches(why)
 
-    def take_weight(self, parts: Sequence[StepPart]) -> Divisor:
-        """Returns how the backward passes since the last call count, given their parts."""
-        divisors = self._weights
-        self._weights = []
-        known = [each for each in divisors if each is not None]
+    def weight_of(self, parts: Sequence[StepPart]) -> Divisor:
+        """Returns how the backward passes since the last `take_weight` count, given their parts."""
+        known = [each for each in self._weights if each is not None]
         # DDP has given all ranks the same weight, whatever their divisors.
-        if known and len(known) == len(divisors) and local_ranks() == 1:
+        if known and len(known) == len(self._weights) and local_ranks() == 1:
             return sum(known)
         return sum(part.weight for part in parts)
+
+    def take_weight(self, parts: Sequence[StepPart]) -> Divisor:
+        """Returns `weight_of` a step that has ended."""
+        weight = self.weight_of(parts)
+        self._weights = []
+        return weight
+
+    def _present_part(self) -> tuple[StepPart, bool] | None:
+        return None if self._activity.is_evaluating else (self.parts[-1], not self.is_idle)
+
+    def whole_metrics(self, metrics: Mapping[str, float]) -> dict[str, float]:
+        """Returns the machines' mean of each of a trainer's metrics; none if it cannot ask."""
+        names = sorted(metrics)
+        fraction = self.parts[-1].fraction * (not self.is_idle)
+        numbers = [fraction, *(metrics[name] for name in names)]
+        rows = self.others.rows(f"metrics {names}", numbers, fraction)
+        if not rows:
+            return {}
+        fractions, *columns = zip(*rows, strict=True)
+        return {n: weighted_mean(each, fractions) for n, each in zip(names, columns, strict=True)}
 
     def watch_counts(self, batch: Any, samples: int) -> None:
         """Takes a part of a batch or of a step, before the script gets it."""
@@ -292,6 +304,7 @@ class StepSplitter:
         """Records a part that the script is about to train on."""
         self.began_at = self.began_at or REAL.monotonic()
         self.parts.append(part)
+        self._reads.part_begins()
         self.count += 1
 
     def backward_ended(self) -> None:
@@ -310,7 +323,7 @@ class StepSplitter:
         self.dealer.training_begins()
         self.plain_steps = 0
         self.seconds_alone = 0.0
-        self._divisors = LossDivisors()
+        self._divisors = LossDivisors(self.others)
         self._counts = CountWatch()
         self._probed = set()
         self._keeps_batches = False

@@ -8,14 +8,16 @@ Autograd has saved the divisors for the backward pass, so they are the very ones
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from math import prod
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.autograd.function import BackwardCFunction
 
 from thinwire.internals.torch import saved_in
-from thinwire.script.joined.split.graph import Output, operands_of
+from thinwire.script.joined.split.graph import Output, depends_on_samples, operands_of
 
 LINEAR = (
     "Add", "Sub", "Rsub", "Neg", "Mul", "Div", "ToCopy", "Clone", "Alias", "View", "Reshape",
@@ -68,6 +70,22 @@ class LossGraph:
     def __init__(self, loss: Tensor) -> None:
         self.scalars: list[Any] = []
         self.terms = [] if loss.grad_fn is None else list(self._terms(loss.grad_fn, ()))
+
+    @property
+    def kind(self) -> tuple[str, ...]:
+        """The names of its `scalars`."""
+        return tuple(map(_name_of, self.scalars))
+
+    @cached_property
+    def of_samples(self) -> list[Term]:
+        """Its terms, without penalties on the weights."""
+        return [each for each in self.terms if depends_on_samples(each.node)]
+
+    @property
+    def is_of_samples(self) -> bool:
+        """Whether it is a sum or a mean over samples, or may be one that cannot be looked into."""
+        opaque = (each for each in self.scalars if isinstance(each, BackwardCFunction))
+        return bool(self.of_samples) or any(Output(each).shape == () for each in opaque)
 
     def _terms(self, node: Any, factors: tuple[Factor, ...]) -> Iterator[Term]:
         if node in self.scalars or len(self.scalars) > 4 * MAX_TERMS:

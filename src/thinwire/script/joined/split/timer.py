@@ -23,6 +23,7 @@ MIN_STEPS = 3
 PAUSE_FACTOR = 2.5
 """A step that takes so many times as long as usual has had a pause, as for a checkpoint."""
 NEARLY_WHOLE = 0.9
+MIN_SECONDS = 1e-6
 
 
 class TimedStep(NamedTuple):
@@ -114,11 +115,17 @@ class StepTimer:
         self._has_events = has_streams(device)
         # The start of the present step, and the points between its micro-batches.
         self._marks: list[Any] = []
-        self._queued: deque[tuple[TimedStep, list[Any]]] = deque(maxlen=KEPT_STEPS)
+        self._waited = 0.0
+        self._queued: deque[tuple[TimedStep, float, list[Any]]] = deque(maxlen=KEPT_STEPS)
 
     def step_begins(self) -> None:
         """Notes that the script has control again."""
         self._marks = [self._now()]
+        self._waited = 0.0
+
+    def leave_out(self, seconds: float) -> None:
+        """Takes a wait for other machines amid the step."""
+        self._waited += seconds
 
     def mark_micro_batch(self) -> None:
         """Notes the start of a window's first micro-batch, or the end of any."""
@@ -128,12 +135,13 @@ class StepTimer:
     def step_ends(self, step: TimedStep) -> None:
         """Notes the end of a step, before its round."""
         if self._marks:
-            self._queued.append((step, [*self._marks, self._now()]))
+            self._queued.append((step, self._waited, [*self._marks, self._now()]))
             self._marks = []
-        while self._queued and (not self._has_events or self._queued[0][1][-1].query()):
-            step, (began, *passes, ended) = self._queued.popleft()
-            inner = self._between(passes[0], passes[-1]) if passes else 0.0
-            self._take(step._replace(seconds=self._between(began, ended), in_micro_batches=inner))
+        while self._queued and (not self._has_events or self._queued[0][-1][-1].query()):
+            step, waited, (began, *passes, ended) = self._queued.popleft()
+            inner = max(0.0, self._between(passes[0], passes[-1]) - waited) if passes else 0.0
+            seconds = max(MIN_SECONDS, self._between(began, ended) - waited)
+            self._take(step._replace(seconds=seconds, in_micro_batches=inner))
 
     def _now(self) -> Any:
         return mark(self._device, timed=True) if self._has_events else REAL.monotonic()

@@ -26,6 +26,9 @@ class Stepping(ABC):
     def scaler_scales(self, scaler: Any) -> None:  # noqa: B027
         """Notes the scaler whose factor the next gradients have."""
 
+    def backward_begins(self) -> None:  # noqa: B027
+        """Runs before each backward pass."""
+
     def backward_ended(self) -> None:  # noqa: B027
         """Runs after each backward pass."""
 

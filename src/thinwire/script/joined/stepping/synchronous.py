@@ -133,6 +133,11 @@ class SynchronousStepping(Stepping):
     def scaler_scales(self, scaler: Any) -> None:
         self._scaler = ref(scaler)
 
+    def backward_begins(self) -> None:
+        for deferred in self._follower.deferred.values():
+            if isinstance(deferred, SynchronousSteps):
+                deferred.backward_begins()
+
     def backward_ended(self) -> None:
         if not (self._data.splits_steps and has_listener()):
             return

@@ -52,8 +52,10 @@ from thinwire.script.joined.optimizers.state import training_in
 from thinwire.script.joined.process.broadcast import broadcast_value
 from thinwire.script.joined.process.machine import bytes_on_link, own_identity, own_ranks
 from thinwire.script.joined.process.store import of_first_rank, open_driver, own_training
+from thinwire.script.joined.split.part import StepPart
 from thinwire.script.joined.split.timer import MIN_STEPS, StepTimer, StepTimes, TimedStep
 from thinwire.script.joined.synchronous.gradients import have_changed
+from thinwire.script.joined.synchronous.overlap import BackwardOverlap
 from thinwire.script.joined.synchronous.replica import ScriptReplica, Trained, checksum_of_tensors
 from thinwire.script.joined.synchronous.summary import StepSummary
 from thinwire.script.joined.synchronous.support import asked_for
@@ -116,6 +118,7 @@ class SyncSession:
         self._tracker = tracker
         self._rank, self._size = own_ranks()
         self._summary = StepSummary()
+        self._overlap = BackwardOverlap()
         self._times = StepTimes()
         self._timer: StepTimer | None = None
         self._counts = data.activity.counts._replace(backward=0)
@@ -235,6 +238,38 @@ class SyncSession:
             entries[name] = broadcast_value(entries.get(name), self._device)
         return entries
 
+    # Amid a step.
+
+    def _swap_notes(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
+        protocol = self._protocol
+        if protocol is None or self._timer is None:
+            return []
+        began = REAL.monotonic()
+        self._tracker.wait_begins()
+        try:
+            return self._drive(protocol.swap_notes(topic, numbers))
+        finally:
+            self._tracker.wait_ends()
+            self._timer.leave_out(REAL.monotonic() - began)
+
+    def last_pass_begins(self, trained: Trained) -> None:
+        """Lets a backward pass send its buckets, since it should complete a step's gradient."""
+        protocol = self._protocol
+        mean = trained.mean
+        # Among several ranks, a gradient is complete only when DDP has averaged it.
+        if protocol is None or self._size > 1 or mean is None or not self._overlap.serves(mean):
+            return
+        parts = self._new_parts()
+        if self._data.dealer.is_idle(parts[0].plan):
+            return
+        factor = float(self._data.splitter.weight_of(parts)) / self._loss_scale()
+        if factor and (ahead := protocol.begin_buckets()) is not None:
+            self._overlap.pass_begins(mean, protocol.choice.bits, factor, ahead)
+
+    def _loss_scale(self) -> float:
+        scaler = self.replica.scaler()
+        return 1.0 if scaler is None else float(scaler.get_scale())
+
     # A step.
 
     def average(self, trained: Trained, marks: Sequence[Tensor]) -> None:
@@ -270,10 +305,30 @@ class SyncSession:
         self.has_trained = self.has_trained or not self.why_local
         self._has_gradient = True
         self._losses.clear()
-        self._losses.is_wanted = self._in_group and self._rank == 0 and not self.why_local
+        self._overlap.cancel()
+        self._tell_splitter()
         self.replica.training_continues()
         self._tell_launcher(trained)
         self._timer.step_begins()
+
+    def _tell_splitter(self) -> None:
+        """Tells it with whom the next step is taken."""
+        splitter = self._data.splitter
+        group = self._protocol.group if self._protocol and not self.why_local else None
+        self._losses.is_wanted = group is not None
+        if self._size > 1 or self.why_local:
+            splitter.others.close()
+        else:
+            members = (group.name, *sorted(group.members.items())) if group else ()
+            splitter.others.follow(members, self._swap_notes)
+
+    def _new_parts(self) -> list[StepPart]:
+        """Returns the parts since the last exchange, the newest first."""
+        splitter = self._data.splitter
+        passes = self._data.activity.counts.backward - self._counts.backward
+        # A script that resumes has skipped some parts, and a second optimizer has no new one.
+        count = max(1, min(splitter.count - self._seen_parts, passes))
+        return list(islice(reversed(splitter.parts), count))
 
     def _take_part(self) -> _StepTotal:
         """Returns what this machine has computed since the last exchange."""
@@ -281,11 +336,9 @@ class SyncSession:
         counts = self._data.activity.counts
         passes = counts.backward - self._counts.backward
         has_evaluated = counts.eval_forwards > self._counts.eval_forwards
+        parts = self._new_parts()
         self._counts = counts
-        # A script that resumes has skipped some parts, and a second optimizer has no new one.
-        count = max(1, min(splitter.count - self._seen_parts, passes))
         self._seen_parts = splitter.count
-        parts = list(islice(reversed(splitter.parts), count))
         plan = parts[0].plan
         number = self._data.dealer.valid_plan(plan).number
         if passes:
@@ -321,8 +374,7 @@ class SyncSession:
     def _exchange(self, trained: Trained, optimizer: Optimizer, info: GradientInfo) -> None:
         mean = self._mean_of(trained, optimizer)
         statistics = trained.statistics()
-        scaler = self.replica.scaler()
-        loss_scale = 1.0 if scaler is None else float(scaler.get_scale())
+        loss_scale = self._loss_scale()
         averaged: list[Tensor | None] = [None]
 
         def exchange(protocol: SyncProtocol) -> Any:
@@ -385,7 +437,10 @@ class SyncSession:
         info = info._replace(
             layout=mean.layout, rates=rates, losses=(*self._losses.means().items(),)
         )
-        info, body = mean.encode(info, protocol.choice.bits, loss_scale)
+        assert protocol.group is not None
+        sent = self._overlap.take_sent(mean, protocol.group.folder)
+        info, body = mean.encode(info, protocol.choice.bits, loss_scale, sent)
+        self._overlap.judge(sent, info)
         checksums = self._checksums(trained, mean) if protocol.is_check_due else Checksums()
         statistics: Bytes = b""
         if tensors := trained.statistics():
@@ -469,6 +524,7 @@ class SyncSession:
 
     def script_ends(self) -> None:
         """Leaves the group."""
+        self._data.splitter.others.close()
         self.training_ends()
         if self._protocol is not None:
             self._drive(unless_stopped(self._protocol.leave()))

@@ -68,16 +68,21 @@ class SynchronousSteps(PlainSteps):
 
     # The gradient.
 
+    def _is_last_pass(self) -> bool:
+        left = self._data.splitter.micro_batches_left
+        is_last = self._counter.is_last(self._follower.passes) if left is None else left == 0
+        return is_last and not self._data.activity.is_evaluating
+
+    def backward_begins(self) -> None:
+        """Runs before each backward pass of the script."""
+        if self._session.in_group and self._is_last_pass() and not is_capturing():
+            self._session.last_pass_begins(self._trained)
+
     def backward_ended(self, optimizer: Optimizer) -> None:
-        splitter = self._data.splitter
-        if splitter.micro_batches_left is None:
-            is_last = self._counter.is_last(self._follower.passes)
-        else:
-            is_last = splitter.micro_batches_left == 0
         self._marks = ()
-        if is_last and not self._data.activity.is_evaluating:
+        if self._is_last_pass():
             self.gradient_is_needed(optimizer)
-        elif self._session.in_group and splitter.micro_batches_left is None:
+        elif self._session.in_group and self._data.splitter.micro_batches_left is None:
             self._marks = marks_of(optimizer)
 
     def gradient_is_needed(self, optimizer: Optimizer) -> None:

@@ -11,7 +11,7 @@ from torch import Tensor
 from thinwire.join_mode.plans.deal import Cut
 from thinwire.join_mode.plans.plan import Slot
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.split.splitter import StepPart
+from thinwire.script.joined.split.part import StepPart
 from thinwire.script.joined.watch.content import samples_in
 from thinwire.script.joined.watch.roles import LoaderRole, local_ranks
 
@@ -73,7 +73,7 @@ class Window:
         samples = sum(samples_in(batch, role.batch_size) for batch in self.own)
         data.samples_trained += samples * local_ranks()
         weight = len(self.own) if tokens is None else tokens
-        data.splitter.record(StepPart(1 / self.scale, weight, self._plan))
+        data.splitter.record(StepPart(1 / self.scale, weight, self._plan, passes=len(self.own)))
         data.splitter.lacks_other_parts = False
         data.splitter.mark_micro_batch()
 

@@ -1,0 +1,28 @@
+"""What one machine computes of a step."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from torch import Tensor
+
+from thinwire.join_mode.plans.plan import Plan
+from thinwire.script.joined.split.coupling import BatchShape
+
+
+class StepPart(NamedTuple):
+    """What this machine has taken of a window or a batch.
+
+    Args:
+        fraction: of its items.
+        weight: the micro-batches, samples or tokens over which the loss is a mean.
+        plan: the one that has dealt it; None if none has.
+        shape: of this rank's part of a batch; None for micro-batches.
+        passes: the micro-batches that it has.
+    """
+
+    fraction: float = 1.0
+    weight: int | Tensor = 1
+    plan: Plan | None = None
+    shape: BatchShape | None = None
+    passes: int = 1
