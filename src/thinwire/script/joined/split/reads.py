@@ -1,30 +1,69 @@
 """Gives a script the whole step's loss if it reads one before the backward pass.
 
-`item()` and `float()` then ask the other machines. A loss that is read after that pass needs no
-question: see values.py.
+`item()`, `float()` and `detach()` then ask the other machines. A loss that is read after that pass
+needs no question: see values.py.
 """
 
 from __future__ import annotations
 
-import functools
+import inspect
 import math
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from threading import current_thread, main_thread
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from thinwire.internals.torch import in_backward
+from thinwire.internals.torch import in_backward, is_capturing
 from thinwire.script.joined.split.divisors import LossDivisors
 from thinwire.script.joined.split.others import OtherParts, weighted_mean
 from thinwire.script.joined.split.part import StepPart
 from thinwire.script.joined.split.terms import LossGraph
+from thinwire.script.loops import LIBRARY_PACKAGES
 
 MAX_READS = 8
 """So many scalars are made whole before one backward pass."""
+COMPARED_PASSES = 4
+"""The factors in the losses of so many first passes are compared, which waits for a GPU."""
+_LIBRARIES = (*LIBRARY_PACKAGES, "lightning", "pytorch_lightning", "transformers", "deepspeed")
 _HAS_HAD_PASS = "thinwire"
+
+
+class _ReadMethod:
+    """Stands in for a method of `Tensor`, but only for a plain scalar that has a graph.
+
+    The class itself still shows torch's method, by which tensor subclasses know their operations.
+    """
+
+    def __init__(self, method: Any, whole: Callable[[Tensor], float | None]) -> None:
+        self._method = method
+        self._whole = whole
+
+    def __get__(self, tensor: Tensor | None, owner: type | None = None) -> Any:
+        if type(tensor) is Tensor and tensor.requires_grad and tensor.numel() == 1:
+            return partial(self._read, tensor)
+        return self._method.__get__(tensor, owner)
+
+    def _read(self, scalar: Tensor) -> Any:
+        own = self._method(scalar)
+        if torch.compiler.is_compiling() or scalar.grad_fn is None or _is_called_by_library():
+            return own
+        whole = self._whole(scalar)
+        if whole is None:
+            return own
+        return torch.full_like(own, whole) if isinstance(own, Tensor) else whole
+
+
+def _is_called_by_library() -> bool:
+    """A trainer detaches every loss, and its decisions follow its metrics."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals is globals():
+        frame = frame.f_back
+    name = frame.f_globals.get("__name__") if frame else ""
+    return str(name).partition(".")[0] in _LIBRARIES
 
 
 class LossReads:
@@ -42,8 +81,11 @@ class LossReads:
         self._present_part = present_part
         self._is_watching = False
         self._passes = 0
+        self._compared = 0
+        self._factors: list[float] = []
+        self._may_feed_loss = False
         # The graph's last node, and the whole value, of each scalar since the last pass.
-        self._known: dict[object, float] = {}
+        self._known: dict[object, float | None] = {}
         self._earlier: defaultdict[int, list[float]] = defaultdict(list)
         self._divisors: defaultdict[int, LossDivisors] = defaultdict(LossDivisors)
 
@@ -54,44 +96,48 @@ class LossReads:
         self._earlier.clear()
         if self._others.group and not self._is_watching:
             self._is_watching = True
-            for name in ("item", "__float__"):
-                setattr(Tensor, name, self._reader(getattr(Tensor, name)))
+            for name in ("item", "__float__", "detach"):
+                setattr(Tensor, name, _ReadMethod(getattr(Tensor, name), self._whole))
 
     def pass_begins(self, graph: LossGraph) -> None:
         """Runs before the backward pass of a loss."""
+        self._compare_factors(graph)
         self._passes += 1
         self._known = {}
         for node in graph.scalars if self._is_watching else ():
             node.metadata[_HAS_HAD_PASS] = True
 
-    def _reader(self, read: Callable[[Tensor], float]) -> Callable[[Tensor], float]:
-        @functools.wraps(read)
-        def whole_or_own(tensor: Tensor) -> float:
-            own = read(tensor)
-            if type(tensor) is not Tensor or torch.compiler.is_compiling() or not tensor.grad_fn:
-                return own
-            return self._whole(tensor, own)
+    def _compare_factors(self, graph: LossGraph) -> None:
+        """Finds a loss that is scaled by what the script may have read, as by `loss.item()`."""
+        if self._compared >= COMPARED_PASSES:
+            return
+        self._compared += 1
+        values = (float(each.value) for term in graph.terms for each in term.factors)
+        factors = [each for each in values if not each.is_integer()]  # The others are counts.
+        self._may_feed_loss |= self._passes > 0 and factors != self._factors
+        self._factors = factors
 
-        return whole_or_own
-
-    def _whole(self, scalar: Tensor, own: float) -> float:
+    def _whole(self, scalar: Tensor) -> float | None:
+        """Returns the whole step's value of a scalar; None if it keeps its own."""
         if not self._others.group or _has_had_pass(scalar.grad_fn):
-            return own
+            return None
         if scalar.grad_fn in self._known:
             return self._known[scalar.grad_fn]
-        may_ask = current_thread() is main_thread() and not in_backward()
-        present = self._present_part() if may_ask and isinstance(own, float) else None
+        may_ask = current_thread() is main_thread() and not (in_backward() or is_capturing())
+        present = self._present_part() if may_ask and scalar.is_floating_point() else None
         if present is None or len(self._known) >= MAX_READS:
-            return own
+            return None
         graph = LossGraph(scalar)
         if not graph.is_of_samples or any(map(_has_had_pass, graph.scalars)):
-            return own
+            return None
         part, counts = present
         ask = self._of_micro_batch if part.shape is None else self._of_batch
-        self._known[scalar.grad_fn] = ask(graph, own, part, part.fraction * counts)
+        self._known[scalar.grad_fn] = ask(graph, scalar.data.item(), part, part.fraction * counts)
         return self._known[scalar.grad_fn]
 
-    def _of_batch(self, graph: LossGraph, own: float, part: StepPart, fraction: float) -> float:
+    def _of_batch(
+        self, graph: LossGraph, own: float, part: StepPart, fraction: float
+    ) -> float | None:
         assert part.shape is not None
         samples = part.shape.samples
         whole = round(samples / part.fraction)
@@ -99,23 +145,24 @@ class LossReads:
         numbers = [samples, math.nan if divisor is None else divisor, scale * own]
         rows = self._others.rows(f"loss {graph.kind}", numbers, fraction)
         if not rows:
-            return own
+            return None
         all_samples, divisors, values = zip(*rows, strict=True)
         return weighted_mean(values, all_samples if any(map(math.isnan, divisors)) else divisors)
 
     def _of_micro_batch(
         self, graph: LossGraph, own: float, part: StepPart, fraction: float
-    ) -> float:
+    ) -> float | None:
         """The last one makes up for the earlier ones, so that their mean is the whole step's."""
         values = self._earlier[len(self._known)]
         before = sum(values)
         values.append(own)
-        if self._passes + 1 != part.passes:
-            return own
+        # One machine would scale a micro-batch's loss by that micro-batch's own value.
+        if self._passes + 1 != part.passes or self._may_feed_loss:
+            return None
         numbers = [float(part.weight), (before + own) / len(values)]
         rows = self._others.rows(f"loss {graph.kind}", numbers, fraction)
         if not rows:
-            return own
+            return None
         weights, means = zip(*rows, strict=True)
         mean = weighted_mean(means, weights)
         return len(values) * mean - before if math.isfinite(before) else mean
