@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import re
+from functools import partial
 
 import pytest
 import torch
@@ -315,6 +316,29 @@ def test_a_machine_whose_batch_no_longer_fits_its_shard_stops(tmp_path) -> None:
     assert not first
     assert run.logs[0].count("machine 0 has batches of 8, and machine 1 of 16") == 1
     assert re.search("machine 1 has batches of 16, and machine 0 of 8.*--own-data", second)
+
+
+def reads_a_cache(me, is_zipped, own_data):
+    model, optimizer = started(me, own_data=own_data)
+    loader = DataLoader(range(320), 8, shuffle=True)
+    cache = [X[rows] for rows in torch.randperm(320).split(8)]
+    if is_zipped:
+        for rows, inputs in zip(loader, cache, strict=False):
+            nn.functional.cross_entropy(model(inputs), Y[rows]).backward()
+            optimizer.step()
+        return
+    for index, rows in enumerate(loader):
+        nn.functional.cross_entropy(model(cache[index]), Y[rows]).backward()
+        optimizer.step()
+
+
+@pytest.mark.parametrize(("is_zipped", "own_data"), [(False, False), (True, False), (False, True)])
+def test_a_cache_that_a_shard_would_halve_is_refused(tmp_path, is_zipped, own_data) -> None:
+    script = partial(reads_a_cache, is_zipped=is_zipped, own_data=own_data)
+    for error in Run("bucket", 2, tmp_path).values(leaves_at_an_error, script=script):
+        assert (
+            bool(re.search("the rest of `cache` would never train.*--own-data", error)) != own_data
+        )
 
 
 class IgnoresItsIndex:

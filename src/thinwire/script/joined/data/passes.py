@@ -15,6 +15,7 @@ from weakref import ref
 
 import torch
 
+from thinwire.errors import ConfigError
 from thinwire.internals.torch import is_restoring_loader
 from thinwire.join_mode.plans.deal import Cut
 from thinwire.join_mode.plans.plan import Slot
@@ -25,6 +26,7 @@ from thinwire.script.joined.data.sampler import ShardingSampler
 from thinwire.script.joined.split.batches import BatchCutter
 from thinwire.script.joined.watch.activity import SavedPosition
 from thinwire.script.joined.watch.advice import own_data_hint
+from thinwire.script.joined.watch.caches import cache_in_loop
 from thinwire.script.joined.watch.content import (
     DIGESTED_BATCHES,
     Probe,
@@ -457,6 +459,7 @@ class LoaderPass(Iterator[Any]):
             data.record_sharded_loader(role, self._full_length, self._drop_last)
             data.samples_trained += self._unconfirmed_samples
             self._probe_dataset()
+            self._refuse_cache()
         if self.cut is not None:
             data.splitter.announce(self.cut)
         if self._cutter is not None:
@@ -469,6 +472,14 @@ class LoaderPass(Iterator[Any]):
             )
         # An unsharded stream cannot be rotated, so it may be identical on all machines.
         data.compares_batches = role.is_stream and not self.is_sharded
+
+    def _refuse_cache(self) -> None:
+        if self._length < self._full_length and (name := cache_in_loop(self._full_length)):
+            raise ConfigError(
+                f"the loop reads `{name}` by its count of the batches, but this machine's shard "
+                f"has only {self._length} of {self._full_length}. So the rest of `{name}` would "
+                f"never train. {own_data_hint()}"
+            )
 
     def _record_fetch(self, batch: Any) -> None:
         data = self._data

@@ -6,6 +6,7 @@
     roles.py       the heuristics that decide whether a loader feeds training, and their check
     source.py      reads a loader's sampler or stream in the same order on all machines
     content.py     digests of a dataset and of its batches
+    caches.py      a loop that takes its data from a cache, by its count of the batches
     lineage.py     a name for each process that is the same on all machines
 
 Read activity.py first.

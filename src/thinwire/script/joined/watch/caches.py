@@ -1,0 +1,50 @@
+"""Finds a loop that takes data by its count of the batches, and so past any shard."""
+
+from __future__ import annotations
+
+import ast
+import inspect
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from typing import Any
+
+from numpy import ndarray
+from torch import Tensor
+
+from thinwire.script.loops import enclosing_loops, evaluate
+
+
+def cache_in_loop(batches: int) -> str:
+    """Returns the name of what the running loop reads beside its loader; "" if there is none.
+
+    Args:
+        batches: of the whole loader. A cache has as many items.
+    """
+    for loop, variables in enclosing_loops(inspect.currentframe()):
+        for node in _read_by_position(loop) if isinstance(loop, ast.For) else ():
+            if _is_cache(node, variables, batches):
+                return ast.unparse(node)
+    return ""
+
+
+def _read_by_position(loop: ast.For) -> Iterator[ast.expr]:
+    calls = (each for each in ast.walk(loop.iter) if isinstance(each, ast.Call))
+    counter = ast.unparse(getattr(loop.target, "elts", [loop.target])[0])
+    items = [each for each in ast.walk(loop) if isinstance(each, ast.Subscript)]
+    reads = [each for each in items if isinstance(each.ctx, ast.Load)]
+    for call in calls:
+        if ast.unparse(call.func) == "zip":
+            yield from call.args
+        if ast.unparse(call.func) == "enumerate":
+            yield from (each.value for each in reads if ast.unparse(each.slice) == counter)
+
+
+def _is_cache(node: ast.expr, variables: Mapping[str, Any], batches: int) -> bool:
+    with suppress(Exception):
+        items = evaluate(node, variables)
+        if type(items) in (Tensor, ndarray):
+            return len(items) == batches and items.ndim > 1
+        # Numbers may be a schedule.
+        is_list = type(items) in (list, tuple) and len(items) == batches
+        return is_list and not isinstance(items[0], int | float)
+    return False
