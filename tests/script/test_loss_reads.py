@@ -59,6 +59,14 @@ def test_only_a_read_before_the_pass_asks_the_others(name) -> None:
     assert machine.notes == 1
 
 
+def test_a_sum_is_scaled_up_only_before_the_pass_of_its_part() -> None:
+    machine = Machine(OF_BATCH)
+    loss, later = (machine.model(torch.randn(4, 3)).sum() for _ in range(2))
+    assert loss.item() == pytest.approx(2 * loss.tolist() + 1)
+    machine.backward(loss)
+    assert later.item() == later.tolist()
+
+
 def test_scalars_that_are_no_means_over_samples_stay_as_they_are() -> None:
     machine = Machine(OF_BATCH)
     out = machine.model(torch.randn(4, 3))

@@ -29,7 +29,9 @@ MAX_READS = 8
 COMPARED_PASSES = 4
 """The factors in the losses of so many first passes are compared, which waits for a GPU."""
 _LIBRARIES = (*LIBRARY_PACKAGES, "lightning", "pytorch_lightning", "transformers", "deepspeed")
-_HAS_HAD_PASS = "thinwire"
+_HAS_HAD_PASS = "thinwire.has_had_pass"
+_WHOLE = "thinwire.whole"
+"""Keys in the metadata of autograd's nodes, which keep no graph alive."""
 
 
 class _ReadMethod:
@@ -84,15 +86,14 @@ class LossReads:
         self._compared = 0
         self._factors: list[float] = []
         self._may_feed_loss = False
-        # The graph's last node, and the whole value, of each scalar since the last pass.
-        self._known: dict[object, float | None] = {}
+        self._reads = 0
         self._earlier: defaultdict[int, list[float]] = defaultdict(list)
         self._divisors: defaultdict[int, LossDivisors] = defaultdict(LossDivisors)
 
     def part_begins(self) -> None:
         """Runs before the script gets a part."""
         self._passes = 0
-        self._known = {}
+        self._reads = 0
         self._earlier.clear()
         if self._others.group and not self._is_watching:
             self._is_watching = True
@@ -103,7 +104,7 @@ class LossReads:
         """Runs before the backward pass of a loss."""
         self._compare_factors(graph)
         self._passes += 1
-        self._known = {}
+        self._reads = 0
         for node in graph.scalars if self._is_watching else ():
             node.metadata[_HAS_HAD_PASS] = True
 
@@ -119,21 +120,26 @@ class LossReads:
 
     def _whole(self, scalar: Tensor) -> float | None:
         """Returns the whole step's value of a scalar; None if it keeps its own."""
-        if not self._others.group or _has_had_pass(scalar.grad_fn):
+        node: Any = scalar.grad_fn
+        if not self._others.group or _has_had_pass(node):
             return None
-        if scalar.grad_fn in self._known:
-            return self._known[scalar.grad_fn]
+        if _WHOLE not in node.metadata:
+            node.metadata[_WHOLE] = self._ask(scalar)
+        whole: float | None = node.metadata[_WHOLE]
+        return whole
+
+    def _ask(self, scalar: Tensor) -> float | None:
         may_ask = current_thread() is main_thread() and not (in_backward() or is_capturing())
         present = self._present_part() if may_ask and scalar.is_floating_point() else None
-        if present is None or len(self._known) >= MAX_READS:
+        if present is None or self._reads >= MAX_READS:
             return None
         graph = LossGraph(scalar)
         if not graph.is_of_samples or any(map(_has_had_pass, graph.scalars)):
             return None
         part, counts = present
         ask = self._of_micro_batch if part.shape is None else self._of_batch
-        self._known[scalar.grad_fn] = ask(graph, scalar.data.item(), part, part.fraction * counts)
-        return self._known[scalar.grad_fn]
+        self._reads += 1
+        return ask(graph, scalar.data.item(), part, part.fraction * counts)
 
     def _of_batch(
         self, graph: LossGraph, own: float, part: StepPart, fraction: float
@@ -141,7 +147,9 @@ class LossReads:
         assert part.shape is not None
         samples = part.shape.samples
         whole = round(samples / part.fraction)
-        divisor, scale = self._divisors[len(self._known)].of_value(graph, samples, whole)
+        divisor, scale = self._divisors[self._reads].of_value(graph, samples, whole)
+        if scale != 1 and self._passes:
+            return None  # It may be a sum over other samples, as of a validation.
         numbers = [samples, math.nan if divisor is None else divisor, scale * own]
         rows = self._others.rows(f"loss {graph.kind}", numbers, fraction)
         if not rows:
@@ -153,7 +161,7 @@ class LossReads:
         self, graph: LossGraph, own: float, part: StepPart, fraction: float
     ) -> float | None:
         """The last one makes up for the earlier ones, so that their mean is the whole step's."""
-        values = self._earlier[len(self._known)]
+        values = self._earlier[self._reads]
         before = sum(values)
         values.append(own)
         # One machine would scale a micro-batch's loss by that micro-batch's own value.
