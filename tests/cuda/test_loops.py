@@ -44,7 +44,9 @@ def test_joined_machines_end_with_one_model_after_a_kill(host: Host, way: list[s
 @pytest.mark.in_ci("two ranks each")
 @pytest.mark.parametrize("sizes", [(2, 2), (1, 1)], ids=["two ranks each", "one rank each"])
 def test_machines_take_synchronous_steps_through_an_overflow(host: Host, sizes) -> None:
-    run = Run(host, "listen", sizes, ["loop.py", "ddp"], options=("--sync", "gradients"))
+    # A machine of one rank sends the buckets of a wide model during its backward pass.
+    wide = ["--width", 1300, "--lr", 0.001] if sizes == (1, 1) else []
+    run = Run(host, "listen", sizes, ["loop.py", "ddp", *wide], options=("--sync", "gradients"))
     host.finish(first := run.start(0), run.start(1, "--overflow-on", 0))
     assert "after 32 synchronous steps" in first.output
     run.check(places=[], expected=["slow-rounds"])

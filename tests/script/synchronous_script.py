@@ -7,6 +7,7 @@ It pauses in each step while a file `held` exists, and MEET=2 lets two copies be
 
 import os
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -22,6 +23,9 @@ torch.manual_seed(0)
 x = torch.randn(steps * 24, 16)
 data = TensorDataset(x, (x @ torch.randn(16, 4)).argmax(1))
 middle = nn.BatchNorm1d(32) if style == "statistics" else nn.Identity()
+if style == "wide":  # Its gradient has two buckets.
+    middle = nn.Sequential(nn.Linear(32, 8192), nn.Tanh(), nn.Linear(8192, 32))
+    threading.settrace(lambda *_: print(threading.current_thread().name) or sys.settrace(None))
 model = nn.Sequential(nn.Linear(16, 32), middle, nn.Tanh(), nn.Linear(32, 4))
 first = {name: each.clone() for name, each in model.state_dict().items()}
 
@@ -42,7 +46,8 @@ def loss_of(module, batch):
 
 
 def plain():
-    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    kind = torch.optim.SGD if style == "wide" else torch.optim.AdamW
+    optimizer = kind(model.parameters(), 0.01)
     schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
     for batch in loader():
         optimizer.zero_grad()

@@ -101,6 +101,14 @@ def test_two_machines_take_the_steps_of_one(run, style) -> None:
     assert not {"steps", "rounds"} & {each.name for each in Path("run").iterdir()}
 
 
+def test_buckets_are_sent_during_the_backward_pass(run) -> None:
+    run.style = "wide"
+    outputs, logs = run.together("--sync gradients --speed 1", "--speed 1")
+    assert warnings_in(logs) == set(), logs
+    assert [each.count("thinwire-bucket-ahead") for each in outputs] == [39, 39]
+    assert run.distance(0, 1) < 0.02
+
+
 def test_unequal_shares_are_weighted_and_a_drift_is_repaired(run) -> None:
     run.style = "drifts"
     outputs, logs = run.together("--sync gradients --speed 3", "--speed 1")

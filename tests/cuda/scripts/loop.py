@@ -163,10 +163,12 @@ def main() -> None:
     options.add_argument("--device-id", action="store_true", help="NCCL connects at once")
     options.add_argument("--steps", type=int, default=STEPS)
     options.add_argument("--width", type=int, default=64)
+    options.add_argument("--lr", type=float, default=ADAMW["lr"])
     options.add_argument("--free-mib", type=int, help="what is left of rank 0's card after a step")
     options.add_argument("--other-weights", action="store_true", help="as from another file")
     options.add_argument("--freeze", action="store_true", help="the table does not train")
     args = options.parse_args()
+    ADAMW["lr"] = args.lr
 
     torch.cuda.set_device(CARD)
     dist.init_process_group("nccl", device_id=CARD if args.device_id else None)
