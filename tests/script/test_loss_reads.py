@@ -5,6 +5,7 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 
+from tests.script.test_split_losses import plain_tensors  # noqa: F401
 from thinwire.script.joined.split.coupling import BatchShape
 from thinwire.script.joined.split.others import OtherParts
 from thinwire.script.joined.split.part import StepPart
@@ -14,7 +15,10 @@ from thinwire.script.joined.split.terms import LossGraph
 READS = {"item": lambda x: x.item(), "float": float, "detach": lambda x: x.detach().tolist()}
 OF_BATCH = StepPart(0.5, 4, shape=BatchShape(4))
 OF_WINDOW = StepPart(0.5, 2, passes=2)
-pytestmark = pytest.mark.filterwarnings("ignore:Converting a tensor with requires_grad")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:Converting a tensor with requires_grad"),
+    pytest.mark.usefixtures("plain_tensors"),
+]
 
 
 class Machine:
@@ -38,14 +42,6 @@ class Machine:
     def backward(self, loss):
         self.reads.pass_begins(LossGraph(loss))
         loss.backward()
-
-
-@pytest.fixture(autouse=True)
-def _plain_tensors_afterwards():
-    detach = vars(Tensor)["detach"]
-    yield
-    del Tensor.item, Tensor.__float__
-    Tensor.detach = detach
 
 
 @pytest.mark.parametrize("name", READS)

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from torch import nn
 
 from tests.script.generated import COUPLED, LOSSES, Script, script_of
+from thinwire.script.joined.split.addends import watch_sums
 from thinwire.script.joined.split.coupling import BatchShape, couples_samples
 from thinwire.script.joined.split.divisors import LossDivisors
 from thinwire.script.joined.split.others import OtherParts
@@ -42,6 +43,16 @@ TOGETHER = {name: LOSSES[name] for name in COUPLED} | {
     "dice": "(out.sigmoid() * x[:, :4].abs()).sum() / out.sigmoid().sum()",
     "survival": "(out[:, 0].logcumsumexp(0) - out[:, 0]).mean()",
 }
+
+
+@pytest.fixture(autouse=True)
+def plain_tensors():
+    """Takes back the patches of `Tensor`."""
+    before = dict(vars(torch.Tensor))
+    yield
+    for name in vars(torch.Tensor).keys() - before.keys():
+        delattr(torch.Tensor, name)
+    torch.Tensor.detach = before["detach"]
 
 
 def made(seed, samples):
@@ -137,7 +148,8 @@ def on_two_machines(work):
 
 @pytest.mark.parametrize("name", ["two divisors", "mask", "selected", "sum", "a sum and a mean"])
 @pytest.mark.parametrize("seed", range(4))
-def test_accumulated_parts_with_any_divisors_have_the_gradient_of_the_whole(name, seed) -> None:
+def test_accumulated_parts_with_any_divisors_have_the_whole_gradient_and_loss(name, seed) -> None:
+    watch_sums()
     models = [made(seed, 0)[0] for _ in range(3)]
     batches = [made(seed + n, samples)[1] for n, samples in enumerate([12, 12, 8], 1)]
     batches[1][2][:4] = False
@@ -145,13 +157,17 @@ def test_accumulated_parts_with_any_divisors_have_the_gradient_of_the_whole(name
 
     def step(model, divisors, share):
         model.zero_grad()
-        weight = 0
+        weight = value = 0
         for number, batch in enumerate(batches):
             rows = share(len(batch[0]))
-            loss = loss_of(LOSSES[name], model, *(each[rows] for each in batch))
-            weight += divisors.weigh(LossGraph(loss), len(rows), len(batch[0]), not number).divisor
+            loss = loss_of(LOSSES[name], model, *(each[rows] for each in batch)) / 3
+            weighing = divisors.weigh(LossGraph(loss), len(rows), len(batch[0]), not number)
+            weight += weighing.divisor
+            value += weighing.estimate(loss.grad_fn, loss.data)
             loss.backward()
-        return weight, torch.cat([p.grad.flatten() for p in model.parameters()])
+        return weight, torch.cat(
+            [*(p.grad.flatten() for p in model.parameters()), torch.tensor([value])]
+        )
 
     def work(machine, others):
         divisors = LossDivisors(others)

@@ -10,6 +10,8 @@
     shares.py     and by the other parts' divisors, where one weight does not suffice
     values.py     gives the script the loss of the whole step
     reads.py      also if it reads that before the backward pass
+    addends.py    what each term adds to that loss
+    methods.py    lets those two see a script's scalars
     others.py     asks the other machines for their divisors and losses
     part.py       what one machine computes of a step
     counts.py     finds a loop that counts the samples which it receives

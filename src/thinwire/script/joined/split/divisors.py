@@ -10,15 +10,17 @@ machines then tell each other their divisors before each pass, and scale each te
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import isclose, prod
-from typing import Any, NamedTuple, TypeVar
+from types import MappingProxyType
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from thinwire.script.joined.split.addends import addends_of, is_watching_sums, watch_sums
 from thinwire.script.joined.split.graph import operands_of
 from thinwire.script.joined.split.others import OtherParts
 from thinwire.script.joined.split.shares import DivisorShares, are_close
@@ -29,7 +31,6 @@ CHECKED_PASSES = 32
 MIN_EQUAL_PASSES = 8
 """A loss that has the whole batch's shape in so many parts is not computed from them."""
 Divisor = float | Tensor
-T = TypeVar("T")
 
 
 class Weighing(NamedTuple):
@@ -37,13 +38,26 @@ class Weighing(NamedTuple):
 
     Args:
         divisor: its weight among the machines; None if the graph does not show one.
-        scale: turns its loss into an estimate of the whole batch's.
-        may_be_nan: whether a term has nothing to divide by, in this part only.
+        scales: turn the value of each term, by its node, into an estimate of the whole batch's.
     """
 
     divisor: Divisor | None = None
-    scale: float = 1.0
-    may_be_nan: bool = False
+    scales: Mapping[Any, float] = MappingProxyType({})
+
+    def estimate(self, node: Any, own: Tensor) -> Tensor | float:
+        """Returns that of a scalar of the loss. A term without any label adds nothing."""
+        if set(self.scales.values()) <= {1}:
+            return own
+        if len(self.scales) == 1 and not is_watching_sums() and all(self.scales.values()):
+            return next(iter(self.scales.values())) * own  # It does not wait for a GPU.
+        value = float(own)
+        addends = addends_of(node, value, self.scales)
+        if addends is None:
+            return _common(list(self.scales.values()), 1.0) * value
+        scales = (self.scales.get(term, 1.0) for term in addends)
+        return sum(
+            scale * each for scale, each in zip(scales, addends.values(), strict=True) if scale
+        )
 
 
 @dataclass
@@ -86,7 +100,8 @@ class LossDivisors:
     """
 
     def __init__(self, others: OtherParts | None = None) -> None:
-        self._shares = DivisorShares(others or OtherParts())
+        self._others = others or OtherParts()
+        self._shares = DivisorShares(self._others)
         self.why_inexact = ""
         self.ignores_parts = False
         self._numbers: dict[tuple[int, str, int], _History] = {}
@@ -122,20 +137,31 @@ class LossDivisors:
             self._check_shapes([operands_of(each.node)[0].shape for each in terms], samples)
         by_divisor = bool(self._has_one_divisor)
         divisor = divisors[0] if by_divisor else samples
-        may_be_nan = False
         if agreed := self._shares.scales(divisors, samples, counts * samples / whole, by_divisor):
             divisor, factors = agreed
             scales = [scale * factor for scale, factor in zip(scales, factors, strict=True)]
-            may_be_nan = not all(factors)
         for term, scale in zip(terms, scales, strict=True):
             if samples < whole:
                 _correct(term, scale)
-        return Weighing(divisor, _common(scales, 1.0), may_be_nan)
+        if len(graph.terms) > 1 and self._others.group and set(scales) != {1}:
+            watch_sums()
+        return Weighing(
+            divisor, {term.node: each for term, each in zip(terms, scales, strict=True)}
+        )
 
-    def of_value(self, graph: LossGraph, samples: int, whole: int) -> tuple[float | None, float]:
-        """Returns a scalar's divisor, or None unless it has just one; and its `Weighing.scale`."""
-        divisors, scales = self._read_all(graph.of_samples, samples, whole)
-        return _common([float(each) for each in divisors], None), _common(scales, 1.0)
+    def of_value(
+        self, graph: LossGraph, value: float, samples: int, whole: int
+    ) -> list[tuple[float, float]]:
+        """Returns the weight and the whole batch's estimate of each addend of a scalar."""
+        terms = graph.of_samples
+        divisors, scales = self._read_all(terms, samples, whole)
+        weights = [float(each) for each in divisors]
+        nodes = [term.node for term in terms]
+        addends = addends_of(graph.scalars[0], value, nodes)
+        if addends is None:
+            return [(_common(weights, float(samples)), _common(scales, 1.0) * value)]
+        values = [scale * addends.get(node, 0.0) for node, scale in zip(nodes, scales, strict=True)]
+        return [(samples, addends.get(None, 0.0)), *zip(weights, values, strict=True)]
 
     def _read_all(
         self, terms: Sequence[Term], samples: int, whole: int
@@ -189,7 +215,7 @@ class LossDivisors:
             self.ignores_parts = self._equal_passes >= MIN_EQUAL_PASSES
 
 
-def _common(numbers: list[float], otherwise: T) -> float | T:
+def _common(numbers: list[float], otherwise: float) -> float:
     return numbers[0] if numbers and are_close(numbers, numbers[:1] * len(numbers)) else otherwise
 
 

@@ -10,7 +10,6 @@ import inspect
 import math
 from collections import defaultdict
 from collections.abc import Callable
-from functools import partial
 from threading import current_thread, main_thread
 from typing import Any
 
@@ -19,6 +18,7 @@ from torch import Tensor
 
 from thinwire.internals.torch import in_backward, is_capturing
 from thinwire.script.joined.split.divisors import LossDivisors
+from thinwire.script.joined.split.methods import patch_scalars
 from thinwire.script.joined.split.others import OtherParts, weighted_mean
 from thinwire.script.joined.split.part import StepPart
 from thinwire.script.joined.split.terms import LossGraph
@@ -32,31 +32,6 @@ _LIBRARIES = (*LIBRARY_PACKAGES, "lightning", "pytorch_lightning", "transformers
 _HAS_HAD_PASS = "thinwire.has_had_pass"
 _WHOLE = "thinwire.whole"
 """Keys in the metadata of autograd's nodes, which keep no graph alive."""
-
-
-class _ReadMethod:
-    """Stands in for a method of `Tensor`, but only for a plain scalar that has a graph.
-
-    The class itself still shows torch's method, by which tensor subclasses know their operations.
-    """
-
-    def __init__(self, method: Any, whole: Callable[[Tensor], float | None]) -> None:
-        self._method = method
-        self._whole = whole
-
-    def __get__(self, tensor: Tensor | None, owner: type | None = None) -> Any:
-        if type(tensor) is Tensor and tensor.requires_grad and tensor.numel() == 1:
-            return partial(self._read, tensor)
-        return self._method.__get__(tensor, owner)
-
-    def _read(self, scalar: Tensor) -> Any:
-        own = self._method(scalar)
-        if torch.compiler.is_compiling() or scalar.grad_fn is None or _is_called_by_library():
-            return own
-        whole = self._whole(scalar)
-        if whole is None:
-            return own
-        return torch.full_like(own, whole) if isinstance(own, Tensor) else whole
 
 
 def _is_called_by_library() -> bool:
@@ -98,7 +73,7 @@ class LossReads:
         if self._others.group and not self._is_watching:
             self._is_watching = True
             for name in ("item", "__float__", "detach"):
-                setattr(Tensor, name, _ReadMethod(getattr(Tensor, name), self._whole))
+                patch_scalars(name, self._read)
 
     def pass_begins(self, graph: LossGraph) -> None:
         """Runs before the backward pass of a loss."""
@@ -117,6 +92,15 @@ class LossReads:
         factors = [each for each in values if not each.is_integer()]  # The others are counts.
         self._may_feed_loss |= self._passes > 0 and factors != self._factors
         self._factors = factors
+
+    def _read(self, method: Any, scalar: Tensor) -> Any:
+        own = method(scalar)
+        if torch.compiler.is_compiling() or scalar.grad_fn is None or _is_called_by_library():
+            return own
+        whole = self._whole(scalar)
+        if whole is None:
+            return own
+        return torch.full_like(own, whole) if isinstance(own, Tensor) else whole
 
     def _whole(self, scalar: Tensor) -> float | None:
         """Returns the whole step's value of a scalar; None if it keeps its own."""
@@ -147,15 +131,15 @@ class LossReads:
         assert part.shape is not None
         samples = part.shape.samples
         whole = round(samples / part.fraction)
-        divisor, scale = self._divisors[self._reads].of_value(graph, samples, whole)
-        if scale != 1 and self._passes:
-            return None  # It may be a sum over other samples, as of a validation.
-        numbers = [samples, math.nan if divisor is None else divisor, scale * own]
-        rows = self._others.rows(f"loss {graph.kind}", numbers, fraction)
-        if not rows:
-            return None
-        all_samples, divisors, values = zip(*rows, strict=True)
-        return weighted_mean(values, all_samples if any(map(math.isnan, divisors)) else divisors)
+        divisors = self._divisors[self._reads]
+        addends = divisors.of_value(graph, own, samples, whole)
+        if self._passes and abs(sum(each for _, each in addends) - own) > 0.01 * abs(own):
+            return None  # It has a sum, which may be over other samples, as of a validation.
+        numbers = [number for addend in addends for number in addend]
+        columns = list(
+            zip(*self._others.rows(f"loss {graph.kind}", numbers, fraction), strict=True)
+        )
+        return sum(map(weighted_mean, columns[1::2], columns[::2])) if columns else None
 
     def _of_micro_batch(
         self, graph: LossGraph, own: float, part: StepPart, fraction: float

@@ -95,7 +95,7 @@ class LossGraph:
         name = _name_of(node)
         reduction = saved_in(node, "reduction")
         if name in LINEAR:
-            factors = (*factors, *_factor_of(node))
+            factors = (*factors, *factor_of(node))
             for operand in operands:
                 yield from self._terms(operand.node, factors)
         elif operands and (name in ("Sum", "Mean") or reduction in (MEAN, SUM)):
@@ -122,7 +122,7 @@ def _reduces_first_dimension(node: Any, operand: Output) -> bool:
 
 def _term_of(node: Any, operand: Output, factors: tuple[Factor, ...]) -> Term:
     if _name_of(node) == "Sum":
-        inner = [each for scaling in _scalings(operand) for each in _factor_of(scaling)]
+        inner = [each for scaling in _scalings(operand) for each in factor_of(scaling)]
         return Term(node, None, (*factors, *inner))
     if saved_in(node, "reduction") == SUM:
         return Term(node, None, factors)
@@ -148,7 +148,8 @@ def _constant_of(node: Any) -> Any:
     return saved_in(node, "self") if name == "Mul" else None
 
 
-def _factor_of(node: Any) -> Sequence[Factor]:
+def factor_of(node: Any) -> Sequence[Factor]:
+    """Returns the scalar by which an operation multiplies or divides, if it has one."""
     value = _constant_of(node)
     if isinstance(value, Tensor):
         if value.numel() != 1:

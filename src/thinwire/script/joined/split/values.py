@@ -31,47 +31,49 @@ class LossValues:
 
     def __init__(self) -> None:
         self.is_wanted = False
-        self._weighings: list[Weighing] = []
-        self._earlier: dict[int, list[tuple[Tensor, Weighing]]] = defaultdict(list)
-        self._last: dict[int, Tensor] = {}
+        self._passes = 0
+        # Those of all passes, as the script has them and as estimates of the whole batch's.
+        self._own: defaultdict[int, list[Tensor]] = defaultdict(list)
+        self._estimates: defaultdict[int, list[Tensor | float]] = defaultdict(list)
+        self._last: list[int] = []
 
     def add(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
         """Takes a backward pass."""
         if not self.is_wanted:
             return
-        for place, tensor in self._last.items():
-            self._earlier[place].append((tensor, self._weighings[-1]))
         places = {node: place for place, node in enumerate(graph.scalars)}
-        held = (each for each in (loss, *_scalars_of_script()) if each.grad_fn in places)
-        # These share their memory with the script's tensors, but not their graph or their version.
-        self._last = {places[each.grad_fn]: each.data for each in held}
-        self._weighings.append(weighing)
+        tensors = (each for each in (loss, *_scalars_of_script()) if each.grad_fn in places)
+        held = {places[each.grad_fn]: each for each in tensors}
+        for place, tensor in held.items():
+            # It shares its memory with the script's tensor, but not its graph or its version.
+            own = tensor.data
+            estimate = weighing.estimate(tensor.grad_fn, own)
+            if not all(weighing.scales.values()) and own.isnan():
+                own.fill_(estimate)  # Only this part has no label.
+            self._own[place].append(own)
+            self._estimates[place].append(estimate)
+        self._last = list(held)
+        self._passes += 1
 
     def means(self) -> dict[int, float]:
-        """Returns the mean of each scalar over this machine's passes, if it has one."""
-        means = {}
-        for place, last in self._last.items():
-            passes = [*self._earlier[place], (last, self._weighings[-1])]
-            values = [(each.scale * float(tensor), each) for tensor, each in passes if each.scale]
-            if not any(math.isnan(value) and each.may_be_nan for value, each in values):
-                means[place] = sum(value for value, _ in values) / len(self._weighings)
-        return means
+        """Returns the mean of each scalar over this machine's passes."""
+        return {n: sum(map(float, self._estimates[n])) / self._passes for n in self._last}
 
     def write(self, means: Mapping[int, float]) -> None:
         """Changes the last pass's scalars, so that those of all passes have these means."""
-        for place in self._last.keys() & means.keys():
-            before = self._sum_before(place)
-            last = len(self._weighings) * means[place] - before
-            self._last[place].fill_(last if math.isfinite(before) else means[place])
+        for place in means.keys() & self._last:
+            *earlier, last = self._own[place]
+            before = sum(map(float, earlier))
+            last.fill_(
+                self._passes * means[place] - before if math.isfinite(before) else means[place]
+            )
 
     def clear(self) -> None:
         """Begins a new step."""
-        self._weighings = []
-        self._earlier.clear()
-        self._last = {}
-
-    def _sum_before(self, place: int) -> float:
-        return sum(float(tensor) for tensor, _ in self._earlier[place])
+        self._passes = 0
+        self._own.clear()
+        self._estimates.clear()
+        self._last = []
 
 
 def _scalars_of_script() -> Iterator[Tensor]:
