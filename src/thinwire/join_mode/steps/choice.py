@@ -34,7 +34,7 @@ MAX_LOST_SECONDS = 60.0
 seconds; or two that have lost the second."""
 
 
-class Overlap(NamedTuple):
+class HiddenTransfer(NamedTuple):
     """What a backward pass hides of a gradient's transfer.
 
     Args:
@@ -61,7 +61,7 @@ class StepCosts(NamedTuple):
     link: Wait
     entries: int
     round: float = 0.0
-    overlap: Overlap = Overlap()
+    overlap: HiddenTransfer = HiddenTransfer()
 
     def transfer(self, bits: int) -> float:
         """Returns the seconds for which a gradient of so many bits is on the link."""

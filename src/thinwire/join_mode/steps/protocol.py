@@ -61,7 +61,7 @@ from thinwire.join_mode.steps.choice import (
     LOCAL,
     SAFE_BITS,
     Choice,
-    Overlap,
+    HiddenTransfer,
     StepCosts,
     best_bits,
     sizes_of_probe,
@@ -223,7 +223,7 @@ class SyncProtocol:
         self._orders = Orders()
         self._link = MeasuredLink(0.0, 0.0, 0.0)
         self._has_probed = identity.listens
-        self._timings: deque[tuple[float, Overlap]] = deque(maxlen=KEPT_TIMES)
+        self._timings: deque[tuple[float, HiddenTransfer]] = deque(maxlen=KEPT_TIMES)
         self._ahead: BucketsAhead | None = None
         self._notes: Notes | None = None
         # An outage that a note has met, and for which the step must not wait a second time.
@@ -617,7 +617,7 @@ class SyncProtocol:
         return frames
 
     def _link_report(self, group: StepGroup) -> LinkReport:
-        per_byte, overlap = median_low(self._timings or [(self._link.up, Overlap())])
+        per_byte, overlap = median_low(self._timings or [(self._link.up, HiddenTransfer())])
         notes = self._notes.count if self._notes and self._notes.folder == group.folder else 0
         latency = (1 + notes) * self._link.trip
         costs = self._replica.costs(2)
@@ -626,7 +626,7 @@ class SyncProtocol:
 
     def _take_times(self, ahead: AheadTimes, link_seconds: float, body_bytes: int) -> None:
         transfer = ahead.hidden + max(0.0, link_seconds - self._link.trip)
-        overlap = Overlap(ahead.window, ahead.hidden / transfer if transfer else 0.0)
+        overlap = HiddenTransfer(ahead.window, ahead.hidden / transfer if transfer else 0.0)
         self._timings.append((transfer / body_bytes, overlap))
 
     def _collect_frames(
@@ -691,7 +691,7 @@ class SyncProtocol:
         link = LinkReport(*map(max, zip(*links, strict=True)))
         slowest = max(links, key=lambda each: each.per_byte)
         wait = Wait(link.latency, link.per_byte)
-        overlap = Overlap(slowest.overlap_seconds, min(1.0, slowest.overlap_share))
+        overlap = HiddenTransfer(slowest.overlap_seconds, min(1.0, slowest.overlap_share))
         self.costs = StepCosts(max(seconds), wait, link.entries, link.round_seconds, overlap)
         choice = self.choice.after_step(self.costs, may_be_local=not link.is_fixed)
         if choice.bits == LOCAL:
