@@ -25,17 +25,18 @@ A `Trainer` fine-tunes all 22.7 M weights of all-MiniLM-L6-v2 for one epoch of B
 steps of 32 samples."""
 NOTES = """\
 A step's loss on two machines is the mean of what they have logged. The limit is a speed-up of 2,
-but both machines share one processor: half a step takes them 0.77 s, where a whole one takes 1.44
-alone. Their two cores also compress the gradients, and run the listener. An exchange takes a
-machine's own thread 11 ms, and about 3 s pass before the first one and after the last.
+but both machines share one processor, which is slower with two busy cores than with one. Those two
+cores also compress the gradients, and run the listener and the emulated link.
 
-On the slower link, the run begins with synchronous steps. Even two bits add 190 to 270 ms to a step
-there, where the link's rate and its round trip account for 170. So the run turns to local steps,
-and its losses differ from then on. Local steps from the start, by `--sync updates`,
-[end sooner](headline.md#lora-on-smollm2-135m), at a slightly higher loss."""
+On the slower link, four bits take 210 ms, and TCP starts slowly in every step. The backward pass
+hides part of that, and a step waits for about 130 ms. The probe and the first exchange take 4 s.
+Local steps, by `--sync updates`, [end sooner](headline.md#lora-on-smollm2-135m) there, at a
+slightly higher loss."""
 NOTES_ON_BANKING = """\
-A gradient of 4 bits has 12 MB. Coding takes 62 ms of a step, and the link about 150. Each step also
-waits for the part with the longest text, which a profile shows to cost as much again."""
+A gradient of 4 bits has 12 MB, of which about half is sent: the embedding's rows of words that no
+recent batch has had are zero. A step waits for about 65 ms of coding, and for the part with the
+longest text. Both machines take the whole step of the optimizer. Under DDP the `Trainer` reports
+twice the held-out loss beside nearly the same accuracy, so compare that row by its accuracy."""
 
 
 def _line(rows: Sequence[Row], method: str) -> list[str]:

@@ -118,6 +118,12 @@ PATCHES = {
             "script.libraries.windows.lightning:__init__",
         ),
         Patch(
+            "`item`, `float`, `detach`, `+` and `-` of a scalar that needs a gradient; Lightning's "
+            "`callback_metrics`",
+            "give the script the loss of a whole step",
+            "script.joined.split.methods:patch_scalars script.libraries.lightning:_patch_metrics",
+        ),
+        Patch(
             "the class of one tensor in Accelerate's first micro-batches, until it is read",
             "see whether the loop trains on them",
             "script.libraries.windows.first_window:hands_out "

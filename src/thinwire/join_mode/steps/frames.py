@@ -92,7 +92,7 @@ class LinkReport(NamedTuple):
         latency, per_byte: a `Wait`, for each byte of one body.
         round_seconds, entries: see `StepCosts`.
         is_fixed: whether the user has ruled out local steps.
-        overlap_seconds, overlap_share: an `HiddenTransfer`; that of the slowest link counts.
+        overlap_seconds, overlap_share: a `HiddenTransfer`; that of the slowest link counts.
     """
 
     latency: float = 0.0

@@ -115,9 +115,8 @@ class StepGroup:
             found = yield from self._await({machine: self.members[machine]}, absences, f"-{bucket}")
             if not found:
                 return None
-            bodies[bucket] = unseal(found[machine], self.address(machine, bucket + 1), Kind.UPDATE)[
-                1
-            ]
+            address = self.address(machine, bucket + 1)
+            _, bodies[bucket] = unseal(found[machine], address, Kind.UPDATE)
         return bodies
 
     def swap_notes(

@@ -54,10 +54,8 @@ class Weighing(NamedTuple):
         addends = addends_of(node, value, self.scales)
         if addends is None:
             return _common(list(self.scales.values()), 1.0) * value
-        scales = (self.scales.get(term, 1.0) for term in addends)
-        return sum(
-            scale * each for scale, each in zip(scales, addends.values(), strict=True) if scale
-        )
+        pairs = ((self.scales.get(term, 1.0), each) for term, each in addends.items())
+        return sum(scale * each for scale, each in pairs if scale)
 
 
 @dataclass
@@ -145,9 +143,8 @@ class LossDivisors:
                 _correct(term, scale)
         if len(graph.terms) > 1 and self._others.group and set(scales) != {1}:
             watch_sums()
-        return Weighing(
-            divisor, {term.node: each for term, each in zip(terms, scales, strict=True)}
-        )
+        nodes = [term.node for term in terms]
+        return Weighing(divisor, dict(zip(nodes, scales, strict=True)))
 
     def of_value(
         self, graph: LossGraph, value: float, samples: int, whole: int

@@ -136,10 +136,13 @@ class LossReads:
         if self._passes and abs(sum(each for _, each in addends) - own) > 0.01 * abs(own):
             return None  # It has a sum, which may be over other samples, as of a validation.
         numbers = [number for addend in addends for number in addend]
-        columns = list(
-            zip(*self._others.rows(f"loss {graph.kind}", numbers, fraction), strict=True)
-        )
-        return sum(map(weighted_mean, columns[1::2], columns[::2])) if columns else None
+        rows = self._others.rows(f"loss {graph.kind}", numbers, fraction)
+        if not rows:
+            return None
+        columns = list(zip(*rows, strict=True))
+        weights = columns[::2]
+        values = columns[1::2]
+        return sum(map(weighted_mean, values, weights))
 
     def _of_micro_batch(
         self, graph: LossGraph, own: float, part: StepPart, fraction: float

@@ -64,9 +64,8 @@ class LossValues:
         for place in means.keys() & self._last:
             *earlier, last = self._own[place]
             before = sum(map(float, earlier))
-            last.fill_(
-                self._passes * means[place] - before if math.isfinite(before) else means[place]
-            )
+            rest = self._passes * means[place] - before
+            last.fill_(rest if math.isfinite(before) else means[place])
 
     def clear(self) -> None:
         """Begins a new step."""
