@@ -22,8 +22,7 @@ Two ranks train [the peers' GPT](peers.md) of {PARAMETERS:,} parameters with Ada
 steps. Each is a network namespace with one CPU thread, and their link has {RATE / 1e6:g} Mbit/s
 and no added delay. All methods have DDP's learning rate, and one bucket. A cell has the median of
 three seeds, with the lowest and the highest. The loss is in bits a byte of held-out text, and MB is
-what an interface counted in its busier direction. Other jobs shared the host's cores, which adds
-some seconds to every method."""
+what an interface counted in its busier direction."""
 QUALITY = """\
 Two workers in one process train [these recipes](fine_tunings.md), and take half of each batch. They
 average their gradients before clipping, exactly or through the codec, with the same batches and
