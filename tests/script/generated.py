@@ -129,7 +129,11 @@ class Module(L.LightningModule):
     def on_train_epoch_end(self):
         decided_by.append(self.trainer.callback_metrics["loss"].item())
     def configure_optimizers(self):
-        return [optimizer], [torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.8)]
+        schedules = torch.optim.lr_scheduler
+        if HAS_PLATEAU:
+            plateau = schedules.ReduceLROnPlateau(optimizer, "min", 0.5, 0, 0.1)
+            return dict(optimizer=optimizer, lr_scheduler=plateau, monitor="loss")
+        return [optimizer], [schedules.ExponentialLR(optimizer, 0.8)]
 
 module = Module()
 module.model = model
@@ -169,6 +173,7 @@ class Script(NamedTuple):
         text = HEAD + body + TAIL
         values = {"LOSS": LOSSES[self.loss], "LOADER": LOADERS[self.loader]}
         values |= {"WINDOW": str(self.window), "WAITS_AT": str(16 * self.is_late)}
+        values["HAS_PLATEAU"] = str(self.schedule == "plateau")
         for name, value in values.items():
             text = text.replace(name, value)
         return text
@@ -207,6 +212,18 @@ class Script(NamedTuple):
             fetch.append(each_batch.pop(0))
         if self.extra == "clip" and self.window == 1:
             step.insert(0, "nn.utils.clip_grad_norm_(model.parameters(), 0.5)")
+        if self.loop == "ranks":
+            before += [
+                "import torch.distributed as dist",
+                "dist.init_process_group('gloo')",
+                "model = nn.parallel.DistributedDataParallel(model)",
+                "own = torch.utils.data.DistributedSampler(data, shuffle=False)",
+                "loader = DataLoader(data, BATCH, sampler=own)",
+                "name += '-' * dist.get_rank()",
+            ]
+            if self.schedule == "plateau":
+                after_epoch[:1] = ["mean = torch.tensor(losses).mean()", "dist.all_reduce(mean)"]
+                after_epoch[2] = "decided_by.append(mean.item())"
         if self.loop == "Accelerate":
             before += [
                 "from accelerate import Accelerator",

@@ -18,19 +18,24 @@ TOLERANCE = 0.01
 """Of the whole move of the weights."""
 
 
-def assert_one_training(script: Script, machines, monkeypatch) -> None:  # noqa: F811
+def start_both(script: Script, machines, monkeypatch, command, sync="gradients"):  # noqa: F811
     pytest.importorskip("grpc")
     libraries = {"Accelerate": "accelerate", "Trainer": "transformers", "Lightning": "lightning"}
     pytest.importorskip(libraries.get(script.loop, "torch"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(Path("cache").resolve()))
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     Path("train.py").write_text(script.source)
-    command = sys.executable, "train.py"
-    options = f"--listen 127.0.0.1:{free_port()} --join run --sync gradients --speed 1"
+    options = f"--listen 127.0.0.1:{free_port()} --join run --sync {sync} --speed 1"
     first = machines.start(options, *command, "machine-0")
     line_with("this is machine", first.stderr)
     monkeypatch.setenv("THINWIRE_JOIN", invitation_in(Path("run")).text)
-    second = machines.start("--speed 1", *command, "machine-1")
+    return first, machines.start("--speed 1", *command, "machine-1")
+
+
+def assert_one_training(script: Script, machines, monkeypatch, ranks=1) -> None:  # noqa: F811
+    torchrun = "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"
+    command = sys.executable, *torchrun * (ranks > 1), "train.py"
+    first, second = start_both(script, machines, monkeypatch, command)
     log = " ".join(first.communicate(timeout=200)[1].split())
     if any(reason in log for reason in script.true_reasons):
         return
@@ -40,7 +45,8 @@ def assert_one_training(script: Script, machines, monkeypatch) -> None:  # noqa:
     alone, *joined = (torch.load(f"{name}.pt") for name in ("alone", "machine-0", "machine-1"))
     move = (alone["last"] - alone["first"]).norm()
     assert joined[0]["last"].equal(joined[1]["last"]), said
-    assert joined[0]["loss"] == pytest.approx(joined[1]["loss"], rel=1e-5, nan_ok=True), said
+    if ranks == 1 or script.schedule == "plateau":
+        assert joined[0]["loss"] == pytest.approx(joined[1]["loss"], rel=1e-5, nan_ok=True), said
     for each in joined:
         assert (each["last"] - alone["last"]).norm() < TOLERANCE * move, said
         assert (each["average"] - alone["average"]).norm() < TOLERANCE * move, said
@@ -72,3 +78,40 @@ def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines,
 )
 def test_a_chosen_script_ends_with_the_weights_of_one_machine(script, machines, monkeypatch):  # noqa: F811
     assert_one_training(script, machines, monkeypatch)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        Script("ranks", "in order", "two divisors", "plateau", reads_early=True),
+        pytest.param(Script("ranks", "in order", "mask"), marks=pytest.mark.exhaustive),
+    ],
+)
+def test_machines_with_two_ranks_end_with_the_weights_of_one(script, machines, monkeypatch):  # noqa: F811
+    assert_one_training(script, machines, monkeypatch, ranks=2)
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        Script("plain", "shuffled", "mask", "plateau", "early stop"),
+        *(
+            pytest.param(each, marks=pytest.mark.exhaustive)
+            for each in (
+                Script("Accelerate", "in order", "mean", "plateau", window=2, reads_early=True),
+                Script("accumulating", "workers", "sum", "plateau", window=2),
+                Script("Lightning", "in order", "mean", "plateau"),
+            )
+        ),
+    ],
+)
+def test_machines_with_local_steps_decide_alike_by_their_loss(script, machines, monkeypatch):  # noqa: F811
+    started = start_both(script, machines, monkeypatch, (sys.executable, "train.py"), "updates")
+    logs = [" ".join(each.communicate(timeout=200)[1].split()) for each in started]
+    assert [each.returncode for each in started] == [0, 0], logs
+    first, second = (torch.load(f"machine-{n}.pt") for n in range(2))
+    assert "the script decides by its training loss" in logs[0], "\n".join(logs)
+    assert "[machines-differ]" not in logs[0] + logs[1]
+    assert first["loss"] == pytest.approx(second["loss"], rel=1e-5), logs
+    assert first["rate"] == second["rate"], logs
+    assert first["last"].equal(second["last"]), logs

@@ -1,6 +1,6 @@
-"""The objects that a listener keeps in its memory: those in a folder named `steps`.
+"""The objects that a listener keeps in its memory: those in a folder named `steps` or `notes`.
 
-They are the frames of synchronous steps, which are read within a step, and then removed.
+They are the frames and notes of single steps, which are read within a step, and then removed.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from thinwire.errors import ConfigError
 
 MAX_BYTES = 1 << 34
 """The most that a listener holds. A larger gradient has no link on which it would pay."""
-_VOLATILE = re.compile(r"([^/]+/)?steps(/.*)?")
+_VOLATILE = re.compile(r"([^/]+/)?(steps|notes)(/.*)?")
 
 
 def is_volatile(name: str) -> bool:

@@ -11,9 +11,10 @@ gradient. So they keep equal weights and optimizer state, and take the steps of 
     buckets.py    the parts of a gradient that travel by themselves, without their zeros
     ahead.py      sends those during the backward pass
     notes.py      numbers that machines tell each other before that pass
+    rank_notes.py the same for local steps, and for machines with several ranks
     choice.py     how many bits the link affords, or that local steps are faster
     states.py     weights and optimizer state in the run's folder
     export.py     the model in such a state
 
-All objects under steps/ live in the listener's memory, and are lost when it ends.
+All objects under steps/ and notes/ live in the listener's memory, and are lost when it ends.
 """

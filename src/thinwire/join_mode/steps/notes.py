@@ -41,15 +41,21 @@ class Notes:
             return []
         self._is_open = False
         self.count += 1
-        own = json.dumps([topic, *map(float, numbers)]).encode()
+        own = encode_note(topic, numbers)
         notes = yield from self._group.swap_notes(self.count - 1, own, absences)
         notes[self._machine] = own
-        rows = [_numbers_in(note, topic) for _, note in sorted(notes.items())]
+        rows = [numbers_in(note, topic) for _, note in sorted(notes.items())]
         self._is_open = len(rows) > 1 and all(len(row) == len(numbers) for row in rows)
         return rows if self._is_open else []
 
 
-def _numbers_in(note: bytes, topic: str) -> list[float]:
+def encode_note(topic: str, numbers: Sequence[float]) -> bytes:
+    """Returns a note's bytes."""
+    return json.dumps([topic, *map(float, numbers)]).encode()
+
+
+def numbers_in(note: bytes, topic: str) -> list[float]:
+    """Returns those of a note; none if it has another topic, or is damaged."""
     try:
         theirs, *numbers = json.loads(note)
         return [float(each) for each in numbers] if theirs == topic else []

@@ -23,6 +23,7 @@ from thinwire.replica.parameters import unwrapped_module
 from thinwire.replica.site import is_sharded
 from thinwire.script.follower import World
 from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.launcher import launcher_channel
 from thinwire.script.joined.optimizers.ddp import DDPTracker
 from thinwire.script.joined.optimizers.plain_steps import PlainSteps
 from thinwire.script.joined.optimizers.roster import OptimizerRoster
@@ -34,6 +35,7 @@ from thinwire.script.joined.process.machine import (
 )
 from thinwire.script.joined.stepping.kind import Stepping
 from thinwire.script.joined.stepping.local import LocalStepping
+from thinwire.script.joined.stepping.questions import RankQuestions
 from thinwire.script.joined.stepping.synchronous import SynchronousStepping
 from thinwire.script.joined.watch.advice import option_for_shards
 from thinwire.script.joined.watch.roles import is_first_rank
@@ -89,6 +91,10 @@ class JoinedWorld(World):
         self.wrappers = DDPTracker(self.follower)
         self.local = LocalStepping(self.roster, self.wrappers, self._train_mode)
         self._kinds: tuple[Stepping, ...] = SynchronousStepping(self.roster, self.local), self.local
+        if (channel := launcher_channel()) is not None:
+            data.splitter.on_part = RankQuestions(
+                self.roster, channel, self.script_steps
+            ).part_begins
         self._optimizers = 0
         # Call sites that step no module, as in an adversarial attack with an optimizer per batch.
         self._without_model: set[object] = set()

@@ -46,13 +46,21 @@ def _patch_metrics(trainer_class: Any) -> None:
 
     def callback_metrics(trainer: Any) -> Any:
         metrics = own_metrics(trainer)
-        if machine_data().has_trainer and machine_data().splitter.others.group:
+        if machine_data().has_trainer and machine_data().splitter.others.shares_losses:
             scalars = {name: float(each) for name, each in metrics.items() if _is_scalar(each)}
             for name, mean in machine_data().splitter.whole_metrics(scalars).items():
                 metrics[name] = torch.full_like(metrics[name], mean)
         return metrics
 
     trainer_class.callback_metrics = property(wraps(own_metrics)(callback_metrics))
+
+
+def _note_decisions(trainer: Any) -> None:
+    from thinwire.script.joined.split.decisions import monitored_training_metric
+
+    watchers = (*trainer.callbacks, *trainer.lr_scheduler_configs)
+    if name := monitored_training_metric(getattr(each, "monitor", None) for each in watchers):
+        machine_data().splitter.decision = f"it monitors {name}"
 
 
 def _is_scalar(metric: Any) -> bool:
@@ -136,6 +144,7 @@ class JoinedCallback:
         machine_data().counts_epochs = trainer.max_steps == -1
         machine_data().last_step = int(last) if (last := last_step(trainer)) < inf else 0
         self._split_steps(trainer, role)
+        _note_decisions(trainer)
         if trainer.ckpt_path:
             joined_world().trainer_resumes(trainer.global_step)
         averages = Averages()

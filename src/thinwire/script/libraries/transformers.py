@@ -59,6 +59,13 @@ def _get_dataloader(trainer: Any, name: str, *args: Any, **kwargs: Any) -> Any:
     return loader
 
 
+def _note_decisions(trainer: Any) -> None:
+    for callback in trainer.callback_handler.callbacks:
+        code = getattr(getattr(callback, "on_log", None), "__code__", None)
+        if code is not None and "should_training_stop" in code.co_names:
+            machine_data().splitter.decision = f"{type(callback).__name__}.on_log may stop it"
+
+
 class JoinedCallback:
     """Skips the steps that a machine has missed, logs its traffic, and runs a final round."""
 
@@ -86,6 +93,7 @@ class JoinedCallback:
         self._undo.close()
         machine_data().has_trainer = True
         machine_data().trainer_state = HuggingFaceState(self._trainer)
+        _note_decisions(self._trainer)
         machine_data().counts_epochs = args.max_steps <= 0
         machine_data().last_step = state.max_steps
         self._pace = None

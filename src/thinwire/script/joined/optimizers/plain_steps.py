@@ -129,6 +129,7 @@ class PlainSteps(Deferred):
 
     def _step_is_counted(self) -> None:
         self._data.splitter.plain_steps = self.steps - self.phase.step
+        self._data.splitter.take_weight(())  # Its passes must not count in a later step.
         self._timer.step_ends(TimedStep(1.0))
         self._timer.step_begins()
 

@@ -77,6 +77,8 @@ class SplitSteps:
         rounds.after_step.append(self._step_begins)
         splitter.on_micro_batch.append(self._timer.mark_micro_batch)
         rounds.on_detach.callback(splitter.on_micro_batch.remove, self._timer.mark_micro_batch)
+        splitter.others.on_wait.append(self._timer.leave_out)
+        rounds.on_detach.callback(splitter.others.on_wait.remove, self._timer.leave_out)
 
     @property
     def is_idle(self) -> bool:

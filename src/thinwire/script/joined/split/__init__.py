@@ -11,6 +11,8 @@
     values.py     gives the script the loss of the whole step
     reads.py      also if it reads that before the backward pass
     addends.py    what each term adds to that loss
+    decisions.py  finds a script that decides by it
+    script_frames.py  the script's running calls, and their scalars
     methods.py    lets those two see a script's scalars
     others.py     asks the other machines for their divisors and losses
     part.py       what one machine computes of a step

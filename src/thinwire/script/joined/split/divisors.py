@@ -95,11 +95,14 @@ class LossDivisors:
     Attributes:
         why_inexact: why no single weight makes a step one machine's; "" while one does.
         ignores_parts: whether the loss has stayed as large as that of a whole batch.
+        has_ranks: whether DDP averages the gradients with those of other ranks. A machine's weight
+            is then its samples, and each rank makes up for its own divisors.
     """
 
     def __init__(self, others: OtherParts | None = None) -> None:
         self._others = others or OtherParts()
         self._shares = DivisorShares(self._others)
+        self.has_ranks = False
         self.why_inexact = ""
         self.ignores_parts = False
         self._numbers: dict[tuple[int, str, int], _History] = {}
@@ -133,7 +136,7 @@ class LossDivisors:
             self._passes += 1
             self._check([float(each) for each in divisors], samples, is_first)
             self._check_shapes([operands_of(each.node)[0].shape for each in terms], samples)
-        by_divisor = bool(self._has_one_divisor)
+        by_divisor = bool(self._has_one_divisor) and not self.has_ranks
         divisor = divisors[0] if by_divisor else samples
         if agreed := self._shares.scales(divisors, samples, counts * samples / whole, by_divisor):
             divisor, factors = agreed

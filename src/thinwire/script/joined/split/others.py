@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from typing import Literal
+
+from thinwire.base.system import REAL
 
 SwapNotes = Callable[[str, Sequence[float]], list[list[float]]]
+WayOfLosses = Literal["none", "in frames", "by notes"]
 
 
 class OtherParts:
@@ -14,23 +18,36 @@ class OtherParts:
     Attributes:
         group: changes with the machines that take part; empty while there are no others.
         is_open: whether the kind of steps allows questions.
+        losses: how the script gets the whole step's loss after a backward pass.
+        on_wait: are told the seconds of each question.
     """
 
     def __init__(self) -> None:
         self.group: tuple[object, ...] = ()
         self.is_open = False
+        self.losses: WayOfLosses = "none"
+        self.on_wait: list[Callable[[float], None]] = []
         self._swap: SwapNotes = lambda topic, numbers: []
 
-    def follow(self, group: tuple[object, ...], swap: SwapNotes) -> None:
+    @property
+    def shares_losses(self) -> bool:
+        """Whether the script is to see the whole step's loss and metrics."""
+        return bool(self.group) and self.losses != "none"
+
+    def follow(
+        self, group: tuple[object, ...], swap: SwapNotes, losses: WayOfLosses = "in frames"
+    ) -> None:
         """Takes the machines of the next step, and the way to them."""
         self.group = group
         self.is_open = True
+        self.losses = losses
         self._swap = swap
 
     def close(self) -> None:
         """Asks nothing from now on."""
         self.group = ()
         self.is_open = False
+        self.losses = "none"
 
     def rows(self, topic: str, numbers: Sequence[float], fraction: float) -> list[list[float]]:
         """Returns the numbers of all parts that make up the step; none if it cannot learn them.
@@ -40,7 +57,12 @@ class OtherParts:
             numbers: this machine's.
             fraction: of the step that it computes; 0 if its part does not count.
         """
-        rows = self._swap(topic, [fraction, *numbers]) if self.group else []
+        if not self.group:
+            return []
+        began = REAL.monotonic()
+        rows = self._swap(topic, [fraction, *numbers])
+        for call in self.on_wait:
+            call(REAL.monotonic() - began)
         # A machine that has read whole batches ahead has the others' parts, too.
         counted = [row for row in rows if row[0] == 1] or [row for row in rows if row[0]]
         return [row[1:] for row in counted]

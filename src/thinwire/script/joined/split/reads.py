@@ -21,14 +21,13 @@ from thinwire.script.joined.split.divisors import LossDivisors
 from thinwire.script.joined.split.methods import patch_scalars
 from thinwire.script.joined.split.others import OtherParts, weighted_mean
 from thinwire.script.joined.split.part import StepPart
+from thinwire.script.joined.split.script_frames import is_of_library
 from thinwire.script.joined.split.terms import LossGraph
-from thinwire.script.loops import LIBRARY_PACKAGES
 
 MAX_READS = 8
 """So many scalars are made whole before one backward pass."""
 COMPARED_PASSES = 4
 """The factors in the losses of so many first passes are compared, which waits for a GPU."""
-_LIBRARIES = (*LIBRARY_PACKAGES, "lightning", "pytorch_lightning", "transformers", "deepspeed")
 _HAS_HAD_PASS = "thinwire.has_had_pass"
 _WHOLE = "thinwire.whole"
 """Keys in the metadata of autograd's nodes, which keep no graph alive."""
@@ -39,8 +38,7 @@ def _is_called_by_library() -> bool:
     frame = inspect.currentframe()
     while frame is not None and frame.f_globals is globals():
         frame = frame.f_back
-    name = frame.f_globals.get("__name__") if frame else ""
-    return str(name).partition(".")[0] in _LIBRARIES
+    return frame is not None and is_of_library(frame)
 
 
 class LossReads:
@@ -70,7 +68,7 @@ class LossReads:
         self._passes = 0
         self._reads = 0
         self._earlier.clear()
-        if self._others.group and not self._is_watching:
+        if self._others.shares_losses and not self._is_watching:
             self._is_watching = True
             for name in ("item", "__float__", "detach"):
                 patch_scalars(name, self._read)
@@ -105,7 +103,7 @@ class LossReads:
     def _whole(self, scalar: Tensor) -> float | None:
         """Returns the whole step's value of a scalar; None if it keeps its own."""
         node: Any = scalar.grad_fn
-        if not self._others.group or _has_had_pass(node):
+        if not self._others.shares_losses or _has_had_pass(node):
             return None
         if _WHOLE not in node.metadata:
             node.metadata[_WHOLE] = self._ask(scalar)

@@ -54,7 +54,7 @@ class DivisorShares:
             fraction: see `OtherParts.rows`.
             by_divisor: whether the usual weight is the first divisor; else it is the samples.
         """
-        if not (self._asks and (self._accumulates or len(divisors) > 1)):
+        if not (self._asks and (self._accumulates or len(divisors) > 1 or not by_divisor)):
             return None
         own = [float(samples), *map(float, divisors)]
         rows = self._others.rows("divisors", own, fraction)

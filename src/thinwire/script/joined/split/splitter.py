@@ -19,6 +19,7 @@ from thinwire.script.joined.split.choice import needs_machines
 from thinwire.script.joined.split.counts import CountWatch, line_that_skips_short_batches
 from thinwire.script.joined.split.coupling import BatchShape, couples_samples
 from thinwire.script.joined.split.cuts import MIN_SAMPLES, NO_LOADER, Recipe, choose_cut
+from thinwire.script.joined.split.decisions import place_of_decision
 from thinwire.script.joined.split.divisors import Divisor, LossDivisors, Weighing
 from thinwire.script.joined.split.modules import Modules, inspect_modules
 from thinwire.script.joined.split.others import OtherParts, weighted_mean
@@ -39,14 +40,15 @@ NOT_SPLIT = (
 
 
 INEXACT = (
-    "%s, and with local steps or several ranks a part of a batch has only one weight. So the steps "
-    "differ a little from one machine's, as under DDP. They are exact if a trainer or Accelerate "
-    "accumulates micro-batches"
+    "%s, and with local steps a part of a batch has only one weight. So the parts count as under "
+    "DDP. They count exactly if a trainer or Accelerate accumulates micro-batches"
 )
 COUNTS_PARTS = (
     "the script's `%s` counts only this machine's part of each step, so a schedule or a limit "
     "that follows it is off by that share. Count steps instead"
 )
+SEARCHED_PASSES = 2
+"""So many first passes are searched for a decision, since a GAN has two losses."""
 MAX_PROBED_LOSSES = 8
 """A script may build another graph in every step."""
 
@@ -79,6 +81,8 @@ class StepSplitter:
         began_at: when the present training got its first part; 0 before.
         losses: the scalars of the step under way, if the machines are to average them.
         others: the machines with the other parts.
+        decision: where the script decides by its training loss; "" if it does not.
+        on_part: is called before the script gets a part.
         on_new_cut: is called when the first step has shown that micro-batches cannot be dealt.
         fall_back: takes a reason, and has the command start again with shards if it still can.
             None after the first step.
@@ -112,6 +116,8 @@ class StepSplitter:
         self.losses = LossValues()
         self.others = OtherParts()
         self._reads = LossReads(self.others, self._present_part)
+        self.decision = ""
+        self.on_part: Callable[[], None] = lambda: None
         self.on_new_cut: Callable[[], None] = lambda: None
         self.fall_back: Callable[[str], None] | None = None
         self.on_micro_batch: list[Callable[[], None]] = []
@@ -123,6 +129,7 @@ class StepSplitter:
         # Those of the backward passes since the last `take_weight`.
         self._weights: list[Divisor | None] = []
         self._keeps_batches = False
+        self._searched_passes = 0
         self._has_warned = False
         self._logged: set[Cut] = set()
 
@@ -220,18 +227,22 @@ class StepSplitter:
             return
         graph = LossGraph(loss)
         self._reads.pass_begins(graph)
+        if not self.decision and self._searched_passes < SEARCHED_PASSES:
+            self._searched_passes += 1
+            self.decision = place_of_decision(graph.scalars)
         part = self.parts[-1]
         if part.shape is None or not self.applies(self.dealer.cut):
             self._weights.append(None)
-            self.losses.add(loss, graph, Weighing())
+            self._add_loss(loss, graph, Weighing())
             return
         self._probe(loss, graph, part.shape)
         samples = part.shape.samples
         whole = round(samples / part.fraction)
         divisors = self._divisors
+        divisors.has_ranks = local_ranks() > 1
         weighing = divisors.weigh(graph, samples, whole, not self._weights, not self.is_idle)
         self._weights.append(weighing.divisor)
-        self.losses.add(loss, graph, weighing)
+        self._add_loss(loss, graph, weighing)
         if divisors.ignores_parts:
             self.keep_batches("the loss does not shrink with the batch, so it has other data")
         # The kind of steps is chosen at the first of them.
@@ -239,6 +250,24 @@ class StepSplitter:
         is_part = part.fraction < 1 and not self.is_idle
         if divisors.why_inexact and is_part and not may_ask and is_first_rank():
             warn_once("inexact-split", INEXACT % divisors.why_inexact)
+
+    def _add_loss(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
+        if self.others.group:
+            self.losses.add(loss, graph, weighing)
+
+    def _share_losses(self) -> None:
+        """Gives the script the whole step's value of the passes since the last call."""
+        part = self.parts[-1]
+        means = self.losses.means()
+        divisor = self._weights[-1] if self._weights else None
+        weight = float(part.weight if divisor is None else divisor)
+        fraction = part.fraction * (not self.is_idle)
+        rows = self.others.rows(f"losses {[*means]}", [weight, *means.values()], fraction)
+        if rows:
+            weights, *columns = zip(*rows, strict=True)
+            wholes = (weighted_mean(each, weights) for each in columns)
+            self.losses.write(dict(zip(means, wholes, strict=True)))
+        self.losses.clear()
 
     def _probe(self, loss: Tensor, graph: LossGraph, shape: BatchShape) -> None:
         """Looks for a reason against cut batches, once for each kind of loss."""
@@ -263,8 +292,9 @@ class StepSplitter:
     def weight_of(self, parts: Sequence[StepPart]) -> Divisor:
         """Returns how the backward passes since the last `take_weight` count, given their parts."""
         known = [each for each in self._weights if each is not None]
-        # DDP has given all ranks the same weight, whatever their divisors.
-        if known and len(known) == len(self._weights) and local_ranks() == 1:
+        # DDP gives all ranks the same weight, so they must have made up for their divisors.
+        is_valid = local_ranks() == 1 or self.others.is_open
+        if known and len(known) == len(self._weights) and is_valid:
             return sum(known)
         return sum(part.weight for part in parts)
 
@@ -304,13 +334,17 @@ class StepSplitter:
         """Records a part that the script is about to train on."""
         self.began_at = self.began_at or REAL.monotonic()
         self.parts.append(part)
+        self.on_part()
         self._reads.part_begins()
         self.count += 1
 
     def backward_ended(self) -> None:
-        """Notes the time."""
+        """Notes the time, and shares the loss if no exchange of gradients does."""
         if self.micro_batches_left is not None:
             self.mark_micro_batch()
+        is_last = not (self.micro_batches_left or self._activity.is_evaluating or is_capturing())
+        if is_last and self.others.losses == "by notes":
+            self._share_losses()
         self.first_pass_at = self.first_pass_at or REAL.monotonic()
 
     def mark_micro_batch(self) -> None:
@@ -326,6 +360,7 @@ class StepSplitter:
         self._divisors = LossDivisors(self.others)
         self._counts = CountWatch()
         self._probed = set()
+        self._searched_passes = 0
         self._keeps_batches = False
         self._modules = None
         self.parts.append(StepPart())

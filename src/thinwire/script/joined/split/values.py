@@ -6,31 +6,25 @@ reads them before it.
 
 from __future__ import annotations
 
-import inspect
 import math
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
+from itertools import islice
 
 from torch import Tensor
 
-from thinwire.internals.python import names_of
 from thinwire.script.joined.split.divisors import Weighing
+from thinwire.script.joined.split.script_frames import frames_outside, scalars_in
 from thinwire.script.joined.split.terms import LossGraph
-from thinwire.script.loops import LIBRARY_PACKAGES
 
 SEARCHED_FRAMES = 3
 """A loop may leave the backward pass to a function, and that one to another."""
 
 
 class LossValues:
-    """The scalars of one step's losses, each by its place in the `LossGraph`.
-
-    Attributes:
-        is_wanted: False while nobody would take them.
-    """
+    """The scalars of one step's losses, each by its place in the `LossGraph`."""
 
     def __init__(self) -> None:
-        self.is_wanted = False
         self._passes = 0
         # Those of all passes, as the script has them and as estimates of the whole batch's.
         self._own: defaultdict[int, list[Tensor]] = defaultdict(list)
@@ -39,8 +33,6 @@ class LossValues:
 
     def add(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
         """Takes a backward pass."""
-        if not self.is_wanted:
-            return
         places = {node: place for place, node in enumerate(graph.scalars)}
         tensors = (each for each in (loss, *_scalars_of_script()) if each.grad_fn in places)
         held = {places[each.grad_fn]: each for each in tensors}
@@ -75,13 +67,7 @@ class LossValues:
         self._last = []
 
 
-def _scalars_of_script() -> Iterator[Tensor]:
-    """Yields the variables of the calling functions that are scalars with a graph."""
-    frame = inspect.currentframe()
-    left = SEARCHED_FRAMES
-    while frame is not None and left:
-        if str(frame.f_globals.get("__name__")).partition(".")[0] not in LIBRARY_PACKAGES:
-            left -= 1
-            tensors = (each for each in names_of(frame).values() if type(each) is Tensor)
-            yield from (each for each in tensors if each.grad_fn is not None and each.numel() == 1)
-        frame = frame.f_back
+def _scalars_of_script() -> list[Tensor]:
+    """Returns the variables of the calling functions that are scalars with a graph."""
+    frames = islice(frames_outside(()), SEARCHED_FRAMES)
+    return [each for frame in frames for each in scalars_in(frame).values()]

@@ -158,6 +158,7 @@ class SyncSession:
         if self._timer is None:
             self._timer = StepTimer(device, self._times.add)
             self._data.splitter.on_micro_batch.append(self._timer.mark_micro_batch)
+            self._data.splitter.others.on_wait.append(self._timer.leave_out)
 
     # Before an exchange.
 
@@ -242,15 +243,12 @@ class SyncSession:
 
     def _swap_notes(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
         protocol = self._protocol
-        if protocol is None or self._timer is None:
-            return []
-        began = REAL.monotonic()
+        assert protocol is not None
         self._tracker.wait_begins()
         try:
             return self._drive(protocol.swap_notes(topic, numbers))
         finally:
             self._tracker.wait_ends()
-            self._timer.leave_out(REAL.monotonic() - began)
 
     def last_pass_begins(self, trained: Trained) -> None:
         """Lets a backward pass send its buckets, since it should complete a step's gradient."""
@@ -314,11 +312,10 @@ class SyncSession:
     def _tell_splitter(self) -> None:
         """Tells it with whom the next step is taken."""
         splitter = self._data.splitter
-        group = self._protocol.group if self._protocol and not self.why_local else None
-        self._losses.is_wanted = group is not None
-        if self._size > 1 or self.why_local:
+        group = self._protocol.group if self._protocol else None
+        if self.why_local:
             splitter.others.close()
-        else:
+        elif self._size == 1:  # Several ranks ask each by itself: see stepping/questions.py.
             members = (group.name, *sorted(group.members.items())) if group else ()
             splitter.others.follow(members, self._swap_notes)
 

@@ -1,0 +1,101 @@
+"""Lets a rank ask for the other parts of a step, where no exchange of gradients can do so.
+
+Under local steps a question costs a round trip that the step would not have, so only a script that
+decides by its training loss asks. Several ranks with synchronous steps also ask for divisors.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import cached_property
+
+from thinwire.base.log import LOG
+from thinwire.base.system import REAL
+from thinwire.base.warning import warn_once
+from thinwire.bucket.calls import unless_stopped
+from thinwire.bucket.driver import Driver
+from thinwire.join_mode.machine.channel import Channel
+from thinwire.join_mode.membership.waits import OFFLINE_AFTER
+from thinwire.join_mode.steps.rank_notes import NOTES, RankNotes, Turn
+from thinwire.port.messages import Follow
+from thinwire.script.joined.optimizers.roster import OptimizerRoster
+from thinwire.script.joined.process.machine import own_identity, own_ranks
+from thinwire.script.joined.process.store import open_driver
+from thinwire.script.joined.synchronous.steps import SynchronousSteps
+
+MIN_TIMEOUT = 30.0
+"""A rank waits so many seconds for a note, and twice the time since its previous part began."""
+DECIDES = (
+    "the script decides by its training loss (%s), so the machines tell each other theirs in every "
+    "step. That costs a round trip, which a decision by a validation score would not"
+)
+MISSED = (
+    "machine %d has not told its part of the loss in time, so the others go on without it until it "
+    "has caught up. What a script decides by its training loss may then differ between machines"
+)
+
+
+class RankQuestions:
+    """Opens and closes the splitter's `OtherParts`, unless a session with one rank does so.
+
+    Args:
+        roster: this process's.
+        channel: to the launcher.
+        script_steps: returns those of the newest optimizer.
+    """
+
+    def __init__(
+        self, roster: OptimizerRoster, channel: Channel, script_steps: Callable[[], int]
+    ) -> None:
+        self._roster = roster
+        self._data = roster.data
+        self._channel = channel
+        self._script_steps = script_steps
+        self._takers: list[int] = []
+        self._parts_at = deque([REAL.monotonic()], maxlen=2)
+        self._has_logged = False
+
+    def part_begins(self) -> None:
+        """Runs before the script gets its part of a step."""
+        self._parts_at.append(REAL.monotonic())
+        follower = self._roster.follower
+        splitter = self._data.splitter
+        rank, size = own_ranks()
+        deferred = follower.deferred.values()
+        is_synchronous = any(isinstance(each, SynchronousSteps) for each in deferred)
+        if is_synchronous and size == 1:
+            return
+        if not (is_synchronous or (splitter.decision and (deferred or follower.rounds))):
+            splitter.others.close()
+            return
+        plan = self._data.dealer.valid_plan(splitter.parts[-1].plan)
+        has_others = len(plan.members) > 1 and not self._data.dealer.skims
+        self._takers = plan.takers
+        group = (*plan.takers, plan.members) if has_others else ()
+        splitter.others.follow(group, self._swap, "by notes" if splitter.decision else "none")
+        if splitter.others.shares_losses and not (self._has_logged or rank):
+            self._has_logged = True
+            LOG.info(DECIDES, splitter.decision)
+
+    @cached_property
+    def _notes(self) -> RankNotes:
+        return RankNotes(own_identity(), own_ranks()[0], self._channel.view)
+
+    @cached_property
+    def _driver(self) -> Driver:
+        ahead = 2 * self._data.machines * own_ranks()[1]
+        driver = open_driver(follow=Follow((NOTES,), (NOTES,), ahead))
+        driver.offline_after = OFFLINE_AFTER
+        driver.has_joined = True
+        return driver
+
+    def _swap(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
+        step = Turn(max(self._roster.numbers, default=0), self._script_steps())
+        # A slower machine also evaluates and saves for longer.
+        timeout = MIN_TIMEOUT + 2 * (REAL.monotonic() - self._parts_at[0])
+        swapping = self._notes.swap(step, self._takers, topic, numbers, timeout)
+        rows = self._driver.drive(unless_stopped(swapping))
+        if self._notes.missed and own_ranks()[0] == 0:
+            warn_once("machines-differ", MISSED % min(self._notes.missed))
+        return rows or []
