@@ -5,7 +5,7 @@ BIN := .venv/bin
 # Where this is set, each of the hundreds of processes that tests start compiles the whole source anew.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest cuda gpu dist lint warm table clean
+.PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest cuda gpu wine dist lint warm table clean
 
 demo: .venv/demo ## a plain script alone, and on two machines with a slow link: time, accuracy and bytes
 	@$(BIN)/python -m thinwire_cli.demos.demo.script examples/train.py
@@ -58,6 +58,15 @@ gpu: .venv-cuda/ready ## on real GPUs: the kernels and their speed, then the scr
 	.venv-cuda/bin/thinwire doctor --gpu; doctor=$$?; \
 	TEST_CARDS=real .venv-cuda/bin/python -m pytest -rs tests/gpu tests/cuda $(TESTS) && exit $$doctor
 
+# About 2 GB, once. It needs wine, wineserver, micromamba and ld, and names those that are missing.
+WINE_HOME ?= .wine
+wine: $(WINE_HOME)/ready ## a Windows Python under Wine: golden frames, the launcher, and runs with this Linux
+	TEST_WINE=$(abspath $(WINE_HOME)) $(BIN)/python -m pytest tests/wine $(TESTS)
+
+$(WINE_HOME)/ready: .venv/ready tests/wine/setup.sh
+	tests/wine/setup.sh $(WINE_HOME) $(BIN)/uv
+	touch $@
+
 dist: .venv/ready ## build the wheel, install it in a new environment, and have two workers talk there
 	rm -rf dist
 	$(BIN)/python -m pip wheel --quiet --disable-pip-version-check --no-deps -w dist .
@@ -79,8 +88,16 @@ docs: .venv-docs/ready ## build the manual, build/docs/site/index.html; fails on
 lint: .venv/ready
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	@if $(BIN)/python -c "import sys; sys.exit(sys.version_info >= (3, 15))"; then $(BIN)/mypy; \
+	@if $(BIN)/python -c "import sys; sys.exit(sys.version_info >= (3, 15))"; then $(MAKE) --no-print-directory types; \
 	else echo "types are not checked: mypy needs the NumPy of constraints.txt, and so Python 3.14 or older"; fi
+
+# Each system has its own cache. POSIX_ONLY serves commands that refuse to run on Windows.
+POSIX_ONLY := 'dev/chaos/|demos/hub/|/forking\.py|hub/journal\.py'
+.PHONY: types
+types:
+	$(BIN)/mypy --platform linux
+	$(BIN)/mypy --platform darwin --cache-dir .mypy_cache/darwin
+	$(BIN)/mypy --platform win32 --cache-dir .mypy_cache/win32 --follow-imports silent --exclude $(POSIX_ONLY)
 
 warm: .venv/ready ## compile the kernels, which takes one core a minute
 	$(BIN)/thinwire doctor --warm
@@ -90,7 +107,7 @@ table: .venv/ready ## the papers' MNIST table, five seeds; MNIST=folder of the I
 	$(BIN)/python recipes/mnist/run.py --data $(MNIST)
 
 clean:
-	rm -rf .venv .venv-oldest .venv-newest .venv-cuda .venv-docs build/docs dist
+	rm -rf .venv .venv-oldest .venv-newest .venv-cuda .venv-docs .wine build/docs dist
 
 # uv is five times as fast as pip, but ignores pip's settings, which may point to a CPU build of torch
 # or to a mirror. So pip installs torch, and takes over if uv fails. No bytecode is compiled here:

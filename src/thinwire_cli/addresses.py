@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ipaddress
 import os
-import platform
 import socket
 from collections.abc import Mapping
 from contextlib import suppress
@@ -14,6 +13,7 @@ import psutil
 
 from thinwire.base.network import address_towards
 from thinwire.errors import ConfigError
+from thinwire.platforms import linux, native
 from thinwire.port.address import Address
 
 WILDCARD_HOSTS = {"0.0.0.0": "127.0.0.1", "[::]": "localhost"}
@@ -126,9 +126,20 @@ def why_unreachable(listen: Address, environment: Mapping[str, str] = os.environ
             f"in a container, {own[0]} may be hidden from other machines. If so, publish the port, "
             f"as by `docker run -p {listen.port}:{listen.port}`; {REMAP}"
         )
-    if "microsoft" in platform.release().lower():
+    if linux.is_wsl():
         return (
             f"under WSL2, {own[0]} may be hidden from other machines. If so, set "
             f"networkingMode=mirrored in .wslconfig, or forward the port in Windows; {REMAP}"
         )
     return ""
+
+
+def why_nobody_comes(listen: Address) -> str:
+    """Returns what to tell the user of a listener that stays alone; "" if it is on loopback."""
+    ip = ip_of(listen.host)
+    if listen.host == "localhost" or (ip is not None and ip.is_loopback):
+        return ""
+    return (
+        "no other machine has reached this one yet. If one is trying, a firewall may block TCP "
+        f"port {listen.port} here: {native.firewall_advice(listen.port)}"
+    )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import tempfile
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -232,14 +233,16 @@ def _all_compiled(kernels: dict[str, Any]) -> bool:
 
 
 def self_test(kernels: str) -> dict[str, Any]:
-    """Trains with two processes over loopback, and returns the result.
+    """Trains two processes over loopback, or on Windows through a folder, and returns the result.
 
     Args:
         kernels: the table to use, of `thinwire.kernels.NAMES`.
     """
     try:
-        with LocalGroup(2, "thinwire_cli.doctor:talk", {"kernels": kernels}, timeout=30.0) as ranks:
-            shown = {message["rank"]: message for message in ranks.messages()}
+        with tempfile.TemporaryDirectory(prefix="thinwire-") as folder:
+            args = {"kernels": kernels, "folder": folder}
+            with LocalGroup(2, "thinwire_cli.doctor:talk", args, timeout=30.0) as ranks:
+                shown = {message["rank"]: message for message in ranks.messages()}
     except ThinwireError as error:
         return {"ok": False, "kernels": kernels, "error": str(error), "round_trip_ms": None}
     equal = shown[0]["digest"] == shown[1]["digest"]
@@ -264,7 +267,9 @@ def talk(rank: int, N: int, args: dict[str, Any], emit: Emit) -> None:
     model = torch.nn.Linear(100, 32)  # Wide enough for its update to be evened out.
     with kernels.use(args["kernels"]):
         inner = torch.optim.SGD(model.parameters(), lr=0.1)
-        optimizer = tw.LocalSGD(model, inner, **tw.isoloco(H=1))
+        has_group = torch.distributed.is_initialized()
+        group = None if has_group else tw.Bucket(args["folder"], rank, N, wait=None)
+        optimizer = tw.LocalSGD(model, inner, group=group, **tw.isoloco(H=1))
         for round in range(ROUNDS + 1):
             if round == 1:
                 began = time.perf_counter()

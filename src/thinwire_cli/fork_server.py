@@ -1,4 +1,4 @@
-"""Makes the server of `Launcher.fork_from_server` end quietly if its launcher is killed.
+"""Makes the server of `ForkingLauncher.fork_from_server` end quietly if its launcher is killed.
 
 Only that server imports this module: multiprocessing has no other way to set it up.
 """

@@ -14,7 +14,7 @@ LOOKUP = 3.0
 
 
 def interface_of(address: str) -> str | None:
-    """Returns the name of the interface that has this address, where the system says so."""
+    """Returns the name of the interface that has this address."""
     return next((name for name, each in interfaces().items() if address in each), None)
 
 
@@ -44,7 +44,7 @@ def own_address(towards: str) -> tuple[str, str | None]:
     """
     address, known = address_towards(towards), interfaces()
     if not known:
-        return address, None  # Not on Linux: the system does not say.
+        return address, None
     right = interface_of(address)
     for variable, choose in (
         ("NCCL_SOCKET_IFNAME", nccl_takes),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -27,6 +26,7 @@ from thinwire_cli.listener_key import (
     secret_of_directory,
 )
 from thinwire_cli.old_runs import OLD, set_aside, shortest
+from thinwire_cli.shells import command_line, for_any_machine, quoted
 
 
 def invite(
@@ -53,6 +53,8 @@ def invite(
     """Print the invitation of this machine's run, with which others join it.
 
     THINWIRE_JOIN=INVITATION thinwire run python train.py
+    In PowerShell: $env:THINWIRE_JOIN='INVITATION'; thinwire run python train.py
+    In cmd: set "THINWIRE_JOIN=INVITATION" && thinwire run python train.py
 
     It holds the run's key: whoever has it can read and change the model.
     It stays valid for later experiments in this directory, until --new-key.
@@ -133,7 +135,7 @@ def _renew_key(folder: Path) -> None:
                 raise ConfigError(f"{folder}{OLD}{seed:08x} exists: rename it, and try again")
             print(
                 f"thinwire: the run is encrypted with the old key, and is kept in {kept}: to "
-                f"return to it, give the listener --join {shlex.quote(shortest(kept))}",
+                f"return to it, give the listener --join {quoted(shortest(kept))}",
                 file=sys.stderr,
             )
         replace_remembered(old, new)
@@ -154,18 +156,13 @@ def _is_served(folder: Path) -> bool:
 def show_invitation(folder: Path, options: list[str]) -> None:
     """Tells the user how others join. Only a terminal gets the secret, and never the logger."""
     invitation = invitation_in(folder)
-    prefix = shlex.join(["thinwire", "run", *options])
+    prefix = ["thinwire", "run", *options]
     targets = " or ".join(each.target for each in invitation.addresses)
     text = f"to add a machine that reaches {targets}, put this before its command"
     if sys.stderr.isatty():
         LOG.info("%s, and keep it secret:", text)
-        print(f"  {VARIABLE}={invitation.text} {prefix}", file=sys.stderr, flush=True)
+        print(for_any_machine(prefix, {VARIABLE: invitation.text}), file=sys.stderr, flush=True)
     else:
-        command = shlex.join(["thinwire", "invite", shortest(folder)])
-        LOG.info(
-            "%s, with the invitation that `%s` prints here:\n  %s=... %s",
-            text,
-            command,
-            VARIABLE,
-            prefix,
-        )
+        command = command_line(["thinwire", "invite", shortest(folder)])
+        lines = for_any_machine(prefix, {VARIABLE: "..."})
+        LOG.info("%s, with the invitation that `%s` prints here:\n%s", text, command, lines)

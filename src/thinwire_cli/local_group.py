@@ -1,7 +1,7 @@
 """Runs a function in N processes of this machine that form one Gloo group.
 
 Each rank is a new Python. It reads its job from standard input, and writes its messages, lines of
-JSON, to a pipe of its own. A worker whose parent is gone ends itself.
+JSON, to a file of its own. A worker whose parent is gone ends itself.
 
 Forked from one process that has torch loaded they would start sooner. Then Ctrl-C while it loads
 ends in tracebacks, an error there loses its cause, and a script that calls the demo needs a guard.
@@ -13,8 +13,8 @@ import contextlib
 import gc
 import importlib
 import json
+import math
 import os
-import selectors
 import signal
 import subprocess
 import sys
@@ -26,10 +26,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import IO, Any
 
 from thinwire.errors import ConfigError, ThinwireError
-from thinwire_cli.launcher import GRACE, Launcher
+from thinwire.platforms import native
+from thinwire_cli.launcher import TICK, Launcher
 from thinwire_cli.signals import signals_deferred
 
 Message = dict[str, Any]
@@ -47,7 +48,8 @@ class LocalGroup:
     """Runs one function in N processes and yields their messages.
 
     The function is `module:name` and is called `(rank, N, args, emit)` with the default process
-    group in place, one thread, and standard output left to the parent.
+    group in place, one thread, and standard output left to the parent. On Windows there is no
+    process group.
 
     Args:
         N: workers.
@@ -69,7 +71,7 @@ class LocalGroup:
             raise ConfigError(f"at least one worker is needed; got {N}")
         self.N, self.target, self.args, self.timeout = N, target, args, timeout
         self.processes: list[subprocess.Popen[bytes]] = []
-        self._readers: list[int] = []
+        self._readers: list[_Lines] = []
         self._launcher = Launcher()
 
     @property
@@ -101,25 +103,18 @@ class LocalGroup:
                 they were not done in time.
         """
         failures: dict[int, _Failure] = {}
-        until = None if limit is None else time.monotonic() + limit
-        deadline = None
-        with selectors.DefaultSelector() as ready:
-            for rank, reader in enumerate(self._readers):
-                ready.register(reader, selectors.EVENT_READ, _Lines(rank))
-            while ready.get_map():
-                ends = min((at for at in (deadline, until) if at is not None), default=None)
-                readable = ready.select(None if ends is None else ends - time.monotonic())
-                if not readable and deadline is not None:
-                    break
-                if until is not None and time.monotonic() >= until:
-                    raise ThinwireError(f"not done after {limit:.0f} s")
-                for key, _ in readable:
-                    lines: _Lines = key.data
-                    yield from self._receive(key.fd, lines, failures)
-                    if lines.ended:
-                        ready.unregister(key.fd)
-                if failures and deadline is None:
-                    deadline = time.monotonic() + OTHERS
+        until = math.inf if limit is None else time.monotonic() + limit
+        deadline = math.inf
+        while (
+            running := [r for r in self._readers if not r.ended]
+        ) and time.monotonic() < deadline:
+            if time.monotonic() >= until:
+                raise ThinwireError(f"not done after {limit:.0f} s")
+            for lines in running:
+                yield from self._receive(lines, failures)
+            if failures:
+                deadline = min(deadline, time.monotonic() + OTHERS)
+            time.sleep(TICK)
         if failures:
             raise ThinwireError(self._blame(failures))
 
@@ -128,13 +123,14 @@ class LocalGroup:
         with signals_deferred():
             self._launcher.close()
             for reader in self._readers:
-                os.close(reader)
+                reader.file.close()
             self._readers.clear()
             self._folder.cleanup()
 
     def _start(self, rank: int) -> None:
-        reader, writer = os.pipe()
-        self._readers.append(reader)
+        messages = Path(self._folder.name) / f"messages-{rank}"
+        messages.touch()
+        self._readers.append(_Lines(rank, messages.open("rb", buffering=0)))
         job = {
             "rank": rank,
             "N": self.N,
@@ -142,26 +138,21 @@ class LocalGroup:
             "args": self.args,
             "group": str(Path(self._folder.name) / "group"),
             "timeout": self.timeout,
-            "pipe": writer,
+            "messages": str(messages),
         }
-        try:
-            with self._errors(rank).open("wb") as errors:
-                process = self._launcher.spawn(
-                    ["-c", f"import {__name__} as own; own.run_rank()"],
-                    stdout=errors, stderr=errors, pass_fds=(writer,),
-                )  # fmt: skip
-        finally:
-            os.close(writer)
+        with self._errors(rank).open("wb") as errors:
+            program = f"import {__name__} as own; own.run_rank()"
+            process = self._launcher.spawn(["-c", program], stdout=errors, stderr=errors)
         self.processes.append(process)
         assert process.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # it died at once: its pipe will show it
+        with contextlib.suppress(BrokenPipeError):  # it died at once: `messages` will show it
             process.stdin.write(json.dumps(job).encode() + b"\n")
             process.stdin.flush()
 
-    def _receive(
-        self, reader: int, lines: _Lines, failures: dict[int, _Failure]
-    ) -> Iterator[Message]:
-        for message in lines.read(reader):
+    def _receive(self, lines: _Lines, failures: dict[int, _Failure]) -> Iterator[Message]:
+        # Asked first, so that its last messages are read.
+        lines.ended = self.processes[lines.rank].poll() is not None
+        for message in lines.read():
             if message["event"] == "done":
                 lines.finished = True
             elif message["event"] == "error":
@@ -172,10 +163,7 @@ class LocalGroup:
             failures[lines.rank] = _Failure(self._death(lines.rank), False)
 
     def _death(self, rank: int) -> str:
-        try:
-            code = self.processes[rank].wait(GRACE)
-        except subprocess.TimeoutExpired:
-            return "it closed its connection to the launcher"
+        code = self.processes[rank].wait()
         how = f"ended with {code}" if code >= 0 else f"killed by {signal.Signals(-code).name}"
         last = self._errors(rank).read_text(errors="replace").strip().splitlines()[-1:]
         return ": ".join((how, *last))
@@ -197,17 +185,16 @@ class _Failure:
 
 
 class _Lines:
-    """Cuts one worker's pipe into messages."""
+    """Cuts one worker's file into messages."""
 
-    def __init__(self, rank: int) -> None:
+    def __init__(self, rank: int, file: IO[bytes]) -> None:
         self.rank = rank
+        self.file = file
         self.finished = self.ended = False
         self._rest = b""
 
-    def read(self, reader: int) -> list[Message]:
-        chunk = os.read(reader, 1 << 16)
-        self.ended = not chunk
-        *lines, self._rest = (self._rest + chunk).split(b"\n")
+    def read(self) -> list[Message]:
+        *lines, self._rest = (self._rest + self.file.read()).split(b"\n")
         return [json.loads(line) for line in lines]
 
 
@@ -217,11 +204,11 @@ def run_rank() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     job = json.loads(os.fdopen(os.dup(0), "rb", buffering=0).readline())
     threading.Thread(target=_leave_with_parent, daemon=True).start()
+    messages = Path(job["messages"]).open("ab")  # noqa: SIM115
 
     def emit(event: str, **message: Any) -> None:
-        line = json.dumps({"event": event, **message}).encode() + b"\n"
-        while line:
-            line = line[os.write(job["pipe"], line) :]
+        messages.write(json.dumps({"event": event, **message}).encode() + b"\n")
+        messages.flush()
 
     code = 1
     try:
@@ -252,6 +239,14 @@ def _work(job: dict[str, Any], emit: Emit) -> None:
 
     torch.set_num_threads(1)
     rank, N = job["rank"], job["N"]
+    module, _, name = job["target"].partition(":")
+
+    def work() -> None:
+        getattr(importlib.import_module(module), name)(rank, N, job["args"], emit)
+
+    if native.GLOO_ON_LOOPBACK is None:
+        work()
+        return
     dist.init_process_group(
         "gloo",
         init_method=f"file://{job['group']}",
@@ -259,15 +254,13 @@ def _work(job: dict[str, Any], emit: Emit) -> None:
         world_size=N,
         timeout=timedelta(seconds=job["timeout"]),
     )
-    module, _, name = job["target"].partition(":")
-    getattr(importlib.import_module(module), name)(rank, N, job["args"], emit)
+    work()
     dist.barrier()  # no rank leaves while another still talks
     gc.collect()
     dist.destroy_process_group()
 
 
 def _leave_with_parent() -> None:
-    # The parent writes no more: this read ends when the parent does.
-    while os.read(0, 1):
-        pass
+    # The parent writes no more: the pipe is closed when the parent ends.
+    native.wait_for_end_of_input()
     os._exit(3)

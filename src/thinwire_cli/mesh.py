@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from thinwire.base.network import address_towards
 from thinwire.errors import ConfigError, TransportError
+from thinwire.platforms import native
 from thinwire_cli.line import examined_lines
 
 if TYPE_CHECKING:
@@ -155,6 +156,7 @@ def examined_mesh() -> tuple[dict[str, Any] | None, dict[str, Any] | None]:
         ConfigError: the name of the first machine does not resolve, or no route leads there.
         TransportError: not all ranks came, or one ended.
     """
+    native.require_posix("`thinwire doctor` under torchrun", "run it without torchrun")
     from torch.distributed.distributed_c10d import PrefixStore
     from torch.distributed.rendezvous import rendezvous
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from thinwire.errors import ConfigError
+from thinwire.platforms import native
 from thinwire_cli.listener_key import ADDRESS_FILE, KEY_FILE
 
 OLD = ".old-"
@@ -38,7 +39,7 @@ def set_aside(folder: Path, seed: int, key: Path | None = None) -> Path | None:
     if key is not None and key.name != KEY_FILE and key.resolve().is_relative_to(folder):
         raise cannot_move(folder, "it holds the file of --key")
     try:
-        folder.rename(target)
+        native.rename_folder(folder, target)
     except OSError as error:
         if error.errno in (errno.ENOTEMPTY, errno.EEXIST, errno.ENOENT) and target.exists():
             return None
@@ -70,4 +71,6 @@ def cannot_move(place: Path | str, why: str) -> ConfigError:
 
 def shortest(folder: Path) -> str:
     """Returns a folder as the user would type it."""
-    return min(os.path.relpath(folder), str(folder), key=len)
+    with suppress(ValueError):  # No relative path leads to another drive.
+        return min(os.path.relpath(folder), str(folder), key=len)
+    return str(folder)

@@ -12,7 +12,6 @@ import select
 import socket
 import statistics
 import struct
-import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -23,6 +22,7 @@ from functools import partial
 from thinwire.base.link import PACKET, SEGMENT
 from thinwire.base.network import family_of
 from thinwire.errors import ConfigError
+from thinwire.platforms import linux, native
 
 CONNECT = 10.0
 """Seconds for a connection between two machines, enough to repeat several lost packets."""
@@ -46,8 +46,6 @@ SIZES = 16
 _ECHO, _PACKET, _SPEED, _COUNT = b"?", b"p", b"s", b"n"
 _LENGTH, _NUMBER = struct.Struct("!H"), struct.Struct("!d")
 _SMALLEST = 1 + _LENGTH.size
-_SO_MEMINFO = 55
-"""The option of Linux that says, in its ninth number, how many packets a socket had no room for."""
 
 
 @dataclass(frozen=True)
@@ -147,11 +145,7 @@ class Listener(threading.Thread):
 
     def _arrived(self) -> int:
         """Returns the UDP packets so far. Those that this process was too slow for are not lost."""
-        if sys.platform == "linux":
-            with contextlib.suppress(OSError, struct.error):
-                memory = self._datagrams.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, 36)
-                return self._received + int(struct.unpack("9I", memory)[8])
-        return self._received
+        return self._received + linux.dropped_datagrams(self._datagrams)
 
 
 def reason(error: OSError) -> str:
@@ -325,9 +319,8 @@ def _called(target: Target) -> socket.socket:
         connection = socket.create_connection((target.address, target.port), CONNECT)
         unless_answered.enter_context(connection)
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        if sys.platform != "win32":
-            # What is unsent when a test ends must not disturb the next one.
-            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        # What is unsent when a test ends must not disturb the next one.
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, native.NO_LINGER)
         connection.sendall(target.key.encode())
         _trip(connection)
         connection.settimeout(SILENT)
@@ -351,16 +344,15 @@ def _segment(connection: socket.socket) -> int:
 
 def _tcp_info(connection: socket.socket) -> bytes:
     """Returns Linux's `struct tcp_info`; nothing on other systems."""
-    if sys.platform == "linux":
-        with contextlib.suppress(OSError):
-            return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 160)
+    with contextlib.suppress(OSError):
+        return linux.tcp_info(connection, 160)
     return b""
 
 
 def _headers(connection: socket.socket) -> int:
     """Returns the bytes of a packet's IP and TCP headers; timestamps, if used, take 12."""
     info = _tcp_info(connection)
-    timestamps = info[5] & 1 if info else sys.platform != "win32"
+    timestamps = info[5] & 1 if info else native.SENDS_TCP_TIMESTAMPS
     return (60 if connection.family == socket.AF_INET6 else 40) + 12 * timestamps
 
 

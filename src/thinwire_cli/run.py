@@ -22,11 +22,12 @@ from thinwire.base.text import brief
 from thinwire.base.units import format_rate, rate_or_volume
 from thinwire.base.warning import WarningName, with_name
 from thinwire.errors import ConfigError
+from thinwire.platforms import native, signals_named
 from thinwire.port.address import Address
 from thinwire.script import prefix
 from thinwire_cli.invitation import take_from_environment
 from thinwire_cli.invite import key_of_listener
-from thinwire_cli.join.child import cannot_run, exit_like
+from thinwire_cli.join.child import cannot_run
 
 PARSING = {"allow_interspersed_args": False}
 """Everything after the command's name belongs to the command."""
@@ -193,8 +194,6 @@ def run(
     signals and output are the command's own. But a joined machine exits with 0
     only if the run is done, or after `thinwire stop`.
     """
-    if not hasattr(os, "fork"):
-        raise ConfigError("`thinwire run` needs Linux or macOS; on Windows, use WSL")
     given = _once([*map(_named_value, values or ()), *([] if H is None else [("H", _steps(H))])])
     settings = {name: given.pop(name) for name in SETTINGS if name in given}
     settings |= {} if ranks_per_worker is None else {"ranks_per_worker": ranks_per_worker}
@@ -235,8 +234,10 @@ def run(
             "--sync is for join mode, with --listen or --join. In a script for DDP, "
             "thinwire.gradient_hook compresses the gradients of every step"
         )
-    elif file:
-        read_key_file(file)
+    else:
+        native.require_posix("DDP mode", "use join mode, with --listen PORT or an invitation")
+        if file:
+            read_key_file(file)
     # The check imports torch, which takes seconds.
     if preset or values or isinstance(given.get("H"), tuple):
         _check(chosen)
@@ -270,7 +271,7 @@ def run(
             key = stack.enter_context(invitation.key_file())
         chosen["key"] = key and str(key.resolve())
         code = run_machine(joining, command, key, shared, variables, limit, alternatives)
-    exit_like(code)
+    native.exit_like(code)
 
 
 def _bandwidth(text: str) -> float:
@@ -393,9 +394,8 @@ def _variables(chosen: dict[str, Any]) -> dict[str, str]:
 def _start(command: list[str], chosen: dict[str, Any]) -> NoReturn:
     """Replaces this process by the command."""
     # Python ignores these, and the command would inherit that.
-    for name in ("SIGPIPE", "SIGXFSZ"):
-        if hasattr(signal, name):
-            signal.signal(getattr(signal, name), signal.SIG_DFL)
+    for number in signals_named("SIGPIPE", "SIGXFSZ"):
+        signal.signal(number, signal.SIG_DFL)
     try:
         os.execvpe(command[0], command, {**os.environ, **_variables(chosen)})
     except OSError as error:

@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 from thinwire.base.text import one_line
 from thinwire.errors import ThinwireError
+from thinwire.platforms import native
 
 STOPS = {signal.SIGINT: "interrupted", signal.SIGTERM: "terminated"}
 AGAIN = 0.02
@@ -40,9 +41,7 @@ def interruptible() -> Iterator[None]:
     def again(lost: sys.UnraisableHookArgs) -> None:
         # It was raised where nothing can be, in a compiler's callback or a finalizer.
         if isinstance(lost.exc_value, Interrupted):
-            # To the main thread itself, which may wait for something meanwhile.
-            there = threading.main_thread().ident, *lost.exc_value.args
-            threading.Timer(AGAIN, signal.pthread_kill, there).start()
+            threading.Timer(AGAIN, native.signal_main_thread, lost.exc_value.args).start()
         else:
             hook(lost)
 
@@ -89,17 +88,17 @@ def signals_deferred(numbers: Collection[int] = STOPS) -> Iterator[None]:
     """
     came: list[int] = []
     before = {number: signal.getsignal(number) for number in numbers}
-    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
-        signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
-        for number in numbers:
-            # Blocked here, it may come to another thread, and Python handles it in this one.
-            signal.signal(number, lambda number, _: came.append(number))
-        yield
+        with native.signals_blocked(numbers):
+            try:
+                for number in numbers:
+                    # It may come to another thread, and Python then handles it in this one.
+                    signal.signal(number, lambda number, _: came.append(number))
+                yield
+            finally:
+                for number, handler in before.items():
+                    signal.signal(number, handler)
     finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)
-        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
         if came:
             signal.raise_signal(came[0])
 

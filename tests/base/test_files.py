@@ -60,17 +60,17 @@ def test_a_writer_that_fails_leaves_the_file_that_was_there(tmp_path: Path, afte
 def test_the_file_is_synced_before_it_gets_its_name_and_its_folder_after(
     tmp_path: Path, monkeypatch
 ) -> None:
-    done, fsync, rename = [], os.fsync, Path.rename
+    done, fsync, rename = [], os.fsync, os.replace
 
     def synced(handle: int) -> None:
         done.append("folder" if os.path.isdir(f"/proc/self/fd/{handle}") else "file")
         fsync(handle)
 
-    def renamed(path: Path, target: Path) -> Path:
+    def renamed(path: Path, target: Path) -> None:
         done.append("name")
-        return rename(path, target)
+        rename(path, target)
 
     monkeypatch.setattr(os, "fsync", synced)
-    monkeypatch.setattr(Path, "rename", renamed)
+    monkeypatch.setattr(os, "replace", renamed)
     write(tmp_path / "a.tws", CONTENT)
     assert done == ["file", "name", "folder"]

@@ -52,7 +52,9 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimpleNamespace]:
         if seconds:
             clock.at_pause()
 
-    monkeypatch.setattr(system, "time", SimpleNamespace(sleep=sleep, monotonic=lambda: clock.now))
+    monkeypatch.setattr(
+        system, "time", SimpleNamespace(sleep=sleep, perf_counter=lambda: clock.now)
+    )
     monkeypatch.setattr(stores, "EXCLUSIVE", (*stores.EXCLUSIVE, "likes3"))
     monkeypatch.setattr(os, "fsync", lambda file: None)
     fsspec.register_implementation("likes3", LikeS3, clobber=True)

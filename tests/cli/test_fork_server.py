@@ -25,12 +25,13 @@ import multiprocessing, os, signal, time
 from multiprocessing import reduction
 
 import served_jobs as jobs
-from thinwire_cli.launcher import Launcher, wait_for
+from thinwire_cli.forking import ForkingLauncher
+from thinwire_cli.launcher import wait_for
 
 def die(*_):
     os.kill(os.getpid(), signal.SIGKILL)
 
-launcher = Launcher()
+launcher = ForkingLauncher()
 reader, writer = multiprocessing.Pipe(duplex=False)
 launcher.fork_from_server(jobs.sleep, writer)
 """

@@ -14,7 +14,7 @@ COMMANDS = "thinwire_cli"
 ROOMS = (
     ("warning",),
     ("errors", "version"),
-    ("internals",),
+    ("internals", "platforms"),
     ("base",),
     ("kernels", "topology", "transport", "port"),
     ("method",),

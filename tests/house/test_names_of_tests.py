@@ -10,7 +10,7 @@ import pytest
 from tests.house.house_source import COMMANDS, PACKAGE, SRC, tree_of
 
 TESTS = SRC.parent / "tests"
-WHOLE_WAYS = {"cuda", "gpu", "groups", "script", "simulator"}
+WHOLE_WAYS = {"cuda", "gpu", "groups", "platforms", "script", "simulator", "wine"}
 """Folders whose tests train in a whole way, through many modules."""
 NOT_THE_SOURCE = {"docs", "forked", "golden", "house", "netlab", "recipes", "released"}
 """Folders that test the manual, stored bytes, the tree, benchmarks, recipes and test helpers."""

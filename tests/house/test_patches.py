@@ -25,6 +25,9 @@ NO_PATCHES = {
     "port.store:_connected", "replica.whole:__init__", "moved:find_spec",
     "base.tensor_file:_filled", "base.torch_archive:_build",
     "script.joined.data.loaders:inside_loader",
+    "platforms.keeper:wait", "platforms.posix:exit_like", "platforms.posix_tree:run",
+    "platforms.posix_tree:_wait_until_readable", "platforms.windows:lock",
+    "platforms.windows_tree:run",
 }  # fmt: skip
 """Functions that change an object of thinwire's own making, and the helper that others call."""
 

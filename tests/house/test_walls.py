@@ -44,6 +44,8 @@ LIVE = (
     "script.joined.process.machine", "script.joined.process.first_plan",
     "script.joined.process.probe",
     "kernels.meanwhile", "version",
+    "platforms.keeper", "platforms.linux", "platforms.posix", "platforms.posix_tree",
+    "platforms.windows", "platforms.windows_tree",
 )  # fmt: skip
 """What lives: it reads the clock that it hands to the hub's core as an argument, dials a hub from
 this process, keeps the program's own draws, or asks how the program was launched."""

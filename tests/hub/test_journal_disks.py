@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
-import sys
 import tempfile
 from pathlib import Path
 
@@ -71,7 +70,7 @@ def test_a_lock_that_another_has_is_no_missing_lock(tmp_path: Path, monkeypatch)
         for number in (errno.EAGAIN, errno.EACCES):  # NFS may answer the second.
             monkeypatch.setattr(fcntl, "flock", answering(number))
             assert not lock(file.fileno())
-        monkeypatch.setitem(sys.modules, "fcntl", None)
+        monkeypatch.setattr(fcntl, "flock", answering(errno.ENOSYS))
         with pytest.raises(NoLocks):
             lock(file.fileno())
 
@@ -105,10 +104,3 @@ def test_a_disk_that_takes_no_hints_and_no_modes_is_written(tmp_path: Path, monk
     monkeypatch.setattr(os, "chmod", refuse)
     write_atomically(tmp_path / "result.json", b"{}")
     assert (tmp_path / "result.json").read_bytes() == b"{}"
-
-
-def test_a_system_that_runs_no_hub_is_named(tmp_path: Path, monkeypatch) -> None:
-    monkeypatch.delattr(os, "O_DSYNC")
-    with pytest.raises(ConfigError, match="runs only on Linux and macOS"):
-        Journal(tmp_path / "state")
-    assert not (tmp_path / "state").exists()

@@ -56,7 +56,7 @@ def test_without_a_name_to_compile_the_reference_kernels_run(monkeypatch, caplog
     assert not cache.processor_has("avx2")
     C = tw.TopK(k=2)
     assert C.decompress(C.compress(torch.arange(4.0), tw.Key(0))).tolist() == [0, 0, 2, 3]
-    with pytest.raises(tw.ConfigError, match="pip install 'numba=="), kernels.use("cpu"):
+    with pytest.raises(tw.ConfigError, match='pip install "numba=='), kernels.use("cpu"):
         pass
 
 

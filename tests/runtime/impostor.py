@@ -6,6 +6,8 @@ fails, and so does reading its memory from the host. All that leaves it is writt
 It is for what the mock in `tests/cuda` cannot show: the order of kernels between streams, and the
 number of waits and launches. It also needs no CUDA build, so tests of single rounds are quick.
 Whole scripts, contexts and NCCL belong on the mock.
+
+`without_kernels` makes it a GPU without Triton, or Apple's MPS.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import functools
 import gc
 import itertools
 import sys
+import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext
@@ -39,12 +42,14 @@ from thinwire.wire import device as bodies
 from thinwire.wire import update
 
 CUDA = torch.device("cuda", 0)
+MPS = torch.device("mps", 0)
 
 
 class Far(torch.Tensor):
     """A tensor of the host that claims to be on cuda:0."""
 
     near: torch.Tensor
+    place = CUDA
     left: list[tuple[int, ...]] = []  # noqa: RUF012
     counts: Counter[str] = Counter()  # noqa: RUF012
     """Kernels launched, tensors copied there, and waits of the host for what lies there; bytes
@@ -59,6 +64,8 @@ class Far(torch.Tensor):
 
     @staticmethod
     def __new__(cls, near: torch.Tensor) -> Far:
+        if Far.place == MPS and near.dtype in (torch.float64, torch.complex128):
+            raise TypeError(f"MPS has no {near.dtype}")
         far = torch.Tensor._make_wrapper_subclass(
             cls, near.shape, near.stride(), near.storage_offset(), dtype=near.dtype, device="meta"
         )
@@ -90,7 +97,7 @@ class Far(torch.Tensor):
     @property
     def device(self) -> torch.device:
         # Below Python it is "meta": torch without CUDA has no guard for another device.
-        return CUDA
+        return Far.place
 
     def __repr__(self) -> str:
         return f"Far({self.near!r})"
@@ -99,6 +106,8 @@ class Far(torch.Tensor):
     def __torch_dispatch__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = dict(kwargs or {})
         name = func.overloadpacket.__name__
+        if Far.place == MPS:
+            refuse_as_mps(name, args)
         Far.counts["waits"] += name in WAITS
         if not (func.is_view or name in ("detach", "alias", "empty_like")):
             used(name, (args, kwargs), args[0] if name.endswith("_") else kwargs.get("out"))
@@ -107,6 +116,10 @@ class Far(torch.Tensor):
         Far.counts["operations"] += not (func.is_view or name in ALIASES)
         if name == "_to_copy" and kwargs.get("device", CUDA).type == "cpu":
             return bring(args[0])
+        if name == "_foreach_copy_" and type(args[0][0]) is not type(args[1][0]):
+            for target, source in zip(*args[:2], strict=True):  # As torch does between devices.
+                target.copy_(source)
+            return None
         if name == "copy_" and not isinstance(args[0], Far):
             return args[0].copy_(bring(args[1]))
         if name == "copy_" and not isinstance(args[1], Far):
@@ -126,6 +139,16 @@ class Far(torch.Tensor):
         if name.endswith("_") and not name.endswith("__"):
             return args[0]
         return tree_map(lambda x: Far(x) if isinstance(x, torch.Tensor) else x, answer)
+
+
+def refuse_as_mps(name: str, args: Any) -> None:
+    """Raises for what aborts a process on MPS, or is missing in some versions of torch or macOS."""
+    if threading.current_thread() is not threading.main_thread():
+        raise RuntimeError(f"{name}: MPS is used from a second thread")
+    is_of_integers = name in ("cumsum", "isin") and not args[0].is_floating_point()
+    has_no_stride = name == "as_strided" and 0 in args[2]
+    if is_of_integers or has_no_stride or name == "_foreach_norm":
+        raise NotImplementedError(f"{name} may be missing on MPS")
 
 
 def used(name: str, read: Any, written: Any = None) -> None:
@@ -168,7 +191,13 @@ class Impostor(TorchFunctionMode):
         if func is torch.Tensor.to:
             given = [*args[1:], *kwargs.values()]
             device = next((x for x in given if isinstance(x, torch.device)), None)
-            if device is not None and not isinstance(args[0], Far) and device.type == "cuda":
+            if (
+                device is not None
+                and not isinstance(args[0], Far)
+                and device.type == Far.place.type
+            ):
+                if Far.place == MPS and kwargs.get("non_blocking"):
+                    raise RuntimeError("MPS reads the source of a non-blocking copy too late")
                 count_copy(args[0], blocking=not kwargs.get("non_blocking"))
                 return Far(args[0].clone())
             if device is not None and isinstance(args[0], Far):
@@ -181,7 +210,7 @@ class Impostor(TorchFunctionMode):
                 return args[0][args[1]].fill_(args[2])  # Torch would make a "meta" number of it.
         elif func is torch.Tensor.tolist and isinstance(args[0], Far):
             return bring(args[0]).tolist()  # Torch refuses it for a subclass.
-        elif kwargs.get("device") == CUDA:
+        elif kwargs.get("device") == Far.place:
             return Far(func(*args, **{**kwargs, "device": torch.device("cpu")}))
         return func(*args, **kwargs)
 
@@ -227,6 +256,24 @@ def impostor(interpreted: bool = True, selfcheck: bool = True) -> Iterator[list[
         Far.left = []
         yield Far.left
     kernels._default.cache_clear()
+
+
+@contextmanager
+def without_kernels(device: torch.device) -> Iterator[None]:
+    """Puts the impostor in place as `MPS`, or as `CUDA` in a Python that has no Triton."""
+    caches = kernels._default, kernels._table, kernels.device_failure
+    with pytest.MonkeyPatch.context() as patch, Impostor():
+        patch.setattr(Far, "place", device)
+        patch.setitem(sys.modules, "triton", None)
+        for name in [name for name in sys.modules if name.startswith("thinwire.kernels.gpu")]:
+            patch.delitem(sys.modules, name)
+        try:
+            for cache in caches:
+                cache.cache_clear()
+            yield
+        finally:
+            for cache in caches:
+                cache.cache_clear()
 
 
 @contextmanager

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import sys
 import tempfile
 from pathlib import Path
 
@@ -47,13 +46,4 @@ def test_a_disk_without_locks_holds_snapshots_of_one_job(
     assert again.done == 2
     again.close()
 
-
-def test_a_system_without_locks_holds_snapshots(tmp_path: Path, monkeypatch, caplog) -> None:
-    monkeypatch.setitem(sys.modules, "fcntl", None)
-    first = Kept(tmp_path)
-    first.step()
-    first.settle().close()
-    assert "has no file locks (this system has no flock)" in caplog.text
-    again = Kept(tmp_path)
-    assert again.done == 1
     again.close()

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,9 @@ from thinwire.errors import ConfigError
 
 VARIABLE = "THINWIRE_RUN"
 """The environment variable that holds the options, as JSON."""
+LOADER_WORKER = "THINWIRE_LOADER_WORKER"
+"""The variable that marks a loader's worker which was not forked. It holds, as JSON, the seed that
+join mode has given the worker's parent."""
 SETTINGS = (
     "late", "fragments", "outer_on", "residual", "buffers", "clear_residual_at_drop", "seed",
 )  # fmt: skip
@@ -23,6 +27,16 @@ ON_ROUNDS: list[Callable[[Any], None]] = []
 def command_options() -> dict[str, Any]:
     """Returns the options; {} if this process does not run under `thinwire run`."""
     return dict(json.loads(os.environ.get(VARIABLE) or "{}"))
+
+
+@contextmanager
+def starting_loader_worker(seed: int | None = None) -> Iterator[None]:
+    """Marks the process that is started in a block as a loader's worker; see `LOADER_WORKER`."""
+    os.environ[LOADER_WORKER] = json.dumps(seed)
+    try:
+        yield
+    finally:
+        os.environ.pop(LOADER_WORKER, None)
 
 
 def bandwidth_limit() -> float | None:

@@ -18,7 +18,6 @@ import hmac
 import importlib.util
 import os
 import re
-import stat
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -27,6 +26,7 @@ from thinwire.base.files import encoding_of, private
 from thinwire.base.units import LINE
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, FrameError
+from thinwire.platforms import native
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -83,7 +83,7 @@ class SharedKey:
     ) -> None:
         if importlib.util.find_spec("cryptography") is None:
             raise ConfigError(
-                "key= needs cryptography, which is not installed: pip install 'thinwire[private]'"
+                'key= needs cryptography, which is not installed: pip install "thinwire[private]"'
             )
         self.name, self.random = name, random
         self.secret = secret
@@ -244,6 +244,6 @@ def read_key_file(path: str | Path) -> SharedKey:
         raise ConfigError(
             f"key={str(path)!r} holds no key, or not all of it; `thinwire key` makes a key file"
         )
-    if os.name != "nt" and mode & (stat.S_IRWXG | stat.S_IRWXO):
+    if native.is_open_to_others(mode):
         log_warning("security", "other users of this machine may read %s: chmod 600 %s", path, path)
     return SharedKey(bytes.fromhex(found[1]), str(path))

@@ -17,6 +17,7 @@ from typing import IO, Any
 from isal.isal_zlib import crc32
 
 from thinwire.errors import ConfigError
+from thinwire.platforms import native
 
 CHECK = 4
 """Bytes of the CRC-32 at the end of each whole file."""
@@ -88,8 +89,7 @@ def written(path: Path, magic: bytes) -> Iterator[Sealed]:
             sealed.end()
             file.flush()
             os.fsync(file.fileno())
-        # On Windows `rename` fails if a file of that name exists.
-        (temporary.replace if os.name == "nt" else temporary.rename)(path)
+        native.replace(temporary, path)
     except BaseException:
         temporary.unlink(missing_ok=True)
         raise
@@ -188,21 +188,16 @@ UNKNOWN = {errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP}
 
 def sync_folder(folder: Path) -> None:
     """Makes a rename or a new file permanent, if the file system supports that."""
-    if os.name == "nt":
-        return  # Windows cannot open folders.
-    handle = os.open(folder, os.O_RDONLY)
     try:
-        os.fsync(handle)
+        native.sync_folder(folder)
     except OSError as error:
         # CIFS and some FUSE file systems can sync files, but not folders.
         if error.errno not in UNKNOWN:
             raise
-    finally:
-        os.close(handle)
 
 
 class NoLocks(OSError):
-    """The disk or the system does not support file locks."""
+    """The disk does not support file locks."""
 
 
 def lock(handle: int, shared: bool = False, wait: bool = False) -> bool:
@@ -214,20 +209,12 @@ def lock(handle: int, shared: bool = False, wait: bool = False) -> bool:
         wait: whether to wait until nobody else holds the lock.
 
     Raises:
-        NoLocks: Lustre, NFS and FUSE may be mounted without locks, and Windows has no `flock`.
+        NoLocks: Lustre, NFS and FUSE may be mounted without locks.
     """
     try:
-        import fcntl
-    except ImportError:
-        raise NoLocks(errno.ENOSYS, "this system has no flock") from None
-    kind = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
-    try:
-        fcntl.flock(handle, kind if wait else kind | fcntl.LOCK_NB)
-    except (BlockingIOError, PermissionError):
-        return False  # Some NFS servers answer "permission denied" while another has the lock.
+        return native.lock(handle, shared, wait)
     except OSError as error:
         raise NoLocks(error.errno, error.strerror) from error
-    return True
 
 
 def open_lock_of_machine(folder: Path) -> int:
@@ -237,8 +224,8 @@ def open_lock_of_machine(folder: Path) -> int:
     """
     name = hashlib.sha256(str(folder.resolve()).encode()).hexdigest()[:16]
     # Links are not followed: in a shared folder another user could point one at a file of ours.
-    flags = os.O_RDWR | os.O_CREAT | getattr(os, "O_NOFOLLOW", 0)
-    user = os.getuid() if hasattr(os, "getuid") else 0
+    flags = os.O_RDWR | os.O_CREAT | native.NO_FOLLOW
+    user = native.user_number()
     return os.open(Path(tempfile.gettempdir()) / f"thinwire-{user}-{name}.lock", flags, 0o600)
 
 
@@ -277,7 +264,7 @@ def write_atomically(file: Path, content: bytes) -> None:
         there = os.path.exists(file)
         with suppress(OSError):  # FAT and some network disks have no file modes.
             os.chmod(temporary, os.stat(file).st_mode & 0o777 if there else 0o666 & ~_umask())
-        os.replace(temporary, file)
+        native.replace(Path(temporary), file)
     except BaseException as error:
         if temporary is not None and os.path.exists(temporary):
             os.unlink(temporary)

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from weakref import WeakSet
 
 from thinwire.errors import ConfigError
+from thinwire.platforms import native
 
 T = TypeVar("T")
 
@@ -48,5 +49,4 @@ def _in_child() -> None:
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(thing))
 
 
-if hasattr(os, "register_at_fork"):  # Windows has no fork.
-    os.register_at_fork(after_in_child=_in_child)
+native.after_fork(_in_child)

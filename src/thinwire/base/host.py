@@ -169,8 +169,8 @@ def to_device(tensor: Tensor, device: torch.device) -> Tensor:
     there = device.type == "cuda" and tensor.device == CPU
     if there and PINNED <= tensor.nbytes <= MOST_PINNED and not tensor.is_pinned():
         tensor = _in_pinned(tensor)
-    # Memory that is not pinned has been read when this returns, and may be overwritten.
-    return tensor.to(device, non_blocking=True)
+    # CUDA has read memory that is not pinned when this returns. MPS would read it only later.
+    return tensor.to(device, non_blocking=device.type == "cuda")
 
 
 def streams() -> Callable[[], AbstractContextManager[Any]]:

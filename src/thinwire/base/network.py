@@ -3,23 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import socket
-import sys
+
+import psutil
 
 from thinwire.errors import ConfigError
-
-_PLACES: dict[int, tuple[int, int]] = {socket.AF_INET: (4, 4), socket.AF_INET6: (8, 16)}
-"""Offset and length of the address in a `sockaddr` of each family."""
-
-
-class _Entry(ctypes.Structure):
-    """The first fields of the C library's `struct ifaddrs`."""
-
-    _fields_ = (
-        ("next", ctypes.c_void_p), ("name", ctypes.c_char_p), ("flags", ctypes.c_uint),
-        ("address", ctypes.c_void_p),
-    )  # fmt: skip
 
 
 def address_towards(host: str, port: int = 9) -> str:
@@ -59,27 +47,16 @@ def address_towards(host: str, port: int = 9) -> str:
 
 
 def interfaces() -> dict[str, list[str]]:
-    """Returns each interface's IPv4 and IPv6 addresses, in Gloo's order; nothing outside of Linux.
+    """Returns each interface's IPv4 and IPv6 addresses, in Gloo's order.
 
     Link-local IPv6 addresses are left out: every interface has one, and it leads through no router.
     """
-    if sys.platform != "linux":
-        return {}
-    libc, first = ctypes.CDLL(None), ctypes.c_void_p()
-    if libc.getifaddrs(ctypes.byref(first)):
-        return {}
     found: dict[str, list[str]] = {}
-    at = first.value
-    while at:
-        entry = _Entry.from_address(at)
-        family = ctypes.c_ushort.from_address(entry.address).value if entry.address else 0
-        if family in _PLACES:
-            offset, length = _PLACES[family]
-            address = socket.inet_ntop(family, ctypes.string_at(entry.address + offset, length))
-            if not address.startswith("fe80:"):
-                found.setdefault(entry.name.decode(), []).append(address)
-        at = entry.next
-    libc.freeifaddrs(first)
+    for name, entries in psutil.net_if_addrs().items():
+        for entry in entries:
+            is_ip = entry.family in (socket.AF_INET, socket.AF_INET6)
+            if is_ip and not entry.address.startswith("fe80:"):
+                found.setdefault(name, []).append(entry.address)
     return found
 
 

@@ -21,6 +21,7 @@ from thinwire.base.encryption import PIECE_TAG, START, SharedKey, read_key_file
 from thinwire.base.files import Sealed, sync_folder, written
 from thinwire.base.location import HIDDEN, locate, secrets_in, shown
 from thinwire.errors import ConfigError, FrameError
+from thinwire.platforms import native
 
 EXCLUSIVE = ("s3", "s3a", "gcs", "gs", "abfs", "abfss", "az", "memory")
 """Protocols of object stores: they have no folders, show an object only when it is whole, and may
@@ -311,8 +312,7 @@ class FolderStore(Backend):
                 if self._is_durable:
                     file.flush()
                     os.fsync(file.fileno())
-            # A link fails if the name exists, on network disks, too; and it shows a whole file.
-            os.link(part, path)
+            native.publish(part, path)
         except FileExistsError:
             return False
         except OSError as error:
@@ -323,7 +323,7 @@ class FolderStore(Backend):
                 ) from error
             raise
         finally:
-            part.unlink(missing_ok=True)
+            native.remove(part)
         if self._is_durable:
             sync_folder(path.parent)
         return True
@@ -332,7 +332,8 @@ class FolderStore(Backend):
         path = self.path / name
         for again in (True, False):
             try:
-                return path.read_bytes()
+                with native.open_to_read(path) as file:
+                    return file.read()
             except (FileNotFoundError, NotADirectoryError):
                 if again:
                     # NFS may remember for half a minute that there was no such file. To open the
@@ -353,12 +354,12 @@ class FolderStore(Backend):
             # A writer that was killed has left a part.
             for part in (path if is_folder else path.parent).glob(".*.part"):
                 if (of := _PART.fullmatch(part.name)) and (is_folder or of[1] == path.name):
-                    part.unlink(missing_ok=True)
+                    native.remove(part)
             if is_folder:
                 with suppress(OSError):
                     path.rmdir()
             else:
-                path.unlink(missing_ok=True)
+                native.remove(path)
 
     def write(self, name: str, magic: bytes, fill: Callable[[Sealed], None]) -> None:
         with written(self.path / name, magic) as file:
@@ -366,7 +367,7 @@ class FolderStore(Backend):
 
     @contextmanager
     def reading(self, name: str) -> Iterator[Reading]:
-        with open(self.path / name, "rb") as file:
+        with native.open_to_read(self.path / name) as file:
 
             def read_at(low: int, high: int) -> bytes:
                 file.seek(low)

@@ -33,7 +33,8 @@ class System:
 
     def monotonic(self) -> float:
         """Returns seconds that all processes of this machine count alike."""
-        return time.monotonic()
+        # Before Python 3.13, `monotonic` of Windows ticks every 16 ms, which is too slow for steps.
+        return time.perf_counter()
 
     def time(self) -> float:
         """Returns the wall clock, which may be wrong, and differs between machines."""

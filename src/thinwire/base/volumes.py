@@ -8,6 +8,9 @@ from pathlib import Path
 
 import psutil
 
+from thinwire.base.files import open_lock_of_machine
+from thinwire.platforms import native
+
 NETWORK_FILE_SYSTEMS = ("nfs", "fuse.", "ceph", "lustre", "gpfs", "beegfs", "wekafs", "cifs", "smb")
 
 
@@ -30,5 +33,8 @@ def open_lock_of_folder(folder: Path) -> int:
         is_root = os.path.ismount(folder)
         file = (folder if is_root else folder.parent) / f".{'' if is_root else folder.name}.lock"
         with suppress(OSError):
-            return os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o666)
-    return os.open(folder, os.O_RDONLY)
+            return os.open(file, os.O_RDWR | os.O_CREAT | native.NO_FOLLOW, 0o666)
+    try:
+        return os.open(folder, os.O_RDONLY)
+    except PermissionError:  # Windows opens no folder.
+        return open_lock_of_machine(folder)

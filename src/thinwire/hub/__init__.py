@@ -26,7 +26,7 @@ def needs_grpc() -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        raise ConfigError(f"a hub needs gRPC ({error}): pip install 'thinwire[hub]'") from error
+        raise ConfigError(f'a hub needs gRPC ({error}): pip install "thinwire[hub]"') from error
 
 
 def is_hub_state(folder: Path) -> bool:

@@ -34,6 +34,7 @@ from thinwire.base.files import (
 )
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
+from thinwire.platforms import linux, native
 
 LOG = logging.getLogger("thinwire.hub")
 MAGIC = b"twhub\x00\x00\x01"
@@ -91,11 +92,7 @@ class Journal:
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
-        if not hasattr(os, "O_DSYNC"):
-            raise ConfigError(
-                "a hub runs only on Linux and macOS; its workers also run on Windows, and so "
-                "does training on one machine"
-            )
+        native.require_posix("a hub's server", "start it on another machine, or in WSL")
         try:
             made = [new for new in (folder, *folder.parents) if not new.exists()]
             folder.mkdir(0o700, parents=True, exist_ok=True)
@@ -230,10 +227,9 @@ class Journal:
         """Frees the system's copy in memory of what is on the disk."""
         # Only a restart reads it. The next write reuses that memory; fresh memory would cost more
         # than the rest of the write.
-        if end > start and hasattr(os, "posix_fadvise"):
+        if end > start:
             assert self._file is not None
-            with suppress(OSError):  # A hint, which not every file system takes.
-                os.posix_fadvise(self._file, start, end - start, os.POSIX_FADV_DONTNEED)
+            linux.drop_from_page_cache(self._file, start, end - start)
 
     def _records(self, files: list[Path]) -> Iterator[bytes]:
         for file in files:

@@ -37,7 +37,7 @@ class Library:
         """Returns the message for a missing name: what is missing, the effect, and the way out."""
         return (
             f"{self.name} {self.version} has no {what}, so {effect}. Upgrade thinwire, or install "
-            f"a version that it was tested with: pip install '{self.name}=={self.tested}'"
+            f'a version that it was tested with: pip install "{self.name}=={self.tested}"'
         )
 
     def need(self, holder: object, name: str, purpose: str) -> Any:

@@ -79,7 +79,7 @@ def explained() -> Iterator[None]:
     except numba.NumbaError as error:  # type: ignore[attr-defined, unused-ignore]
         raise ConfigError(
             f"numba {NUMBA.version} fails to compile a kernel. Install a version that thinwire was "
-            f"tested with: pip install 'numba=={NUMBA.tested}'. Or set NUMBA_DISABLE_JIT=1 for the "
+            f'tested with: pip install "numba=={NUMBA.tested}". Or set NUMBA_DISABLE_JIT=1 for the '
             f"same results, far more slowly. Numba's error: {error}"
         ) from error
 

@@ -32,6 +32,11 @@ PATCHES = {
             "script.startup.sitecustomize:",
         ),
         Patch(
+            "`multiprocessing.Process.start`",
+            "tells a loader's spawned worker that it is none of the script's own processes",
+            "internals.torch:around_new_workers",
+        ),
+        Patch(
             "`DistributedDataParallel`'s methods",
             "run rounds",
             "script.libraries.torch:take_over_ddp script.wrapper:patch_torch_ddp",
@@ -197,7 +202,7 @@ PATCHES = {
         Patch(
             "TCP keepalive on torch's sockets",
             "keeps idle connections open",
-            "transport.lines:_send_probes",
+            "platforms.linux:send_probes",
         ),
         Patch(
             "Numba's cache of thinwire's kernels", "loads them sooner", "internals.numba:set_cache"

@@ -11,6 +11,8 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from importlib import import_module
 from importlib.util import find_spec
 from itertools import compress, repeat
+from multiprocessing import get_start_method
+from multiprocessing.process import BaseProcess
 from operator import attrgetter, is_, not_, setitem
 from types import FrameType, MethodType
 from typing import Any, TypeVar, cast
@@ -76,6 +78,8 @@ def zero_each(tensors: Sequence[Tensor]) -> None:
 def norm_each(tensors: Sequence[Tensor]) -> Tensor:
     """Returns the norms of tensors of one device and dtype, (T,) float32."""
     dtype = torch.promote_types(tensors[0].dtype, torch.float32)
+    if tensors[0].device.type == "mps":  # Not every version of torch has the other call there.
+        return torch.stack([torch.linalg.vector_norm(each.to(dtype)) for each in tensors]).float()
     norms = TORCH.need(torch, "_foreach_norm", "notice when a program changes weights")
     return torch.stack(norms(list(tensors), 2, dtype)).float()
 
@@ -687,6 +691,26 @@ class _Selected(list[Any]):
     """The indices of a stream's batch, with a function that selects the samples to collate."""
 
     select: Callable[[int], list[int]]
+
+
+def around_new_workers(context: Callable[[], AbstractContextManager[None]]) -> None:
+    """Starts each loader's worker in a context, unless the worker is forked.
+
+    Such a worker imports the script before torch can tell that it is a worker. This patches the
+    start of all processes, since torchdata's loaders have an iterator of their own.
+    """
+    start = BaseProcess.start
+
+    @functools.wraps(start)
+    def start_in_context(process: Any) -> None:
+        target = getattr(process, "_target", None)
+        is_worker = getattr(target, "__name__", "") == "_worker_loop"
+        if not is_worker or (process._start_method or get_start_method()) == "fork":
+            return start(process)
+        with context():
+            return start(process)
+
+    BaseProcess.start = start_in_context  # type: ignore[method-assign, assignment]
 
 
 def cut_streams() -> None:

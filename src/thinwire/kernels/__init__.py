@@ -39,6 +39,7 @@ from thinwire.kernels.gradient_format import Vectors
 from thinwire.kernels.reference.index import index_bytes_bound
 from thinwire.kernels.reference.vectors import Key, words_from
 from thinwire.kernels.triton_errors import summary
+from thinwire.platforms import native
 
 __all__ = [
     "AS_PACKED", "BLOCK", "NAMES", "BodyShape", "Entries", "Kernels", "Key", "MarkedVector",
@@ -128,8 +129,7 @@ def _on_device(device: torch.device) -> dict[str, Callable[..., Any]]:
         if (error.name or "").split(".")[0] != "triton":
             raise
         raise ConfigError(
-            f"kernels on {device} need Triton, which is not installed: pip install "
-            "'thinwire[gpu]', or a CUDA build of torch for Linux, which brings its own"
+            f"kernels on {device} need Triton, which is not installed: {native.TRITON_ADVICE}"
         ) from error
     if device.type == "cpu" and not gpu.interpreted():
         raise ConfigError(

@@ -33,6 +33,7 @@ from torch import Tensor
 from thinwire.base.warning import log_warning
 from thinwire.kernels.conventions import MarkedVector, PendingUpdate
 from thinwire.kernels.readiness import OF_THIS_PROCESS, Readiness
+from thinwire.platforms import native
 
 LOG = logging.getLogger("thinwire")
 PATIENCE = 5.0
@@ -45,17 +46,16 @@ MOST_ENTRIES = 1 << 22
 """A longer vector waits for the compiler: in plain torch it would take ten times its memory."""
 
 PROGRAM = """
-import os, sys, threading, time
+import os, sys, threading
+sys.path[:] = sys.argv[2:]
+from thinwire.platforms import native
 
 def end_with_parent():
-    while os.getppid() == parent:
-        time.sleep(0.2)
+    native.wait_for_parent(int(sys.argv[1]))
     os._exit(1)
 
-parent = int(sys.argv[1])
 threading.Thread(target=end_with_parent, daemon=True).start()
-os.nice(5)
-sys.path[:] = sys.argv[2:]
+native.lower_priority()
 from thinwire.kernels import cpu
 cpu.compile_all()
 """
@@ -104,9 +104,6 @@ class Compiler:
             if self._process is not None:
                 self._give_up(f"exit code {self._process.returncode}")
                 return
-            if not hasattr(os, "fork"):
-                self._give_up("Windows cannot hand it a lock")
-                return
             try:
                 self._start()
             except BlockingIOError:
@@ -132,11 +129,11 @@ class Compiler:
         try:
             if self.compiled():  # Another rank has finished since the last check.
                 return
-            # Not a fork, since the program may have threads; in a session of its own, so that
-            # Ctrl-C reaches only this process. Its errors appear when this one compiles instead.
-            self._process = subprocess.Popen(
+            # Not a fork, since the program may have threads; apart, so that Ctrl-C reaches only
+            # this process. Its errors appear when this one compiles instead.
+            self._process = native.start_apart(
                 [sys.executable or "", "-c", PROGRAM, str(os.getpid()), *sys.path],
-                env={**os.environ, **env}, pass_fds=[turn], start_new_session=True,
+                env={**os.environ, **env}, locked=turn,
                 stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
             )  # fmt: skip
         finally:
@@ -169,8 +166,7 @@ def _forked() -> None:
     vars(_compiler).update(vars(Compiler(OF_THIS_PROCESS)))
 
 
-if hasattr(os, "register_at_fork"):  # Windows has no fork.
-    os.register_at_fork(after_in_child=_forked)
+native.after_fork(_forked)
 
 
 def _support() -> Any:

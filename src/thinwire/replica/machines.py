@@ -14,9 +14,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from hashlib import sha256
 from itertools import count
-from pathlib import Path
 from typing import Any
 
+from thinwire.platforms import linux
 from thinwire.transport.board import Board
 
 KEY = "thinwire/machines"
@@ -46,12 +46,9 @@ def here(environment: Mapping[str, str] | None = None) -> list[str]:
 
 
 def _host() -> str:
-    names = [socket.gethostname()]
-    # Machines made from one image have one name. Only Linux has these files.
-    with suppress(OSError):
-        names.append(Path("/proc/sys/kernel/random/boot_id").read_text())
-        names.append(os.readlink("/proc/self/ns/net"))
-    return " ".join(names)
+    # Machines made from one image have one name.
+    names = socket.gethostname(), linux.boot_id(), linux.network_namespace()
+    return " ".join(filter(None, names))
 
 
 def numbered(described: Sequence[Sequence[str]]) -> tuple[int, ...]:

@@ -11,7 +11,7 @@ import random
 import warnings
 from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from enum import Enum
 from itertools import accumulate
 from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
@@ -144,12 +144,23 @@ def _flags(state: Any) -> dict[str, Any]:
 
 
 @contextmanager
+def _seeded_mps() -> Iterator[None]:
+    state = torch.mps.get_rng_state()
+    torch.mps.manual_seed(0)
+    try:
+        yield
+    finally:
+        torch.mps.set_rng_state(state)
+
+
+@contextmanager
 def isolated(device: torch.device) -> Iterator[None]:
     """Lets a miniature step without a message, a warning or a trace in the global generators."""
     states = random.getstate(), np.random.get_state()
     devices = [device] if device.type == "cuda" else []
     with (
         torch.random.fork_rng(devices),
+        _seeded_mps() if device.type == "mps" else nullcontext(),
         warnings.catch_warnings(),
         without_collectives(),
         eagerly(),

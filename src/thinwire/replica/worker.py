@@ -492,7 +492,7 @@ class Worker:
     @property
     def may_overlap(self) -> bool:
         """Whether a round may run in a second thread, which can abort a process that uses MPS."""
-        return self.named[0][1].device.type != "mps"
+        return all(p.device.type != "mps" for _, p in self.named)
 
     # The default method.
 

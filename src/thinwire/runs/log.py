@@ -284,7 +284,7 @@ def _needs(package: str) -> None:
         importlib.import_module(package)
     except ImportError as error:
         raise ConfigError(
-            f"this logger needs {package}: pip install 'thinwire[{package}]'"
+            f'this logger needs {package}: pip install "thinwire[{package}]"'
         ) from error
 
 

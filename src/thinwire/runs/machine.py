@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import platform
-import sys
 from importlib import metadata
 from typing import Any
+
+import psutil
+
+from thinwire.platforms import linux, native
 
 
 def machine() -> dict[str, Any]:
@@ -19,7 +21,7 @@ def machine() -> dict[str, Any]:
     return {
         "cpu": processor(),
         "cores": cores(),
-        "memory_bytes": _memory(),
+        "memory_bytes": psutil.virtual_memory().total,
         "python": platform.python_version(),
         "torch": _version("torch"),
         "numba": _version("numba"),
@@ -34,9 +36,7 @@ def ran_on(**more: str) -> str:
 
 def cores() -> int:
     """Returns how many cores this process may use."""
-    if hasattr(os, "sched_getaffinity"):
-        return len(os.sched_getaffinity(0))
-    return os.cpu_count() or 1
+    return native.cores()
 
 
 def _version(package: str) -> str | None:
@@ -48,16 +48,4 @@ def _version(package: str) -> str | None:
 
 def processor() -> str:
     """Returns the name of this machine's processor."""
-    if sys.platform == "linux":
-        with open("/proc/cpuinfo", encoding="utf-8", errors="replace") as lines:
-            for line in lines:
-                if line.startswith("model name"):
-                    return line.partition(":")[2].strip()
-    return platform.processor() or platform.machine()
-
-
-def _memory() -> int | None:
-    try:
-        return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    except (AttributeError, ValueError, OSError):
-        return None
+    return linux.processor() or platform.processor() or platform.machine()

@@ -22,7 +22,7 @@ class RoundClock:
         now: returns seconds. Simulations and tests give their own.
     """
 
-    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, now: Callable[[], float] = time.perf_counter) -> None:
         self._now = now
         self.restart()
 
@@ -69,7 +69,7 @@ class Stopwatch:
         now: returns seconds.
     """
 
-    def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
+    def __init__(self, now: Callable[[], float] = time.perf_counter) -> None:
         self._now, self.seconds = now, 0.0
 
     @contextmanager

@@ -144,7 +144,10 @@ class Pacer:
     """
 
     def __init__(
-        self, worker: Worker, now: Callable[[], float] = time.monotonic, route: RouteKind = "peers"
+        self,
+        worker: Worker,
+        now: Callable[[], float] = time.perf_counter,
+        route: RouteKind = "peers",
     ) -> None:
         self.overlaps = True
         self.speed = 1.0

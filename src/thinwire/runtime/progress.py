@@ -30,7 +30,7 @@ class Progress:
     """
 
     def __init__(
-        self, worker: Worker, group: Group, now: Callable[[], float] = time.monotonic
+        self, worker: Worker, group: Group, now: Callable[[], float] = time.perf_counter
     ) -> None:
         self._worker, self._group, self._now = worker, group, now
         self._began: float | None = None

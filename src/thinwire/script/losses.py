@@ -13,8 +13,10 @@ from thinwire.base.streams import has_streams, mark
 from thinwire.internals.torch import is_capturing
 from thinwire.replica.site import local
 
-READ_AT_ONCE = ("cpu", "mps")
+WITHOUT_STREAMS = ("cpu", "mps")
 """The devices that have no stream on which a loss could be copied in the background."""
+MPS_STEPS = 8
+"""The losses of so many steps are read from MPS together, since each read waits for the device."""
 
 
 class LossSum:
@@ -39,7 +41,7 @@ class LossSum:
             own = local(loss.detach())
             if type(own) is not Tensor or own.numel() != 1 or not own.is_floating_point():
                 continue
-            if own.device.type in READ_AT_ONCE or has_streams(own.device):
+            if own.device.type in WITHOUT_STREAMS or has_streams(own.device):
                 # A copy, since a CUDA graph overwrites its outputs.
                 own = own.reshape(()).to(torch.float32, copy=True)
                 given = self._given
@@ -60,13 +62,18 @@ class LossSum:
         """Returns the sum of all finite losses that are known, and the number of their steps."""
         loss = self._given if self._unscaled is None else self._unscaled
         self._given = self._unscaled = None
-        if loss is not None and loss.device.type in READ_AT_ONCE:
+        if loss is not None and loss.device.type == "cpu":
             self._count(float(loss), 1)
         elif loss is not None and not is_capturing():
             held, steps = self._held or (None, 0)
             self._held = loss, 1
             if held is not None and held.device == loss.device:
                 self._held = loss + held, steps + 1
+            if loss.device.type == "mps":
+                if self._held[1] >= MPS_STEPS:
+                    self._count(float(self._held[0]), self._held[1])
+                    self._held = None
+                return self._sum, self._steps
             if self._coming is not None and self._coming[2].query():
                 self._count(float(self._coming[0]), self._coming[1])
                 self._coming = None

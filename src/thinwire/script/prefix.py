@@ -9,12 +9,13 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from thinwire.base.command import ON_ROUNDS, command_options
+from thinwire.base.command import ON_ROUNDS, command_options, starting_loader_worker
 from thinwire.script.shared import takeover
 
 
 def in_torch(module: Any) -> None:
     """Patches torch: DDP mode replaces DDP's all-reduce, and join mode joins the run."""
+    from thinwire.internals.torch import around_new_workers
     from thinwire.script.libraries import torch
 
     ON_ROUNDS.append(_rounds_begin)
@@ -22,8 +23,25 @@ def in_torch(module: Any) -> None:
     torch.watch_torch_save()
     if command_options().get("join"):
         torch.install_join_mode()
-    elif module.distributed.is_available():
+        return
+    around_new_workers(starting_loader_worker)
+    if module.distributed.is_available():
         torch.take_over_ddp(_make_wrapper)
+
+
+def in_loader_worker(seed: int | None) -> None:
+    """Prepares a worker that was spawned, and so runs the top level of the script again.
+
+    That must not reach the run, so the worker gets only the patch by which it splits a stream. With
+    its parent's seed, the top level draws the same random numbers as there.
+    """
+    from thinwire.internals.torch import cut_streams
+    from thinwire.script.joined.watch.generators import seed_all
+
+    if seed is not None:
+        seed_all(seed)
+    if command_options().get("join", {}).get("batch") == "split":
+        cut_streams()
 
 
 def in_safetensors(module: Any) -> None:

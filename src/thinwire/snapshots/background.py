@@ -13,6 +13,7 @@ from types import FrameType
 from typing import Any
 
 from thinwire.base.warning import log_warning
+from thinwire.platforms import native
 
 
 class Wakeups:
@@ -26,17 +27,15 @@ class Wakeups:
         self._listeners: list[Callable[[int], None]] = []
         self._pipe = self._before = -1
         self._thread: Thread | None = None
-        if hasattr(os, "register_at_fork"):
-            # Else a signal to a loader's worker process would count as one to this process.
-            os.register_at_fork(after_in_child=self._forget)
+        # Else a signal to a loader's worker process would count as one to this process.
+        native.after_fork(self._forget)
 
     def add(self, listener: Callable[[int], None]) -> None:
         """Calls the listener with the number of each signal from now on; from the main thread."""
         self._listeners.append(listener)
-        if self._thread is not None or os.name == "nt":  # Windows takes only sockets.
+        if self._thread is not None or (pipe := native.wakeup_pipe()) is None:
             return
-        out, self._pipe = os.pipe()
-        os.set_blocking(self._pipe, False)
+        out, self._pipe = pipe
         self._before = signal.set_wakeup_fd(self._pipe, warn_on_full_buffer=False)
         self._thread = Thread(target=self._read, args=(out,), name="thinwire-signals", daemon=True)
         self._thread.start()

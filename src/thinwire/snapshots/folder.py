@@ -14,11 +14,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, Protocol
 
+import psutil
+
 from thinwire.base.command import key_of_run
 from thinwire.base.files import Content, NoLocks, content_of, lock, open_lock_of_machine
 from thinwire.base.store import Backend, FolderStore, UrlStore, open_backend
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, SnapshotError
+from thinwire.platforms import native
 from thinwire.runtime.transfer import reader_of
 
 MAGIC = b"twsnap\x00\x01"
@@ -292,11 +295,12 @@ class Local(Folder):
             # The system releases a lock when its process ends, however it ends.
             if lock(file):
                 os.ftruncate(file, 0)
-                os.pwrite(file, job.encode(), 0)
+                native.overwrite(file, job.encode())
             # Otherwise a rank of this job, or another job, was first. The first one has the lock
             # for itself only while it writes the job's name.
             lock(file, shared=True, wait=True)
-            if os.pread(file, 1024, 0).decode() != job:
+            os.lseek(file, 0, os.SEEK_SET)
+            if os.read(file, 1024).decode() != job:
                 raise ConfigError(_taken(str(self), "it ends"))
         except BaseException:
             os.close(file)
@@ -323,16 +327,9 @@ class Remote(Folder):
 
     def dead(self) -> str | None:
         held = self._holder()
-        # Windows has no signal 0: there os.kill would send a Ctrl-C.
-        if held is None or held["host"] != platform.node() or os.name == "nt":
+        if held is None or held["host"] != platform.node() or psutil.pid_exists(held["process"]):
             return None
-        try:
-            os.kill(held["process"], 0)
-        except ProcessLookupError:
-            return str(held["job"])
-        except PermissionError:
-            pass
-        return None
+        return str(held["job"])
 
     def claim(self, job: str, dead: set[str]) -> None:
         # fsspec cannot create a file exclusively over every protocol. So the lock is read back

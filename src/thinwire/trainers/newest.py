@@ -17,6 +17,7 @@ from thinwire.algorithm.stats import Stats
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, SnapshotError
 from thinwire.exchange.chain import stream
+from thinwire.platforms import native
 from thinwire.replica.connect import transport_of
 from thinwire.runtime.group import Group
 from thinwire.runtime.offers import (
@@ -196,7 +197,7 @@ def _send(
             if file.tell() != size:
                 raise OSError(f"only {file.tell()} of {size} bytes were written")
             os.fsync(file.fileno())
-            part.replace(path)
+            native.replace(part, path)
         except OSError as error:
             return error
     return None

@@ -25,6 +25,7 @@ from thinwire.base.volumes import open_lock_of_folder
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.optimizer import LocalSGD
+from thinwire.platforms import native
 from thinwire.runtime.agreed_loads import LEARNED
 from thinwire.runtime.group import GROUP
 from thinwire.runtime.state_dict import ORIGIN
@@ -238,7 +239,7 @@ def write_own_state(file: Path, rounds: LocalSGD, of_trainer: object = None) -> 
     unfinished = file.with_name(f"{file.name}.part")
     with unfinished.open("wb") as opened:
         tensor_file.save(state, opened)
-    unfinished.replace(file)
+    native.replace(unfinished, file)
 
 
 def remove_own_state(file: Path, *beside: str) -> None:

@@ -154,6 +154,8 @@ def _hashes(inputs: Any) -> Tensor | None:
     if (x := max(tensors_in(inputs), key=lambda t: t.dim() > 1, default=None)) is None:
         return None
     x = torch.atleast_2d(x.detach())  # type: ignore[no-untyped-call]
+    if x.device.type == "mps":  # Older versions of macOS have no `cumsum` or `isin` of int64.
+        x = x.cpu()
     tokens = x.dim() == 2 and not x.is_floating_point()
     rows: Tensor = x.flatten(1) if x.dim() > 3 else x.flatten(0, -2)
     if not tokens:

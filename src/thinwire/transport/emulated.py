@@ -13,7 +13,6 @@ import struct
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
-from pathlib import Path
 from typing import TYPE_CHECKING
 
 import torch.distributed as dist
@@ -24,6 +23,7 @@ from thinwire.base.host import Bytes
 from thinwire.base.link import FINE, Link, Port
 from thinwire.base.rng import Key
 from thinwire.errors import ConfigError
+from thinwire.platforms import linux
 from thinwire.transport.base import CommStep, Recv, Send
 from thinwire.transport.places import nothing_wrong
 from thinwire.transport.process_group import DistributedTransport
@@ -35,7 +35,6 @@ _STAMP = struct.Struct("<ddI")
 STAMP = _STAMP.size
 """Bytes put before each frame: when its first and last bits arrive, and on which clock."""
 LOST = math.nan
-BOOT = Path("/proc/sys/kernel/random/boot_id")
 
 
 @dataclass(frozen=True)
@@ -194,5 +193,5 @@ class PacedTransport:
 
 def _this_clock() -> int:
     """Returns a number for the clock that all processes of this machine share since its start."""
-    name = BOOT.read_text() if BOOT.exists() else platform.node()
+    name = linux.boot_id() or platform.node()
     return crc32(name.encode())

@@ -14,11 +14,7 @@ This needs Linux; on other systems no connection is found.
 from __future__ import annotations
 
 import ipaddress
-import os
-import socket
-import stat
 import struct
-import sys
 import threading
 import time
 from collections import defaultdict
@@ -29,6 +25,7 @@ from weakref import WeakSet
 
 from thinwire.base.warning import log_warning
 from thinwire.errors import ALL, RoundTimeout, TransportError
+from thinwire.platforms import linux, native
 
 TICK = 2.0
 """Seconds between two looks at the connections."""
@@ -150,7 +147,7 @@ class Lines:
 
     def start(self) -> None:
         """Keeps all connections alive from now on, also those that are made later."""
-        if not self._looks and sys.platform == "linux":
+        if not self._looks and linux.IS_PRESENT:
             self._looks = True
             threading.Thread(target=self._watch, name="thinwire-lines", daemon=True).start()
 
@@ -237,7 +234,7 @@ class Lines:
         """Returns the connections to other machines, and turns keepalive on in new ones."""
         found, kept, now = [], {}, time.monotonic()
         with self._lock:
-            for file, inode in _sockets():
+            for file, inode in linux.own_sockets():
                 # Its owner may close it at any time.
                 with suppress(OSError):
                     if (connection := _examined(file, inode not in self._kept)) is not None:
@@ -250,9 +247,8 @@ class Lines:
 
 
 LINES = Lines()
-if hasattr(os, "register_at_fork"):
-    # A forked child has no thread, and perhaps a lock that nobody releases.
-    os.register_at_fork(after_in_child=LINES.__init__)  # type: ignore[misc]
+# A forked child has no thread, and perhaps a lock that nobody releases.
+native.after_fork(LINES.__init__)  # type: ignore[misc]
 
 
 def _machine(address: str, peers: Peers) -> str:
@@ -262,30 +258,12 @@ def _machine(address: str, peers: Peers) -> str:
     return f"the machine of rank{'s' * (len(ranks) > 1)} {', '.join(ranks)} ({address})"
 
 
-def _sockets() -> list[tuple[int, int]]:
-    """Returns the file descriptor and the inode of each socket of this process."""
-    found = []
-    with suppress(OSError):
-        for file in map(int, os.listdir("/proc/self/fd")):
-            with suppress(OSError):
-                if stat.S_ISSOCK((status := os.fstat(file)).st_mode):
-                    found.append((file, status.st_ino))
-    return found
-
-
 def _examined(file: int, is_new: bool) -> Connection | None:
     """Returns a socket's connection if it leads to another machine; keeps a new one alive."""
-    # The socket stays its owner's. With SOCK_NONBLOCK Python leaves its blocking mode alone.
-    borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, file)
-    try:
-        family = borrowed.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN)
-    finally:
-        borrowed.detach()
-    if family not in (socket.AF_INET, socket.AF_INET6):
-        return None
-    borrowed = socket.socket(family, socket.SOCK_STREAM | socket.SOCK_NONBLOCK, 0, file)
-    try:
-        info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+    with linux.borrowed_socket(file) as borrowed:
+        if borrowed is None:
+            return None
+        info = linux.tcp_info(borrowed, _TCP_INFO.size)
         state, resent, data, ack, trip = _TCP_INFO.unpack(info.ljust(_TCP_INFO.size, b"\0"))
         if state != ESTABLISHED:
             return None
@@ -293,23 +271,9 @@ def _examined(file: int, is_new: bool) -> Connection | None:
         if remote == local or ipaddress.ip_address(remote).is_loopback:
             return None
         if is_new:
-            _send_probes(borrowed)
-    finally:
-        borrowed.detach()
+            linux.send_probes(borrowed, IDLE, BETWEEN_PROBES, PROBES, unless_below=NEVER_IDLE)
     # The largest number stands for a trip that was never measured.
     return Connection(local, remote, trip % 0xFFFFFFFF / 1e6, min(data, ack) / 1e3, resent)
-
-
-def _send_probes(over: socket.socket) -> None:
-    tcp, idle = socket.IPPROTO_TCP, socket.TCP_KEEPIDLE
-    is_on = over.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
-    if is_on and over.getsockopt(tcp, idle) < NEVER_IDLE:
-        return
-    over.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    over.setsockopt(tcp, socket.TCP_KEEPINTVL, BETWEEN_PROBES)
-    over.setsockopt(tcp, socket.TCP_KEEPCNT, PROBES)
-    # Last, since this counts the time that the connection has been idle already.
-    over.setsockopt(tcp, idle, IDLE)
 
 
 def _plain(address: str) -> str:

@@ -21,6 +21,7 @@ from thinwire.base.files import check_writable, parse_json, read_text
 from thinwire.base.text import one_line
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, TransportError
+from thinwire.platforms import native, signals_named
 from thinwire_cli.output import document, size, write_json
 
 if TYPE_CHECKING:
@@ -200,6 +201,7 @@ def hub(
     SIGTERM it replies to the updates that it has received, then exits. You can
     renew the certificate or the token, or move the log, without a restart.
     """
+    native.require_posix("`thinwire hub`", "run it on another machine, or in WSL")
     import torch
 
     from thinwire.base import units
@@ -286,9 +288,7 @@ def warm() -> None:
     cpu.warm()
 
 
-RENEWALS = [
-    getattr(signal, name) for name in ("SIGHUP", "SIGUSR1", "SIGUSR2") if hasattr(signal, name)
-]
+RENEWALS = signals_named("SIGHUP", "SIGUSR1", "SIGUSR2")
 """What the hooks of certbot and logrotate send, and a terminal that is closed sends the first."""
 
 

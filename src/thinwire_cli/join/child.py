@@ -2,29 +2,13 @@
 
 from __future__ import annotations
 
-import select
-import signal
-import socket
-import subprocess
-import sys
 from collections.abc import Mapping
-from contextlib import ExitStack, suppress
-from pathlib import Path
-from typing import NoReturn
-
-import psutil
 
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
 from thinwire.join_mode.machine.channel import NOTIFIED, STOPPING, FolderChannel
-from thinwire_cli.join import keeper
-
-_KEEPER = (
-    "import os, runpy, sys; sys.path.append(os.environ.pop('_KEEPER_PATH')); "
-    "runpy.run_path(os.environ.pop('_KEEPER'), run_name='__main__')"
-)
-"""Keeps our name out of the keeper's arguments. Otherwise a signal to all processes of that name
-would look like a signal to the whole process group, and would never reach the command."""
+from thinwire.platforms import STOP_SIGNALS
+from thinwire.platforms.tree import ProcessTree
 
 
 def cannot_run(command: list[str], why: str | None) -> ConfigError:
@@ -51,19 +35,16 @@ class Child:
     def __init__(self, channel: FolderChannel) -> None:
         self._channel = channel
         self.stopped_by = 0
-        self._own, self._theirs = socket.socketpair()
+        self._tree = ProcessTree(channel.folder)
 
     def signal(self, number: int) -> None:
-        """Forwards a signal to the command."""
-        is_stop = signal.Signals(number).name in keeper.STOP_SIGNALS
-        self._channel.mark(STOPPING if is_stop else NOTIFIED, str(int(number)))
-        with suppress(OSError):
-            self._own.send(bytes([number]))
+        """Sends a signal to the command."""
+        self._mark(number)
+        self._tree.send(number)
 
     def kill(self) -> None:
         """Kills all of the command's processes at once."""
-        with suppress(OSError):
-            self._own.send(bytes([signal.SIGKILL]))
+        self._tree.kill()
 
     def run(self, command: list[str], environment: Mapping[str, str]) -> int:
         """Returns the command's exit code, below zero for a signal.
@@ -71,56 +52,15 @@ class Child:
         Raises:
             ConfigError: it cannot be started.
         """
+        result = self._tree.run(command, environment, self._on_signal)
+        if isinstance(result, str):
+            raise cannot_run(command, result)
+        return result
 
-        def forward(number: int, _: object) -> None:
-            if signal.Signals(number).name in keeper.STOP_SIGNALS:
-                self.stopped_by = number
-            self.signal(number)
+    def _on_signal(self, number: int) -> None:
+        if number in STOP_SIGNALS:
+            self.stopped_by = number
+        self._mark(number)
 
-        with self._own, ExitStack() as handlers:
-            for number in (signal.Signals[name] for name in keeper.FORWARDED_SIGNALS):
-                # Under nohup the command ignores it, too.
-                if signal.getsignal(number) != signal.SIG_IGN:
-                    handlers.callback(signal.signal, number, signal.signal(number, forward))
-            with self._theirs as theirs:
-                theirs.set_inheritable(True)
-                own = {"_KEEPER": keeper.__file__, "_KEEPER_FOLDER": str(self._channel.folder)}
-                own["_KEEPER_PATH"] = str(Path(psutil.__file__).parents[1])
-                keeper_process = subprocess.Popen(
-                    [sys.executable, "-I", "-S", "-c", _KEEPER, str(theirs.fileno()), *command],
-                    env={**environment, **own},
-                    close_fds=False,
-                )
-            _wait_until_readable(self._own, keeper_process)
-            # If the keeper is killed, the command dies with it.
-            told = str(keeper_process.wait() or self._own.recv(1024).decode())
-        if not told.lstrip("-").isdecimal():
-            raise cannot_run(command, told)
-        return int(told)
-
-
-def _wait_until_readable(own: socket.socket, keeper_process: subprocess.Popen[bytes]) -> None:
-    """Sleeps until the keeper has answered or died; signal handlers run meanwhile."""
-    woken, wake = socket.socketpair()
-    with woken, wake, ExitStack() as stack:
-        # A signal that is delivered to another thread would not end the wait.
-        wake.setblocking(False)
-        stack.callback(signal.set_wakeup_fd, signal.set_wakeup_fd(wake.fileno()))
-        # The keeper's monitor holds the socket, too, so a killed keeper does not close it.
-        stack.callback(signal.signal, signal.SIGCHLD, signal.signal(signal.SIGCHLD, lambda *_: 0))
-        while keeper_process.poll() is None and own not in select.select([own, woken], [], [])[0]:
-            woken.recv(1024)
-
-
-def exit_like(code: int) -> NoReturn:
-    """Ends this process as the command has ended."""
-    if code < 0:
-        import resource
-
-        # A core file of this process would replace the command's.
-        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-        with suppress(OSError):
-            signal.signal(-code, signal.SIG_DFL)
-        signal.raise_signal(-code)
-    # The first process of a container does not die of its own signal.
-    sys.exit(code if code >= 0 else 128 - code)
+    def _mark(self, number: int) -> None:
+        self._channel.mark(STOPPING if number in STOP_SIGNALS else NOTIFIED, str(int(number)))

@@ -13,6 +13,7 @@ from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.join_mode.machine.channel import State, Status
+from thinwire.platforms import STOP_SIGNALS
 from thinwire_cli.join import registry as timing
 from thinwire_cli.join.experiment import (
     FOLLOWS,
@@ -26,7 +27,6 @@ from thinwire_cli.join.experiment import (
 )
 from thinwire_cli.join.heartbeat import BY_REQUEST, MAX_REASON, RECENT, Heartbeat
 from thinwire_cli.join.host import Admission, Command, Host
-from thinwire_cli.join.keeper import STOP_SIGNALS
 from thinwire_cli.join.numbering import take_number
 from thinwire_cli.join.options import JoinOptions
 from thinwire_cli.join.port_keeper import PortKeeper
@@ -426,7 +426,7 @@ def outcome_of(command: Command, code: int, shutdown: Shutdown) -> Outcome:
         if reason == BY_REQUEST:
             return Outcome("stopped", reason, 0)
         return Outcome("stopped", reason, code or 128 + (command.stopped_by or signal.SIGTERM))
-    if -code in {signal.Signals[name].value for name in STOP_SIGNALS}:
+    if -code in STOP_SIGNALS:
         return Outcome("stopped", f"by {signal.Signals(-code).name}", code)
     # `python train.py | tee log` exits with 0 whatever has become of the script.
     if code == 0 and not command.training_has_failed():

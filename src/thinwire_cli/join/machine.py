@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 import socket
 import tempfile
+import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -16,9 +16,10 @@ from typing import Any
 from thinwire.base.log import LOG, show_log
 from thinwire.base.traffic import Traffic
 from thinwire.join_mode.machine.channel import RESTART, FolderChannel, Status
+from thinwire.platforms import native
 from thinwire.port import open_place
 from thinwire.port.address import SCHEME, Address
-from thinwire_cli.addresses import WILDCARD_HOSTS, why_unreachable
+from thinwire_cli.addresses import WILDCARD_HOSTS, why_nobody_comes, why_unreachable
 from thinwire_cli.invite import show_invitation
 from thinwire_cli.join import registry as timing
 from thinwire_cli.join import slurm
@@ -41,8 +42,11 @@ from thinwire_cli.join.serving import Server
 from thinwire_cli.join.shutdown import SAVE_TIMEOUT
 from thinwire_cli.old_runs import OLD, cannot_move, set_aside, shortest
 from thinwire_cli.reach import find_listener
+from thinwire_cli.shells import for_any_machine, quoted
 
 Variables = Callable[[dict[str, Any]], dict[str, str]]
+ALONE_TIMEOUT = 120.0
+"""Seconds after which a listener that nobody has reached mentions the firewall."""
 
 
 def run_machine(
@@ -116,7 +120,7 @@ def _begin_experiment(folder: Path, seed: int, key: Path | None) -> None:
     LOG.info(
         "the command has changed, so it starts as a new experiment. The old run is kept in %s: to "
         "return to it, give the earlier command with --join %s",
-        kept, shlex.quote(shortest(kept)),
+        kept, quoted(shortest(kept)),
     )  # fmt: skip
 
 
@@ -196,6 +200,8 @@ class _RealHost:
         environment["THINWIRE_MACHINE"] = str(options.machine)
         if not options.is_elastic:
             environment["THINWIRE_MACHINES"] = str(options.machines)
+        for name, value in native.COMMAND_VARIABLES.items():
+            environment.setdefault(name, value)
         # Else each machine would order a set of strings, such as its classes, in its own way.
         environment.setdefault("PYTHONHASHSEED", str(admission.seed))
         # Else torchrun kills its ranks 30 s after a signal, amid their checkpoint.
@@ -217,6 +223,14 @@ class _RealHost:
             if why := why_unreachable(options.listen):
                 LOG.info("%s", why)
 
+    def mention_firewall(self, channel: FolderChannel) -> None:
+        """Logs why a listener may still be alone, if no other machine has ever reached it."""
+        options = self._options
+        if options.listen is None or options.machines == 1 or channel.view().peers:
+            return
+        if why := why_nobody_comes(options.listen):
+            LOG.info("%s", why)
+
     def _invite(self, options: JoinOptions, listen: Address) -> None:
         is_numbered = options.numbering == "user"
         other = 1 if options.machine == 0 else 0
@@ -235,10 +249,10 @@ class _RealHost:
         if is_any_host:
             to_change.append("an address of this machine")
         LOG.info(
-            "copy the key file to %s other machine, and put this before its command%s:\n"
-            "  thinwire run %s", "each" if options.machines > 2 else "the",
+            "copy the key file to %s other machine, and put this before its command%s:\n%s",
+            "each" if options.machines > 2 else "the",
             f", with {' and '.join(to_change)}" if to_change else "",
-            shlex.join([*words, *self._shared]),
+            for_any_machine(["thinwire", "run", *words, *self._shared]),
         )  # fmt: skip
 
 
@@ -260,6 +274,8 @@ class _RealCommand:
         traffic = self._host.traffic
         self.channel.publish_traffic(*traffic.on_link())
         traffic.on_count = self.channel.publish_traffic
+        reminder = threading.Timer(ALONE_TIMEOUT, self._host.mention_firewall, [self.channel])
+        reminder.start()
         try:
             code = self._child.run(self._host.words, environment)
             if self.channel.has(RESTART) and not self.channel.is_stopping():
@@ -270,6 +286,7 @@ class _RealCommand:
                 code = self._child.run(self._host.words, environment)
             return code
         finally:
+            reminder.cancel()
             traffic.on_count = None
 
     def signal(self, number: int) -> None:

@@ -43,7 +43,7 @@ class _Sample(NamedTuple):
 
 
 class Meter:
-    """Tracks the status of one incarnation of a script. Times come from `time.monotonic`."""
+    """Tracks the status of one incarnation of a script. Times come from `System.monotonic`."""
 
     def __init__(self) -> None:
         self._reset()

@@ -15,6 +15,7 @@ from thinwire.base.store import Store
 from thinwire.base.system import REAL, System
 from thinwire.base.text import brief
 from thinwire.errors import ConfigError
+from thinwire.platforms import native
 from thinwire.port.address import SCHEME, Address
 from thinwire_cli.addresses import WILDCARD_HOSTS
 from thinwire_cli.join import slurm
@@ -182,6 +183,8 @@ def _parse_machine(machine: str) -> tuple[int, int]:
 
 def check(joining: JoinOptions, command: list[str], options: Mapping[str, Any]) -> None:
     """Raises a ConfigError if the command or another option is incompatible with join mode."""
+    if Path(command[0]).stem == "torchrun" or "torch.distributed.run" in command[:3]:
+        native.require_posix("torchrun in join mode", "run one process, as in `python train.py`")
     if joining.where.startswith(SCHEME) and not options["key"]:
         raise ConfigError(
             "a port needs --key FILE, or the invitation in THINWIRE_JOIN, which `thinwire invite` "

@@ -7,6 +7,7 @@ launcher removes that file.
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 import tempfile
 import time
@@ -19,6 +20,7 @@ from thinwire.base.log import LOG
 from thinwire.base.store import open_store
 from thinwire.base.traffic import Traffic
 from thinwire.errors import ConfigError
+from thinwire.platforms import native
 from thinwire.port import loading_grpc
 from thinwire.port.address import Address
 from thinwire_cli.join.port_keeper import PortKeeper
@@ -55,7 +57,8 @@ class Server:
         self._address = address
         self._key = key
         self._machine = machine
-        self._claim = Path(tempfile.gettempdir()) / f"thinwire-{os.getuid()}-port-{address.port}"
+        claim = f"thinwire-{native.user_number()}-port-{address.port}"
+        self._claim = Path(tempfile.gettempdir(), claim)
         self._listener: Listener | None = None
 
     def keeper(self) -> PortKeeper:
@@ -73,7 +76,8 @@ class Server:
         follows_another = is_successor or self._claim.exists()
         key = read_key_file(self._key)
         if is_successor:
-            # This closes the pipe on which the launcher waits before it closes the port.
+            # The launcher waits for this line before it closes the port.
+            os.write(sys.stdout.fileno(), b"\n")
             os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
         else:
             with suppress(OSError):
@@ -101,20 +105,19 @@ class Server:
 
     def hand_over(self, machines: list[int]) -> None:
         with suppress(OSError):
-            os.close(os.open(self._claim, os.O_CREAT | os.O_WRONLY | os.O_NOFOLLOW, 0o600))
+            os.close(os.open(self._claim, os.O_CREAT | os.O_WRONLY | native.NO_FOLLOW, 0o600))
             arguments = (self._folder, self._address.target, self._key, self._machine)
             # It stays in this process group, and so ends with the job.
             words = [sys.executable, "-m", __name__, *map(str, arguments)]
-            ready, writing = os.pipe()
-            with open(ready, "rb") as pipe:
-                null = [(os.POSIX_SPAWN_OPEN, n, os.devnull, os.O_RDWR, 0) for n in (0, 2)]
-                actions = [*null, (os.POSIX_SPAWN_DUP2, writing, 1)]
-                successor = os.posix_spawn(sys.executable, words, os.environ, file_actions=actions)
-                os.close(writing)
-                pipe.read()
+            null = subprocess.DEVNULL
+            successor = subprocess.Popen(words, stdin=null, stdout=subprocess.PIPE, stderr=null)
+            assert successor.stdout is not None
+            with successor.stdout as pipe:
+                pipe.readline()
+            successor.returncode = 0  # Else Python warns that nobody waits for it.
             LOG.info(
                 "process %d keeps the port open for machines %s. It ends when they have, or when "
-                "this command is run again", successor, machines,
+                "this command is run again", successor.pid, machines,
             )  # fmt: skip
 
     def succeed(self) -> None:

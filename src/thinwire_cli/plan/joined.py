@@ -29,6 +29,8 @@ from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.runtime.pacer import round_seconds
 from thinwire.simulate.plan import DEFAULT, Job, cost, options
 from thinwire.simulate.plan_auto import joined_forecast, link_to_store
+from thinwire_cli.invitation import VARIABLE
+from thinwire_cli.shells import command_line
 
 WIDTH = 78
 BUCKET = "s3://team/run"
@@ -234,7 +236,8 @@ def show_joined(
     if plan.through == "listener":
         # Numbered machines would shard their data, and so never take synchronous steps.
         echo(f"    thinwire run --listen 7077 --machines {job.workers}")
-        echo("    THINWIRE_JOIN=... thinwire run    # with the invitation of the first")
+        joins = command_line(["thinwire", "run"], variables={VARIABLE: "..."})
+        echo(f"    {joins}    # with the invitation of the first")
     else:
         for machine in (0, 1):
             echo(

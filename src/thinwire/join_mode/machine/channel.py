@@ -29,6 +29,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from thinwire.base.units import format_seconds, format_size
+from thinwire.platforms import native
 
 State = Literal["starting", "training", "stopping", "stopped", "failed", "finished", "silent"]
 """What a machine is doing. It is "silent" if its launcher has sent no heartbeat for a while."""
@@ -267,7 +268,7 @@ class FolderChannel(Channel):
 
     def unmark(self, flag: str) -> None:
         with suppress(OSError):
-            (self.folder / flag).unlink()
+            native.remove(self.folder / flag)
 
     def has(self, flag: str) -> bool:
         return os.path.exists(self.folder / flag)
@@ -284,7 +285,7 @@ class FolderChannel(Channel):
         with suppress(OSError):
             self.folder.mkdir(0o700, exist_ok=True)  # Systems clean up their temporary folders.
             (self.folder / "view.part").write_bytes(text)
-            os.replace(self.folder / "view.part", self.folder / "view")
+            native.replace(self.folder / "view.part", self.folder / "view")
             self._view = view
             self._view_text = text
 
@@ -322,7 +323,8 @@ class FolderChannel(Channel):
                 self._status_file = None
             if self._status_file is None:
                 self._status_file = os.open(self.folder / "status", os.O_WRONLY | os.O_CREAT, 0o600)
-            os.pwrite(self._status_file, json.dumps(vars(status)).encode().ljust(STATUS_BYTES), 0)
+            text = json.dumps(vars(status)).encode()
+            native.overwrite(self._status_file, text.ljust(STATUS_BYTES))
 
     def status(self) -> Status | None:
         with suppress(OSError, ValueError, TypeError):

@@ -40,6 +40,7 @@ class GradientInfo(NamedTuple):
         is_whole: whether it is of all samples of the step.
         losses: the place and the value of each scalar in its loss.
         ahead: the numbers of the buckets that were sent ahead.
+        system: its machine's operating system.
     """
 
     layout: int = 0
@@ -50,6 +51,7 @@ class GradientInfo(NamedTuple):
     is_whole: bool = False
     losses: Sequence[tuple[int, float]] = ()
     ahead: Sequence[int] = ()
+    system: str = ""
 
     @property
     def is_sent(self) -> bool:

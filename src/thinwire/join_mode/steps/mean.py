@@ -18,7 +18,9 @@ import torch
 from isal.isal_zlib import crc32
 from torch import Tensor
 
+from thinwire import kernels
 from thinwire.base import host
+from thinwire.base.flat import common_device
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError
 from thinwire.gradients.codec import GradientCodec
@@ -29,7 +31,7 @@ from thinwire.join_mode.steps.frames import GradientInfo, StepFrame
 
 
 class _Encoded(NamedTuple):
-    """A bucket's body, on the gradients' device, and what it was made of."""
+    """A bucket's body, on the device of `flat`, and what it was made of."""
 
     body: Tensor
     bits: int
@@ -44,6 +46,7 @@ class GradientMean:
         params: those that train, in the same order on all machines.
         optimizer: the number of their optimizer.
         least: entries of a bucket.
+        is_shared: whether other ranks get `flat`, which must then be on the tensors' device.
 
     Attributes:
         layout: see `GradientInfo`.
@@ -52,12 +55,18 @@ class GradientMean:
     """
 
     def __init__(
-        self, params: Sequence[Tensor], optimizer: int = 0, least: int = MIN_BUCKET
+        self,
+        params: Sequence[Tensor],
+        optimizer: int = 0,
+        least: int = MIN_BUCKET,
+        is_shared: bool = False,
     ) -> None:
         self.params = list(params)
         sizes = [p.numel() for p in params]
         self.layout = crc32(repr((optimizer, sizes)).encode())
-        self._padded = PaddedGradients([p.shape for p in params], params[0].device)
+        # Where a device has no kernels, only the gradient should travel, and not the codec's state.
+        device = params[0].device if is_shared else kernels.usable(common_device(params[:1]))
+        self._padded = PaddedGradients([p.shape for p in params], device)
         self.flat = self._padded.vector
         self.buckets = buckets_of(sizes, least)
         self._spans = [self._padded.span(each) for each in self.buckets]

@@ -67,6 +67,7 @@ from thinwire.kernels.cpu.vectors import (
     norms,
     words,
 )
+from thinwire.platforms import native
 
 _KEY = (1, 2)
 
@@ -160,11 +161,11 @@ def _beside() -> Iterator[None]:
     It prints its own errors. This process compiles what the other has not, which is everything if
     none can be started.
     """
-    # Not a fork, since the program may have threads; in its own session, so that Ctrl-C spares it.
+    # Not a fork, since the program may have threads; apart, so that Ctrl-C spares it.
     prelude = "import sys; sys.path[:] = sys.argv[1:]; from thinwire.kernels import cpu; "
     command = [sys.executable or "", "-c", f"{prelude}cpu.compile_others()", *sys.path]
     try:
-        process = subprocess.Popen(command, stdin=subprocess.PIPE, start_new_session=True)
+        process = native.start_apart(command, stdin=subprocess.PIPE)
     except OSError:
         yield
         return
@@ -185,7 +186,8 @@ def compile_others() -> None:
 
 
 def _leave_with_parent() -> None:
-    os.read(0, 1)  # The parent writes nothing, so this returns when the parent ends.
+    # The parent writes nothing, so this returns when the parent ends.
+    native.wait_for_end_of_input()
     os._exit(1)
 
 

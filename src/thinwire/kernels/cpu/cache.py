@@ -40,6 +40,7 @@ from thinwire.internals.numba import (
     serialized,
     user_cache_folder,
 )
+from thinwire.platforms import native
 
 # This part of Numba has no type annotations.
 _CONFIG: Any = numba.config
@@ -230,7 +231,7 @@ def _write(file: Path, data: bytes) -> None:
             written.write(data)
         with contextlib.suppress(OSError):  # Some disks have no such rights.
             Path(part).chmod(0o644)
-        os.replace(part, file)
+        native.replace(Path(part), file)
     except BaseException:
         os.unlink(part)
         raise

@@ -30,6 +30,7 @@ from thinwire.internals import numba as internals
 from thinwire.internals.numba import cannot_compile, cgutils, set_cache
 from thinwire.kernels.conventions import CHUNK
 from thinwire.kernels.cpu.cache import HOME, KernelCache, has, keep
+from thinwire.platforms import native
 
 Array = npt.NDArray[Any]
 # A machine number inside a kernel: Numba infers its type, and mypy cannot follow the widening.
@@ -266,8 +267,7 @@ def share_of_cores(settings: tuple[str | None, ...]) -> int:
     run, given, ranks = settings
     if run is None or given != "1" or not (ranks or "").isdigit():
         return 1
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    return max(1, (cores or 1) // max(1, int(ranks or 1)))
+    return max(1, native.cores() // max(1, int(ranks or 1)))
 
 
 def thread_ranges(n: int) -> list[tuple[int, int]]:

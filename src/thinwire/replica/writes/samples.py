@@ -183,10 +183,17 @@ def spread(t: Tensor, entries: int = ENTRIES) -> Tensor:
     """
     axes = sorted(range(t.dim()), key=t.stride, reverse=True)
     if t.permute(axes).is_contiguous():
-        return t.as_strided((entries,), ((t.numel() - 1) // (entries - 1),))
+        return _strided(t, entries, (t.numel() - 1) // (entries - 1))
     # Memory between its entries belongs to other tensors, so only its longest axis is used.
     n, stride = max(zip(t.shape, t.stride(), strict=True))
-    return t.as_strided((entries,), ((n - 1) // (entries - 1) * stride,))
+    return _strided(t, entries, (n - 1) // (entries - 1) * stride)
+
+
+def _strided(t: Tensor, entries: int, stride: int) -> Tensor:
+    # MPS may lack `as_strided` with a stride of 0.
+    return (
+        t.as_strided((entries,), (stride,)) if stride else t.as_strided((1,), (1,)).expand(entries)
+    )
 
 
 def comparable(before: Samples, after: Samples) -> Iterator[tuple[Sample, Sample]]:

@@ -75,6 +75,7 @@ class JoinedWorld(World):
         roster: the script's optimizers.
         reporter: the roster's.
         local: the kind of steps that serves every optimizer.
+        synchronous: the other kind.
     """
 
     has_run_for_each_optimizer = True
@@ -90,7 +91,8 @@ class JoinedWorld(World):
         self._activity.loaded_position = self.roster.loaded_position
         self.wrappers = DDPTracker(self.follower)
         self.local = LocalStepping(self.roster, self.wrappers, self._train_mode)
-        self._kinds: tuple[Stepping, ...] = SynchronousStepping(self.roster, self.local), self.local
+        self.synchronous = SynchronousStepping(self.roster, self.local)
+        self._kinds: tuple[Stepping, ...] = self.synchronous, self.local
         if (channel := launcher_channel()) is not None:
             data.splitter.on_part = RankQuestions(
                 self.roster, channel, self.script_steps

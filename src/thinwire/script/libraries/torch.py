@@ -15,11 +15,12 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, IterableDataset
 
-from thinwire.base.command import command_options
+from thinwire.base.command import command_options, starting_loader_worker
 from thinwire.base.ending import watch_exit
 from thinwire.base.log import show_log
 from thinwire.internals.torch import (
     around_ddp_forward,
+    around_new_workers,
     before_destroy,
     count_batches,
     cut_streams,
@@ -29,6 +30,7 @@ from thinwire.internals.torch import (
     own_parameters,
     watch_loaders,
 )
+from thinwire.platforms import native
 from thinwire.script.closing.epochs import FETCHES, BatchCount
 from thinwire.script.loads import LOADED_STATES, MADE_AT, ROUNDS_STATE_KEY, WAS_LOADED
 from thinwire.script.loops import current_place
@@ -240,9 +242,12 @@ def install_join_mode() -> None:
     from thinwire.script.joined.watch.generators import set_default_seed
 
     show_log()
+    native.accept_stop()
     # The trainings of a sweep that sets no seed must not all be the same.
     earlier = last_finished(launcher_channel())
-    set_default_seed(command_options()["join"]["seed"] + (earlier.number + 1 if earlier else 0))
+    trainings = earlier.number + 1 if earlier else 0
+    seed = set_default_seed(command_options()["join"]["seed"] + trainings)
+    around_new_workers(functools.partial(starting_loader_worker, seed))
     if machine_data().machines > 1:
         _shard_loaders(machine_data())
     if machine_data().wants_split:
@@ -269,6 +274,8 @@ def _watch_gradients() -> None:
             # It may be a generator.
             parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
             _uncompiled()(joined_world().gradients_are_needed, parameters)
+            with joined_world().synchronous.rounding():
+                return original(parameters, *args, **kwargs)
         return original(parameters, *args, **kwargs)
 
     for name in ("clip_grad_norm_", "clip_grad_value_"):

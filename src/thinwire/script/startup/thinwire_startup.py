@@ -20,6 +20,8 @@ AWAITED = {
     "accelerate.accelerator": "in_accelerate",
 }
 """Maps a module to the function of `thinwire.script.prefix` that runs after its import."""
+LOADER_WORKER = "THINWIRE_LOADER_WORKER"
+"""The same as in `thinwire.base.command`."""
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -67,7 +69,10 @@ def _patch_imported(name: str, module: "Any") -> None:
             sys.exit(f"{text}; without it --key encrypts nothing")
         sys.stderr.write(f"{text} [plain-ddp]\n")  # Without thinwire, `with_name` is missing, too.
         return
-    getattr(prefix, AWAITED[name])(module)
+    if LOADER_WORKER not in os.environ:
+        getattr(prefix, AWAITED[name])(module)
+    elif name == "torch":
+        prefix.in_loader_worker(__import__("json").loads(os.environ[LOADER_WORKER]))
 
 
 def _report_error() -> None:
@@ -88,5 +93,5 @@ def install() -> None:
     """Installs the import hook. A second call does nothing."""
     if AfterImport not in sys.meta_path:
         sys.meta_path.insert(0, AfterImport)
-        if '"launcher"' in os.environ.get("THINWIRE_RUN", ""):
+        if '"launcher"' in os.environ.get("THINWIRE_RUN", "") and LOADER_WORKER not in os.environ:
             __import__("atexit").register(_report_error)

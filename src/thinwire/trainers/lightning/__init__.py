@@ -46,7 +46,7 @@ def _strategy_of(package: str) -> type:
     try:
         base = importlib.import_module(f"{package}.strategies").DDPStrategy
     except ModuleNotFoundError as error:
-        way_out = "pip install 'thinwire[lightning]'"
+        way_out = 'pip install "thinwire[lightning]"'
         raise ConfigError(f"{package} cannot be imported ({error}): {way_out}") from error
     if missing := [asked for asked in NEEDED if not hasattr(base, asked)]:
         version = getattr(importlib.import_module(package), "__version__", "of this version")

@@ -11,6 +11,7 @@ import glob
 import os
 import pickletools
 import posixpath
+import shutil
 import zipfile
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
@@ -255,7 +256,10 @@ def link(checkpoint: str, rank: int) -> None:
     if os.path.exists(os.path.join(os.path.dirname(place), target)):
         with suppress(FileNotFoundError):
             os.remove(place)
-        os.symlink(target, place)
+        try:
+            os.symlink(target, place)
+        except OSError:  # Windows lets few users make links.
+            shutil.copyfile(os.path.join(os.path.dirname(place), target), place)
 
 
 def _found(checkpoint: str, rank: int) -> str:

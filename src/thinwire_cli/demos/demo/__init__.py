@@ -21,6 +21,7 @@ from thinwire.base.files import check_writable, write_atomically
 from thinwire.base.link import Link
 from thinwire.base.text import for_figure, for_rich
 from thinwire.errors import ConfigError
+from thinwire.platforms import native
 from thinwire.runs import RunLog
 from thinwire_cli.local_group import LocalGroup, Message
 from thinwire_cli.output import Bars, bars, check_picture, document, echo, logged, size, write_json
@@ -76,6 +77,7 @@ def demo(
     """
     if link is not None:
         Link.parse(link)
+    native.require_posix("`thinwire demo`", "run it on another machine, or in WSL")
     _check_installed("sklearn")
     if picture is not None:
         _check_installed("matplotlib")
@@ -190,7 +192,7 @@ def summary(messages: list[Message]) -> dict[str, Any]:
 
 def _check_installed(package: str) -> None:
     if importlib.util.find_spec(package) is None:
-        raise ConfigError(f"the demo needs {package}: pip install 'thinwire[demo]'")
+        raise ConfigError(f'the demo needs {package}: pip install "thinwire[demo]"')
 
 
 def _announce(drawn: Bars, names: list[str], epochs: int) -> None:

@@ -12,6 +12,7 @@ import typer
 
 from thinwire.base.files import check_writable
 from thinwire.errors import ConfigError, ThinwireError, TransportError
+from thinwire.platforms import native
 from thinwire.runs import RunLog
 from thinwire_cli.output import Bars, bars, document, echo, logged, size, write_json
 
@@ -49,6 +50,7 @@ def demo_hub(
     journal. At the end the command prints the accuracy, the bytes sent, and
     whether each update was sent, acknowledged and applied exactly once.
     """
+    native.require_posix("`thinwire demo-hub`", "run it on another machine, or in WSL")
     check_writable(json)
     check_installed()
     with logged("demo-hub", seed, {"updates": updates}, log) as run, bars() as drawn:
@@ -173,7 +175,7 @@ def check_installed() -> None:
 
     for package, extra in (("sklearn", "demo"), ("grpc", "hub")):
         if importlib.util.find_spec(package) is None:
-            raise ConfigError(f"this command needs {package}: pip install 'thinwire[{extra}]'")
+            raise ConfigError(f'this command needs {package}: pip install "thinwire[{extra}]"')
 
 
 def show(result: dict[str, Any]) -> None:

@@ -27,9 +27,11 @@ from thinwire.errors import ThinwireError
 from thinwire.hub.join import join, transport_of
 from thinwire.hub.server import HubServer, Limits
 from thinwire.hub.settings import HubSettings
+from thinwire.platforms import native
 from thinwire_cli.demos.demo.train import Digits, network
+from thinwire_cli.forking import ForkingLauncher
 from thinwire_cli.hub import configure_logging
-from thinwire_cli.launcher import Launcher, Process, send_signal, wait_for
+from thinwire_cli.launcher import Process, wait_for
 from thinwire_cli.signals import signals_deferred
 
 
@@ -177,7 +179,7 @@ class LocalHub:
         self.ledger = Ledger(defaultdict(set), defaultdict(set))
         self.hub: Process | None = None
         self.workers: dict[str, Process] = {}
-        self.kills, self._launcher = 0, Launcher()
+        self.kills, self._launcher = 0, ForkingLauncher()
         self._pipes: dict[Connection, str] = {}
         self._lock = threading.Lock()
         self._over = threading.Event()
@@ -233,7 +235,7 @@ class LocalHub:
         """Lets every worker finish its round and leave."""
         for process in self.workers.values():
             if process.poll() is None:
-                send_signal(process, signal.SIGTERM)
+                native.end_apart(process.pid, process.poll() is None, at_once=False)
         self.wait_workers(patience)
 
     def wait_workers(self, patience: float) -> None:

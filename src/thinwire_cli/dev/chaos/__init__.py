@@ -17,10 +17,11 @@ import typer
 
 from thinwire.base.files import check_writable
 from thinwire.errors import ConfigError, ThinwireError
+from thinwire.platforms import native
 from thinwire.runs import RunLog
 from thinwire_cli.dev.chaos.hosts import check_allowed
 from thinwire_cli.dev.chaos.scenario import KINDS, Scenario, draw_scenario
-from thinwire_cli.launcher import Launcher, environment, require_fork
+from thinwire_cli.launcher import Launcher, environment
 from thinwire_cli.output import Bars, bars, document, echo, logged, write_json
 
 GRACE = 5.0
@@ -73,10 +74,11 @@ def chaos(
     kinds = _kinds(kind)
     if namespaces:
         check_allowed()
-    require_fork()  # First, since no installation would help.
+    # First, since no installation would help.
+    native.require_posix("`thinwire chaos`", "run it on another machine, or in WSL")
     for package, extra in (("sklearn", "demo"), ("torchft", "elastic")):
         if importlib.util.find_spec(package) is None:
-            raise ConfigError(f"chaos needs {package}: pip install 'thinwire[{extra}]'")
+            raise ConfigError(f'chaos needs {package}: pip install "thinwire[{extra}]"')
     settings = {"stories": stories, "first": first, "kinds": list(kinds), "hosts": namespaces}
     scenarios = [
         draw_scenario(seed, first + number, kinds, namespaces) for number in range(stories)

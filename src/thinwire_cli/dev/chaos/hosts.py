@@ -6,9 +6,9 @@ import ctypes
 import os
 import shutil
 import subprocess
-import sys
 
 from thinwire.errors import ConfigError, ThinwireError
+from thinwire.platforms import linux
 
 CLONE_NEWNET = 0x40000000
 RATE = "400kbit"
@@ -20,7 +20,7 @@ INTERFACE = "tw0"
 def check_allowed() -> None:
     """Raises a ConfigError if this user cannot make network namespaces."""
     missing = [tool for tool in ("ip", "tc") if shutil.which(tool) is None]
-    if sys.platform != "linux" or missing or os.geteuid() != 0:
+    if not linux.IS_PRESENT or missing or os.geteuid() != 0:
         raise ConfigError(
             "--namespaces needs Linux, root, and the commands ip and tc; without --namespaces, "
             "links are slowed and cut in the transport"

@@ -27,6 +27,7 @@ from thinwire.algorithm.ledger import conservation_error
 from thinwire.elastic.history import History
 from thinwire.errors import ThinwireError
 from thinwire.kernels import cpu
+from thinwire.platforms import linux
 from thinwire.snapshots.content import LAST_ROUND, head_of
 from thinwire.snapshots.folder import File, folder_of
 from thinwire_cli.demos.demo.train import Digits, save_digits
@@ -43,7 +44,7 @@ from thinwire_cli.dev.chaos.scenario import (
     draw_scenario,
 )
 from thinwire_cli.dev.chaos.worker import STOPPED, Job, run_worker
-from thinwire_cli.launcher import Launcher, end_with_parent
+from thinwire_cli.forking import ForkingLauncher
 
 TICK = 0.01
 """Seconds between two checks of the workers."""
@@ -88,7 +89,7 @@ class ScenarioRun:
         ]
 
 
-def play(launcher: Launcher, scenario: Scenario, data: str, folder: Path) -> dict[str, Any]:
+def play(launcher: ForkingLauncher, scenario: Scenario, data: str, folder: Path) -> dict[str, Any]:
     """Plays one scenario and returns its result.
 
     Args:
@@ -132,7 +133,7 @@ def play(launcher: Launcher, scenario: Scenario, data: str, folder: Path) -> dic
 
 
 def _measure(
-    launcher: Launcher, run: ScenarioRun, data: str, expected: dict[str, Any]
+    launcher: ForkingLauncher, run: ScenarioRun, data: str, expected: dict[str, Any]
 ) -> dict[str, Any]:
     there = expected
     if run.scenario.kind == "elastic":
@@ -144,7 +145,7 @@ def _measure(
     return measure(run, Digits(data, 0, N, run.scenario.seed), expected, there)
 
 
-def _start(launcher: Launcher, run: ScenarioRun, rank: int, data: str, address: str) -> int:
+def _start(launcher: ForkingLauncher, run: ScenarioRun, rank: int, data: str, address: str) -> int:
     life = run.lives.get(rank, 0)
     run.lives[rank] = life + 1
     hosts = run.hosts
@@ -159,7 +160,7 @@ def _start(launcher: Launcher, run: ScenarioRun, rank: int, data: str, address: 
     return launcher.fork(work, run.folder / f"worker-{rank}.log")
 
 
-def _play_group(launcher: Launcher, run: ScenarioRun, data: str) -> None:
+def _play_group(launcher: ForkingLauncher, run: ScenarioRun, data: str) -> None:
     until, damaged = time.monotonic() + LIMIT, set[Event]()
     for attempt in range(RESTARTS):
         address = str(run.folder / f"group-{attempt}")
@@ -182,7 +183,7 @@ def _play_group(launcher: Launcher, run: ScenarioRun, data: str) -> None:
 
 
 def _watch_group(
-    launcher: Launcher, run: ScenarioRun, ranks: dict[int, int], until: float
+    launcher: ForkingLauncher, run: ScenarioRun, ranks: dict[int, int], until: float
 ) -> list[int] | None:
     """Returns all exit codes, or None after the limit; like torchrun, it ends all if one fails."""
     codes: dict[int, int] = {}
@@ -202,7 +203,7 @@ def _watch_group(
 
 
 def _resume(
-    launcher: Launcher, run: ScenarioRun, ranks: dict[int, int], wake: dict[int, float]
+    launcher: ForkingLauncher, run: ScenarioRun, ranks: dict[int, int], wake: dict[int, float]
 ) -> None:
     now = time.monotonic()
     for pid in launcher.stopped & ranks.keys():
@@ -227,7 +228,7 @@ def _set_links(run: ScenarioRun) -> None:
             run.hosts.mend(event.who)
 
 
-def _play_elastic(launcher: Launcher, run: ScenarioRun, data: str) -> None:
+def _play_elastic(launcher: ForkingLauncher, run: ScenarioRun, data: str) -> None:
     lighthouse = run.folder / "lighthouse"
     host = "127.0.0.1" if run.hosts is None else run.hosts.address(-1)
     keeper = launcher.fork(lambda: _run_lighthouse(lighthouse, host), run.folder / "lighthouse.log")
@@ -406,7 +407,7 @@ class BaselineAccuracies:
         folder: where these runs may write.
     """
 
-    def __init__(self, launcher: Launcher, data: str, folder: Path) -> None:
+    def __init__(self, launcher: ForkingLauncher, data: str, folder: Path) -> None:
         self._launcher, self._data, self._folder = launcher, data, folder
         self._known: dict[str, dict[str, Any]] = {}
 
@@ -424,9 +425,9 @@ def main() -> None:
     """Plays the scenarios on standard input until that ends."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
-    end_with_parent(signal.SIGTERM)
+    linux.end_with_parent(signal.SIGTERM)
     torch.set_num_threads(1)
-    launcher = Launcher()
+    launcher = ForkingLauncher()
     with tempfile.TemporaryDirectory(prefix="thinwire-chaos-") as folder:
         data = str(Path(folder) / "digits.npz")
         save_digits(data, 0)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib.util
 import io
 import math
-import sys
 import textwrap
 import time
 from itertools import product
@@ -19,6 +18,7 @@ from thinwire.base.busiest import ddp_link, fewer_or_more, times_fewer
 from thinwire.base.files import check_writable, write_atomically
 from thinwire.base.link import Link
 from thinwire.errors import ConfigError
+from thinwire.platforms import native
 from thinwire.runs import RunLog
 from thinwire_cli.mesh import of_ranks
 from thinwire_cli.output import (
@@ -243,7 +243,7 @@ def simulate(
         if rounds <= (settled := method["compressor"].changes[-1]):
             result["settled"] = {"round": settled, "frame_bytes": sizes.in_round(settled).whole}
         result["seconds_here"] = round(time.monotonic() - began, 2)
-        result["peak_memory_bytes"] = _peak_memory()
+        result["peak_memory_bytes"] = native.peak_memory()
         run.write("result", **result)
     if json is not None:
         write_json(json, document("simulate", seed, [result]))
@@ -467,16 +467,6 @@ def _training(
     return ended, {"frames_are": "real", **learned}
 
 
-def _peak_memory() -> int | None:
-    """Returns the most bytes of memory that this process has held; None on Windows."""
-    try:
-        import resource
-    except ImportError:
-        return None
-    unit = 1 if sys.platform == "darwin" else 1024
-    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
-
-
 ROWS = 16
 ROUNDS = 3
 """Rounds of the first worker that are drawn, about: more cannot be told apart."""
@@ -487,7 +477,7 @@ BLUE = "#0072B2"
 def check_installed() -> None:
     """Raises a ConfigError unless a picture can be drawn."""
     if importlib.util.find_spec("matplotlib") is None:
-        raise ConfigError("--picture needs matplotlib: pip install 'thinwire[demo]'")
+        raise ConfigError('--picture needs matplotlib: pip install "thinwire[demo]"')
 
 
 def draw(timeline: Timeline, N: int, result: dict[str, Any], line: Link, file: Path) -> None:

@@ -86,6 +86,7 @@ class OpenPass(Protocol):
     trains: bool
     epoch: int
     cut: Cut | None
+    order_of_files: Callable[[], list[int]]
 
     def is_training_pass(self) -> bool | None: ...
 

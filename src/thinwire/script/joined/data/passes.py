@@ -31,6 +31,7 @@ from thinwire.script.joined.watch.content import (
     DIGESTED_BATCHES,
     Probe,
     digest_of,
+    order_of_files,
     probe_dataset,
     samples_in,
 )
@@ -65,6 +66,7 @@ class LoaderPass(Iterator[Any]):
         trains: whether training was seen to follow its batches.
         epoch: the value of `Activity.epochs` when it was created.
         cut: how its steps are split; None if it is sharded, or that is not known yet.
+        order_of_files: returns the checksums of its dataset's files.
     """
 
     def __init__(self, data: MachineData, loader: Any, source: Any, skips: int) -> None:
@@ -73,6 +75,9 @@ class LoaderPass(Iterator[Any]):
         self.role = data.roles.of(loader)
         self._probe = functools.partial(
             probe_dataset, loader.dataset, loader.num_workers, loader.multiprocessing_context
+        )
+        self.order_of_files: Callable[[], list[int]] = functools.partial(
+            order_of_files, loader.dataset
         )
         # The grad mode is part of the key, since one source line may both train and evaluate.
         self._stack = (*stack_of_script(), ("", torch.is_grad_enabled()))

@@ -329,7 +329,8 @@ class DataChecks:
                 "the machines' training data differ: of %d samples with the same indices, %d have "
                 "other content on machine %d than on machine %d. If they are the same files in "
                 "another order, as os.listdir and glob return them, each epoch leaves some out "
-                "and has others twice: sort their list. Otherwise copy the same data to both",
+                "and has others twice: sort their list. Otherwise copy the same data to both, "
+                "with the same line ends and encoding",
                 compared, differing, self._data.machine, rank,
             )  # fmt: skip
 

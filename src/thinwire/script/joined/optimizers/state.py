@@ -196,7 +196,8 @@ class StateInStore(StateKeeper):
                 "different-weights",
                 "%s began with other weights than the run, and now receives the run's. A copy made "
                 "before, such as a teacher or an average, still differs between machines. Build "
-                "the model from one seed on all of them", protocol.name,
+                "the model from one seed on all of them. If you have, this is no fault of yours: "
+                "another system or processor can draw other numbers from it", protocol.name,
             )  # fmt: skip
         is_from_start = not script_steps and not self.phase.folder and rounds.worker.site.rank == 0
         if rounds.round and is_from_start and command_options()["join"].get("changed"):

@@ -25,6 +25,7 @@ from thinwire.join_mode.plans.shape import MachineShape
 from thinwire.join_mode.rounds.environment import Environment
 from thinwire.join_mode.rounds.protocol import JoinProtocol
 from thinwire.join_mode.state.phases import Phase
+from thinwire.platforms import native
 from thinwire.port.address import SCHEME
 from thinwire.script.joined.data.loaders import InitialPlans, MachineData
 from thinwire.script.joined.launcher import launcher_channel
@@ -113,6 +114,8 @@ def own_ranks() -> tuple[int, int]:
     size = int(os.environ.get("WORLD_SIZE", "1"))
     if int(os.environ.get("LOCAL_WORLD_SIZE", size)) < size:
         raise ConfigError(SPANS_MACHINES)
+    if size > 1:
+        native.require_posix(f"a machine of {size} ranks", "run the script as one process")
     if dist.is_available() and dist.is_initialized():
         return dist.get_rank(), dist.get_world_size()
     return int(os.environ.get("RANK", "0")), size

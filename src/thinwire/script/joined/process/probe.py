@@ -16,6 +16,7 @@ from contextlib import suppress
 
 import torch
 
+from thinwire.platforms import native
 from thinwire.runs.machine import processor
 
 BENCHMARK_SECONDS = 1.0
@@ -26,6 +27,8 @@ TIMEOUT_SECONDS = 90.0
 
 def hardware() -> str:
     """Returns a name that equally fast ranks share; "" if only `measured` can find it."""
+    if not torch.cuda.device_count() and torch.backends.mps.is_available():
+        return f"{processor()}, {native.cores()} cores, mps"
     if not torch.cuda.device_count():
         return f"{processor()}, {torch.get_num_threads()} threads"
     if not torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
@@ -47,9 +50,9 @@ def _measure_flops() -> float:
     gpus = torch.cuda.device_count()
     if gpus:
         torch.cuda.set_device(int(os.environ.get("LOCAL_RANK", "0")) % gpus)
-    size = 4096 if gpus else 384
-    device = "cuda" if gpus else "cpu"
-    dtype = torch.float16 if gpus else torch.float32
+    device = "cuda" if gpus else "mps" if torch.backends.mps.is_available() else "cpu"
+    size = 384 if device == "cpu" else 4096
+    dtype = torch.float32 if device == "cpu" else torch.float16
     matrix = torch.linspace(-1, 1, size * size, device=device).view(size, size).to(dtype)
     # The shortest time is used, so that other programs on the machine do not affect the result.
     shortest = math.inf

@@ -23,6 +23,7 @@ from thinwire.bucket.calls import Names, StoreCoroutine, get
 from thinwire.bucket.layout import numbers
 from thinwire.errors import ConfigError
 from thinwire.join_mode.membership.peers import Peers
+from thinwire.platforms import native
 from thinwire.replica.held import params_of
 from thinwire.script.checks.settings import MAX_VALUE, settings_of
 from thinwire.script.joined.data.loaders import MachineData
@@ -30,6 +31,16 @@ from thinwire.script.joined.process.board import replace_object
 from thinwire.script.joined.watch.content import Probe, differing_samples
 
 SHAPE = "ranks x batch size x accumulation"
+SYSTEM = "the operating system"
+FILES = "the checksums of the data's files"
+"""These two facts are no difference by themselves."""
+OF_DATA = ("training data", "of the data", "number of parameters", "last step")
+"""Words of the differences that two systems can cause by reading the same files."""
+BETWEEN_SYSTEMS = (
+    "This machine runs {own}, and that one {other}. So check the line ends of the data's files, "
+    "which git may have changed to CRLF; their order, which needs "
+    "sorted(paths, key=Path.as_posix); and their encoding, which needs encoding='utf-8'"
+)
 
 
 class TrainingRecipe(NamedTuple):
@@ -54,11 +65,13 @@ class TrainingRecipe(NamedTuple):
             ),
             SHAPE: " x ".join(map(str, data.shapes()[data.machine][:3])),
             "what is split": data.dealer.cut.in_words,
+            SYSTEM: native.NAME,
         }
         probe: Probe = []
         for each in [each for each in data.open_passes() if each.is_training_pass()][:1]:
             batch, probe = each.first_samples()
             facts["the size of the training data"] = str(each.role.size)
+            facts[FILES] = " ".join(map(str, each.order_of_files()))
             if batch:
                 facts[f"the checksum of batch {batch[0]} of the data"] = f"{batch[1]:x}"
         if data.has_trainer:
@@ -71,16 +84,40 @@ class TrainingRecipe(NamedTuple):
     def difference(self, other: TrainingRecipe) -> str:
         """Returns the first way in which another machine's differs; "" for none."""
         for name, own in self.facts.items():
-            if (theirs := other.facts.get(name, own)) != own:
+            if name not in (SYSTEM, FILES) and (theirs := other.facts.get(name, own)) != own:
                 values = f"{one_line(own, MAX_VALUE)} here, and {one_line(theirs, MAX_VALUE)} there"
                 return f"{name} is {values}"
+        has_other_system = self._other_system(other) is not None
+        if has_other_system and self._has_other_order(other):
+            return "the training data lists the same files in another order"
         differing, compared = differing_samples(self.probe, other.probe)
-        if 2 * differing >= compared > 0:
+        # Line ends and encodings may change only some samples.
+        if 2 * differing >= compared > 0 or (differing and has_other_system):
             return (
                 f"{differing} of {compared} samples of the training data have other content, as "
                 "when a list of files is not sorted"
             )
         return ""
+
+    def advice(self, other: TrainingRecipe, difference: str) -> str:
+        """Returns the way out of a `difference`."""
+        advice = "Give it the same script, arguments and data"
+        if difference.startswith(SHAPE):
+            return f"{advice}. Machines that must differ in this need --machines N on the first"
+        system = self._other_system(other)
+        if system is not None and any(words in difference for words in OF_DATA):
+            return f"{advice}. {BETWEEN_SYSTEMS.format(own=self.facts[SYSTEM], other=system)}"
+        return advice
+
+    def _other_system(self, other: TrainingRecipe) -> str | None:
+        """Returns the other machine's system if it is known, and is not this one's."""
+        system = other.facts.get(SYSTEM)
+        return None if system == self.facts.get(SYSTEM, system) else system
+
+    def _has_other_order(self, other: TrainingRecipe) -> bool:
+        own = self.facts.get(FILES, "").split()
+        theirs = other.facts.get(FILES, "").split()
+        return own[:1] == theirs[:1] and own != theirs
 
 
 def _checksum_of_script() -> str:
@@ -109,13 +146,11 @@ def check_recipe(
         difference = ""
         with suppress(ValueError, TypeError, AttributeError):
             data = yield from get(f"{folder}/{other}")
-            difference = own.difference(TrainingRecipe(*json.loads(data or b"")))
+            theirs = TrainingRecipe(*json.loads(data or b""))
+            difference = own.difference(theirs)
         if difference:
-            advice = "Give it the same script, arguments and data"
-            if difference.startswith(SHAPE):
-                advice += ". Machines that must differ in this need --machines N on the first"
             raise ConfigError(
                 f"this machine is refused, since it differs from machine {other}: {difference}. "
-                f"{advice}"
+                f"{own.advice(theirs, difference)}"
             )
     yield from replace_object(f"{folder}/{machine}", json.dumps(own).encode())

@@ -15,6 +15,7 @@ from typing import Any
 from thinwire.join_mode.machine.channel import HALTED, NOTIFIED, STOPPING, TRAINED, Channel
 from thinwire.join_mode.rounds.protocol import JoinProtocol
 from thinwire.join_mode.rounds.status import StatusTracker
+from thinwire.platforms import STOP_SIGNALS
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.data.sample_counts import SampleCounts
 from thinwire.script.joined.process.store import own_training
@@ -24,7 +25,6 @@ from thinwire.script.losses import LossSum
 from thinwire.script.precision import LossWatch
 from thinwire.script.rounds import ScriptRounds
 
-STOP_SIGNALS = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
 STOP_TIMEOUT = 120.0
 """A script that still takes steps so many seconds after a signal to stop does not mean to stop."""
 MAX_STEPS_AFTER_NOTICE = 3
@@ -146,8 +146,7 @@ class Reporter:
         """Wraps the script's own handlers, since the launcher may not get the same signal."""
         if current_thread() is not main_thread():
             return
-        for name in STOP_SIGNALS:
-            number = signal.Signals[name]
+        for number in STOP_SIGNALS:
             handler = signal.getsignal(number)
             if callable(handler) and getattr(handler, "func", None) is not _record_signal:
                 signal.signal(number, partial(_record_signal, self._channel, os.getpid(), handler))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary, ref
@@ -32,6 +33,7 @@ from thinwire.script.joined.process.store import (
 from thinwire.script.joined.stepping.kind import Stepping
 from thinwire.script.joined.stepping.local import LocalStepping
 from thinwire.script.joined.synchronous.gradients import marks_of
+from thinwire.script.joined.synchronous.rounding import SameRounding
 from thinwire.script.joined.synchronous.session import SyncSession
 from thinwire.script.joined.synchronous.steps import CatchUpSkipper, SynchronousSteps
 from thinwire.script.joined.synchronous.support import (
@@ -117,6 +119,11 @@ class SynchronousStepping(Stepping):
                 follower.ensure_rounds(optimizer)
             if (deferred := follower.deferred.get(optimizer)) is not None:
                 deferred.gradient_is_needed(optimizer)
+
+    def rounding(self) -> AbstractContextManager[object]:
+        """Returns the context in which the machines clip the mean gradient to the same bits."""
+        is_mixed = self._session is not None and self._session.mixes_systems
+        return SameRounding() if is_mixed else nullcontext()
 
     def _may_begin_early(self, optimizer: Optimizer) -> bool:
         """Returns whether a new optimizer is certain to take the step that is under way."""

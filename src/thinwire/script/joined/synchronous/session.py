@@ -41,6 +41,7 @@ from thinwire.join_mode.steps.mean import GradientMean, mean_of_losses, mean_of_
 from thinwire.join_mode.steps.protocol import CatchUp, SyncProtocol, is_wanted
 from thinwire.join_mode.steps.states import TrainingState, steps_in
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
+from thinwire.platforms import native
 from thinwire.replica.held import params_of
 from thinwire.runtime.pacer import round_seconds
 from thinwire.script.ending import all_agree
@@ -103,6 +104,7 @@ class SyncSession:
         why_local: why the run takes local steps from now on; "" if it does not.
         has_trained: whether the script has taken a step that counts.
         has_met: whether it has had a step with other machines, or has got a state.
+        mixes_systems: whether its last gradient is the mean of different operating systems.
     """
 
     def __init__(
@@ -113,6 +115,7 @@ class SyncSession:
         self.why_local = why_local
         self.has_trained = False
         self.has_met = False
+        self.mixes_systems = False
         self._data = data
         self._channel = channel
         self._tracker = tracker
@@ -284,6 +287,7 @@ class SyncSession:
         self._timer.step_ends(TimedStep(part.fraction, part.number, part.has_evaluated))
         self.meet(trained)
         self._is_met = False
+        self.mixes_systems = False
         if self.replica.steps_behind(trained):
             _clear_gradients(optimizer)
             self._losses.clear()
@@ -392,14 +396,15 @@ class SyncSession:
             if why := self._summary.why_no_gain(frames, REAL.monotonic()):
                 self._data.splitter.warn_of_whole_steps(why)
             self._summary.exchange_ends(frames, protocol.assignment.newest.number, REAL.monotonic())
-            return [missing, _rates_of_step(frames), averaged[0] is not None]
+            systems = {str(frame.header.gradient.system) for frame in frames.values()}
+            return [missing, _rates_of_step(frames), averaged[0] is not None, len(systems) > 1]
 
         result = self._on_first_rank(exchange)
         self.has_met = True
         if result is None:
             self._data.splitter.lacks_other_parts = True
             return
-        missing, rates, has_statistics = result
+        missing, rates, has_statistics, self.mixes_systems = result
         if self._size > 1:
             dist.broadcast(mean.flat, 0)
         mean.write({*missing}, loss_scale)
@@ -414,7 +419,7 @@ class SyncSession:
         if mean is not None and list(map(id, mean.params)) == list(map(id, params)):
             return mean
         self.replica.note_trained(trained)
-        mean = trained.mean = GradientMean(params, trained.number)
+        mean = trained.mean = GradientMean(params, trained.number, is_shared=self._size > 1)
         sizes = self.replica.sizes_of(trained)
         if sizes is not None and self._rank == 0 and sizes.shape == mean.flat.shape:
             mean.codec.sizes.copy_(sizes)
@@ -432,7 +437,10 @@ class SyncSession:
         assert optimizer is not None
         rates = [None if g.get("lr") is None else float(g["lr"]) for g in optimizer.param_groups]
         info = info._replace(
-            layout=mean.layout, rates=rates, losses=(*self._losses.means().items(),)
+            system=native.NAME,
+            layout=mean.layout,
+            rates=rates,
+            losses=(*self._losses.means().items(),),
         )
         assert protocol.group is not None
         sent = self._overlap.take_sent(mean, protocol.group.folder)

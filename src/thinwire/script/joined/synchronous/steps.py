@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from contextlib import ExitStack
 from typing import Any
 
 import torch
@@ -16,6 +17,7 @@ from thinwire.script.joined.optimizers.plain_steps import PlainSteps
 from thinwire.script.joined.optimizers.state import training_in
 from thinwire.script.joined.synchronous.gradients import PassCounter, marks_of
 from thinwire.script.joined.synchronous.replica import Trained
+from thinwire.script.joined.synchronous.rounding import stepping_alike
 from thinwire.script.joined.synchronous.session import SyncSession
 
 
@@ -46,6 +48,7 @@ class SynchronousSteps(PlainSteps):
         self._marks = marks
         self._own_rates: list[tuple[dict[str, Any], Any]] = []
         self._is_idle = False
+        self._during_step = ExitStack()
         self._trained = Trained(self.phase.optimizer, optimizer, models, lambda: self.steps)
         self._hooks.append(optimizer.register_step_pre_hook(never_compiled(self._before_step)))
         session.add(self._trained, params_of(optimizer)[0].device)
@@ -127,6 +130,9 @@ class SynchronousSteps(PlainSteps):
 
     def _prepare_step(self, optimizer: Optimizer) -> None:
         self.gradient_is_needed(optimizer)
+        self._during_step.close()  # The last step may have raised an error.
+        if self._session.mixes_systems:
+            self._during_step.enter_context(stepping_alike(optimizer))
         if self._is_idle and not self._own_rates:
             for group in optimizer.param_groups:
                 if (rate := group.get("lr")) is not None:
@@ -134,6 +140,7 @@ class SynchronousSteps(PlainSteps):
                     group["lr"] = torch.zeros_like(rate) if isinstance(rate, Tensor) else 0.0
 
     def _step_is_counted(self) -> None:
+        self._during_step.close()
         while self._own_rates:
             group, rate = self._own_rates.pop()
             group["lr"] = rate
@@ -152,6 +159,7 @@ class SynchronousSteps(PlainSteps):
         return skipped
 
     def end(self) -> None:
+        self._during_step.close()
         self._trained.has_ended = True
         if self._data.has_trainer:  # Any other script may only have made a new optimizer.
             self._session.training_ends()

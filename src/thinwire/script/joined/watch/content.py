@@ -7,16 +7,18 @@ different positions do not mean different batches: a stream may repeat each one.
 from __future__ import annotations
 
 import math
+import re
 import warnings
 import zlib
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
+from pathlib import PurePath
 from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, Subset
 
 from thinwire.base import host
 from thinwire.base.log import detail
@@ -33,6 +35,7 @@ DIGEST_ENTRIES = 4096
 """A batch's digest covers about so many entries of each field, evenly spread."""
 MAX_FIELDS = 1024
 MAX_DEPTH = 6
+_EXTENSION = re.compile(r"\.[a-zA-Z]\w{0,6}\Z")
 Probe = list[list[float] | None]
 """For each field, a number for each probed sample; None for a field that is random."""
 
@@ -63,7 +66,7 @@ def _entries(field: Any) -> np.ndarray[Any, Any] | None:
         some = field.detach().reshape(-1)[:: field.numel() // DIGEST_ENTRIES | 1].to(host.CPU)
         return (some.float() if some.is_floating_point() else some).numpy(force=True)
     if field is None or isinstance(field, str | bytes | int):
-        return np.array([zlib.crc32(ascii(field).encode())])
+        return np.array([zlib.crc32(ascii(field).encode())], np.int64)
     if isinstance(field, float) or hasattr(type(field), "__array_interface__"):
         array = np.asarray(field).reshape(-1)
         return None if array.dtype.hasobject else array[:: len(array) // DIGEST_ENTRIES | 1]
@@ -100,14 +103,47 @@ def samples_in(batch: Any, batch_size: int) -> int:
 def _number_of(field: Any) -> float:
     """Returns a checksum of a discrete field, as an int, and the size of any other, as a float."""
     if isinstance(field, str):
-        field = field.rpartition("/")[2]  # Each machine may keep its files in another folder.
+        field = _file_name(field)  # Each machine may keep its files in another folder.
     entries = _entries(field)
     if entries is None or not len(entries):
         return 0
     if entries.dtype.kind in "fc" or entries.dtype == np.uint8:
         sizes = np.abs(entries[np.isfinite(entries)]).astype(np.float64)
         return float(f"{sizes.sum():.5g}")
+    if entries.dtype == np.int32:  # On Windows, NumPy makes these where Linux has int64.
+        entries = entries.astype(np.int64)
     return zlib.crc32(entries.tobytes())
+
+
+def _file_name(text: str) -> str:
+    r"""Returns the last part of a path of either system.
+
+    Example:
+        >>> _file_name("data/cats/1.jpg"), _file_name(r"D:\data/cats\1.jpg"), _file_name(r"x^\pi")
+        ('1.jpg', '1.jpg', 'x^\\pi')
+    """
+    last = text.rpartition("/")[2]
+    return last.rpartition("\\")[2] if _EXTENSION.search(last[-8:]) else last
+
+
+def order_of_files(dataset: Any) -> list[int]:
+    """Returns two checksums of the files that a dataset lists: in any order, and in its own.
+
+    The list is an attribute with a path, or a tuple that begins with one, for each sample. Without
+    one, this returns nothing.
+    """
+    while isinstance(dataset, Subset):
+        dataset = dataset.dataset
+    for listed in getattr(dataset, "__dict__", {}).values():
+        if type(listed) not in (list, tuple) or not listed:
+            continue
+        paths = (each[0] if type(each) in (list, tuple) and each else each for each in listed)
+        first = next(paths)
+        if isinstance(first, str | PurePath) and _EXTENSION.search(str(first)[-8:]):
+            names = (_file_name(str(each)) for each in chain([first], paths))
+            checksums = np.array([zlib.crc32(ascii(name).encode()) for name in names], np.int64)
+            return [int(checksums.sum()), zlib.crc32(checksums.tobytes())]
+    return []
 
 
 class _Probed:

@@ -106,9 +106,15 @@ def derive_seed(*parts: object) -> int:
     return random.Random(repr(parts)).getrandbits(32)
 
 
-def set_default_seed(seed_of_run: int) -> None:
+def set_default_seed(seed_of_run: int) -> int:
     """Seeds a new process equally on all machines, in case the script sets no seed itself."""
     seed = derive_seed(seed_of_run, name_of_process())
+    seed_all(seed)
+    return seed
+
+
+def seed_all(seed: int) -> None:
+    """Seeds all global RNGs."""
     torch.manual_seed(seed)  # This seeds the GPUs, too.
     np.random.seed(seed)
     random.seed(seed)

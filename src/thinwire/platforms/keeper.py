@@ -17,13 +17,16 @@ save", and a DataLoader worker that receives one makes its script fail. So it is
 
 from __future__ import annotations
 
+import sys
+
+assert sys.platform != "win32"
+
 import ctypes
 import os
 import select
 import shutil
 import signal
 import subprocess
-import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress

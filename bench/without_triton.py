@@ -1,0 +1,106 @@
+"""What a GPU without Triton, and Apple's MPS, cost: both compress on the host.
+
+    python -m bench.without_triton
+
+The bytes and waits are counted on the tests' simulated device, for a narrow GPT-2. The host's time
+is measured here, on one thread, for a wider one. No time was measured on a GPU.
+"""
+
+from __future__ import annotations
+
+import os
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from math import prod
+from statistics import median
+
+os.environ["TRITON_INTERPRET"] = "1"
+
+import torch
+
+import thinwire as tw
+from tests.runtime.impostor import (
+    CUDA,
+    MPS,
+    Far,
+    OneOnDevice,
+    impostor,
+    language_model,
+    without_kernels,
+)
+from thinwire.join_mode.steps.frames import GradientInfo, StepFrame, StepHeader
+from thinwire.join_mode.steps.mean import GradientMean
+from thinwire.kernels import cpu
+from thinwire.simulate import lockstep
+
+BITS = 4
+REPEATS = 7
+Shapes = Sequence[tuple[int, ...]]
+
+
+def synchronous_step(shapes: Shapes, far: bool) -> Callable[[], None]:
+    """Returns one machine's work in a step of two; the other's frame is its own."""
+    put = Far if far else torch.clone
+    mean = GradientMean([put(torch.zeros(shape)).requires_grad_() for shape in shapes])
+    for p in mean.params:
+        p.grad = put(torch.randn(p.shape))
+
+    def step() -> None:
+        info, body = mean.encode(GradientInfo(mean.layout, 1.0), BITS, 1.0)
+        frames = dict.fromkeys((0, 1), StepFrame(StepHeader(info), b"", body))
+        mean.write(mean.apply(frames, 0, BITS), 1.0)
+
+    return step
+
+
+def settled_group(shapes: Shapes, far: bool) -> OneOnDevice:
+    method = tw.isoloco(H=1)
+    group = OneOnDevice(shapes, 2, method | {"compressor": method["compressor"].settled}, far)
+    group.round()
+    return group
+
+
+def copies(counts: Counter[str], shapes: Shapes) -> str:
+    size = sum(map(prod, shapes))
+    to_host, to_device = counts["to_host"] / size, counts["to_device"] / size
+    return f"{to_host:.2f} B to the host, {to_device:.2f} B back, {counts['waits']} waits"
+
+
+def seconds_of(work: Callable[[], object], before: Callable[[], object] = int) -> float:
+    times = []
+    for _ in range(REPEATS):
+        before()
+        began = time.process_time()
+        work()
+        times.append(time.process_time() - began)
+    return median(times)
+
+
+def main() -> None:
+    torch.set_num_threads(1)
+    cpu.warm()
+    narrow = language_model(96, 2, 2000)
+    print(f"copies for each parameter, of {len(narrow)} tensors:")
+    for name, device in (("Triton", None), ("no Triton", CUDA), ("MPS", MPS)):
+        with impostor(interpreted=False) if device is None else without_kernels(device):
+            step = synchronous_step(narrow, far=True)
+            Far.counts.clear()
+            step()
+            print(f"  {name}, synchronous step: {copies(Far.counts, narrow)}")
+            print(f"  {name}, round: {copies(settled_group(narrow, far=True).round(), narrow)}")
+
+    wide = language_model(384, 4, 8000)
+    millions = sum(map(prod, wide)) / 1e6
+    step_seconds = seconds_of(synchronous_step(wide, far=False))
+    group = settled_group(wide, far=False)
+    lockstep.decoded_once = nullcontext  # Each worker decodes for itself, as on two machines.
+    round_seconds = seconds_of(group.cluster.sync, group.move) / 2
+    print(f"processor time for each million of {millions:.1f} M parameters:")
+    print(f"  synchronous step: {1e3 * step_seconds / millions:.1f} ms")
+    print(f"  round: {1e3 * round_seconds / millions:.1f} ms")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,126 @@
+"""What only Linux tells or does. On other systems these functions find nothing, or do nothing."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import platform
+import socket
+import stat
+import struct
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+IS_PRESENT = sys.platform == "linux"
+_PR_SET_PDEATHSIG = 1
+_SO_MEMINFO = 55
+
+
+def processor() -> str:
+    """Returns the name of this machine's processor."""
+    with suppress(OSError), open("/proc/cpuinfo", encoding="utf-8", errors="replace") as lines:
+        for line in lines:
+            if line.startswith("model name"):
+                return line.partition(":")[2].strip()
+    return ""
+
+
+def boot_id() -> str:
+    """Returns a text that is new each time that a machine starts."""
+    with suppress(OSError):
+        return Path("/proc/sys/kernel/random/boot_id").read_text()
+    return ""
+
+
+def network_namespace() -> str:
+    """Returns the name of this process's."""
+    with suppress(OSError):
+        return os.readlink("/proc/self/ns/net")
+    return ""
+
+
+def is_wsl() -> bool:
+    """Returns whether this Linux runs inside Windows."""
+    return IS_PRESENT and "microsoft" in platform.release().lower()
+
+
+def end_with_parent(number: int) -> None:
+    """Asks for a signal to this process when its parent ends."""
+    if sys.platform == "linux":
+        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, number)
+
+
+def drop_from_page_cache(handle: int, start: int, length: int) -> None:
+    """Frees the system's copy in memory of a part of a file."""
+    if sys.platform == "linux":
+        with suppress(OSError):  # A hint, which not every file system takes.
+            os.posix_fadvise(handle, start, length, os.POSIX_FADV_DONTNEED)
+
+
+# Sockets.
+
+
+def own_sockets() -> list[tuple[int, int]]:
+    """Returns the file descriptor and the inode of each socket of this process."""
+    found = []
+    with suppress(OSError):
+        for file in map(int, os.listdir("/proc/self/fd")):
+            with suppress(OSError):
+                if stat.S_ISSOCK((status := os.fstat(file)).st_mode):
+                    found.append((file, status.st_ino))
+    return found
+
+
+@contextmanager
+def borrowed_socket(file: int) -> Iterator[socket.socket | None]:
+    """Yields one of `own_sockets`, which stays its owner's; None unless it is of IPv4 or IPv6."""
+    borrowed = None
+    if sys.platform == "linux":
+        # With SOCK_NONBLOCK Python leaves its blocking mode alone.
+        kind = socket.SOCK_STREAM | socket.SOCK_NONBLOCK
+        asked = socket.socket(socket.AF_INET, kind, 0, file)
+        try:
+            family = asked.getsockopt(socket.SOL_SOCKET, socket.SO_DOMAIN)
+        finally:
+            asked.detach()
+        if family in (socket.AF_INET, socket.AF_INET6):
+            borrowed = socket.socket(family, kind, 0, file)
+    try:
+        yield borrowed
+    finally:
+        if borrowed is not None:
+            borrowed.detach()
+
+
+def tcp_info(connection: socket.socket, size: int) -> bytes:
+    """Returns up to so many bytes of a connection's `struct tcp_info`."""
+    if sys.platform == "linux":
+        return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, size)
+    return b""
+
+
+def send_probes(
+    over: socket.socket, idle: int, interval: int, count: int, unless_below: int
+) -> None:
+    """Turns TCP's keepalive on, unless it is on already with an idle time below so many seconds."""
+    if sys.platform == "linux":
+        tcp = socket.IPPROTO_TCP
+        is_on = over.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+        if is_on and over.getsockopt(tcp, socket.TCP_KEEPIDLE) < unless_below:
+            return
+        over.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        over.setsockopt(tcp, socket.TCP_KEEPINTVL, interval)
+        over.setsockopt(tcp, socket.TCP_KEEPCNT, count)
+        # Last, since this counts the time that the connection has been idle already.
+        over.setsockopt(tcp, socket.TCP_KEEPIDLE, idle)
+
+
+def dropped_datagrams(receiver: socket.socket) -> int:
+    """Returns how many packets have arrived while a socket's buffer was full."""
+    if sys.platform == "linux":
+        with suppress(OSError, struct.error):
+            memory = receiver.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, 36)
+            return int(struct.unpack("9I", memory)[8])
+    return 0

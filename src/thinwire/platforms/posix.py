@@ -1,0 +1,233 @@
+"""Files, processes and signals on Linux and macOS."""
+
+from __future__ import annotations
+
+import sys
+
+assert sys.platform != "win32"
+
+import fcntl
+import os
+import resource
+import signal
+import stat
+import struct
+import subprocess
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, BinaryIO, NoReturn
+
+NAME = "macOS" if sys.platform == "darwin" else "Linux"
+NO_FOLLOW = os.O_NOFOLLOW
+"""The flag with which `os.open` refuses a symbolic link."""
+COMMAND_VARIABLES: Mapping[str, str] = {}
+"""What a joined script needs in its environment to behave as on the other systems."""
+GLOO_ON_LOOPBACK: Mapping[str, str] | None = {
+    "GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0"
+}
+"""The environment in which Gloo connects processes of one machine; None if rounds use no Gloo."""
+NO_LINGER = struct.pack("ii", 1, 0)
+"""The value of SO_LINGER with which a socket drops what is unsent when it is closed."""
+TRITON_ADVICE = (
+    'pip install "thinwire[gpu]", or a CUDA build of torch for Linux, which brings its own'
+)
+"""The way out for a GPU without Triton."""
+SENDS_TCP_TIMESTAMPS = True
+"""Whether TCP's packets have timestamps by default."""
+
+
+def require_posix(what: str, way_out: str) -> None:
+    """Raises a ConfigError on Windows, which says that `what` does not run there."""
+
+
+# Files.
+
+
+def lock(handle: int, shared: bool, wait: bool) -> bool:
+    """Does what `base.files.lock` says; raises an OSError if the disk has no locks."""
+    kind = fcntl.LOCK_SH if shared else fcntl.LOCK_EX
+    try:
+        fcntl.flock(handle, kind if wait else kind | fcntl.LOCK_NB)
+    except (BlockingIOError, PermissionError):
+        return False  # Some NFS servers answer "permission denied" while another has the lock.
+    return True
+
+
+def open_to_read(path: Path) -> BinaryIO:
+    """Opens a file that others may remove meanwhile."""
+    return open(path, "rb")
+
+
+def publish(part: Path, path: Path) -> None:
+    """Gives a whole file its name; raises a FileExistsError if that is taken. `part` may stay."""
+    # A link fails if the name exists, on network disks, too.
+    os.link(part, path)
+
+
+def replace(source: Path, target: Path) -> None:
+    """Renames a file, in the place of any other of that name."""
+    os.replace(source, target)
+
+
+def rename_folder(folder: Path, target: Path) -> None:
+    """Renames a folder; fails if one of that name holds anything."""
+    folder.rename(target)
+
+
+def remove(path: Path) -> None:
+    """Removes a file, if it exists."""
+    path.unlink(missing_ok=True)
+
+
+def overwrite(handle: int, data: bytes) -> None:
+    """Writes at the start of an open file; several threads may do so at once."""
+    os.pwrite(handle, data, 0)
+
+
+def sync_folder(folder: Path) -> None:
+    """Returns once the disk has the names in a folder."""
+    handle = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(handle)
+    finally:
+        os.close(handle)
+
+
+def is_open_to_others(mode: int) -> bool:
+    """Returns whether a file's mode gives other users any access."""
+    return bool(mode & (stat.S_IRWXG | stat.S_IRWXO))
+
+
+def user_number() -> int:
+    """Returns what tells this user's files from others' in the temporary folder."""
+    return os.getuid()
+
+
+# Processes.
+
+
+def after_fork(callback: Callable[[], object]) -> None:
+    """Calls a function in each child that is forked from this process."""
+    os.register_at_fork(after_in_child=callback)
+
+
+def start_apart(
+    command: Sequence[str], locked: int | None = None, **options: Any
+) -> subprocess.Popen[Any]:
+    """Starts a process that Ctrl-C does not reach.
+
+    Args:
+        command: the program and its arguments.
+        locked: an open file, whose lock then lasts until that process ends.
+        **options: of `subprocess.Popen`.
+    """
+    kept = () if locked is None else (locked,)
+    return subprocess.Popen(command, start_new_session=True, pass_fds=kept, **options)
+
+
+def end_apart(pid: int, is_running: bool, at_once: bool) -> None:
+    """Ends a process of `start_apart` and all that it has started.
+
+    Args:
+        pid: its number.
+        is_running: False if it has exited, so that another process may have its number.
+        at_once: False lets them handle SIGTERM.
+    """
+    number = signal.SIGKILL if at_once else signal.SIGTERM
+    # If none of them is left there is no such group; macOS permits no signal to one that just died.
+    with suppress(ProcessLookupError, PermissionError):
+        try:
+            os.killpg(pid, number)
+        except ProcessLookupError:
+            if is_running:  # It was just forked, and has no session yet.
+                os.kill(pid, number)
+
+
+def wait_for_parent(pid: int) -> None:
+    """Returns when the process with this number, which has started this one, has ended."""
+    while os.getppid() == pid:
+        time.sleep(0.2)
+
+
+def wait_for_end_of_input() -> None:
+    """Returns when the pipe on standard input is closed. Nothing more may be written to it."""
+    while os.read(0, 1):
+        pass
+
+
+def lower_priority() -> None:
+    """Leaves this process about a quarter of a core that others need."""
+    os.nice(5)
+
+
+def cores() -> int:
+    """Returns how many cores this process may use."""
+    if sys.platform == "linux":
+        return len(os.sched_getaffinity(0))
+    return os.cpu_count() or 1
+
+
+def peak_memory() -> int:
+    """Returns the most bytes of memory that this process has held."""
+    unit = 1 if sys.platform == "darwin" else 1024
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit
+
+
+def exit_like(code: int) -> NoReturn:
+    """Ends this process as a command has ended, whose exit code is below zero for a signal."""
+    if code < 0:
+        # A core file of this process would replace the command's.
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        with suppress(OSError):
+            signal.signal(-code, signal.SIG_DFL)
+        signal.raise_signal(-code)
+    # The first process of a container does not die of its own signal.
+    sys.exit(code if code >= 0 else 128 - code)
+
+
+# Signals.
+
+
+@contextmanager
+def signals_blocked(numbers: Collection[int]) -> Iterator[None]:
+    """Keeps these signals from this thread during a block, and from the processes it starts."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+    try:
+        signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+
+
+def signal_main_thread(number: int) -> None:
+    """Sends a signal to the main thread itself, which may be waiting for something."""
+    signal.pthread_kill(threading.main_thread().ident or 0, number)
+
+
+def wakeup_pipe() -> tuple[int, int] | None:
+    """Returns both ends of a pipe for `signal.set_wakeup_fd`; None if that takes no pipe."""
+    reading, writing = os.pipe()
+    os.set_blocking(writing, False)
+    return reading, writing
+
+
+def accept_stop() -> None:
+    """Lets a `ProcessTree` send SIGTERM to this process. Here every process can get it."""
+
+
+# What users type.
+
+
+def own_shell() -> str:
+    """Returns the syntax of this machine's commands: "sh", "PowerShell" or "cmd"."""
+    return "sh"
+
+
+def firewall_advice(port: int) -> str:
+    """Returns how to open a TCP port in this machine's firewall."""
+    if sys.platform == "darwin":
+        return "allow incoming connections for Python in the firewall's settings"
+    return f"open it, as by `sudo ufw allow {port}/tcp`, and in any firewall of your provider"
