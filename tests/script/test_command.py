@@ -38,7 +38,7 @@ def typed(monkeypatch):
             thinwire_cli.main(["run", *words.split()])
 
     monkeypatch.setattr("os.execvpe", started)
-    monkeypatch.setattr(sys.modules["thinwire_cli.run"], "signal", object())
+    monkeypatch.setattr(sys.modules["thinwire_cli.run"], "signals_named", lambda *_: ())
     return run
 
 
@@ -130,7 +130,7 @@ def test_a_wrong_option_is_refused_in_one_line(words: str, told: str, capsys, mo
         raise FileNotFoundError(2, "No such file or directory")
 
     monkeypatch.setattr("os.execvpe", missing)
-    monkeypatch.setattr(sys.modules["thinwire_cli.run"], "signal", object())
+    monkeypatch.setattr(sys.modules["thinwire_cli.run"], "signals_named", lambda *_: ())
     with pytest.raises(SystemExit) as ended:
         thinwire_cli.main(["run", *words.split()])
     (line,) = capsys.readouterr().err.splitlines()

@@ -18,7 +18,7 @@ with open("text.txt") as file:
     tokens = torch.tensor(tokenizer(file.read())["input_ids"])
 rows = tokens[: len(tokens) // 16 * 16].view(-1, 16)
 arguments = TrainingArguments(
-    "out", max_steps=360, per_device_train_batch_size=4, learning_rate=1e-3, logging_steps=100,
+    "out", max_steps=200, per_device_train_batch_size=4, learning_rate=1e-3, logging_steps=100,
     save_strategy="no", report_to="none", disable_tqdm=True, use_cpu=True,
 )  # fmt: skip
 trainer = Trainer(model, arguments, train_dataset=[{"input_ids": x, "labels": x} for x in rows])

@@ -21,10 +21,12 @@ from thinwire_cli.join.registry import Registry
 SLOW_WHILE_HELD = """
 import os, sys, time
 from torch.optim.optimizer import register_optimizer_step_post_hook
+def pause(*_):
+    time.sleep(0.3 * os.path.exists("../held") + 5 * os.path.exists("../starting"))
 if sys.platform == "linux":
-    register_optimizer_step_post_hook(lambda *_: time.sleep(0.5 * os.path.exists("../held")))
+    register_optimizer_step_post_hook(pause)
 """
-"""Makes a run last until the other machine has come and gone, and leaves it the processor."""
+"""Makes a run last until Windows has come and gone, however long that takes to start."""
 SAVE = """
 from safetensors.torch import save_file
 os.makedirs("saved", exist_ok=True)
@@ -32,7 +34,7 @@ save_file(model.state_dict(), "saved/model.safetensors")
 """
 DIGITS = SLOW_WHILE_HELD + (ROOT / "examples" / "train.py").read_text() + SAVE
 LORA = SLOW_WHILE_HELD + Path(__file__).with_name("lora_script.py").read_text()
-TIMEOUT = 300
+TIMEOUT = 400
 
 
 class Pair:
@@ -48,12 +50,15 @@ class Pair:
         self.folder = listener.folder / f"thinwire-run-{self._port}"
         self.held = listener.folder.parent / "held"
         self.held.touch()
+        self.starting = self.held.with_name("starting")
         for computer in (listener, joiner):
             computer.write("train.py", script)
 
     def start(self, computer: Computer, *options: str) -> Program:
         script = ["train.py", *self.arguments[computer]]
         words = ["--speed", "1", *self._options, *options]  # Else the sleep would count.
+        if computer.is_windows:
+            self.starting.touch()
         if computer is self.listener:
             program = computer.run(["--listen", f"127.0.0.1:{self._port}", *words], script)
             until(lambda: "this is machine" in program.output, TIMEOUT)
@@ -85,13 +90,20 @@ class Pair:
             is_new = self.heartbeat(computer).start == start
             return is_new and all(e.state == "training" and 0 < (e.share or 0) < 1 for e in both)
 
+        def has_begun() -> bool:
+            heartbeat = self.heartbeat(computer)
+            return (heartbeat.start, heartbeat.state) == (start, "training")
+
+        self.wait_until(has_begun)
+        self.starting.unlink()
         self.wait_until(shares_steps)
         step = self.heartbeat(computer).step_of_run
         self.wait_until(lambda: self.heartbeat(computer).step >= step + 10 and shares_steps())
 
     def finish(self) -> dict[str, torch.Tensor]:
         """Returns the weights that both have saved."""
-        self.held.unlink()
+        self.held.unlink(missing_ok=True)
+        self.starting.unlink(missing_ok=True)
         for program in self.programs.values():
             assert program.wait() == 0, program.output
             assert "are replaced" not in program.output
@@ -120,7 +132,7 @@ def test_windows_is_stopped_and_killed_and_returns_and_both_save_the_same_weight
 ) -> None:
     pair = pair_of(windows, linux, listener, DIGITS if job == "digits" else LORA, "--sync", sync)
     for computer in (windows, linux):
-        pair.arguments[computer] = ["--epochs", "14"]
+        pair.arguments[computer] = ["--epochs", "10"]
         if job == "lora":
             from huggingface_hub import snapshot_download
 
@@ -154,9 +166,11 @@ def test_windows_is_stopped_and_killed_and_returns_and_both_save_the_same_weight
 @pytest.mark.parametrize("listener", ["linux", "windows"])
 def test_the_commands_around_a_run(windows: Computer, linux: Computer, listener: str) -> None:
     pair = pair_of(windows, linux, listener, DIGITS)
+    pair.arguments = {computer: ["--epochs", "6"] for computer in (linux, windows)}
     pair.start(pair.listener, "--machines", "2")
     pair.start(pair.joiner)
     pair.train_together(windows, start=1)
+    pair.starting.touch()  # Each command takes its time to start, too.
     invitation = pair.listener.ask("invite").strip()
     assert invitation == invitation_in(pair.folder).text
 
@@ -166,6 +180,7 @@ def test_the_commands_around_a_run(windows: Computer, linux: Computer, listener:
     machines = json.loads(ask("status", "--json"))["machines"]
     assert [machine["state"] for machine in machines] == ["training"] * 2
     assert "round trip" in ask("doctor")
+    pair.starting.unlink()
     assert "the run is stopped" in ask("stop")
     assert [program.wait(120) for program in pair.programs.values()] == [0, 0]
 
@@ -200,7 +215,7 @@ if __name__ == "__main__":
     model = torch.nn.Linear(1, 1)
     optimizer = torch.optim.SGD(model.parameters(), 1e-4)
     loader = torch.utils.data.DataLoader(Texts(), 4, True, num_workers=1, persistent_workers=True)
-    for epoch in range(70):
+    for epoch in range(20):
         for x, _ in loader:
             optimizer.zero_grad()
             model(x.float()).square().mean().backward()
@@ -228,8 +243,7 @@ def test_two_systems_agree_on_their_data_or_the_refusal_names_the_cause(
         for number, name in enumerate([*(f"{n:02}" for n in range(37)), "38a", "38B", "39"]):
             computer.write(f"data/{name}.txt", "ü" * number + "\n" * (number == 0))
     pair.start(linux)
-    pair.wait_until(lambda: pair.heartbeat(linux).step > 0)
-    joined = pair.start(windows)
+    joined = pair.start(windows)  # It waits for the machine that was started first.
     if cause:
         assert joined.wait() == 1
         assert cause in joined.output
