@@ -7,6 +7,7 @@ a new one. Never change a line: raise COMPATIBILITY, and write the file of the n
 from __future__ import annotations
 
 import json
+import sys
 from hashlib import sha256
 from pathlib import Path
 
@@ -126,6 +127,7 @@ def test_a_bucket_gives_the_result_of_this_number(tmp_path: Path) -> None:
     assert over_a_bucket(tmp_path) == recorded()["bucket"]
 
 
+@pytest.mark.skipif(sys.platform == "win32", reason="a hub needs Linux or macOS")
 def test_a_hub_gives_the_result_of_this_number(tmp_path: Path) -> None:
     pytest.importorskip("grpc")
     assert on_a_hub(tmp_path) == recorded()["hub"]

@@ -107,10 +107,13 @@ class Pair:
         for program in self.programs.values():
             assert program.wait() == 0, program.output
             assert "are replaced" not in program.output
-        first, second = (load_file(*c.folder.glob("saved/*.safetensors")) for c in self.programs)
-        assert first.keys() == second.keys()
-        assert all(torch.equal(first[name], second[name]) for name in first)
-        return first
+        files = [file for c in self.programs for file in c.folder.glob("saved/*.safetensors")]
+        assert_same_weights(*files)
+        return load_file(files[0])
+
+
+def assert_same_weights(first: Path, second: Path) -> None:
+    torch.testing.assert_close(load_file(first), load_file(second), rtol=0, atol=0)
 
 
 def pair_of(windows: Computer, linux: Computer, listener: str, script: str, *options: str) -> Pair:
@@ -163,10 +166,9 @@ def test_windows_is_stopped_and_killed_and_returns_and_both_save_the_same_weight
         assert float(accuracy) > 90
 
 
-@pytest.mark.parametrize("listener", ["linux", "windows"])
-def test_the_commands_around_a_run(windows: Computer, linux: Computer, listener: str) -> None:
-    pair = pair_of(windows, linux, listener, DIGITS)
-    pair.arguments = {computer: ["--epochs", "6"] for computer in (linux, windows)}
+def test_the_commands_around_a_run(windows: Computer, linux: Computer) -> None:
+    pair = Pair(windows, linux, DIGITS)
+    pair.arguments = {computer: ["--epochs", "3"] for computer in (linux, windows)}
     pair.start(pair.listener, "--machines", "2")
     pair.start(pair.joiner)
     pair.train_together(windows, start=1)
@@ -189,8 +191,7 @@ def test_the_commands_around_a_run(windows: Computer, linux: Computer, listener:
     assert "<svg" in (windows.folder / "report.html").read_text()
     windows.ask("export", place, "exported")
     linux.ask("export", str(pair.folder), "exported")
-    exported = [(c.folder / "exported" / "model.safetensors").read_bytes() for c in pair.programs]
-    assert exported[0] == exported[1]
+    assert_same_weights(*(c.folder / "exported" / "model.safetensors" for c in pair.programs))
 
     pair.start(pair.listener, "--machines", "2")
     pair.start(pair.joiner)

@@ -8,12 +8,12 @@ from tests.waiting import until
 from tests.wine.computers import ROOT, Computer
 
 
-@pytest.mark.parametrize("folder", ["golden", "platforms"])
-def test_the_tests_pass_on_windows(windows: Computer, folder: str) -> None:
+@pytest.mark.parametrize(("folder", "skipped"), [("golden", 1), ("platforms", 0)])
+def test_the_tests_pass_on_windows(windows: Computer, folder: str, skipped: int) -> None:
     tests = windows.path(ROOT / "tests" / folder)
     pytest_run = windows.python("-m", "pytest", "-p", "no:cacheprovider", "-rs", "-v", tests)
     assert pytest_run.wait(1200) == 0, pytest_run.output
-    assert "skipped" not in pytest_run.output
+    assert pytest_run.output.count("SKIPPED") == skipped  # That is the test of a hub.
 
 
 COUNTS = """
