@@ -254,6 +254,21 @@ def test_two_systems_agree_on_their_data_or_the_refusal_names_the_cause(
         pair.finish()
 
 
+def test_machines_that_begin_together_compare_their_data_too(windows, linux) -> None:
+    script = FILES.format(files=IN_ONE_ORDER, read="self.files[index].read_bytes()")
+    pair = Pair(
+        linux,
+        windows,
+        "import os\n" + script.replace(", num_workers=1, persistent_workers=True", ""),
+    )
+    for computer in (windows, linux):
+        (computer.folder / "data").mkdir()
+        for number in range(40):
+            computer.write(f"data/{number:02}.txt", "\n" * (number == 0))
+    programs = pair.start(linux, "--machines", "2"), pair.start(windows)
+    until(lambda: any("So check the line ends" in each.output for each in programs), TIMEOUT)
+
+
 def test_first_weights_from_randn_are_no_fault_of_the_users(windows, linux) -> None:
     script = DIGITS.replace(
         "optimizer = ", "nn.init.normal_(head[2].weight, 0, 0.01)\noptimizer = "

@@ -14,6 +14,7 @@ from thinwire.join_mode.membership.arrival import Arrival
 from thinwire.join_mode.plans.plan import Plan
 from thinwire.join_mode.state.phases import Phase, has_rounds
 from thinwire.join_mode.state.trainings import begin_training
+from thinwire.port.address import SCHEME
 from thinwire.replica.held import params_of, steps_taken
 from thinwire.script.follower import ScriptFollower
 from thinwire.script.joined.data.loaders import MachineData
@@ -32,7 +33,11 @@ from thinwire.script.joined.process.machine import (
     own_identity,
     own_ranks,
 )
-from thinwire.script.joined.process.recipe import TrainingRecipe, check_recipe
+from thinwire.script.joined.process.recipe import (
+    TrainingRecipe,
+    check_data_between_systems,
+    check_recipe,
+)
 from thinwire.script.joined.process.store import (
     newest_phase,
     of_first_rank,
@@ -151,6 +156,13 @@ class OptimizerRoster:
             recipe = TrainingRecipe.of(data, optimizer, resumes=steps > 0)
             drive(arrival.await_first_machine())
             drive(check_recipe(recipe, data.machine, number, channel.view().peers))
+        elif data.splits_steps and command_options()["join"]["where"].startswith(SCHEME):
+            recipe = TrainingRecipe.of(data, optimizer, resumes=True)
+            drive(
+                check_data_between_systems(
+                    recipe, own_identity(), number, lambda: channel.view().peers
+                )
+            )
         self.reporter.begins(number, steps, is_first=True)
         self.reporter.tracker.trains(folder, is_alone=False)
         nbytes = sum(p.nbytes for p in training_in(optimizer))

@@ -1,8 +1,10 @@
-"""Refuses a machine of an elastic run that would train something else than the others.
+"""Refuses a machine that would train something else than the others.
 
     machines/recipes/0/2    the `TrainingRecipe` of machine 2 for the script's optimizer 0
+    machines/data/0/2.917   the same for one incarnation, if the number of machines is fixed
 
-This happens before the others learn of that machine, so their training is not disturbed.
+In an elastic run this happens before the others learn of that machine, so their training is not
+disturbed.
 """
 
 from __future__ import annotations
@@ -10,6 +12,7 @@ from __future__ import annotations
 import json
 import sys
 import zlib
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -22,6 +25,8 @@ from thinwire.base.text import one_line
 from thinwire.bucket.calls import Names, StoreCoroutine, get
 from thinwire.bucket.layout import numbers
 from thinwire.errors import ConfigError
+from thinwire.join_mode.machine.channel import RUNNING
+from thinwire.join_mode.machine.identity import MachineId
 from thinwire.join_mode.membership.peers import Peers
 from thinwire.platforms import native
 from thinwire.replica.held import params_of
@@ -31,6 +36,7 @@ from thinwire.script.joined.process.board import replace_object
 from thinwire.script.joined.watch.content import Probe, differing_samples
 
 SHAPE = "ranks x batch size x accumulation"
+SIZE = "the size of the training data"
 SYSTEM = "the operating system"
 FILES = "the checksums of the data's files"
 """These two facts are no difference by themselves."""
@@ -70,7 +76,7 @@ class TrainingRecipe(NamedTuple):
         probe: Probe = []
         for each in [each for each in data.open_passes() if each.is_training_pass()][:1]:
             batch, probe = each.first_samples()
-            facts["the size of the training data"] = str(each.role.size)
+            facts[SIZE] = str(each.role.size)
             facts[FILES] = " ".join(map(str, each.order_of_files()))
             if batch:
                 facts[f"the checksum of batch {batch[0]} of the data"] = f"{batch[1]:x}"
@@ -98,6 +104,13 @@ class TrainingRecipe(NamedTuple):
                 "when a list of files is not sorted"
             )
         return ""
+
+    def difference_between_systems(self, other: TrainingRecipe) -> str:
+        """Returns how the data of another system differs, whatever else differs."""
+        if self._other_system(other) is None:
+            return ""
+        facts = {n: value for n, value in self.facts.items() if n in (SYSTEM, FILES, SIZE)}
+        return self._replace(facts=facts).difference(other)
 
     def advice(self, other: TrainingRecipe, difference: str) -> str:
         """Returns the way out of a `difference`."""
@@ -149,8 +162,37 @@ def check_recipe(
             theirs = TrainingRecipe(*json.loads(data or b""))
             difference = own.difference(theirs)
         if difference:
-            raise ConfigError(
-                f"this machine is refused, since it differs from machine {other}: {difference}. "
-                f"{own.advice(theirs, difference)}"
-            )
+            raise _refusal(own, theirs, other, difference)
     yield from replace_object(f"{folder}/{machine}", json.dumps(own).encode())
+
+
+def check_data_between_systems(
+    own: TrainingRecipe, identity: MachineId, optimizer: int, peers: Callable[[], Peers]
+) -> StoreCoroutine[None]:
+    """Raises a ConfigError if a running machine of another system has other data.
+
+    This serves a fixed number of machines, which come at once. Each stores its recipe before it
+    reads the others', so of any two at least one finds the other's.
+    """
+    folder = f"machines/data/{optimizer}"
+    name = f"{folder}/{identity.machine}.{identity.incarnation}"
+    yield from replace_object(name, json.dumps(own).encode())
+    for other, peer in peers().items():
+        if peer.state not in RUNNING:
+            continue
+        difference = ""
+        with suppress(ValueError, TypeError, AttributeError):
+            data = yield from get(f"{folder}/{other}.{peer.incarnation}")
+            theirs = TrainingRecipe(*json.loads(data or b""))
+            difference = own.difference_between_systems(theirs)
+        if difference:
+            raise _refusal(own, theirs, other, difference)
+
+
+def _refusal(
+    own: TrainingRecipe, theirs: TrainingRecipe, other: int, difference: str
+) -> ConfigError:
+    return ConfigError(
+        f"this machine is refused, since it differs from machine {other}: {difference}. "
+        f"{own.advice(theirs, difference)}"
+    )
