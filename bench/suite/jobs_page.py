@@ -38,6 +38,17 @@ NON_IID = {
     "cifar": "CIFAR-10, Adam*",
     "code": "Python's packages, Adam*",
 }
+EARLIER = {
+    "boost": "a higher step size while successive moves agree, in every run",
+    "decay": "a higher step size for hidden matrices, once the learning rate has decayed",
+    "step sizes": "2.1 for hidden matrices in place of 2, and half the warm-up for other tensors",
+    "orthogonalization": "the orthogonal matrix replaces the update, however small that is",
+    "lookahead": "workers train ahead by up to 0.8 of their residual, in place of 0.5",
+    "damping": "more slack before a step size falls",
+    "all": "all of these",
+}
+"""The differences of earlier_rule.py."""
+EARLIER_JOBS = ("gan", "moe", "siren")
 Rows = Sequence[stored.Row]
 
 
