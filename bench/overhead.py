@@ -2,8 +2,8 @@
 
     python -m bench.overhead launches small full
 
-Two copies of a script run side by side: plainly, and then joined over loopback. Both pairs share
-the cores alike, so their ratio is thinwire's cost. Two machines gain at most 2 over it.
+Two copies of a script run side by side: plainly, and then joined over loopback. The host's speed
+varies from second to second, so each step is measured against its own forward and backward pass.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import socket
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 from statistics import median
@@ -30,7 +31,8 @@ JOBS = {
     "small": "a GPT of 0.8 M parameters in a plain loop",
     "full": "a `Trainer` with all 23 M weights of MiniLM",
 }
-PARTS = ("steps", "rounds", "waiting", "start", "end")
+PER_PASSES = ("with_rounds", "without_round", "waiting")
+"""The script's figures that are in units of its passes."""
 
 
 def run_pair(job: str, joined: bool) -> dict[str, float]:
@@ -66,62 +68,81 @@ def measure(job: str, pairs: int) -> dict[str, float]:
     for _ in range(pairs):
         plain = run_pair(job, joined=False)
         joined = run_pair(job, joined=True)
-        row = {name: joined[name] / plain[name] for name in ("run", "step")}
-        row |= {name: (joined[name] - plain[name]) / plain["run"] for name in PARTS}
-        row |= {"launcher": joined["launcher"] / joined["run"], "seconds": plain["run"]}
-        # The host's speed drifts between two runs, but a forward pass is the same work in both.
-        row["steady"] = joined["step_in_forwards"] / plain["step_in_forwards"]
-        row["host"] = joined["forward"] / plain["forward"]
-        row["step_cost"] = (row["steady"] - 1) * plain["step"]
-        row["round_cost"] = (row["rounds"] + row["waiting"]) * plain["run"] / joined["round_count"]
-        print(job, {name: round(value, 3) for name, value in row.items()}, flush=True)
-        rows.append(row | {"loss": joined["loss"], "plain_loss": plain["loss"]})
-    return {name: round(median(row[name] for row in rows), 4) for name in rows[0]}
+        row = {name: joined[name] / plain[name] for name in ("with_rounds", "without_round")}
+        row |= {name: joined[name] for name in ("passes", "start", "end", "loss")}
+        row |= {f"plain_{name}": plain[name] for name in ("start", "end", "loss")}
+        row["quick_loop"] = min(joined["quick_loop"], plain["quick_loop"])
+        row["slow_loop"] = max(joined["slow_loop"], plain["slow_loop"])
+        row["host"] = joined["loop"] / plain["loop"]
+        row["launcher"] = joined["launcher"] / joined["run"]
+        added = {name: (joined[name] - plain[name]) * joined["passes"] for name in PER_PASSES}
+        steps_of_round = joined["steps"] / joined["round_count"]
+        row["step_cost"] = added["without_round"]
+        row["round_cost"] = (added["with_rounds"] - added["without_round"]) * steps_of_round
+        row["round_wait"] = added["waiting"] * steps_of_round
+        row["H"] = steps_of_round
+        print(job, {name: round(value, 4) for name, value in row.items()}, flush=True)
+        rows.append(row)
+    return {name: round(median(row[name] for row in rows), 5) for name in rows[0]}
 
 
 def page(rows: list[stored.Row]) -> list[str]:
     """Returns the paragraphs of the results' page."""
-    head = ["job", "plain", "whole run", "median step", *PARTS, "launcher", "loss; plain"]
-    lines = []
-    for row in rows:
-        cells = [
-            f"`{row['job']}`",
-            f"{row['seconds']:.1f} s",
-            f"{row['run']:.2f}",
-            f"{row['step']:.2f}",
-        ]
-        cells += [f"{100 * row[name]:+.0f} %" for name in PARTS]
-        cells += [f"{100 * row['launcher']:.1f} %", f"{row['loss']:.2f}; {row['plain_loss']:.2f}"]
-        lines.append(cells)
-    costs = [
-        [
-            f"`{row['job']}`",
-            f"{row['host']:.2f}",
-            f"{row['steady']:.2f}",
-            f"{1e3 * row['step_cost']:.1f} ms",
-            f"{1e3 * row['round_cost']:.0f} ms" if "round_cost" in row else "",
-        ]
-        for row in rows
-    ]
+
+    def table(head: list[str], line: Callable[[stored.Row], list[str]]) -> str:
+        return stored.table(["job", *head], [[f"`{row['job']}`", *line(row)] for row in rows])
+
+    def ms(seconds: float, digits: int = 0) -> str:
+        return f"{1e3 * seconds:.{digits}f} ms"
+
     return [
-        "# What thinwire's own work costs",
-        "Two copies of a script run side by side, plainly and then joined over loopback, with the "
-        "default settings. Ratios are joined over plain, from the first step to the saved file.",
-        stored.table(head, lines),
-        "The signed columns say where the added time goes, as a share of the plain run. *Steps* is "
-        "the processor time of steps without a round, and *rounds* the processor time beyond "
-        "that. *Waiting* is time without the processor. *Start* is the first step, and *end* the "
-        "last one with the save. *Launcher* is the share of a core that it and the listener take. "
-        "The tokens are random, so the training loss shows only that no run diverges.",
-        "**These cores are shared with other hosts, so the figures are rough.** A bare Python "
-        "loop takes either 25 or 47 ms on them, for seconds on end, and seven pairs of `launches` "
-        "gave whole runs of 1.23 to 1.83. Joined runs had slow steps far more often, and we have "
-        "not found why.",
-        "A forward pass is the same work in both runs, so the next table corrects each step by its "
-        "own forward pass. It leaves out anything by which thinwire slows that pass, such as an "
-        "overlapped round.",
-        stored.table(
-            ["job", "forward pass", "corrected step", "a step adds", "a round adds"], costs
+        "# What local steps cost",
+        "Two copies of a script run side by side: plainly, and then joined over loopback with "
+        "`--sync updates`. The host's speed varies, so each step is measured against the processor "
+        "time of its own forward and backward pass. A ratio is that of the joined run over that of "
+        "the plain one. Figures are medians of three pairs of runs.",
+        table(
+            [
+                "a step, with rounds",
+                "without a round",
+                "first step; plain",
+                "last; plain",
+                "loss; plain",
+            ],
+            lambda row: [
+                f"{row['with_rounds']:.2f}",
+                f"{row['without_round']:.2f}",
+                f"{row['start']:.2f} s; {row['plain_start']:.2f}",
+                f"{row['end']:.2f} s; {row['plain_end']:.2f}",
+                f"{row['loss']:.2f}; {row['plain_loss']:.2f}",
+            ],
+        ),
+        "The first step includes the machines' meeting, and the last one the final round and the "
+        "save. The tokens are random, so the training loss shows only that no run diverges.",
+        table(
+            [
+                "both passes",
+                "a step adds",
+                "a round adds",
+                "of that, waiting",
+                "steps a round",
+                "launcher",
+            ],
+            lambda row: [
+                ms(row["passes"]),
+                ms(row["step_cost"], 1),
+                ms(row["round_cost"]),
+                ms(row["round_wait"]),
+                f"{row['H']:.0f}",
+                f"{100 * row['launcher']:.1f} %",
+            ],
+        ),
+        "*Waiting* is time without the processor: for the other machine, or for a core. "
+        "*Launcher* is the share of a core that it and the listener take.",
+        "The same Python loop runs before every step, and shows the host's speed:",
+        table(
+            ["its quickest tenth", "its slowest tenth", "its median, joined over plain"],
+            lambda row: [ms(row["quick_loop"], 2), ms(row["slow_loop"], 2), f"{row['host']:.2f}"],
         ),
         "\n".join(f"- `{job}`: {text}." for job, text in JOBS.items()),
         stored.source(rows),

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import os
 import time
-from itertools import pairwise, takewhile
-from operator import truediv
+from dataclasses import dataclass
+from itertools import takewhile
 from pathlib import Path
-from statistics import mean, median
+from statistics import mean, median, quantiles
 
 import psutil
 import torch
@@ -16,6 +16,8 @@ import transformers
 
 SHAPES = {"launches": (200, 1, 8), "full": (96, 16, 24), "small": (400, 6, 64)}
 """The steps, the batch size and the tokens of a sample."""
+LOOP = 20_000
+"""The iterations of the fixed loop, which take about a millisecond."""
 
 
 def model_of(job: str) -> torch.nn.Module:
@@ -43,6 +45,85 @@ def launcher_seconds() -> float:
     return sum(sum(each.cpu_times()[:2]) for each in between)
 
 
+@dataclass
+class Step:
+    """The seconds of one step, from its forward pass to the next.
+
+    Args:
+        loop: of the fixed loop before it.
+        passes: for which its own thread has computed the forward and the backward pass.
+        busy: for which any thread has computed.
+        whole: on the clock.
+    """
+
+    loop: float
+    passes: float = 0.0
+    busy: float = 0.0
+    whole: float = 0.0
+
+
+class Timer:
+    """Times a model's steps by hooks, which lie inside all of thinwire's."""
+
+    def __init__(self, model: torch.nn.Module) -> None:
+        self.steps: list[Step] = []
+        self.losses: list[float] = []
+        self.launcher = 0.0
+        model.register_forward_pre_hook(self._step_begins)
+        model.register_forward_hook(self._forward_ends)
+
+    def step_ends(self) -> None:
+        self.steps[-1].whole += time.monotonic()
+        self.steps[-1].busy += time.process_time()
+
+    def _step_begins(self, *_: object) -> None:
+        if self.steps:
+            self.step_ends()
+        else:
+            self.launcher = launcher_seconds()
+        began = time.thread_time()
+        sum(n * n for n in range(LOOP))
+        loop = time.thread_time() - began
+        self.steps.append(Step(loop, busy=-time.process_time(), whole=-time.monotonic()))
+        self._pass_begins()
+
+    def _pass_begins(self) -> None:
+        self.steps[-1].passes -= time.thread_time()
+
+    def _pass_ends(self) -> None:
+        self.steps[-1].passes += time.thread_time()
+
+    def _forward_ends(self, _: object, __: object, output: transformers.utils.ModelOutput) -> None:
+        self._pass_ends()
+        self.losses.append(output.loss.tolist())
+        output.loss.register_hook(self._backward_begins)
+
+    def _backward_begins(self, _: object) -> None:
+        self._pass_begins()
+        torch.autograd.Variable._execution_engine.queue_callback(self._pass_ends)
+
+    def figures(self) -> dict[str, float]:
+        """Returns the run's times; those of steps are in units of their own passes."""
+        first, *steps, last = self.steps
+        passes = sum(each.passes for each in steps)
+        quick, usual, slow = quantiles((each.loop for each in steps), n=10)[::4]
+        return {
+            "run": sum(each.whole for each in self.steps),
+            "passes": passes / len(steps),
+            "with_rounds": sum(each.whole for each in steps) / passes,
+            "without_round": median(each.whole / each.passes for each in steps),
+            "waiting": sum(each.whole - each.busy for each in steps) / passes,
+            "steps": len(steps),
+            "start": first.whole,
+            "end": last.whole,
+            "quick_loop": quick,
+            "loop": usual,
+            "slow_loop": slow,
+            "launcher": launcher_seconds() - self.launcher,
+            "loss": mean(self.losses[-len(steps) // 4 :]),
+        }
+
+
 def main(job: str) -> None:
     transformers.set_seed(0)
     steps, batch, length = SHAPES[job]
@@ -51,22 +132,7 @@ def main(job: str) -> None:
     model = model_of(job)
     trained = [p for p in model.parameters() if p.requires_grad]
     optimizer = torch.optim.AdamW(trained, 1e-4, fused=True)
-    clocks = []
-    losses = []
-    launcher = []
-    forwards = []
-
-    def read_clocks(*_: object) -> None:
-        if not clocks:
-            launcher.append(launcher_seconds())
-        clocks.append((time.monotonic(), time.process_time()))
-
-    def forward_ends(_: object, __: object, output: transformers.utils.ModelOutput) -> None:
-        forwards.append(time.monotonic() - clocks[-1][0])
-        losses.append(output.loss.item())
-
-    model.register_forward_pre_hook(read_clocks)
-    model.register_forward_hook(forward_ends)
+    timer = Timer(model)
     if job == "small":
         loader = torch.utils.data.DataLoader(data, batch, shuffle=True)
         for _, inputs in zip(range(steps), loader, strict=False):
@@ -82,24 +148,5 @@ def main(job: str) -> None:
             model, arguments, train_dataset=data, optimizers=(optimizer, None)
         ).train()
     torch.save(model.state_dict(), "model.pt")
-    read_clocks()
-
-    start, *walls, end = (b[0] - a[0] for a, b in pairwise(clocks))
-    _, *busy, _ = (b[1] - a[1] for a, b in pairwise(clocks))
-    # The host's speed varies within a run, so each step is judged by its own forward pass.
-    passes = forwards[1:-1]
-    in_steps = sum(passes) * median(map(truediv, busy, passes))
-    times = {
-        "run": start + sum(walls) + end,
-        "step": median(walls),
-        "forward": median(forwards),
-        "step_in_forwards": median(map(truediv, walls, passes)),
-        "steps": in_steps,
-        "rounds": sum(busy) - in_steps,
-        "waiting": sum(walls) - sum(busy),
-        "start": start,
-        "end": end,
-        "launcher": launcher_seconds() - launcher[0],
-        "loss": mean(losses[-steps // 4 :]),
-    }
-    Path("times.json").write_text(json.dumps(times))
+    timer.step_ends()
+    Path("times.json").write_text(json.dumps(timer.figures()))

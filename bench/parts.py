@@ -70,7 +70,7 @@ PARTS = {
     "unequal": _headline("unequal", 5, "--data {text}/banking77"),
     "nanogpt": _headline("nanogpt", 7, "--clone {nanogpt}"),
     "to-scale": Part("headline", 5, "", ["bench.headline.to_scale"]),
-    "overhead": Part("overhead", 10, QUIET, ["bench.overhead launches small full --pairs 1"]),
+    "overhead": Part("overhead", 15, QUIET, ["bench.overhead launches small full"]),
     "slow-link": Part("budgets", 10, LAB, ["bench.netlab.slow_link"]),
     "links": Part(
         "lines",

@@ -124,7 +124,8 @@ def main() -> None:
     for seed in asked.seeds:
         for name in EARLIER_JOBS:
             for change in EARLIER:
-                key = dict(job=name, method="earlier", divisor=MACHINES, off=change, seed=seed)
+                key = {"job": name, "method": "earlier", "divisor": MACHINES, "off": change}
+                key["seed"] = seed
                 if not stored.find(stored.reusable(NAME, asked.out), **key):
                     loss = float(f"{loss_with(change, known[name], seed):.5g}")
                     stored.store(NAME, COMMAND, key, {"loss": loss}, asked.out)

@@ -222,8 +222,11 @@ def test_costly_compression_buys_no_longer_delay_than_overlap_does() -> None:
         assert stage.H + stage.late <= 16
 
 
+@pytest.mark.parametrize(("coding", "waited"), [(0.01, 3.0), (4.0, 3.0)], ids=["short", "long"])
 @pytest.mark.parametrize("take_turns", [False, True])
-def test_rounds_overlap_if_the_workers_take_turns_in_coming_last(take_turns, monkeypatch) -> None:
+def test_rounds_overlap_if_the_workers_take_turns_in_coming_last(
+    take_turns, coding, waited, monkeypatch
+) -> None:
     workers = [each.worker for each in cluster_of(2, **tw.isoloco())[0]]
     monkeypatch.setattr(type(workers[0].members), "is_simulated", False)
     pacers = [Pacer(worker, now=count().__next__) for worker in workers]
@@ -234,12 +237,13 @@ def test_rounds_overlap_if_the_workers_take_turns_in_coming_last(take_turns, mon
     for round in range(40):
         for rank, pacer in enumerate(pacers):
             is_last = rank == (round % 2 if take_turns else 0)
-            pacer.round_ended(round, coding=0.01, waited=0.001 if is_last else 3.0)
+            pacer.round_ended(round, coding, waited=0.001 if is_last else waited)
         noted = largest_of([pacer.note(round, 4 * round) for pacer in pacers])
         for pacer in pacers:
             pacer.decide(noted, round, round + 1)
     assert workers[0].settings.H == workers[1].settings.H
     assert bool(workers[0].settings.H.chosen[-1].late) == take_turns
+    assert (workers[0].settings.H.chosen[-1].H == 16) == (coding > 1)
 
 
 def test_a_stopwatch_stands_still_while_a_round_waits() -> None:

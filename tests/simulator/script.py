@@ -444,6 +444,9 @@ class Script:
     def _save_checkpoint(self) -> None:
         weights = self._weights()
         if self.optimizer is not None:
+            if self.protocol.lacks_first_model:
+                self.optimizer.runner.finish_begun()
+                self.protocol.script_saves()
             weights["trained"] = self.optimizer.agreed.view(WIDTH, WIDTH)
         samples = Counter(self.windows.in_model if self.windows else ())
         position = self.shards.position if self.shards else (0, 0)

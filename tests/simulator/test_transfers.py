@@ -176,3 +176,9 @@ def test_storing_the_model_in_a_slow_bucket_holds_no_round_up() -> None:
     times = [each.time for _, each in sorted(History(cluster).rounds.items())]
     # The model takes 80 s.
     assert max(later - earlier for earlier, later in pairwise(times[90:])) < 15
+
+
+@pytest.mark.parametrize(("save_every", "stored"), [(0, "2"), (12, "1")])
+def test_a_listener_stores_no_model_at_the_start_that_all_machines_have(save_every, stored) -> None:
+    scenario = Scenario(1e6, (Hardware(3000, 0.1),) * 2, 16, listener=0, save_every=save_every)
+    assert play(scenario).store.names("state") == [stored]

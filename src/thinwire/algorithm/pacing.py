@@ -81,11 +81,13 @@ class Cost(NamedTuple):
         coding: what its own processor does: orthogonalizing, compressing, decoding and applying.
         wire: the waits for the link, one for each of the last rounds.
         rounds: how many rounds there are in H steps: one for each fragment.
+        take_turns: see `Budget`.
     """
 
     coding: float
     wire: Sequence[float]
     rounds: int = 1
+    take_turns: bool = False
 
     @property
     def slow(self) -> float:
@@ -95,7 +97,7 @@ class Cost(NamedTuple):
     @property
     def link_is_fast(self) -> bool:
         """Whether the waits are short enough to be explained by workers that compress slowly."""
-        return self.slow <= self.coding / 2
+        return self.slow <= self.coding / 2 and not self.take_turns
 
     def waits(self, late: int) -> float:
         """Returns for how many steps a worker waits for the link in an average round."""
@@ -112,12 +114,14 @@ class Budget(NamedTuple):
         waits: one for each of the last rounds.
         size: returns the bytes of an update, given its round and its `Stage.sparsity`.
         knows_latency: False while the waits may be all latency, though they count as bandwidth.
+        take_turns: whether the workers take turns in coming last, so that all of them wait.
     """
 
     coding: float
     waits: Sequence[Wait]
     size: Callable[[int, int], int]
     knows_latency: bool = True
+    take_turns: bool = False
 
     @property
     def usual(self) -> Wait:
@@ -140,7 +144,7 @@ class Budget(NamedTuple):
     def cost(self, round: int, sparsity: int) -> Cost:
         """Returns how long a round takes."""
         size = self.size(round, sparsity)
-        return Cost(self.coding, [wait.of(size) for wait in self.waits])
+        return Cost(self.coding, [wait.of(size) for wait in self.waits], take_turns=self.take_turns)
 
     def sparsity_for(self, round: int, steps: float, sparsest: float) -> int:
         """Returns the least sparsity with which a round fits into some steps, or comes closest."""
@@ -238,7 +242,8 @@ def _lengths(run: Run, budget: Budget) -> dict[int, int]:
     # Overlap hides no compression, so the run may spend the same delay on a larger H instead.
     longest = min(USUAL_DELAY, run.position // ROUNDS_IF_COSTLY)
     longer = [H for H in map(run.whole, LADDER) if max(lengths) < H <= longest]
-    return lengths | {H: USUAL_DELAY - H for H in longer}
+    # The longer the rounds, the further apart are workers that take turns in coming last.
+    return lengths | {H: USUAL_H if budget.take_turns else USUAL_DELAY - H for H in longer}
 
 
 def first_stages(budget: Budget, run: Run) -> list[Stage]:

@@ -95,6 +95,11 @@ PATCHES = {
             "script.libraries.accelerate:install",
         ),
         Patch(
+            "`Parameter.data`",
+            "tells whether the script may have written weights between two steps",
+            "internals.data_access:watch_data",
+        ),
+        Patch(
             "`__init__` of `Optimizer` and DDP; `Module.eval`, `train`",
             "notice training and evaluations",
             "script.libraries.torch:install_join_mode "

@@ -73,6 +73,7 @@ class AgreedModel:
     """
 
     def __init__(self, runner: RoundRunner, given: Given, modes: Modes, cycle: StepCycle) -> None:
+        self._runner = runner
         self._worker, self._hooked = runner.worker, False
         self.model = SinceStep(runner.worker, given if isinstance(given, nn.Module) else None)
         self.block = Block(runner, self.model, modes, cycle)
@@ -143,10 +144,19 @@ class AgreedModel:
         if due and not self.model.was_loaded and self.model.holds_other_weights():
             self.model.warn("local-score", OWN_AVERAGE)
 
+    def is_untouched(self) -> bool:
+        """Returns whether a step may begin without a look at the weights."""
+        # NumPy, a collective or a kernel writes without any sign. If it does so after each step,
+        # the first step after a round finds that.
+        is_due = not self._runner.local or bool(self._worker.writes.edits.last)
+        return not is_due and self.model.writes.are_untouched(self._worker.named)
+
     def step_begins(self) -> None:
         """Notes that a local step begins with the weights that the model holds now."""
         if self._hooked or not self._worker.members.is_simulated:
-            self._worker.writes.edits.add(*self.model.writes.step_begins(self._worker.named))
+            is_untouched = self.is_untouched()
+            samples = self.model.writes.step_begins(self._worker.named, is_untouched)
+            self._worker.writes.edits.add(*samples)
         self._worker.inner_watch.step_begins(self._worker.named)
 
     def stepped(self) -> None:

@@ -19,7 +19,15 @@ from typing import Any, NamedTuple
 
 import torch
 
-from thinwire.algorithm.pacing import Budget, Run, first_stages, next_lateness, next_stage
+from thinwire.algorithm.pacing import (
+    NEARER,
+    USUAL_DELAY,
+    Budget,
+    Run,
+    first_stages,
+    next_lateness,
+    next_stage,
+)
 from thinwire.algorithm.routes import Route, RouteKind
 from thinwire.algorithm.waits import KEPT_ROUNDS, Timing, Wait, WaitEstimate, probe_sizes
 from thinwire.base.flat import Spans
@@ -449,6 +457,8 @@ class Pacer:
             waits=[Wait(wait.latency + jitter, wait.per_byte).in_steps(step) for wait in waits],
             size=self._size,
             knows_latency=measured.waits.knows_latency,
+            # A shorter wait is within what counts as equally fast.
+            take_turns=jitter > (NEARER - 1) * USUAL_DELAY * step,
         )
 
     def _run(self, times: Times, position: int) -> Run:

@@ -45,7 +45,7 @@ from thinwire.script.in_step import FIRST_STEP, DeadlockGuard, FirstCollectives,
 from thinwire.script.loads import LOADED_STATES, MADE_AT, STEPS_IN_BACKWARD_KEY
 from thinwire.script.loops import Place, current_place
 from thinwire.script.manual_steps import STEPS_COPIES_ERROR, ManualStepFinder, ManualSteps
-from thinwire.script.models import is_container
+from thinwire.script.models import is_container, one_search
 from thinwire.script.rounds import ScriptRounds, StateKeeper
 from thinwire.script.without_rounds import CHECK_INTERVAL, Reason, WithoutRounds, rounds_on
 from thinwire.script.wrapped import WrappedModel
@@ -260,7 +260,8 @@ class ScriptFollower:
         if any(old.is_stepping for old in older) or is_container(optimizer):
             self._without_rounds.add(optimizer, Reason.DELEGATED, self.rounds)
         else:
-            self._give_rounds(optimizer, older)
+            with one_search():
+                self._give_rounds(optimizer, older)
 
     def _give_rounds(self, optimizer: Optimizer, older: list[ScriptRounds]) -> None:
         """Starts an optimizer's rounds if it trains a model, and ends those that they replace."""

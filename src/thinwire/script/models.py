@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import torch
 from torch import nn
@@ -19,6 +21,8 @@ FSDP1_ERROR = (
     "FullyShardedDataParallel (FSDP1) flattens its weights, so machines cannot exchange them. Use "
     "FSDP2: `fully_shard`, or `fsdp_version: 2` in Accelerate and the Trainer"
 )
+_SEARCH: list[list[nn.Module]] = []
+"""What each open `one_search` has found."""
 
 
 class LooseParameters(nn.ParameterList):
@@ -82,14 +86,26 @@ def modules_of_script(made_after: object) -> list[nn.Module]:
     """Returns all modules of the script; `made_after` is as for `objects_of`."""
     # Search the heap, since forward hooks would miss models: compiled code hides its calls, and
     # Lightning never calls the root module.
+    if _SEARCH and _SEARCH[-1]:
+        return _SEARCH[-1]
     modules = [m for m in objects_of(nn.Module, made_after) if _is_initialized(m)]
     # Leave out the containers that thinwire has created itself.
     own_lists = {id(m.module) for m in modules if isinstance(m, Part) and len(m.wrapped) > 1}
-    return [
-        m
-        for m in modules
-        if not (isinstance(m, Part | Mirror | LooseParameters) or id(m) in own_lists)
-    ]
+    ours = (Part, Mirror, LooseParameters)
+    found = [m for m in modules if not (isinstance(m, ours) or id(m) in own_lists)]
+    if _SEARCH:
+        _SEARCH[-1] = found
+    return found
+
+
+@contextmanager
+def one_search() -> Iterator[None]:
+    """Lets a block, in which the script makes no module, search the heap only once."""
+    _SEARCH.append([])
+    try:
+        yield
+    finally:
+        _SEARCH.pop()
 
 
 def outermost(modules: list[nn.Module]) -> list[nn.Module]:

@@ -202,7 +202,7 @@ class ModelProvider:
     # The end.
 
     def finish(
-        self, worker: Worker, last: RoundManifest | None, stores: bool
+        self, worker: Worker, last: RoundManifest | None, stores: bool, has_listener: bool
     ) -> StoreCoroutine[None]:
         """Ends all uploads, and removes the cache unless it has the only model for an export.
 
@@ -210,6 +210,7 @@ class ModelProvider:
             worker: has finished.
             last: the manifest of its last round.
             stores: whether this machine is the one to store a model that the store lacks.
+            has_listener: whether that is another one, which listens, and so needs no link for it.
         """
         self.uploader.drop_base()
         lacks_model = not (yield from _has_checkpoint(last))
@@ -223,7 +224,7 @@ class ModelProvider:
         self.uploader.finish(is_needed)
         if self._disk is None:
             return
-        if (yield from _has_checkpoint(last)):
+        if has_listener or (yield from _has_checkpoint(last)):
             self._disk.turn_off()
             self._system.wait(self._cache_is_idle)
             self._disk.clear()

@@ -36,6 +36,9 @@ REQUEST_INTERVAL = 30.0
 """Seconds between two looks for requests, while no heartbeat shows a machine that catches up."""
 STORE_TURN = 20.0
 """Seconds for which a machine leaves a request to each one whose turn comes before its own."""
+UNSTORED_SECONDS = 60.0
+"""For so long a listener stores no model if the machines begin with the script's own. A restart
+replays the rounds from that one, and an export asks."""
 LOST_MODEL_TIMEOUT = 300.0
 """With split steps, a machine waits so many seconds for a starting one that may have the model."""
 
@@ -82,6 +85,7 @@ class ModelSync:
             config, whole, self._disk, _others_of(membership), meter, self.nbytes,
             system,
         )  # fmt: skip
+        self._store_at = math.inf
         self._backlog = 0
         self._at_hand: Frames = {}
         # When it last looked for requests, and when it first saw each.
@@ -127,17 +131,37 @@ class ModelSync:
     # Providing.
 
     def provide(
-        self, worker: Worker, last: RoundManifest | None, is_created: bool
+        self, worker: Worker, last: RoundManifest | None, is_created: bool, is_initial: bool
     ) -> StoreCoroutine[None]:
-        """Begins to store the model that the machine has just got, where that is due."""
+        """Begins to store the model that the machine has just got, where that is due.
+
+        Args:
+            worker: has it.
+            last: the manifest of the round before it.
+            is_created: whether this machine has created the run.
+            is_initial: whether it is the model with which the script begins.
+        """
+        running = [p for p in self._membership.peers.values() if p.state in RUNNING]
         # A listener stores it for nothing, so the creator leaves that to one that runs.
-        has_listener = any(
-            p.listens and p.state in RUNNING for p in self._membership.peers.values()
-        )
+        has_listener = any(p.listens for p in running)
         copy = None
-        if self._listens or (is_created and not has_listener):
+        # Of several ranks, one may save a checkpoint alone, and could then copy no model.
+        if self._listens and is_initial and running and worker.site.size == 1:
+            self._store_at = (yield from now()) + UNSTORED_SECONDS
+        elif self._listens or (is_created and not has_listener):
             copy = yield from self.provider.store_if_missing(worker, last)
         self.provider.start_cache(worker, last, copy)
+
+    @property
+    def is_postponed(self) -> bool:
+        """Whether this listener has yet to store a first model."""
+        return self._store_at < math.inf
+
+    def store_postponed(self, worker: Worker, last: RoundManifest | None) -> StoreCoroutine[None]:
+        """Begins to store that one."""
+        if self.is_postponed and not self.provider.uploader.is_busy:
+            yield from self.provider.store_if_missing(worker, last)
+            self._store_at = math.inf
 
     def after_round(
         self, worker: Worker, decision: Decision, has_posted: bool
@@ -155,15 +179,25 @@ class ModelSync:
             return
         if self._config.rank == manifest.ranks[0]:
             yield from self.downloader.checkpoints.store_buffers(worker)
+        is_alone = len(manifest.ranks) < 2
+        if self.is_postponed and (is_alone or (yield from now()) >= self._store_at):
+            yield from self.store_postponed(worker, manifest)
         if self.stores(manifest) and not catching_up(self._membership.peers):
             yield from self.provider.store_if_due(worker, manifest)
         yield from self.serve_requests(worker, manifest)
 
     def stores(self, manifest: RoundManifest | None) -> bool:
         """Returns whether this machine stores the model after a round, if that is due."""
-        ranks = manifest.ranks if manifest else [self._config.rank]
-        listeners = [m for m, peer in self._membership.peers.items() if peer.listens and m in ranks]
-        return self._listens or (not listeners and self._config.rank == ranks[0])
+        first = manifest.ranks[0] if manifest else self._config.rank
+        return self._listens or (not self._has_listener(manifest) and self._config.rank == first)
+
+    def _has_listener(self, manifest: RoundManifest | None) -> bool:
+        ranks = manifest.ranks if manifest else []
+        return any(peer.listens and m in ranks for m, peer in self._membership.peers.items())
+
+    def finish(self, worker: Worker, last: RoundManifest | None) -> StoreCoroutine[None]:
+        """Ends its uploads and its cache after the last round."""
+        yield from self.provider.finish(worker, last, self.stores(last), self._has_listener(last))
 
     def serve_requests(self, worker: Worker, last: RoundManifest | None) -> StoreCoroutine[None]:
         """Lets the provider serve the machines that ask for the model."""

@@ -1,6 +1,7 @@
 """How the machines of a new run learn their links, and agree on the stages of its first rounds.
 
     links/2         the `MeasuredLink` of machine 2; a listener has none
+    links/2.differs machine 2 has begun with other weights, and says so before the probes end
     links/stages    the stages of rounds 0 and 1, from the first machine that comes to round 0
     probes/         the objects of a probe, while it runs
 
@@ -18,7 +19,17 @@ from thinwire.algorithm.routes import MeasuredLink, Route
 from thinwire.algorithm.waits import Wait
 from thinwire.base.backoff import doubling
 from thinwire.base.schedules import Stages, check_schedule
-from thinwire.bucket.calls import MIN_POLL, Create, Get, Pause, Stopped, StoreCoroutine, get, now
+from thinwire.bucket.calls import (
+    MIN_POLL,
+    Create,
+    Get,
+    Names,
+    Pause,
+    Stopped,
+    StoreCoroutine,
+    get,
+    now,
+)
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.link_probe import probe_link
 from thinwire.bucket.manifests import DEFAULT_WAIT
@@ -84,6 +95,16 @@ def measure_links(
             yield Create(name, json.dumps(link).encode())
     yield from await_links(range(identity.machines))
     return _wait_of(route, stored.values())
+
+
+def say_weights_differ(machine: int) -> Create:
+    """Returns the call that tells a listener to store the model at once."""
+    return Create(f"links/{machine}.differs", b"")
+
+
+def some_weights_differ() -> StoreCoroutine[bool]:
+    """Returns whether a machine has made that call."""
+    return any(name.endswith(".differs") for name in (yield Names("links")))
 
 
 def _wait_of(route: Route, objects: Iterable[bytes | None]) -> Wait | None:

@@ -68,7 +68,7 @@ from thinwire.join_mode.plans.plan import Plan, stored_plans
 from thinwire.join_mode.plans.planner import Assignment, Reports
 from thinwire.join_mode.rounds.contest import ModelContest
 from thinwire.join_mode.rounds.environment import Environment, MachineIncarnation
-from thinwire.join_mode.rounds.links import agree_on_stages
+from thinwire.join_mode.rounds.links import agree_on_stages, say_weights_differ, some_weights_differ
 from thinwire.join_mode.rounds.opening import find_or_seed, probe_links, seed_timeout
 from thinwire.join_mode.rounds.stages import next_stages, read_all_stages
 from thinwire.join_mode.rounds.stored_run import StoredRun
@@ -188,15 +188,20 @@ class JoinProtocol(StoreRounds):
             self.driver.offline_after = OFFLINE_AFTER
         own, opened = yield from self._open_run()
         state.origin = opened.settings.get("origin", "")
+        if opened.has_other_weights:
+            yield say_weights_differ(self.rank)
         state.probed = yield from probe_links(self.membership, worker, self.route_kind, self.driver)
         has_other_frozen = yield from self._make_parts(worker, own, opened.settings)
         yield from self._get_model(opened)
-        state.is_alone = False
+        was_alone, state.is_alone = state.is_alone, False
         # If a new listener has got the claim, no later check would find the rest missing.
         if self.driver.outages and SETTINGS not in (yield Names("")):
             yield from self._check_store(worker, is_lost=True)
         last = self._manifests.last
-        yield from self._model.provide(worker, last, opened.is_created)
+        has_trained = was_alone or worker.round or self.phase.number or self.origin is not None
+        is_initial = not (has_trained or self.metadata.script.step > 1)
+        is_initial = is_initial and not (yield from some_weights_differ())
+        yield from self._model.provide(worker, last, opened.is_created, is_initial)
         state.began_with_other_weights = opened.has_other_weights or has_other_frozen
 
         members = yield from read_membership(worker.round, last)
@@ -326,6 +331,8 @@ class JoinProtocol(StoreRounds):
             state.repeats_round = False
             state.was_idle = self.metadata.update.is_idle
             self._look_for_next_phase()
+            if membership.was_last_round and self._model.is_postponed:
+                yield from self._store_first_model()
             if membership.was_last_round and (state.base or state.first_step):
                 self._model.provider.uploader.wait(STOP_UPLOAD_TIMEOUT)
             membership.read_launcher(state, self._manifests.last)
@@ -642,6 +649,23 @@ class JoinProtocol(StoreRounds):
         if stages and self.state.stages:
             worker.follow(stages.then(self.state.stages))
 
+    @property
+    def lacks_first_model(self) -> bool:
+        """Whether a script that resumed from a checkpoint would find no model in the store."""
+        return hasattr(self, "_model") and self._model.is_postponed
+
+    def script_saves(self) -> None:
+        """Stores a model if there is none, since the script may resume with other weights.
+
+        No round may be on its way.
+        """
+        if self.lacks_first_model and not self.state.is_alone:
+            self.drive(unless_stopped(self._store_first_model()))
+
+    def _store_first_model(self) -> StoreCoroutine[None]:
+        yield from self._model.store_postponed(self._site.worker, self._manifests.last)
+        self._model.provider.uploader.wait(STOP_UPLOAD_TIMEOUT)
+
     # A store that has lost the run.
 
     def _check_store(self, worker: Worker, is_lost: bool = False) -> StoreCoroutine[bool]:
@@ -696,7 +720,7 @@ class JoinProtocol(StoreRounds):
                 yield from self._check_store(worker)
         yield from super().leaving(worker)
         last = self._manifests.last
-        yield from self._model.provider.finish(worker, last, self._model.stores(last))
+        yield from self._model.finish(worker, last)
 
     def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
         """Lets a write travel with the next update; refuses other tensors than before."""

@@ -45,7 +45,7 @@ class Edits:
 
     def add(self, before: Samples, after: Samples) -> None:
         """Notes what was written between the end of a step and the start of the next."""
-        for old, new in () if self.ignores_next else comparable(before, after):
+        for old, new in () if self.ignores_next or before is after else comparable(before, after):
             if old.rms is None or new.rms is None:
                 continue
             if new.rms.is_cpu and old.rms.equal(new.rms) and old.entries.equal(new.entries):

@@ -1,9 +1,10 @@
 """Finds the parameters that a program has written to since the last step, such as an average.
 
 Many programs write by `p.data.copy_`, which torch does not count in a tensor's version. So a few
-entries of each tensor are copied before and after every step, in one operation and without a wait
-for the device. They are compared only when somebody asks. A write to a few other entries shows in
-the norm of the tensor, which takes a pass over the model.
+entries of each tensor are copied after every step, in one operation and without a wait for the
+device, and again before the next if the program may have written. They are compared only when
+somebody asks. A write to a few other entries shows in the norm of the tensor, which takes a pass
+over the model.
 
 Some writes are part of training, as when a loop clips or decays its weights after each step. They
 show in the last steps, too, and a write of about their size does not count.
@@ -20,7 +21,8 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base import host
-from thinwire.internals.torch import norm_each
+from thinwire.internals.data_access import uses_of_data
+from thinwire.internals.torch import norm_each, versions_of
 from thinwire.replica.site import Named, local
 
 ENTRIES = 16
@@ -113,16 +115,23 @@ class Writes:
         self.seen: Samples = []
         # For each of the last steps: what the step before had left, and what it began with.
         self._between: deque[tuple[Samples, Samples]] = deque(maxlen=LAST_STEPS)
+        self._noted: tuple[Samples, tuple[int, int] | None] = ([], None)
         self._memory: tuple[list[int], list[int]] = ([], [])
         self._samplers: list[_Sampler] = []
 
     def note(self, named: Named) -> None:
         """Records the present values; later calls report writes relative to them."""
         self.seen = self._samples(named)
+        self._noted = self.seen, _counts_of_writes(named)
 
-    def step_begins(self, named: Named) -> tuple[Samples, Samples]:
+    def are_untouched(self, named: Named) -> bool:
+        """Returns whether torch has shown no way to a write since `note`; it reads no weight."""
+        seen, counts = self._noted
+        return seen is self.seen and counts is not None and counts == _counts_of_writes(named)
+
+    def step_begins(self, named: Named, is_untouched: bool = False) -> tuple[Samples, Samples]:
         """Returns the samples from the end of the last step, and from the start of this one."""
-        self._between.append((self.seen, self._samples(named)))
+        self._between.append((self.seen, self.seen if is_untouched else self._samples(named)))
         return self._between[-1]
 
     def found(self, named: Named, usual_too: bool = False, sparse_too: bool = True) -> set[int]:
@@ -156,7 +165,7 @@ class Writes:
         self._between.clear()
 
     def _samples(self, named: Named, norms: bool = True) -> Samples:
-        # This runs three times in a step, so it asks little of each tensor.
+        # This runs in every step, so it asks little of each tensor.
         held = [p for _, p in named]
         ids = list(map(id, held))
         if not _PLAIN.issuperset(map(type, held)):
@@ -172,6 +181,15 @@ class Writes:
             self._memory = memory
             self._samplers = list(map(_Sampler, alike.values()))
         return [sampler.take(norms and self._norms) for sampler in self._samplers]
+
+
+def _counts_of_writes(named: Named) -> tuple[int, int] | None:
+    """Returns the uses of `.data`, and the sum of the versions; None if they may miss a write."""
+    uses = uses_of_data()
+    held = [p for _, p in named]
+    if uses is None or set(map(type, held)) != {nn.Parameter}:
+        return None
+    return uses, sum(versions_of(held))
 
 
 def spread(t: Tensor, entries: int = ENTRIES) -> Tensor:

@@ -15,6 +15,7 @@ from contextlib import AbstractContextManager
 from fractions import Fraction
 from functools import partial
 from math import inf, sqrt
+from threading import current_thread, main_thread
 from typing import Any
 
 import torch
@@ -292,8 +293,14 @@ class StateInStore(StateKeeper):
 
     def with_state(self, state: dict[str, Any]) -> dict[str, Any]:
         """Returns the optimizer's state with the script's step, its epoch and the run's name."""
+        self._script_saves()
         steps = self._rounds.script_steps
         return with_position(state, self._data, self.phase.optimizer, steps, self.origin)
+
+    def _script_saves(self) -> None:
+        if self._protocol.lacks_first_model and current_thread() is main_thread():
+            self._rounds.runner.finish_begun()
+            self._protocol.script_saves()
 
     # A changed model.
 
@@ -321,11 +328,13 @@ class StateInStore(StateKeeper):
         if step <= self._initial_steps + 1 and not model.was_loaded:
             # The script may write after every step, for example to clip. Only later steps show it.
             return False
-        # A write through `.data` leaves no trace, but on a GPU each comparison synchronizes.
+        # A write through `.data` raises no version, but on a GPU each comparison synchronizes.
         is_suspected = model.versions_at_step != model.versions() or rounds.evaluation.has_scored(
             rounds
         )
-        if not (is_suspected or worker.named[0][1].device.type == "cpu") or is_capturing():
+        is_on_cpu = worker.named[0][1].device.type == "cpu"
+        may_be_written = is_on_cpu and not rounds.global_model_state.is_untouched()
+        if not (is_suspected or may_be_written) or is_capturing():
             return False
         rounds.evaluation.put_back()
         if not model.trains_on_from_others() or self._holds_global_model():
@@ -520,6 +529,8 @@ class StateInStore(StateKeeper):
         if self.passes_step:
             self.step_counter.step_is_passed()
             return
+        if rounds.global_model_state.model.read:
+            self._script_saves()
         self.checks.step_ends()
         self.step_counter.step_ends()
         if data.splits_steps and not self.steps_behind:

@@ -10,7 +10,13 @@ from itertools import chain, islice
 from typing import Any
 
 import torch
-from torch.utils.data import IterableDataset
+from torch.utils.data import (
+    BatchSampler,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+)
 
 from thinwire.internals.torch import cloned
 from thinwire.script.joined.watch.content import digest_of
@@ -46,6 +52,7 @@ class SourceReader:
         self.start_state: dict[str, Any] = {}
         self.stateful_iterator: Any = None
         self._opened: Any = None
+        self._read_from: object = None
         self._batches: Iterator[Any] | None = None
 
     def rng_context(self) -> AbstractContextManager[None]:
@@ -54,10 +61,14 @@ class SourceReader:
 
     def __call__(self, batches: int) -> list[Any]:
         """Returns this many further batches, or fewer at the end of the source."""
-        with self.rng_context():
+        # To swap three generators takes 1 % of a small model's step.
+        has_begun = self._batches is not None and self._batches is self._read_from
+        has_drawn = has_begun and _draws_only_at_start(self._source)
+        with nullcontext() if has_drawn else self.rng_context():
             if self._batches is None:
                 # `chain` never polls an exhausted source again. Some sources would restart.
                 self._batches = chain(self._source)
+            self._read_from = self._batches if batches else None
             read = islice(self._batches, batches)
             return list(map(cloned, read) if self._clones_batches and batches > 1 else read)
 
@@ -121,6 +132,13 @@ class SourceReader:
         if self._batches is None:
             self._batches = chain(self._source)
         self._batches = rotated(self._batches, length, fraction)
+
+
+def _draws_only_at_start(source: Any) -> bool:
+    """Returns whether it is a sampler of torch that needs no global RNG after its first batch."""
+    sampler = source.sampler if type(source) is BatchSampler else None
+    is_known = type(sampler) in (RandomSampler, SequentialSampler, DistributedSampler)
+    return is_known and getattr(sampler, "generator", None) is not torch.default_generator
 
 
 def rotated(source: Iterator[Any], length: int, fraction: float) -> Iterator[Any]:
