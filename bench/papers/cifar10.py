@@ -10,7 +10,6 @@ methods. recipes/cifar10/train.py says where to get the images.
 from __future__ import annotations
 
 import argparse
-import gc
 import json
 import os
 import subprocess
@@ -18,33 +17,61 @@ import sys
 import tempfile
 from dataclasses import astuple
 from pathlib import Path
+from types import SimpleNamespace
 
 import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
+import thinwire as tw
 from bench import ROOT, package_environment, stored
-from bench.papers.papers_page import BATCH, EPOCHS, METHODS, SHORT, WORKERS
+from bench.papers.papers_page import AUTHORS, BATCH, EPOCHS, METHODS, SHORT, SYNCHRONOUS, WORKERS
 from bench.papers.settings import NAME
 from bench.tuning import climb
 from recipes.cifar10 import cifar_data, cifar_model
 from thinwire.base.busiest import ddp_link
+from thinwire.gradients.codec import encoded_bytes
+from thinwire.kernels.gradient_format import BLOCK, blocks_of
 
 COMMAND = "python -m bench.papers.cifar10 --data DIR"
+BITS = 4
 RATES = (0.025, 0.05, 0.1, 0.2, 0.4, 0.8, 1.6)
 
 
-def watch(folder: Path) -> None:
+def with_method(method: str, model: nn.Module) -> nn.Module:
+    """Wraps the recipe's model for a method that `thinwire run` has no options for."""
+    if method == AUTHORS:
+        preset = tw.qsparse_local_sgd(H=8, compressor=tw.TopK(k=1000) >> tw.Sign())
+        return tw.DistributedDataParallel(model, **preset, clear_residual_at_drop=0.5)
+    wrapper = DistributedDataParallel(model)
+    wrapper.register_comm_hook(tw.GradientHookState(wrapper, bits=BITS), tw.gradient_hook)
+    return wrapper
+
+
+def watch(folder: Path, method: str) -> None:
     """Runs the recipe on decoded images, and notes the bytes so far whenever it scores."""
     import train
 
-    def score(model: torch.nn.Module, images: cifar_data.Images) -> tuple[float, float]:
+    wrappers: list[nn.Module] = []
+
+    def wrap(model: nn.Module) -> nn.Module:
+        is_in_code = method in (AUTHORS, SYNCHRONOUS)
+        wrappers.append(
+            with_method(method, model) if is_in_code else DistributedDataParallel(model)
+        )
+        return wrappers[0]
+
+    def score(model: nn.Module, images: cifar_data.Images) -> tuple[float, float]:
         loss, right = cifar_model.score(model, images)
-        wrapper = torch.nn.parallel.DistributedDataParallel
-        (held,) = (each for each in gc.get_objects() if issubclass(type(each), wrapper))
-        counts = [(r.stats.link, r.stats.uplink) for r in getattr(held, "rounds", ())] or [()]
+        rounds = getattr(wrappers[0], "rounds", ())
+        counts = [(r.stats.link, r.stats.uplink) for r in rounds] or [()]
         with (folder / "curve").open("a") as file:
             print(json.dumps([round(right, 2), *counts[0]]), file=file)
         return loss, right
 
+    train.nn = SimpleNamespace(
+        **vars(nn) | {"parallel": SimpleNamespace(DistributedDataParallel=wrap)}
+    )
     train.load = lambda part: cifar_data.Images(*torch.load(part, mmap=True))
     train.score = score
     train.main()
@@ -79,16 +106,22 @@ def measure(method: str, epochs: int, lr: float, seed: int, images: Path) -> sto
             "--out", Path(folder, "model"),
         ]  # fmt: skip
         given = {**os.environ, **package_environment(), "WATCHED": folder, "OMP_NUM_THREADS": "1"}
+        given["METHOD"] = method
         # The recipe is a script that imports its neighbours, so the ranks run in its folder.
         subprocess.run(
             [*map(str, command)], cwd=ROOT / "recipes" / "cifar10", env=given, check=True
         )
         model.load_state_dict(torch.load(Path(folder, "model")))
         curve = [json.loads(line) for line in Path(folder, "curve").read_text().splitlines()]
-    if options is None:
-        d, steps = sum(p.numel() for p in model.parameters()), len(train) // BATCH
-        for epoch, point in enumerate(curve, 1):
-            point.extend((ddp_link(d, WORKERS, epoch * steps), 4 * d * epoch * steps))
+    d = sum(p.numel() for p in model.parameters())
+    for epoch, point in enumerate(curve, 1):
+        steps = epoch * (len(train) // BATCH)
+        if method == "DDP":
+            point.extend((ddp_link(d, WORKERS, steps), 4 * d * steps))
+        if method == SYNCHRONOUS:
+            entries = BLOCK * sum(blocks_of(p.numel()) for p in model.parameters())
+            sent = steps * encoded_bytes(entries, BITS)
+            point.extend(((WORKERS - 1) * sent, sent))
     found = {"accuracy": round(cifar_model.score(model, test)[1], 2)}
     return found if epochs == SHORT else {**found, "curve": curve}
 
@@ -125,6 +158,6 @@ def main() -> None:
 
 if __name__ == "__main__":
     if "WATCHED" in os.environ:
-        watch(Path(os.environ["WATCHED"]))
+        watch(Path(os.environ["WATCHED"]), os.environ["METHOD"])
     else:
         main()

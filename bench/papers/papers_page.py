@@ -13,6 +13,7 @@ from bench.papers.settings import (
     COMPARED,
     GOSSIP,
     INTERVALS,
+    LOCAL,
     RING,
     USUAL_H,
     USUAL_WORKERS,
@@ -23,20 +24,25 @@ from bench.stored import Row, find, source, table
 Claim = tuple[str, str, str, str, float]
 """A paper, its claim, its figure, ours, and ours as a share of theirs."""
 FASTER = "faster than parallel SGD on a slow link"
+OVER_LOCAL_SGD = 3.2
 UP_TO = f"up to {CLAIMED_SPEEDUP}x"
 WORKERS, BATCH, EPOCHS, SHORT, TARGET = 4, 128, 12, 2, 70.0
+AUTHORS = "Qsparse, its authors' settings"
+SYNCHRONOUS = "synchronous steps, 4 bits"
 METHODS = {
     "DDP": None,
     "local SGD": "--preset local_sgd",
     "TopK-SGD": "--preset topk_sgd",
     "Qsparse, SignTopK": "--preset qsparse_local_sgd --H 4 --set density=0.01",
+    AUTHORS: None,
     "Qsparse": "--preset qsparse_local_sgd",
     "Qsparse, asynchronous": "--preset qsparse_async",
     "QPRSGD, ring": "--preset qprsgd_ring",
     "QPRSGD, gossip": "--preset qprsgd_gossip",
     "IsoLoCo": "--preset isoloco",
+    SYNCHRONOUS: None,
 }
-"""The options of `thinwire run`."""
+"""The options of `thinwire run`; None for a method that runs without it."""
 ABOUT = """\
 thinwire implements [Qsparse-local-SGD](https://arxiv.org/abs/1906.02367), by Basu, Data, Karakus
 and Diggavi, and [QPRSGD](https://arxiv.org/abs/2004.09125), by Wu and others. In both, each worker
@@ -77,8 +83,9 @@ Unlike the paper, the preset has no master, and its first rounds send more entri
 [The equations](../../docs/algorithms.md#one-round-of-qsparse-local-sgd) stand beside the code's,
 and [an example](../../examples/qsparse_local_sgd.py) runs both forms in Python."""
 QPRSGD_TEXT = """\
-Workers average quantized updates without a server. The quantizer is unbiased, and there is no error
-feedback.
+Workers average quantized updates without a server, over a ring or by gossip. That much is in its
+abstract. **We have not had its text, so the rest is as we recall it:** an unbiased quantizer, no
+error feedback, and a new quantization at each hop of the ring.
 
 ```sh
 thinwire run --preset qprsgd_ring torchrun --nproc-per-node 2 examples/ddp.py
@@ -103,10 +110,11 @@ MODES = """\
 
 In join mode each machine reads all updates from one store, so there is no master and no ring."""
 SECOND_HAND = """\
-**We know the papers' figures only from their abstracts and from public accounts of them.** "Not
-quite" means that we reach at least two thirds of a claim."""
+**We know the papers' figures only from their abstracts and from public accounts of them,** and
+Qsparse's settings also from its authors' code. "Not quite" means that we reach at least two thirds of a claim."""
 DIFFERENCES = f"""\
-- **Qsparse-local-SGD** trained ResNet-50 on ImageNet, and kept 0.4 % of its 25.6 M entries. Ours is
+- **Qsparse-local-SGD** trained ResNet-50 on ImageNet, as we recall with 8 workers. Its authors' code
+  keeps up to 1,000 entries of each tensor, which is 0.4 % of that model. Ours is
   the row "Qsparse, SignTopK" below: a model 360 times smaller, a run of {EPOCHS} epochs, and 1 %
   kept, as in our TopK-SGD. Both count the uplink. The paper calculates its bits, and we count the
   bytes of real frames. The ratios depend on the target, and ours, {TARGET:g} %, is not theirs.
@@ -115,8 +123,8 @@ DIFFERENCES = f"""\
   step size; TopK-SGD gains more than the others if each is tuned (`recipes/mnist`).
 - **QPRSGD's** models, bit widths and bandwidths are not known to us. Ours sends 8 bits. With the
   preset's H = 5 that is a 20th of DDP's bytes, which bounds the speed-up at about 20.
-  Its communication is that
-  on CIFAR-10; its time and its scaling are those of the MLP below.
+  Its communication is that on CIFAR-10; its time and its scaling are those of the MLP below.
+  The claim over local SGD is in the abstract of its first version.
 - **A linear speed-up** is a claim about the rate of convergence, where the noise of the gradients
   dominates. Steps to one target on one task show how far it carries, and cannot refute it."""
 CIFAR = f"""\
@@ -130,6 +138,12 @@ with the first row and not with published accuracies.
   has a whole run at half of it, and its better one counts.
   All else is the preset's own. The rows "Qsparse" and
   "Qsparse, asynchronous" have today's compressor, and SignTopK is the paper's.
+- **Its authors' settings** are those of [their code](https://github.com/karakusc/horovod), on the
+  branch `qsparselocal`: the signs of up to 1,000 entries of each tensor, H = 8, and a residual that
+  is cleared when the learning rate drops. In this small model that keeps a fifth of the entries.
+  Our rate falls evenly, so only the last rounds clear the residual.
+- **Synchronous steps** run through [the hook for DDP](../../docs/hook.md), which has join mode's
+  compression. Each rank sends its gradient to all others, and their bytes are calculated.
 - **Accuracy** is that of the file that rank 0 saves, on the test images. There is one seed, so
   a point means little. In gossip it is rank 0's own model, not the mean of all.
 - **Link** is the bytes on rank 0's link until the test accuracy first reaches {TARGET:g} %, between
@@ -193,6 +207,17 @@ def _timed_claims(rows: Sequence[Row]) -> Iterator[Claim]:
             yield method, FASTER, UP_TO, ours, found[mbit] / CLAIMED_SPEEDUP
 
 
+def _claims_over_local_sgd(rows: Sequence[Row]) -> Iterator[Claim]:
+    local = mlp_sections.speedups(rows, LOCAL, USUAL_H)
+    for method in (RING, GOSSIP):
+        own = mlp_sections.speedups(rows, method, USUAL_H)
+        if found := {mbit: own[mbit] / local[mbit] for mbit in own.keys() & local.keys()}:
+            mbit = max(found, key=found.__getitem__)
+            ours = f"{found[mbit]:.1f}x at {mbit:g} Mbit/s, H = {USUAL_H}"
+            claim = "faster than local SGD without quantization"
+            yield method, claim, f"{OVER_LOCAL_SGD}x", ours, found[mbit] / OVER_LOCAL_SGD
+
+
 def _scaling_claims(rows: Sequence[Row]) -> Iterator[Claim]:
     def steps(method: str, N: int, H: int) -> float:
         return mean(mlp_sections.steps_of(rows, method, N, H) or [math.inf])
@@ -225,6 +250,7 @@ def claims(rows: Sequence[Row]) -> str:
         ("", f"{less}, gossip", "90 %", f"{gossip:.1f} %", 10 / (100 - gossip)),
         *_scaling_claims(rows),
         *_timed_claims(rows),
+        *_claims_over_local_sgd(rows),
     ]
     cells = [
         [*line, "yes" if share >= 1 else "**not quite**" if share >= 2 / 3 else "**no**"]
@@ -253,7 +279,7 @@ def page(rows: Sequence[Row]) -> list[str]:
         "## Their claims beside our figures",
         SECOND_HAND,
         claims(rows),
-        source([row for row in rows if row.get("method") != "IsoLoCo"]),
+        source([row for row in rows if row.get("method") not in ("IsoLoCo", AUTHORS, SYNCHRONOUS)]),
         DIFFERENCES,
         *mlp_sections.bits(rows),
         *mlp_sections.time(rows),
