@@ -7,7 +7,7 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest cuda gpu wine dist lint warm table clean
 
-demo: .venv/demo ## a plain script alone, and on two machines with a slow link: time, accuracy and bytes
+demo: .venv/demo ## a plain script alone, and on two machines over 100 Mbit/s: time, loss and bytes
 	@$(BIN)/python -m thinwire_cli.demos.demo.script examples/train.py
 
 demo-hub: .venv/demo ## a hub and three workers, one of each killed and returned; ends with the ledger

@@ -49,7 +49,7 @@ def main() -> None:
 
     for name, page in PAGES.items():
         stored.write_page(name, page(stored.rows_of(name)))
-    headline_picture.draw(stored.rows_of("headline"), stored.FOLDER / "headline.png")
+    headline_picture.draw(stored.rows_of("synchronous"), stored.FOLDER / "headline.png")
     synchronous_page.draw(stored.rows_of("synchronous"), stored.FOLDER / "synchronous.png")
     papers_pictures.draw(stored.rows_of("papers"), stored.FOLDER)
 

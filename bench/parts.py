@@ -92,11 +92,12 @@ PARTS = {
     "suite": Part("suite", 25, "", ["bench.suite.run"]),
     "jobs": Part(
         "jobs",
-        50,
+        65,
         "",
         [
             f"bench.suite.other_jobs {IMAGES} --seeds 0 1 2",
             f"bench.suite.other_jobs {IMAGES} --ablate",
+            "bench.suite.earlier_rule --mnist {mnist} --seeds 0 1 2",
         ],
     ),
     "budgets": Part("budgets", 10, "", ["bench.suite.budgets"]),

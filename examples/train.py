@@ -13,14 +13,17 @@ from torch.utils.data import DataLoader, TensorDataset
 
 parser = argparse.ArgumentParser()
 parser.add_argument("--epochs", type=int, default=10)
-if (epochs := parser.parse_args().epochs) < 1:
+parser.add_argument("--save", help="a file for the trained weights")
+args = parser.parse_args()
+if (epochs := args.epochs) < 1:
     parser.error(f"--epochs must be at least 1, not {epochs}")
 
 torch.manual_seed(0)
 pixels, digits = map(torch.tensor, load_digits(return_X_y=True))
 order = torch.randperm(len(digits))
 images, digits = (pixels[order] / 8 - 1).float().view(-1, 1, 8, 8), digits[order]
-loader = DataLoader(TensorDataset(images[:1440], digits[:1440]), batch_size=60, shuffle=True)
+data = TensorDataset(images[:1440], digits[:1440])
+loader = DataLoader(data, batch_size=60, shuffle=True, generator=torch.Generator().manual_seed(0))
 
 
 def block(inputs: int, outputs: int) -> nn.Module:
@@ -46,5 +49,9 @@ for epoch in range(1, epochs + 1):
 
 model.eval()
 with torch.no_grad():
-    accuracy = (model(images[1440:]).argmax(1) == digits[1440:]).float().mean().item()
-print(f"test accuracy {accuracy:.1%} after {time.monotonic() - began:.1f} s")
+    scores = model(images[1440:])
+accuracy = (scores.argmax(1) == digits[1440:]).float().mean().item()
+loss = nn.functional.cross_entropy(scores, digits[1440:])
+print(f"test accuracy {accuracy:.1%} after {time.monotonic() - began:.1f} s, loss {loss:.4f}")
+if args.save:
+    torch.save(model.state_dict(), args.save)

@@ -1,4 +1,4 @@
-"""The page of the README's headline, from its stored rows."""
+"""The page of fine-tunings with local steps, from its stored rows."""
 
 from __future__ import annotations
 

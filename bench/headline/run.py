@@ -153,7 +153,7 @@ def measure_all(asked: argparse.Namespace) -> None:
                 script = [*script_of(asked, seed), *arguments]
                 found = measure(method, script, asked.clone, batch, options=["--sync", "updates"])
                 stored.store(NAME, command, key, found, asked.out)
-    print("`python -m bench.pages` writes the page, and the README's picture")
+    print("`python -m bench.pages` writes the page")
 
 
 def main() -> int:

@@ -111,10 +111,11 @@ MODES = """\
 In join mode each machine reads all updates from one store, so there is no master and no ring."""
 SECOND_HAND = """\
 **We know the papers' figures only from their abstracts and from public accounts of them,** and
-Qsparse's settings also from its authors' code. "Not quite" means that we reach at least two thirds of a claim."""
+Qsparse's settings also from its authors' code. "Not quite" means that we reach at least two thirds
+of a claim."""
 DIFFERENCES = f"""\
-- **Qsparse-local-SGD** trained ResNet-50 on ImageNet, as we recall with 8 workers. Its authors' code
-  keeps up to 1,000 entries of each tensor, which is 0.4 % of that model. Ours is
+- **Qsparse-local-SGD** trained ResNet-50 on ImageNet, as we recall with 8 workers. Its authors'
+  code keeps up to 1,000 entries of each tensor, which is 0.4 % of that model. Ours is
   the row "Qsparse, SignTopK" below: a model 360 times smaller, a run of {EPOCHS} epochs, and 1 %
   kept, as in our TopK-SGD. Both count the uplink. The paper calculates its bits, and we count the
   bytes of real frames. The ratios depend on the target, and ours, {TARGET:g} %, is not theirs.
@@ -140,7 +141,7 @@ with the first row and not with published accuracies.
   "Qsparse, asynchronous" have today's compressor, and SignTopK is the paper's.
 - **Its authors' settings** are those of [their code](https://github.com/karakusc/horovod), on the
   branch `qsparselocal`: the signs of up to 1,000 entries of each tensor, H = 8, and a residual that
-  is cleared when the learning rate drops. In this small model that keeps a fifth of the entries.
+  is cleared when the learning rate drops. In this small model that keeps 7 % of the entries.
   Our rate falls evenly, so only the last rounds clear the residual.
 - **Synchronous steps** run through [the hook for DDP](../../docs/hook.md), which has join mode's
   compression. Each rank sends its gradient to all others, and their bytes are calculated.

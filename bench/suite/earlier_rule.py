@@ -1,6 +1,6 @@
 """Why a bolder rule suits some small jobs better: each of its differences, switched on alone.
 
-    python -m bench.suite.earlier_rule --mnist DIR --seeds 0 1 2    # ten minutes
+    python -m bench.suite.earlier_rule --mnist DIR --seeds 0 1 2    # a quarter of an hour
 
 It is the default method of releases up to 0.2.20261231. Results go to bench/results/jobs.json.
 """

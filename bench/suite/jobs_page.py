@@ -100,6 +100,13 @@ def _ablations(rows: Rows) -> list[list[str]]:
     return lines
 
 
+def _over_alone(rows: Rows, method: str, change: str) -> list[str]:
+    return [
+        ratio(losses(rows, job, method, MACHINES, change), losses(rows, job, "alone"))
+        for job in EARLIER_JOBS
+    ]
+
+
 def page(rows: Rows) -> list[str]:
     default = stored.find(rows, method="thinwire", off="")
     warned = sorted({f"`{name}` in `{row['job']}`" for row in default for name in row["warnings"]})
@@ -148,4 +155,18 @@ def page(rows: Rows) -> list[str]:
         "the script's batch, and the non-IID ones a quarter. The boost increases the outer step "
         "size, and the brake reduces it.",
         stored.table(["job", *(f"no {each}" for each in HEURISTICS)], _ablations(rows)),
+        "## A bolder rule",
+        "The default of releases up to 0.2.20261231 suits three of these jobs better. Each row "
+        "switches on [one of its differences](../suite/earlier_rule.py). A cell has the loss over "
+        "one machine's, with a quarter of the batch.",
+        stored.table(
+            ["difference", "GAN", "mixture of experts", "SIREN"],
+            [
+                ["none", *_over_alone(rows, "thinwire", "")],
+                *([text, *_over_alone(rows, "earlier", each)] for each, text in EARLIER.items()),
+            ],
+        ),
+        "The orthogonalization accounts for most, and the lookahead for much of the rest. "
+        "[The manual](../../docs/algorithms.md#where-the-default-stays-behind) says why the "
+        "default does without them.",
     ]

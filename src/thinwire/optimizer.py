@@ -165,7 +165,7 @@ class LocalSGD(torch.optim.Optimizer):
         late: local steps that a worker takes while a round is still being exchanged. Its result is
             applied that many steps after it started, and keeps what these steps learned. 0 waits
             for each round; "auto" measures the link as H="auto" does, and takes as many steps as
-            a slow round needs. docs/overlap.md says what it costs.
+            a slow round needs. docs/tuning.md says what it costs.
         fragments: into how many parts the model is split. Each round exchanges one part, H /
             fragments steps after the last, and needs that much less bandwidth, time and memory.
         outer_on: "cpu" keeps the anchor, the residual and the outer step's state in the host's

@@ -43,7 +43,7 @@ QUOTED = {
         f"it assumes {pacing.ASSUMED_STEPS} steps",
         f"1/{pacing.ROUNDS_IF_BILLED} of the steps taken so far, up to {pacing.MAX_BILLED_H}.",
     ],
-    "speeds": [
+    "join": [
         f"consistently {100 * (streak.MIN_SPEEDUP - 1):g} % faster",
         f"The largest ratio is {ratio.MAX_SLOWDOWN}:1",
         f"has cost {planner.MIN_SAVED_MS_IN_LOCKSTEP / 1000:g} seconds",

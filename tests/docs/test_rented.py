@@ -27,8 +27,5 @@ def test_the_launcher_takes_the_place_of_the_shell(number: int, tmp_path) -> Non
     shell, launcher, name, *words = shlex.split(printed)
     parsed = typer.main.get_command(app).commands[name].make_context(name, words).params
     assert launcher == shell
-    assert (parsed["restart"], parsed["machine"], parsed["command"][-1]) == (
-        True,
-        "0/4",
-        "train.py",
-    )
+    assert (parsed["restart"], parsed["command"][-1]) == (True, "train.py")
+    assert parsed["machine"] == ("0/4" if number else None)

@@ -1,4 +1,4 @@
-"""The commands of docs/start.md run as they are printed."""
+"""The commands of docs/start.md, and those for a cluster, run as they are printed."""
 
 from __future__ import annotations
 
@@ -14,18 +14,19 @@ from tests.docs.test_two_machines import ended, joined, machines  # noqa: F401
 from thinwire_cli import app
 from thinwire_cli.join.options import check, parse_join_options
 
-PAGE = (Path(__file__).parents[2] / "docs" / "start.md").read_text(encoding="utf-8")
+DOCS = Path(__file__).parents[2] / "docs"
 
 
-def blocks(heading: str, language: str = "sh") -> list[str]:
-    (section,) = (part for part in PAGE.split("\n## ") if part.startswith(heading))
+def blocks(heading: str, language: str = "sh", page: str = "start.md") -> list[str]:
+    text = (DOCS / page).read_text(encoding="utf-8")
+    (section,) = (part for part in text.split("\n## ") if part.startswith(heading))
     found = re.findall(rf"^```{language}\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
     return [block.strip() for block in found]
 
 
 @pytest.fixture
 def with_script(machines):  # noqa: F811
-    (script,) = blocks("On a laptop", "python")
+    (script,) = blocks("Try it", "python")
     (machines.folder / "train.py").write_text(script)
     return machines
 
@@ -38,13 +39,16 @@ def assert_one_trained_model(text: str) -> None:
 
 @pytest.mark.network
 def test_two_processes_of_a_laptop_train_one_model(with_script) -> None:
-    (commands,) = blocks("On a laptop")
-    result = ended(with_script.start("attic", f"({commands})"))
-    assert_one_trained_model(result.text)
+    listen, join = blocks("Try it")
+    first = with_script.start("attic", listen)
+    assert any("thinwire invite" in line for line in first.stdout)
+    invitation = ended(with_script.start("attic", "thinwire invite")).text
+    second = ended(with_script.start("attic", join.replace("...", invitation)))
+    assert_one_trained_model(ended(first).text + second.text)
 
 
 def test_the_commands_for_two_machines_are_those_that_the_readme_s_test_runs() -> None:
-    assert blocks("Two rented machines") == readme_commands()
+    assert blocks("Start them") == readme_commands()
 
 
 def options_of(command: str) -> dict:
@@ -53,7 +57,7 @@ def options_of(command: str) -> dict:
 
 
 def test_the_commands_for_a_cluster_are_taken_and_slurm_numbers_the_machines(monkeypatch) -> None:
-    under_slurm, prefix = map(options_of, blocks("A cluster"))
+    under_slurm, prefix = map(options_of, blocks("A cluster", page="settings.md"))
     for name, value in (("STEP_NUM_NODES", "4"), ("STEP_NUM_TASKS", "4"), ("NODEID", "2")):
         monkeypatch.setenv(f"SLURM_{name}", value)
     command = list(under_slurm["command"])

@@ -147,13 +147,8 @@ def printed_by(command: list[str], folder: Path) -> str:
     return done.stdout
 
 
-LONGER = [
-    pytest.param(f"docs/{name}.md", marks=pytest.mark.slow) for name in ("overlap", "trainers")
-]
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["docs/tuning.md", *LONGER])
+@pytest.mark.parametrize("page", ["docs/tuning.md", "docs/trainers.md"])
 def test_a_pages_python_runs_from_top_to_bottom(page: str, tmp_path: Path) -> None:
     blocks = python_blocks((ROOT / page).read_text(encoding="utf-8"))
     assert blocks

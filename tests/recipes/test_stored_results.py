@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from bench import ROOT, pages, stored, tuning
+from bench.headline import headline_picture
 from tests.recipes import RECIPES
 
 
@@ -39,8 +40,11 @@ def test_the_readme_has_the_stored_figures() -> None:
         held = set(re.findall(r"\d+(?:\.\d+)?", (ROOT / page).read_text(encoding="utf-8")))
         assert set(re.findall(r"\d+(?:\.\d+)?", claim)) <= held, claim
     (picture,) = re.findall(r"!\[.*", text)
-    results = pages.headline_page.lora_results(stored.rows_of("headline"))
-    assert re.findall(r"(\d+) s\b", picture) == [f"{each.seconds:.0f}" for each in results]
+    times = (
+        headline_picture.seconds_of(stored.rows_of("synchronous"), m)
+        for m in headline_picture.STYLES
+    )
+    assert re.findall(r"(\d+) s\b", picture) == [f"{each:.0f}" for each in times]
 
 
 def test_the_page_of_the_peers_has_the_size_of_its_model() -> None:

@@ -90,6 +90,10 @@ class Store(ABC):
         self.exclusive = self.exclusive and not self.create(name, b"2")
         return self.exclusive
 
+    def names_at_hand(self, folder: str) -> list[str] | None:
+        """Returns a folder's `names` if that needs no wait; else None."""
+        return None
+
     def bind(self, run: str, but: tuple[str, ...]) -> None:  # noqa: B027
         """Makes encrypted objects valid in one run alone, unless their names begin like `but`."""
 
@@ -246,6 +250,9 @@ class EncryptedStore(Store):
 
     def names(self, folder: str) -> list[str]:
         return self._store.names(folder)
+
+    def names_at_hand(self, folder: str) -> list[str] | None:
+        return self._store.names_at_hand(folder)
 
     def remove(self, names: Iterable[str]) -> None:
         self._store.remove(names)

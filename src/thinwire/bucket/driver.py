@@ -176,6 +176,11 @@ class Driver:
                 assert changes is not None
                 changes.clear()
             return self.system.monotonic()
+        # Half of all calls list a folder that a listener pushes, and a thread costs far more.
+        if isinstance(request, Names) and not (self.is_offline or self.failed):
+            names = self.store.names_at_hand(request.folder)
+            if names is not None:
+                return names
         answer: Future[Any] = Future()
         done = Event()
 

@@ -97,7 +97,8 @@ def slice_bytes(d: int, device: torch.device, vectors: bool = False) -> int:
     """Returns the bytes that the temporaries of a slice may take in a model of d parameters."""
     # The host waits for a device a few times in each slice, so a device has fewer.
     if device == host.CPU:
-        return max(LEAST_BYTES, d // 3)
+        # Each slice costs a CPU a millisecond of calls, which is much for a small model.
+        return max(4 * LEAST_BYTES, d // 3)
     # As vectors, a small model would need many slices, and a few megabytes spare their launches.
     return max(8 * LEAST_BYTES if vectors else LEAST_BYTES, d)
 

@@ -42,6 +42,11 @@ PATCHES = {
             "script.libraries.torch:take_over_ddp script.wrapper:patch_torch_ddp",
         ),
         Patch(
+            "`Parameter.data`",
+            "tells whether the script may have written weights between two steps",
+            "internals.data_access:watch_data",
+        ),
+        Patch(
             "`Trainer.__init__`, the class of Lightning's strategy",
             "add the plug-in",
             "script.libraries.torch:after_init trainers.lightning:plug_into",
@@ -93,11 +98,6 @@ PATCHES = {
             "shard the data",
             "internals.torch:watch_loaders script.libraries.torch:_shard_loaders "
             "script.libraries.accelerate:install",
-        ),
-        Patch(
-            "`Parameter.data`",
-            "tells whether the script may have written weights between two steps",
-            "internals.data_access:watch_data",
         ),
         Patch(
             "`__init__` of `Optimizer` and DDP; `Module.eval`, `train`",

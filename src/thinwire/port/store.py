@@ -95,6 +95,13 @@ class PortStore(Store):
             return self._connected().followed_names(self._at(folder))
         return list(json.loads(self._connected().ask(Kind.NAMES, self._at(folder))[1]))
 
+    def names_at_hand(self, folder: str) -> list[str] | None:
+        connection = self._connection
+        if connection is None or not (self._follows(folder) and connection.is_open()):
+            return None
+        check_not_forked()
+        return connection.followed_names(self._at(folder))
+
     def remove(self, names: Iterable[str]) -> None:
         for name in names:
             self._connected().ask(Kind.REMOVE, self._at(name))

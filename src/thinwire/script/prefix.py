@@ -16,9 +16,11 @@ from thinwire.script.shared import takeover
 def in_torch(module: Any) -> None:
     """Patches torch: DDP mode replaces DDP's all-reduce, and join mode joins the run."""
     from thinwire.internals.torch import around_new_workers
+    from thinwire.internals.data_access import watch_data
     from thinwire.script.libraries import torch
 
     ON_ROUNDS.append(_rounds_begin)
+    watch_data()
     torch.keep_loaded_states()
     torch.watch_torch_save()
     if command_options().get("join"):

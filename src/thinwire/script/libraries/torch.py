@@ -18,7 +18,6 @@ from torch.utils.data import DataLoader, IterableDataset
 from thinwire.base.command import command_options, starting_loader_worker
 from thinwire.base.ending import watch_exit
 from thinwire.base.log import show_log
-from thinwire.internals.data_access import watch_data
 from thinwire.internals.torch import (
     around_ddp_forward,
     around_new_workers,
@@ -244,7 +243,6 @@ def install_join_mode() -> None:
 
     show_log()
     native.accept_stop()
-    watch_data()
     # The trainings of a sweep that sets no seed must not all be the same.
     earlier = last_finished(launcher_channel())
     trainings = earlier.number + 1 if earlier else 0

@@ -1,4 +1,4 @@
-"""`make demo`: runs a script alone, then on two joined machines with a slow line between them."""
+"""`make demo`: runs a script alone, then on two joined machines with a slow link between them."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from thinwire.base import units
 from thinwire.base.link import Link
@@ -26,22 +26,27 @@ from thinwire_cli.invite import invitation_in, key_of_listener
 from thinwire_cli.launcher import Launcher, environment
 from thinwire_cli.signals import run_program
 
-LINK = Link(bandwidth=20e6, latency=0.025)
+if TYPE_CHECKING:
+    from torch import Tensor
+
+LINK = Link(bandwidth=100e6, latency=0.001)
 LINE = f"{units.format_rate(LINK.bandwidth or 0)} and a round trip of {2e3 * LINK.latency:g} ms"
 GRACE = 10.0
 """Seconds that a machine gets to end its script."""
-RESULT = r"test accuracy (\S+%) after ([\d.]+) s"
+RESULT = r"test accuracy (\S+%) after ([\d.]+) s, loss (\S+)"
 SUMMARY = """\
-                        time   accuracy   bytes on the link
-one machine        {alone.seconds:7.1f} s   {alone.accuracy:>8}
-two, thinwire      {joined.seconds:7.1f} s   {joined.accuracy:>8}   {sent:>17}
-two, DDP         {ddp_time:>9} s              {ddp_sent:>17}
+                        time   accuracy   test loss   bytes on the link
+one machine        {alone.seconds:7.1f} s   {alone.accuracy:>8}   {alone.loss:>9}
+two, thinwire      {joined.seconds:7.1f} s   {joined.accuracy:>8}   {joined.loss:>9}   {sent:>17}
+two, DDP         {ddp_time:>9} s                          {ddp_sent:>17}
 
 Measured: the first two rows. Each machine is a process with one thread, so two cores must be free.
 Limited: the link, to {line}. Bytes are counted the busier way.
 Computed: DDP's row, as the bytes of its gradients, and the time that this link needs for them.
+To run it on two real machines, see the commands at the top of README.md.
 
-To run it on two real machines, see the commands at the top of README.md."""
+Rounded gradients leave the two models {apart:.1%} apart in their weights.
+Two machines were {speed_up:.2f} times as fast as one, with {loss:.3f} times its test loss."""
 
 
 class Result(NamedTuple):
@@ -49,19 +54,21 @@ class Result(NamedTuple):
 
     accuracy: str
     seconds: float
+    loss: str
 
     @staticmethod
     def of(printed: str) -> Result:
         """Returns it; raises a ThinwireError if there is no such line."""
-        accuracy, seconds = _found(RESULT, printed, "accuracy and time").groups()
-        return Result(accuracy, float(seconds))
+        accuracy, seconds, loss = _found(RESULT, printed, "accuracy and time").groups()
+        return Result(accuracy, float(seconds), loss)
 
 
 def compare(script: Sequence[str]) -> None:
-    """Runs a script alone and joined, and prints time, accuracy and bytes beside DDP's.
+    """Runs a script alone and joined, and prints time, scores and bytes beside DDP's.
 
     Args:
-        script: its file and its arguments. It must print "test accuracy 98.3% after 21.4 s".
+        script: its file and its arguments. It must take `--save FILE`, and print "test accuracy
+            98.3% after 21.4 s, loss 0.0712".
 
     Raises:
         ThinwireError: there is no such file, or a run has failed.
@@ -69,33 +76,67 @@ def compare(script: Sequence[str]) -> None:
     if not Path(script[0]).is_file():
         raise ConfigError(f"there is no file {script[0]}; run `make demo` in a clone of thinwire")
     command = shlex.join(["python", *script])
-    alone = _run(f"1. On one machine: {command}", script)
+    with tempfile.TemporaryDirectory() as folder:
+        files = [Path(folder, f"{name}.pt") for name in ("alone", "first", "second")]
+        saving = [[*script, "--save", str(file)] for file in files]
+        alone = _run(f"1. On one machine: {command}", saving[0])
+        joined, sent = _run_joined(command, saving[1], saving[2], Path(folder, "run"))
+        one, two = map(_weights_in, files[:2])
+    print(summary(alone, joined, sent, one.nbytes, float((two - one).norm() / one.norm())))
+
+
+def _run_joined(
+    command: str, first: Sequence[str], second: Sequence[str], run: Path
+) -> tuple[str, int]:
+    """Returns the first machine's output, and the bytes on the link."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
-    with tempfile.TemporaryDirectory() as folder, closing(SlowLine(port, LINK)) as line:
-        run = Path(folder, "run")
+    with closing(SlowLine(port, LINK)) as line:
         listen = Address("127.0.0.1", port)
         key_of_listener(run, listen, None)  # Ahead of the listener, so that both start at once.
         invitation = replace(invitation_in(run), address=replace(listen, port=line.port))
-        # It shows what a slow link needs, also on a host so slow that this link would do for more.
-        prefix = ["-m", "thinwire_cli", "run", "--sync", "updates"]
-        first = [*prefix, "--listen", listen.target, "--join", str(run), sys.executable, *script]
-        second = [*prefix, sys.executable, *script]
-        title = f"2. On two machines with {LINE}: thinwire run --sync updates ... {command}"
-        joined = _run(title, first, second, invitation.text)
-    print(summary(alone, joined, max(line.carried)))
+        # On a very fast host the steps are so short that this link would get local ones.
+        prefix = ["-m", "thinwire_cli", "run", "--sync", "gradients"]
+        listens = ["--listen", listen.target, "--join", str(run), "--machines", "2"]
+        joined = _run(
+            f"2. On two machines with {LINE}: thinwire run ... {command}",
+            [*prefix, *listens, sys.executable, *first],
+            [*prefix, sys.executable, *second],
+            invitation.text,
+        )
+    return joined, max(line.carried)
 
 
-def summary(alone: str, joined: str, sent: int) -> str:
-    """Returns the comparison, given the output of both runs and the bytes on the link."""
-    of_ddp = units.size(_found(r"would have sent ([\d.]+ \w+)", joined, "bytes of DDP")[1])
+def _weights_in(file: Path) -> Tensor:
+    import torch  # Only now, so that the demo begins at once.
+
+    return torch.cat([each.flatten() for each in torch.load(file, weights_only=True).values()])
+
+
+def summary(alone: str, joined: str, sent: int, model_bytes: int, apart: float) -> str:
+    """Returns the comparison.
+
+    Args:
+        alone: the output of one machine.
+        joined: that of the first of two.
+        sent: the bytes on the link.
+        model_bytes: those of a gradient under DDP.
+        apart: the norm of the difference of both models, over that of the first.
+    """
+    steps = _found(r"after ([\d,]+) synchronous steps", joined, "count of its steps")[1]
+    of_ddp = int(steps.replace(",", "")) * model_bytes
+    one = Result.of(alone)
+    two = Result.of(joined)
     return SUMMARY.format(
-        alone=Result.of(alone),
-        joined=Result.of(joined),
+        alone=one,
+        joined=two,
         sent=units.format_size(sent),
         ddp_sent=units.format_size(of_ddp),
         ddp_time=f"over {LINK.seconds(of_ddp):.0f}",
         line=LINE,
+        speed_up=one.seconds / two.seconds,
+        apart=apart,
+        loss=float(two.loss) / float(one.loss),
     )
 
 

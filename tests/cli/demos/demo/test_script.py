@@ -33,14 +33,19 @@ def test_time_accuracy_and_bytes_stand_side_by_side(monkeypatch, capsys) -> None
     script.compare(["examples/train.py", "--epochs", "2"])
     out = capsys.readouterr().out
     print(out)
-    ((_, alone),) = re.findall(r"^one machine +(\S+) s +(\S+)%$", out, re.MULTILINE)
-    ((_, joined, sent),) = re.findall(r"^two, thinwire +(\S+) s +(\S+)% +(\S+) kB$", out, re.M)
+    ((one, alone),) = re.findall(r"^one machine +(\S+) s +\S+% +(\S+)$", out, re.MULTILINE)
+    ((two, joined, sent),) = re.findall(
+        r"^two, thinwire +(\S+) s +\S+ +(\S+) +(\S+) MB$", out, re.M
+    )
     ((seconds, dense),) = re.findall(r"^two, DDP +over (\d+) s +(\S+) MB$", out, re.MULTILINE)
-    assert min(float(alone), float(joined)) > 50
-    # Six updates and heartbeats, without the model of 1.8 MB; and 48 gradients at 20 Mbit/s.
-    assert 500 < float(sent) < 900
-    assert (float(dense), int(seconds)) == (pytest.approx(86.4, abs=0.2), 36)
-    assert "a round begins every" not in out
+    apart, speed_up, loss = re.findall(r"\d+\.\d+", " ".join(out.splitlines()[-2:]))
+    assert float(loss) == pytest.approx(float(joined) / float(alone), abs=0.001)
+    assert float(joined) == pytest.approx(float(alone), rel=0.05)
+    assert float(apart) < 5
+    assert float(speed_up) == pytest.approx(float(one) / float(two), abs=0.01)
+    # 48 gradients of 1.8 MB, or of at most 8 bits an entry.
+    assert 5 < float(sent) < 25
+    assert (float(dense), int(seconds)) == (pytest.approx(86.4, abs=0.2), 7)
 
 
 def test_the_line_delays_by_its_rate_and_counts_both_ways() -> None:
@@ -69,8 +74,8 @@ def test_a_run_that_fails_ends_the_demo_and_shows_its_error(capsys) -> None:
 def test_without_a_script_or_its_figures_nothing_is_compared() -> None:
     with pytest.raises(ThinwireError, match=r"there is no file none\.py"):
         script.compare(["none.py"])
-    with pytest.raises(ThinwireError, match="has printed no bytes of DDP"):
-        script.summary("test accuracy 50.0%", "test accuracy 50.0%", 0)
+    with pytest.raises(ThinwireError, match="has printed no count of its steps"):
+        script.summary("test accuracy 50.0%", "test accuracy 50.0%", 0, 0, 0.0)
 
 
 @pytest.mark.network
