@@ -125,7 +125,7 @@ DIFFERENCES = f"""\
 - **QPRSGD's** models, bit widths and bandwidths are not known to us. Ours sends 8 bits. With the
   preset's H = 5 that is a 20th of DDP's bytes, which bounds the speed-up at about 20.
   Its communication is that on CIFAR-10; its time and its scaling are those of the MLP below.
-  The claim over local SGD is in the abstract of its first version.
+  The claim over local SGD is that of its first version.
 - **A linear speed-up** is a claim about the rate of convergence, where the noise of the gradients
   dominates. Steps to one target on one task show how far it carries, and cannot refute it."""
 CIFAR = f"""\

@@ -15,8 +15,8 @@ from thinwire.script.shared import takeover
 
 def in_torch(module: Any) -> None:
     """Patches torch: DDP mode replaces DDP's all-reduce, and join mode joins the run."""
-    from thinwire.internals.torch import around_new_workers
     from thinwire.internals.data_access import watch_data
+    from thinwire.internals.torch import around_new_workers
     from thinwire.script.libraries import torch
 
     ON_ROUNDS.append(_rounds_begin)
