@@ -100,7 +100,7 @@ def page(rows: list[stored.Row]) -> list[str]:
         "Two copies of a script run side by side: plainly, and then joined over loopback with "
         "`--sync updates`. The host's speed varies, so each step is measured against the processor "
         "time of its own forward and backward pass. A ratio is that of the joined run over that of "
-        "the plain one. Figures are medians of three pairs of runs.",
+        "the plain one. Figures are medians of as many pairs of runs as the commands below say.",
         table(
             [
                 "a step, with rounds",

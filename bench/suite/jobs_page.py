@@ -93,7 +93,7 @@ def _of_splits(rows: Rows, data: str) -> list[str]:
 def _ablations(rows: Rows) -> list[list[str]]:
     first = stored.find(rows, seed=0)
     lines = []
-    for row in stored.find(first, off="lookahead"):
+    for row in stored.find(first, method="thinwire", off="lookahead"):
         run: tuple[Any, ...] = (first, row["job"], "thinwire", row["divisor"])
         cells = [ratio(losses(*run, off), losses(*run)) for off in HEURISTICS]
         lines.append([f"`{row['job']}`", *cells])
