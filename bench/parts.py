@@ -142,7 +142,7 @@ PARTS = {
         ],
     ),
     "memory": Part("real_size", 20, f"{QUIET}, 12 GB", ["bench.real_size", "bench.saving"]),
-    "gpu-model": Part("gpu_model", 5, "", ["bench.gpu_model"]),
+    "gpu-model": Part("gpu_model", 5, "", ["bench.gpu_model", "bench.without_triton"]),
     "gpu-host": Part(
         "gpu_model",
         5,

@@ -96,6 +96,18 @@ model, the global model's copy and the residual. Launches include torch's operat
 
 {counts}
 
+## Without Triton
+
+On [such a GPU, and on MPS](../../docs/windows.md#a-gpu-without-triton-and-mps), the host
+compresses. These are the copies for each parameter of a small GPT-2, with gradients of 4 bits.
+
+{copies_without_triton}
+
+One core then needs this processor time for each million parameters, without the copies. A round
+includes the orthogonalization, which a CUDA device still does itself.
+
+{times_without_triton}
+
 ## Two machines of eight ranks
 
 A settled round with its four local steps, on the first rank, under DDP. Bytes are for each

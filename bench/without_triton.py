@@ -21,6 +21,7 @@ os.environ["TRITON_INTERPRET"] = "1"
 import torch
 
 import thinwire as tw
+from bench.stored_tables import record
 from tests.runtime.impostor import (
     CUDA,
     MPS,
@@ -35,6 +36,7 @@ from thinwire.join_mode.steps.mean import GradientMean
 from thinwire.kernels import cpu
 from thinwire.simulate import lockstep
 
+COMMAND = "python -m bench.without_triton"
 BITS = 4
 REPEATS = 7
 Shapes = Sequence[tuple[int, ...]]
@@ -78,28 +80,39 @@ def seconds_of(work: Callable[[], object], before: Callable[[], object] = int) -
     return median(times)
 
 
-def main() -> None:
-    torch.set_num_threads(1)
-    cpu.warm()
+def copies_table() -> list[str]:
     narrow = language_model(96, 2, 2000)
-    print(f"copies for each parameter, of {len(narrow)} tensors:")
-    for name, device in (("Triton", None), ("no Triton", CUDA), ("MPS", MPS)):
+    lines = ["| | a synchronous step | a round |", "|---|---|---|"]
+    for name, device in (("Triton", None), ("CUDA without Triton", CUDA), ("MPS", MPS)):
         with impostor(interpreted=False) if device is None else without_kernels(device):
             step = synchronous_step(narrow, far=True)
             Far.counts.clear()
             step()
-            print(f"  {name}, synchronous step: {copies(Far.counts, narrow)}")
-            print(f"  {name}, round: {copies(settled_group(narrow, far=True).round(), narrow)}")
+            of_step = copies(Far.counts, narrow)
+            of_round = copies(settled_group(narrow, far=True).round(), narrow)
+        lines.append(f"| {name} | {of_step} | {of_round} |")
+    return lines
 
+
+def times_table() -> list[str]:
     wide = language_model(384, 4, 8000)
     millions = sum(map(prod, wide)) / 1e6
-    step_seconds = seconds_of(synchronous_step(wide, far=False))
+    step_ms = 1e3 * seconds_of(synchronous_step(wide, far=False))
     group = settled_group(wide, far=False)
     lockstep.decoded_once = nullcontext  # Each worker decodes for itself, as on two machines.
-    round_seconds = seconds_of(group.cluster.sync, group.move) / 2
-    print(f"processor time for each million of {millions:.1f} M parameters:")
-    print(f"  synchronous step: {1e3 * step_seconds / millions:.1f} ms")
-    print(f"  round: {1e3 * round_seconds / millions:.1f} ms")
+    round_ms = 1e3 * seconds_of(group.cluster.sync, group.move) / 2
+    return [
+        "| parameters | a synchronous step | a round |",
+        "|---|---|---|",
+        f"| {millions:.1f} M | {step_ms / millions:.1f} ms | {round_ms / millions:.1f} ms |",
+    ]
+
+
+def main() -> None:
+    torch.set_num_threads(1)
+    cpu.warm()
+    record("gpu_model", "copies_without_triton", COMMAND, copies_table())
+    record("gpu_model", "times_without_triton", COMMAND, times_table())
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from statistics import fmean
+from statistics import median
 from typing import NamedTuple
 
 from bench.stored import Row, find, source, table
@@ -32,7 +32,8 @@ one machine and, with thinwire, on two.
 
 **Seconds** run from the beginning of the first step until all machines have saved their file.
 **Traffic** is all that the first machine's interface counted, in both directions together, from the
-start of the command to its end. Both machines of thinwire saved the same weights, bit for bit."""
+start of the command to its end. Of several runs, the tables have the median. Both machines of
+thinwire saved the same weights, bit for bit."""
 LORA = """\
 [The guide's script](../../docs/fine-tuning.md) trains adapters of 2.44 M parameters for Hugging
 Face's pretrained SmolLM2-135M, in 96 steps of 128 tokens."""
@@ -49,6 +50,9 @@ of 32."""
 BANKING_NOTES = """\
 The classifier's head is new, so before training it guesses one of 77 classes. Banking77 is by
 Casanueva and others.
+
+The forecast is low, probably because it takes a whole batch for twice the work of its half. A batch
+is padded to its longest text, so a whole one has more padding.
 
 **The higher accuracy is no gain of the second machine.** After one epoch with AdamW this model is
 far from converged, and thinwire's orthogonalized updates probably learn faster, as
@@ -84,7 +88,7 @@ the loss; [small models show what slow links cost](budgets.md)."""
 
 
 class Result(NamedTuple):
-    """The means of one method's runs."""
+    """The medians of one method's runs."""
 
     method: str
     runs: int
@@ -95,8 +99,8 @@ class Result(NamedTuple):
     @staticmethod
     def of(rows: Sequence[Row], job: str, method: str) -> Result:
         own = find(rows, job=job, method=method)
-        means = (fmean(row[name] for row in own) for name in ("seconds", "loss", "bytes"))
-        return Result(method, len(own), *means)
+        medians = (median(row[name] for row in own) for name in ("seconds", "loss", "bytes"))
+        return Result(method, len(own), *medians)
 
     @property
     def traffic(self) -> str:
@@ -116,8 +120,8 @@ def lora_results(rows: Sequence[Row]) -> list[Result]:
 
 def _lora(rows: Sequence[Row]) -> str:
     results = lora_results(rows)
-    told = fmean(row["told"] for row in find(rows, method=THINWIRE))
-    forecast = fmean(row["forecast"] for row in find(rows, method=THINWIRE))
+    told = median(row["told"] for row in find(rows, method=THINWIRE))
+    forecast = median(row["forecast"] for row in find(rows, method=THINWIRE))
     return (
         f"{table(HEAD, [each.cells(results[0]) for each in results])}\n\n"
         f"The log's first forecast was a speed-up of {forecast:.2f}, and at the end it reported "
@@ -126,7 +130,7 @@ def _lora(rows: Sequence[Row]) -> str:
 
 
 def _accuracy(rows: Sequence[Row]) -> str:
-    return f"{100 * fmean(row['accuracy'] for row in rows):.1f} %"
+    return f"{100 * median(row['accuracy'] for row in rows):.1f} %"
 
 
 def _banking(rows: Sequence[Row]) -> str:
@@ -134,12 +138,12 @@ def _banking(rows: Sequence[Row]) -> str:
     alone = Result.of(rows, job, ALONE)
     lines = []
     if untrained := find(rows, method=UNTRAINED):
-        loss = f"{fmean(row['loss'] for row in untrained):.3f}"
+        loss = f"{median(row['loss'] for row in untrained):.3f}"
         lines.append([UNTRAINED, "", "", "", "", loss, _accuracy(untrained), ""])
     for method in (ALONE, THINWIRE):
         own = find(rows, method=method)
         forecasts = [row["forecast"] for row in own if "forecast" in row]
-        forecast = f"{fmean(forecasts):.2f}" if forecasts else ""
+        forecast = f"{median(forecasts):.2f}" if forecasts else ""
         lines.append([*Result.of(rows, job, method).cells(alone), _accuracy(own), forecast])
     return table([*HEAD, "accuracy", "first forecast"], lines)
 
