@@ -247,7 +247,8 @@ def far_from_others(heartbeats: Mapping[int, Heartbeat]) -> list[int]:
     losses = {
         machine: heartbeat.losses
         for machine, heartbeat in heartbeats.items()
-        if heartbeat.state == state and len(heartbeat.losses) >= RECENT
+        # One without a share of the samples has only the losses of an earlier model.
+        if heartbeat.state == state and len(heartbeat.losses) >= RECENT and heartbeat.share != 0
     }
 
     def is_above(high: Sequence[float], low: Sequence[float]) -> bool:

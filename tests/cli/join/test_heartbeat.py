@@ -92,6 +92,12 @@ def test_a_loss_that_stays_far_is_found(losses, far) -> None:
     assert far_from_others(records) == far
 
 
+@pytest.mark.parametrize(("share", "far"), [(0.0, []), (0.25, [1])])
+def test_the_old_losses_of_a_machine_that_stands_by_do_not_count(share, far) -> None:
+    slow = Heartbeat("training", losses=[2.0] * 6, shares=[[0, 0.5], [90, share]])
+    assert far_from_others({0: Heartbeat("training", losses=[1.0] * 6), 1: slow}) == far
+
+
 @pytest.mark.parametrize("losses", [[2.0] * 5, [2.0, 1.0] + [2.0] * 4])
 def test_a_loss_that_is_far_for_a_moment_is_not(losses) -> None:
     records = {0: Heartbeat("training", losses=[1.0] * 6), 1: Heartbeat("training", losses=losses)}
