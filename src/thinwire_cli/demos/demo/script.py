@@ -41,7 +41,8 @@ two, thinwire      {joined.seconds:7.1f} s   {joined.accuracy:>8}   {joined.loss
 two, DDP         {ddp_time:>9} s                          {ddp_sent:>17}
 
 Measured: the first two rows. Each machine is a process with one thread, so two cores must be free.
-Limited: the link, to {line}. Bytes are counted the busier way.
+Limited: the link, to {line}.
+Counted: the bytes of the busier direction, without the packet headers that the log includes.
 Computed: DDP's row, as the bytes of its gradients, and the time that this link needs for them.
 To run it on two real machines, see the commands at the top of README.md.
 
