@@ -156,13 +156,7 @@ def check_recipe(
     if not others and machine not in stored:
         others = stored
     for other in others[:1]:
-        difference = ""
-        with suppress(ValueError, TypeError, AttributeError):
-            data = yield from get(f"{folder}/{other}")
-            theirs = TrainingRecipe(*json.loads(data or b""))
-            difference = own.difference(theirs)
-        if difference:
-            raise _refusal(own, theirs, other, difference)
+        yield from _compare(own, other, f"{folder}/{other}", own.difference)
     yield from replace_object(f"{folder}/{machine}", json.dumps(own).encode())
 
 
@@ -178,21 +172,22 @@ def check_data_between_systems(
     name = f"{folder}/{identity.machine}.{identity.incarnation}"
     yield from replace_object(name, json.dumps(own).encode())
     for other, peer in peers().items():
-        if peer.state not in RUNNING:
-            continue
-        difference = ""
-        with suppress(ValueError, TypeError, AttributeError):
-            data = yield from get(f"{folder}/{other}.{peer.incarnation}")
-            theirs = TrainingRecipe(*json.loads(data or b""))
-            difference = own.difference_between_systems(theirs)
-        if difference:
-            raise _refusal(own, theirs, other, difference)
+        if peer.state in RUNNING:
+            theirs = f"{folder}/{other}.{peer.incarnation}"
+            yield from _compare(own, other, theirs, own.difference_between_systems)
 
 
-def _refusal(
-    own: TrainingRecipe, theirs: TrainingRecipe, other: int, difference: str
-) -> ConfigError:
-    return ConfigError(
-        f"this machine is refused, since it differs from machine {other}: {difference}. "
-        f"{own.advice(theirs, difference)}"
-    )
+def _compare(
+    own: TrainingRecipe, other: int, name: str, difference_of: Callable[[TrainingRecipe], str]
+) -> StoreCoroutine[None]:
+    """Raises a ConfigError if another machine's stored recipe differs; ignores a damaged one."""
+    difference = ""
+    with suppress(ValueError, TypeError, AttributeError):
+        data = yield from get(name)
+        theirs = TrainingRecipe(*json.loads(data or b""))
+        difference = difference_of(theirs)
+    if difference:
+        raise ConfigError(
+            f"this machine is refused, since it differs from machine {other}: {difference}. "
+            f"{own.advice(theirs, difference)}"
+        )

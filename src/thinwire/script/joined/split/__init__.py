@@ -13,7 +13,7 @@
     addends.py    what each term adds to that loss
     decisions.py  finds a script that decides by it
     script_frames.py  the script's running calls, and their scalars
-    methods.py    lets those two see a script's scalars
+    methods.py    lets `reads` and `addends` see a script's scalars
     others.py     asks the other machines for their divisors and losses
     part.py       what one machine computes of a step
     counts.py     finds a loop that counts the samples which it receives
