@@ -35,8 +35,8 @@ slightly higher loss."""
 NOTES_ON_BANKING = """\
 A gradient of 4 bits has 12 MB, of which about half is sent: the embedding's rows of words that no
 recent batch has had are zero. A step waits for about 65 ms of coding, and for the part with the
-longest text. Both machines take the whole step of the optimizer. Under DDP the `Trainer` reports
-twice the held-out loss beside nearly the same accuracy, so compare that row by its accuracy."""
+longest text. Both machines take the whole step of the optimizer. Under DDP the `Trainer` multiplies
+this model's loss by the number of ranks, so compare that row by its accuracy."""
 
 
 def _line(rows: Sequence[Row], method: str) -> list[str]:

@@ -148,7 +148,7 @@ def test_without_steps_alone_the_last_line_gives_a_bound_and_the_way_out(tmp_pat
     run = Run("bucket", 2, tmp_path)
     first, _ = run.values(split_jobs.paced, fixed=0.06, each=(0, 0), steps=40)
     assert {len(rows) for rows in first["seen"][1:]} == {8}, "no step serves only to be timed"
-    assert re.search(r"was at most [\d.]+ times.*give --batch keep", first["last"])
+    assert re.search(r"was about [\d.]+ times.*give --batch keep", first["last"])
 
 
 @exhaustive

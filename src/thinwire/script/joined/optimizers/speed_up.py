@@ -18,7 +18,7 @@ class SpeedUp:
 
     Attributes:
         whole: its seconds for a step, as of the last round; 0 before that is known.
-        is_measured: False if they are only an upper bound.
+        is_measured: False if they assume that time is proportional to samples.
     """
 
     def __init__(self) -> None:
@@ -41,14 +41,16 @@ class SpeedUp:
             self._seconds += covered * self.whole
             self._rounds += 1
 
+    def ratio_in_words(self, ratio: float) -> str:
+        """Returns the words for a speed-up that is computed from `whole`."""
+        # It is no bound: a whole batch can fill a GPU better than its parts, but has more padding.
+        about = "" if self.is_measured else "about "
+        return f"{about}{ratio:.2f} times as fast as the fastest machine alone"
+
     def in_words(self, steps: int, seconds: float, paused: float) -> str:
         """Returns a sentence on so many steps in these seconds, with pauses; "" if unknown."""
         if not (self._rounds and seconds > 0):
             return ""
         alone = steps * self._seconds / self._rounds + paused
-        bound = "" if self.is_measured else "at most "
-        text = (
-            f"It took {format_seconds(seconds)}, and was {bound}{alone / seconds:.2f} times as "
-            "fast as the fastest machine alone"
-        )
+        text = f"It took {format_seconds(seconds)}, and was {self.ratio_in_words(alone / seconds)}"
         return text if self.is_measured else f"{text}. {MAY_BE_LESS % option_for_shards()}"

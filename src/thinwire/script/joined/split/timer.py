@@ -85,7 +85,7 @@ class StepTimes:
         return _means(_typical(self.steps))[1]
 
     def whole(self, seconds_alone: float = 0.0) -> tuple[float, bool]:
-        """Returns the seconds of a whole step, and False if those are only an upper bound."""
+        """Returns the seconds of a whole step, and False if those are only extrapolated."""
         steps = _typical(self.steps)
         fraction, seconds = _means(steps)
         if in_micro_batches := fmean(each.in_micro_batches for each in steps):

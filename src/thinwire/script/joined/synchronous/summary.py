@@ -89,8 +89,7 @@ class StepSummary:
         self._has_forecast = True
         seconds = median(later - earlier for earlier, later in pairwise(self._steady_times))
         speed_up = self._speed_up.whole / seconds
-        bound = "" if self._speed_up.is_measured else "at most "
-        text = f"{bound}{speed_up:.2f} times as fast as the fastest machine alone"
+        text = self._speed_up.ratio_in_words(speed_up)
         if speed_up >= MIN_SPEEDUP:
             LOG.info("forecast: %s, with %s a step", text, format_seconds(seconds))
         else:
