@@ -79,6 +79,34 @@ def by_hand():
         scaler.update()
 
 
+def resumes():
+    """Begins from the checkpoint OUT.state if there is one, and writes that halfway."""
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    file = Path(f"{out}.state")
+    done = steps // 2 if file.exists() else 0
+    if done:
+        weights, state = torch.load(file, weights_only=False)
+        model.load_state_dict(weights)
+        optimizer.load_state_dict(state)
+    for step, batch in enumerate(loader(), 1):
+        if step <= done:
+            continue
+        optimizer.zero_grad()
+        loss_of(model, batch).backward()
+        optimizer.step()
+        if step == steps // 2:
+            torch.save([model.state_dict(), optimizer.state_dict()], file)
+
+
+def in_turns():
+    """Two optimizers take turns on the same weights."""
+    optimizers = [torch.optim.SGD(model.parameters(), lr, momentum=0.9) for lr in (0.1, 0.03)]
+    for step, batch in enumerate(loader()):
+        model.zero_grad()
+        loss_of(model, batch).backward()
+        optimizers[step % 2].step()
+
+
 def ranks():
     torch.distributed.init_process_group("gloo")
     wrapped = nn.parallel.DistributedDataParallel(model)
@@ -124,6 +152,7 @@ def lightning():
     trainer.fit(Module(), loader(12))
 
 
-{each.__name__: each for each in (by_hand, ranks, accelerate, lightning)}.get(style, plain)()
+styles = (by_hand, resumes, in_turns, ranks, accelerate, lightning)
+{each.__name__: each for each in styles}.get(style, plain)()
 if rank == 0:
     torch.save({"first": first, "last": model.state_dict()}, f"{out}.pt")

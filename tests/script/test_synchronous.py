@@ -1,6 +1,7 @@
 """Synchronous steps of real machines, beside the plain script; tests/simulator has the faults."""
 
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -151,6 +152,25 @@ def after_step(self, costs, may_be_local):
 choice.Choice.after_step = after_step
 protocol.best_bits = lambda *_, **__: 4
 """
+
+
+def test_a_checkpoint_of_another_run_is_refused_unless_the_run_begins_from_it(run) -> None:
+    run.style = "resumes"
+    ended(run.listen("--sync gradients"))
+    shutil.rmtree("run")
+    Path("machine-0.state").rename("machine-1.state")
+    run.monkeypatch.setenv("MEET", "2")
+    first = run.listen("--sync gradients")
+    second = run.join()
+    assert "a checkpoint of another run" in second.communicate(timeout=200)[1]
+    assert second.returncode != 0
+    ended(first)
+    assert run.distance(0) == 0
+    shutil.rmtree("run")
+    Path("machine-1.ready").unlink()
+    shutil.copy("machine-1.state", "machine-0.state")
+    _, logs = run.together("--sync gradients")
+    assert all(SYNCHRONOUS in log for log in logs), logs
 
 
 def test_a_run_changes_to_local_steps_amid_its_training(run) -> None:

@@ -36,6 +36,7 @@ from thinwire.script.joined.process.machine import (
 from thinwire.script.joined.process.recipe import (
     TrainingRecipe,
     check_data_between_systems,
+    check_origin,
     check_recipe,
 )
 from thinwire.script.joined.process.store import (
@@ -116,13 +117,13 @@ class OptimizerRoster:
             saved = None  # The checkpoint is from another run, and here this one is the first.
         return max(used, default=-1) + 1 if saved is None or saved in used else saved
 
-    def arrive(self, optimizer: Optimizer, number: int, awaits_models: bool = True) -> bool:
+    def arrive(self, optimizer: Optimizer, number: int, is_synchronous: bool = False) -> bool:
         """Returns whether an optimizer begins with other machines.
 
         Args:
             optimizer: is about to take its first step.
             number: its own.
-            awaits_models: False if machines that train alone give their state on request.
+            is_synchronous: True if it is to take synchronous steps.
 
         Raises:
             ConfigError: an elastic run cannot split its steps, or trains something else.
@@ -132,7 +133,7 @@ class OptimizerRoster:
         confirm_split(data)
         if not (data.splits_steps or data.is_elastic) or self.reporter is None:
             return True
-        find = partial(self._find_first_members, optimizer, number, awaits_models)
+        find = partial(self._find_first_members, optimizer, number, is_synchronous)
         members = of_first_rank(find, *own_ranks())
         if members and data.is_elastic and not self.follower.rounds:
             takers = members[: data.dealer.cut.capacity or None]
@@ -140,7 +141,7 @@ class OptimizerRoster:
         return bool(members)
 
     def _find_first_members(
-        self, optimizer: Optimizer, number: int, awaits_models: bool
+        self, optimizer: Optimizer, number: int, is_synchronous: bool
     ) -> list[int]:
         data = self.data
         channel = launcher_channel()
@@ -152,12 +153,16 @@ class OptimizerRoster:
         folder = Phase(number, training=own_training().number).folder
         arrival = arrival_of(optimizer, number)
         drive = training_driver().drive
+        origin = _origin_of(optimizer)
         if data.is_elastic:
-            recipe = TrainingRecipe.of(data, optimizer, resumes=steps > 0)
+            recipe = TrainingRecipe.of(data, optimizer, resumes=steps > 0, origin=origin)
             drive(arrival.await_first_machine())
+            # Local steps compare the origin with that in the run's settings.
+            if is_synchronous and origin != _origin_of_elastic_run():
+                drive(check_origin(origin, data.machine, number))
             drive(check_recipe(recipe, data.machine, number, channel.view().peers))
         elif data.splits_steps and command_options()["join"]["where"].startswith(SCHEME):
-            recipe = TrainingRecipe.of(data, optimizer, resumes=True)
+            recipe = TrainingRecipe.of(data, optimizer, resumes=True, origin=origin)
             drive(
                 check_data_between_systems(
                     recipe, own_identity(), number, lambda: channel.view().peers
@@ -166,6 +171,8 @@ class OptimizerRoster:
         self.reporter.begins(number, steps, is_first=True)
         self.reporter.tracker.trains(folder, is_alone=False)
         nbytes = sum(p.nbytes for p in training_in(optimizer))
+        # With synchronous steps, machines that train alone give their state on request.
+        awaits_models = not is_synchronous
         members = drive(arrival.first_members(steps, nbytes, data.plans[-1].takers, awaits_models))
         return members or ([data.machine] if self.follower.rounds else [])
 
@@ -183,7 +190,8 @@ class OptimizerRoster:
         assert channel is not None
         assert self.reporter is not None
         steps = self.steps_of(optimizer)
-        origin = LOADED_STATES.pop(optimizer, {}).get(RUN) or _origin_of_elastic_run()
+        origin = _origin_of(optimizer)
+        LOADED_STATES.pop(optimizer, None)
         phase = Phase(number, 0, steps, data.machine, trained, own_training().number)
         plain = kind(optimizer, phase, origin, data, self.follower, channel, was_cut_off)
         plain.on_step = partial(self._stepped_alone, plain)
@@ -245,6 +253,11 @@ def arrival_of(optimizer: Optimizer, number: int) -> Arrival:
     folder = Phase(number, training=own_training().number).folder
     is_stored = partial(has_rounds, number, len(params_of(optimizer)))
     return Arrival(own_identity(), channel, folder, is_stored)
+
+
+def _origin_of(optimizer: Optimizer) -> str:
+    """Returns the name of the run from which a new optimizer's state comes; "" if unknown."""
+    return str(LOADED_STATES.get(optimizer, {}).get(RUN) or _origin_of_elastic_run())
 
 
 def _origin_of_elastic_run() -> str:

@@ -35,11 +35,13 @@ from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.process.board import replace_object
 from thinwire.script.joined.watch.content import Probe, differing_samples
 
+RECIPES = "machines/recipes"
 SHAPE = "ranks x batch size x accumulation"
 SIZE = "the size of the training data"
 SYSTEM = "the operating system"
 FILES = "the checksums of the data's files"
-"""These two facts are no difference by themselves."""
+ORIGIN = "the run of its checkpoint"
+"""These three facts are no difference by themselves."""
 OF_DATA = ("training data", "of the data", "number of parameters", "last step")
 """Words of the differences that two systems can cause by reading the same files."""
 BETWEEN_SYSTEMS = (
@@ -61,8 +63,8 @@ class TrainingRecipe(NamedTuple):
     probe: Probe
 
     @staticmethod
-    def of(data: MachineData, optimizer: Optimizer, resumes: bool) -> TrainingRecipe:
-        """Returns that of this process, at an optimizer's first step."""
+    def of(data: MachineData, optimizer: Optimizer, resumes: bool, origin: str) -> TrainingRecipe:
+        """Returns that of this process, at the first step of an optimizer from this run."""
         options = command_options()
         facts = {
             "the checksum of the script's file": _checksum_of_script(),
@@ -72,6 +74,7 @@ class TrainingRecipe(NamedTuple):
             SHAPE: " x ".join(map(str, data.shapes()[data.machine][:3])),
             "what is split": data.dealer.cut.in_words,
             SYSTEM: native.NAME,
+            ORIGIN: origin,
         }
         probe: Probe = []
         for each in [each for each in data.open_passes() if each.is_training_pass()][:1]:
@@ -90,7 +93,8 @@ class TrainingRecipe(NamedTuple):
     def difference(self, other: TrainingRecipe) -> str:
         """Returns the first way in which another machine's differs; "" for none."""
         for name, own in self.facts.items():
-            if name not in (SYSTEM, FILES) and (theirs := other.facts.get(name, own)) != own:
+            theirs = other.facts.get(name, own)
+            if name not in (SYSTEM, FILES, ORIGIN) and theirs != own:
                 values = f"{one_line(own, MAX_VALUE)} here, and {one_line(theirs, MAX_VALUE)} there"
                 return f"{name} is {values}"
         has_other_system = self._other_system(other) is not None
@@ -149,7 +153,7 @@ def check_recipe(
     own: TrainingRecipe, machine: int, optimizer: int, peers: Peers
 ) -> StoreCoroutine[None]:
     """Stores this machine's recipe; raises a ConfigError if the run has another one."""
-    folder = f"machines/recipes/{optimizer}"
+    folder = f"{RECIPES}/{optimizer}"
     stored = numbers((yield Names(folder)))
     others = [m for m in stored if m in peers and peers[m].state == "training"]
     # While no machine trains, the user may correct the script of one that has been in the run.
@@ -158,6 +162,26 @@ def check_recipe(
     for other in others[:1]:
         yield from _compare(own, other, f"{folder}/{other}", own.difference)
     yield from replace_object(f"{folder}/{machine}", json.dumps(own).encode())
+
+
+def check_origin(origin: str, machine: int, optimizer: int) -> StoreCoroutine[None]:
+    """Raises a ConfigError unless this run has begun from the other run that `origin` names.
+
+    With synchronous steps the most advanced model wins, so a checkpoint that an earlier experiment
+    has left behind would replace this run's model.
+    """
+    folder = f"{RECIPES}/{optimizer}"
+    stored = numbers((yield Names(folder)))
+    if {*stored} <= {machine}:
+        return
+    for each in stored:
+        recipe = yield from _read_recipe(f"{folder}/{each}")
+        if recipe is None or recipe.facts.get(ORIGIN, origin) == origin:
+            return
+    raise ConfigError(
+        "this machine has loaded a checkpoint of another run than the one that it joins. Start it "
+        "without that checkpoint; or copy the checkpoint to all machines, and give a new folder"
+    )
 
 
 def check_data_between_systems(
@@ -177,14 +201,24 @@ def check_data_between_systems(
             yield from _compare(own, other, theirs, own.difference_between_systems)
 
 
+def _read_recipe(name: str) -> StoreCoroutine[TrainingRecipe | None]:
+    """Returns a stored one; None if it is missing or damaged."""
+    data = yield from get(name)
+    with suppress(ValueError, TypeError):
+        facts, probe = json.loads(data or b"")
+        return TrainingRecipe(dict(facts), probe)
+    return None
+
+
 def _compare(
     own: TrainingRecipe, other: int, name: str, difference_of: Callable[[TrainingRecipe], str]
 ) -> StoreCoroutine[None]:
     """Raises a ConfigError if another machine's stored recipe differs; ignores a damaged one."""
+    theirs = yield from _read_recipe(name)
+    if theirs is None:
+        return
     difference = ""
     with suppress(ValueError, TypeError, AttributeError):
-        data = yield from get(name)
-        theirs = TrainingRecipe(*json.loads(data or b""))
         difference = difference_of(theirs)
     if difference:
         raise ConfigError(

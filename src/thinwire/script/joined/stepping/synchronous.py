@@ -88,7 +88,7 @@ class SynchronousStepping(Stepping):
         elif session.why_local or self._follower.rounds:
             return False
         if session is None:  # Otherwise the machines have met for an earlier optimizer.
-            self._roster.arrive(optimizer, number, awaits_models=False)
+            self._roster.arrive(optimizer, number, is_synchronous=True)
             assert self._roster.reporter is not None
             channel = launcher_channel()
             assert channel is not None
