@@ -98,7 +98,7 @@ class Overview:
         from thinwire_cli.join.heartbeat import BY_REQUEST
 
         at_work = {"starting", "training", "finished"}
-        if not any(heartbeat.has_rounds for heartbeat in self.heartbeats.values()):
+        if not any(heartbeat.takes_part for heartbeat in self.heartbeats.values()):
             at_work.add("not started")
         obeyed = {m for m, heartbeat in self.heartbeats.items() if heartbeat.reason == BY_REQUEST}
         if self.is_elastic:

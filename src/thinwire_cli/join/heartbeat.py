@@ -105,6 +105,12 @@ class Heartbeat:
         return self.shares[-1][1] if self.shares else None
 
     @property
+    def takes_part(self) -> bool:
+        """Whether this start has had a round, or takes synchronous steps with other machines."""
+        is_synchronous = bool(self.trains) and not (self.holds or self.alone)
+        return self.has_rounds or (is_synchronous and self.since_step >= 0)
+
+    @property
     def urgent(self) -> tuple[object, ...]:
         """What the other machines must learn at once when it changes."""
         script = (self.first_step, self.holds, self.has_rounds, self.idle_at, self.is_hung)

@@ -272,7 +272,8 @@ class Launcher:
             began = self._system.monotonic()
             code = self._supervise(supervisor, command, admission, choice)
             status = command.channel.status() or Status()
-        has_lasted = status.rounds > 0 and self._system.monotonic() - began > FRUITFUL_SECONDS
+        has_trained = status.rounds > 0 or (status.share > 0 and status.taken > 0)
+        has_lasted = has_trained and self._system.monotonic() - began > FRUITFUL_SECONDS
         # A script that fails at the same step again will do so for ever, however long it takes.
         if supervisor.reached > last.reached or (has_lasted and status.step != last.step):
             self._futile_starts = 0

@@ -17,7 +17,7 @@ from thinwire_cli.join.heartbeat import ENDED, RECENT, Event, Heartbeat, Point
 WINDOW_SECONDS = 60.0
 """Speed and waiting time are averaged over a sliding window of at least this many seconds."""
 WINDOW_ROUNDS = 4
-"""The window also covers at least this many rounds."""
+"""The window also covers at least this many rounds; without any rounds, so many steps."""
 MIN_IDLE_SECONDS = 5.0
 MIN_IDLE_STEPS = 5
 """A script is idle after a pause longer than both `MIN_IDLE_SECONDS` and this many of its steps."""
@@ -136,7 +136,9 @@ class Meter:
         while len(window) > 1:
             seconds_left = sample.time - window[1].time
             rounds_left = sample.rounds - window[1].rounds
-            if seconds_left < WINDOW_SECONDS or rounds_left < WINDOW_ROUNDS:
+            steps_left = sample.steps_taken - window[1].steps_taken
+            periods_left = rounds_left if sample.rounds else steps_left
+            if seconds_left < WINDOW_SECONDS or periods_left < WINDOW_ROUNDS:
                 break
             window.popleft()
         if not window:
@@ -244,7 +246,7 @@ def event_between(before: Heartbeat, after: Heartbeat) -> str:
         return "hangs" if after.is_hung else "makes progress again"
     if after.alone and not before.alone:
         return "trains alone"
-    if after.has_rounds and not before.has_rounds:
+    if after.takes_part and not before.takes_part:
         return "takes part again" if after.start > 1 else "takes part"
     return ""
 

@@ -23,7 +23,7 @@ class PeerLog:
         for machine, heartbeat in heartbeats.items():
             last_error = self._last_errors.get(machine, heartbeat.error)
             self._last_errors[machine] = heartbeat.error
-            if heartbeat.has_rounds and heartbeat.state == "training" and not heartbeat.is_hung:
+            if heartbeat.takes_part and heartbeat.state == "training" and not heartbeat.is_hung:
                 self._logged_reasons.pop(machine, None)
             where = f"at step {heartbeat.step:,}" if heartbeat.step else "before its first step"
             reason = heartbeat.reason

@@ -1,12 +1,13 @@
 """Speed, waiting and pauses follow from a script's counts."""
 
 import json
+from dataclasses import replace
 
 import pytest
 
 from thinwire.join_mode.machine.channel import Status
 from thinwire_cli.join.heartbeat import HISTORY_LIMIT, Heartbeat, read_events, read_history
-from thinwire_cli.join.meter import MAX_HISTORY_POINTS, History, Meter
+from thinwire_cli.join.meter import MAX_HISTORY_POINTS, History, Meter, event_between
 
 
 def after(meter: Meter, seconds: int, every: float) -> tuple[Heartbeat, Status]:
@@ -23,6 +24,22 @@ def test_a_steady_script_has_its_speed_its_loss_and_its_waiting() -> None:
     record, _ = after(Meter(), 100, 0.2)
     assert (record.step, record.losses, record.idle_at) == (600, [2.0] * 6, 0)
     assert (record.speed, record.waiting) == pytest.approx((5, 0.25), rel=0.01)
+
+
+def test_without_rounds_the_speed_is_that_of_the_last_minute() -> None:
+    meter = Meter()
+    record = Heartbeat()
+    for second in range(1, 701):
+        steps = second + 4 * max(0, second - 600)
+        record = meter.update_heartbeat(record, Status(0, steps, 0, steps), second)
+    assert record.speed == 5
+
+
+def test_synchronous_steps_count_as_taking_part() -> None:
+    arrives = Heartbeat(state="training", start=2, trains=["0"])
+    steps = replace(arrives, since_step=0)
+    assert event_between(arrives, steps) == "takes part again"
+    assert not replace(steps, alone=["0"]).takes_part
 
 
 @pytest.mark.parametrize(
