@@ -28,13 +28,14 @@ loader = DataLoader(data, batch_size=60, shuffle=True, generator=torch.Generator
 
 def block(inputs: int, outputs: int) -> nn.Module:
     convolution = nn.Conv2d(inputs, outputs, 3, padding=1)
-    return nn.Sequential(convolution, nn.GroupNorm(8, outputs), nn.ReLU())
+    return nn.Sequential(convolution, nn.GroupNorm(8, outputs), nn.SiLU())
 
 
 head = nn.AvgPool2d(4), nn.Flatten(), nn.Linear(512, 10)
 model = nn.Sequential(block(1, 128), block(128, 128), block(128, 128), block(128, 128), *head)
-optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, epochs * len(loader))
+optimizer = torch.optim.AdamW(model.parameters())
+steps = epochs * len(loader)
+schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 1e-3, steps, cycle_momentum=False)
 
 began = time.monotonic()
 for epoch in range(1, epochs + 1):

@@ -41,7 +41,7 @@ def test_time_accuracy_and_bytes_stand_side_by_side(monkeypatch, capsys) -> None
     apart, speed_up, loss = re.findall(r"\d+\.\d+", " ".join(out.splitlines()[-2:]))
     assert float(loss) == pytest.approx(float(joined) / float(alone), abs=0.001)
     assert float(joined) == pytest.approx(float(alone), rel=0.05)
-    assert float(apart) < 5
+    assert float(apart) < 2
     assert float(speed_up) == pytest.approx(float(one) / float(two), abs=0.01)
     # 48 gradients of 1.8 MB, or of at most 8 bits an entry.
     assert 5 < float(sent) < 25
