@@ -64,7 +64,15 @@ def _headline(job: str, minutes: int, options: str = "") -> Part:
 
 IMAGES = "--mnist {mnist} --cifar {cifar10}"
 PARTS = {
-    "synchronous": Part("synchronous", 9, LAB, ["bench.headline.synchronous"]),
+    "synchronous": Part(
+        "synchronous",
+        85,
+        LAB,
+        [
+            "bench.headline.synchronous lora --seeds 0 1 2",
+            "bench.headline.synchronous banking --seeds 0 1 2 --data {text}/banking77",
+        ],
+    ),
     "lora": _headline("lora", 15),
     "banking": _headline("banking", 15, "--data {text}/banking77"),
     "unequal": _headline("unequal", 5, "--data {text}/banking77"),

@@ -247,10 +247,10 @@ are accounted for; in gossip that is limited by float32 sums over all rounds.
 
 ## Rented machines
 
-Three or four machines run an ordinary script in join mode, through a port or a folder. Each is
-[restarted](../../docs/rented.md) until it exits with 0. Each scenario draws three faults from
-these: SIGKILL; SIGTERM with exit code 0 or 143; a crash; an evaluation of 15 s on one machine; a
-listener that loses its disk; a machine that stays away. Others may return with an empty disk, too.
+Three or four numbered machines run an ordinary script with local steps, through a port or a folder.
+Each is [restarted](../../docs/rented.md) until it exits with 0. Each scenario draws three faults
+from these: SIGKILL; SIGTERM with exit code 0 or 143; a crash; an evaluation of 15 s on one machine;
+a listener that loses its disk; a machine that stays away. Others may return with an empty disk.
 
 A scenario passes if all restart loops end with 0, all machines that reach the end have the stored
 model, and its loss is at most 1.25 times that of the fault-free baseline.

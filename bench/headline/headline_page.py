@@ -65,7 +65,7 @@ NANOGPT = """\
 The README of [nanoGPT](https://github.com/karpathy/nanoGPT), at commit 3adf61e1, gives a command
 for a CPU, and its loss after 2,000 steps: **1.88**. Its model has 0.80 M parameters, and learns
 Tiny Shakespeare. We ran that command on one machine and on two. It has no `DataLoader`, so its
-steps cannot be split: the machines are numbered, and each takes all steps, on other data."""
+steps cannot be split, and each machine takes all steps, on other data. Ours were numbered."""
 NANOGPT_NOTES = """\
 The script prints an estimate from 20 random batches, and keeps the checkpoint with the best one.
 "Held-out loss" scores that file on all of the validation text. Since the file may be from an
@@ -78,7 +78,8 @@ SCALE = f"""\
 **Every cell is simulated.** Join mode's own protocol runs in virtual time, through a listener, with
 a round trip of {1e3 * TRIP:g} ms. Each of two machines takes {STEPS} steps of {TOKENS:,} tokens on
 a GPU that sustains {FLOPS / 1e12:g} TFLOP/s. A cell has the speed-up over one such machine on the
-same data, and the traffic of a link in both directions together."""
+same data, and the traffic of a link in both directions together. All take local steps, also where
+a run would choose synchronous ones."""
 SCALE_NOTES = """\
 A star marks a run that warns that it will not pay. More tokens in a step help as much as a faster
 link does. At 1,000 Mbit/s a run chooses shorter rounds, which cost more compression and less loss.

@@ -41,9 +41,8 @@ def measure_all(asked: argparse.Namespace) -> None:
         if job == "lora":
             script.append("--each-step")
         for method in METHODS[job]:
-            if not (method == FAST_DDP and asked.without_ddp):
-                found = measure_one(method, script, job)
-                stored.store(NAME, command, {"job": job, "method": method, "seed": seed}, found)
+            found = measure_one(method, script, job)
+            stored.store(NAME, command, {"job": job, "method": method, "seed": seed}, found)
     print("`python -m bench.pages` writes the page, and its picture")
 
 
@@ -52,7 +51,6 @@ def main() -> int:
     parser.add_argument("job", choices=METHODS, nargs="?", default="lora")
     parser.add_argument("--data", type=Path, help="the folder of Banking77")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
-    parser.add_argument("--without-ddp", action="store_true", help="leave that baseline out")
     asked = parser.parse_args()
     if asked.job == "banking" and asked.data is None:
         parser.error("banking needs --data DIR")

@@ -19,19 +19,21 @@ METHODS = {"lora": (ALONE, *LINKS, FAST_DDP), "banking": (ALONE, FAST_LINK, FAST
 ABOUT = """\
 The machines have the README's commands, with default settings. They are timed and counted as in
 [the runs with local steps](headline.md), which also have DDP on the slower link. A cell has the
-median of the runs. Each has another seed, and is compared with one machine's of that seed."""
+median of the runs. Each has another seed, and is compared with one machine's of that seed. The runs
+of one seed were timed one after the other."""
 BANKING = """\
 A `Trainer` fine-tunes all 22.7 M weights of all-MiniLM-L6-v2 for one epoch of Banking77, in 313
 steps of 32 samples."""
 NOTES = """\
-A step's loss on two machines is the mean of what they have logged. The limit is a speed-up of 2,
-but both machines share one processor, which is slower with two busy cores than with one. Those two
-cores also compress the gradients, and run the listener and the emulated link.
+On both links the run chose gradients of 4 bits. A step's loss on two machines is the mean of what
+they have logged. The limit is a speed-up of 2, but both machines share one processor, which is
+slower with two busy cores than with one. Those two cores also compress the gradients, and run the
+listener and the emulated link.
 
 On the slower link, four bits take 210 ms, and TCP starts slowly in every step. The backward pass
 hides part of that, and a step waits for about 130 ms. The probe and the first exchange take 4 s.
-Local steps, by `--sync updates`, [end sooner](headline.md#lora-on-smollm2-135m) there, at a
-slightly higher loss."""
+Local steps, by `--sync updates`, have [a higher speed-up](headline.md#lora-on-smollm2-135m) there,
+and a slightly higher loss."""
 NOTES_ON_BANKING = """\
 A gradient of 4 bits has 12 MB, of which about half is sent: the embedding's rows of words that no
 recent batch has had are zero. A step waits for about 65 ms of coding, and for the part with the
@@ -46,7 +48,6 @@ def _line(rows: Sequence[Row], method: str) -> list[str]:
     cells = [
         method,
         str(len(runs)),
-        ", ".join(map(str, runs[0].get("bits", ()))),
         f"{median(run['seconds'] for run in runs):.0f}",
         f"{median(one['seconds'] / run['seconds'] for run, one in pairs):.2f}",
         "" if is_alone else format_size(median(run["bytes"] for run in runs)),
@@ -65,16 +66,7 @@ def _line(rows: Sequence[Row], method: str) -> list[str]:
 
 def _table(rows: Sequence[Row], job: str, last: str) -> list[str]:
     rows = find(rows, job=job)
-    head = [
-        "",
-        "runs",
-        "bits",
-        "seconds",
-        "speed-up",
-        "traffic",
-        "held-out loss",
-        "over one machine's",
-    ]
+    head = ["", "runs", "seconds", "speed-up", "traffic", "held-out loss", "over one machine's"]
     lines = [_line(rows, method) for method in METHODS[job] if find(rows, method=method)]
     return [table([*head, last], lines), source(rows)]
 

@@ -69,7 +69,11 @@ QSPARSE_CODE = (
         _files("algorithm/one_round", "exchange/gather"),
     ),
     ("its master", "`exchange=tw.Server()`", _files("exchange/server")),
-    ("Algorithm 2, asynchronous", "`--preset qsparse_async`", _files("exchange/asynchronous")),
+    (
+        "Algorithm 2, asynchronous, as we recall it",
+        "`--preset qsparse_async`",
+        _files("exchange/asynchronous"),
+    ),
     ("Top_k, Rand_k", "`tw.TopK`, `tw.RandK`", _files("compress/topk", "compress/randk")),
     (
         "stochastic quantizers",
@@ -119,7 +123,7 @@ DIFFERENCES = f"""\
   the row "Qsparse, SignTopK" below: a model 360 times smaller, a run of {EPOCHS} epochs, and 1 %
   kept, as in our TopK-SGD. Both count the uplink. The paper calculates its bits, and we count the
   bytes of real frames. The ratios depend on the target, and ours, {TARGET:g} %, is not theirs.
-- **On MNIST** the setting is the paper's as far as we know it: softmax regression, 15 workers, 40
+- **On MNIST** the setting is the paper's as we recall it: softmax regression, 15 workers, 40
   entries, H = 8. Bits are counted as in the paper, as the mean of five seeds. All methods share one
   step size; TopK-SGD gains more than the others if each is tuned (`recipes/mnist`).
 - **QPRSGD's** models, bit widths and bandwidths are not known to us. Ours sends 8 bits. With the

@@ -97,6 +97,6 @@ def page(rows: Sequence[Row]) -> list[str]:
         f"{sum(alarms)} of its {len(alarms)} runs set off the warning of divergence.",
         "## Longer and later rounds",
         '`isoloco` with 4 workers. The delay is H + overlap; in runs of this length `H="auto"` '
-        "goes beyond H = 8 only [on a slow link](budgets.md).",
+        "goes beyond H = 8 only [on a slow link](budgets.md), or if rounds compute for long.",
         by_stage(rows),
     ]
