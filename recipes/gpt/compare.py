@@ -1,4 +1,4 @@
-"""DDP, DiLoCo, SparseLoCo, the default and isoloco on a byte-level GPT, with equal tuning.
+"""DDP, DiLoCo, SparseLoCo, Qsparse and isoloco on a byte-level GPT, with equal tuning.
 
     python recipes/gpt/compare.py           # about two hours of one core; writes a table
     python recipes/gpt/compare.py --small   # without the runs at full size: one hour

@@ -1,7 +1,7 @@
 """How the first paper trained ResNet-50: who says what, and the step size.
 
 k_t = min(d_t, 1000) of every trainable tensor, BN and biases included: 99,400 of 25,557,032.
-Sources: arXiv 1906.02367, and its authors' public code, as docs/algorithms.md quotes them.
+Sources: arXiv 1906.02367, and its authors' public code.
 """
 
 from __future__ import annotations

@@ -269,7 +269,7 @@ def vanilla(delegate: bool = False) -> Preset:
 
 @known_names
 def qprsgd_ring(H: HSchedule = 5, bits: int = 8, bucket: int = 1024, form: Form = "auto") -> Preset:
-    """QPRSGD over a quantized ring: H local steps, then an all-reduce coded at every hop.
+    """QPRSGD over a quantized ring: H local steps, then a quantized all-reduce.
 
     Args:
         H: local steps per round.
@@ -299,7 +299,7 @@ def qprsgd_gossip(
         bucket: entries that share a norm, the largest magnitude.
         topology: which workers are neighbours; by default a ring.
         correction: for differences between the workers' data: 0.5 if they differ much; 0 for none,
-            as in the paper. See `Gossip`.
+            as we recall the paper. See `Gossip`.
 
     Source: arXiv 2004.09125.
     """

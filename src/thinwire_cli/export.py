@@ -36,10 +36,10 @@ def export(
         Path | None, typer.Option(help="Key file of the run, if its bucket is encrypted.")
     ] = None,
 ) -> None:
-    """Write the model of a snapshot, a bucket or a hub, for other programs.
+    """Write the model of a run, a snapshot, a bucket or a hub, for other programs.
 
-    This is the global model, the result of the last round, without
-    the local steps since then. Its parameters have the names that they have
+    With local steps this is the global model, the result of the last round,
+    without the steps since then. Its parameters have the names that they have
     without any wrapper. If it is a model of transformers, from_pretrained loads
     the folder; if it has adapters, PeftModel.from_pretrained does. A bucket or
     a hub can be read at any time, also while workers train.

@@ -14,7 +14,8 @@ def key(
     """Make a key file, with which workers encrypt what they send.
 
     Copy it to each worker over a channel that you trust, such as scp, and
-    give its path to tw.Private(None, key=...) or Quorum(..., key=...).
+    give its path to `thinwire run --key`, or in Python to
+    tw.Private(None, key=...) or Quorum(..., key=...).
     Whoever has the file can read and change what workers send. A file that
     exists is never overwritten.
     """

@@ -1,4 +1,4 @@
-"""`thinwire run`: starts a command, in which scripts for DDP train with rounds."""
+"""`thinwire run`: starts a command, whose script then trains with other machines."""
 
 from __future__ import annotations
 
@@ -181,7 +181,7 @@ def run(
         ),
     ] = None,
 ) -> None:
-    """Train an unchanged script on several machines, with compressed rounds.
+    """Train an unchanged script on several machines with a slow link between them.
 
     Join mode (--join, --listen): each machine runs what works on it alone.
     thinwire run --listen 7077 python train.py

@@ -38,7 +38,7 @@ def status(
 
     The machines notice nothing. It takes a few seconds to see which of them are
     alive. The exit code is 3 if a machine of an unfinished run has failed, hangs
-    or is away; in a run without --machine, only if none is left.
+    or is away; in a run without --machine or --machines, only if none is left.
     """
     from thinwire_cli.join.registry import HEARTBEAT_INTERVAL
 
@@ -69,7 +69,7 @@ def status(
 
 
 def stop(place: Place, key: Key = None) -> None:
-    """Stop all machines of a run after a last round, and wait for them.
+    """Stop all machines of a run after a last exchange, and wait for them.
 
     Each script then gets SIGTERM, so that it can save, and each `thinwire run`
     exits with 0. The same commands continue the run.
@@ -85,7 +85,7 @@ def stop(place: Place, key: Key = None) -> None:
         echo(f"the run in {registry.store} has finished already")
         return
     registry.call(registry.ask_to_stop, 0)
-    echo(f"the machines of {registry.store} are told to stop after a last round")
+    echo(f"the machines of {registry.store} are told to stop after a last exchange")
     ended: set[int] = set()
     while True:
         heartbeats = registry.heartbeats(2 * TAKEOVER_TIMEOUT)

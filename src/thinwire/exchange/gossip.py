@@ -50,7 +50,7 @@ class Gossip(Mixing):
         topology: which workers are neighbours, and the weights W: symmetric, and the same in all
             rounds.
         mixing: "after" the local steps, more robust where data differ, or "before" them.
-        correction: c, from 0 (none, as the paper has it) to below 1; 0.5 is EXTRA's.
+        correction: c, from 0 (none, as we recall the paper) to below 1; 0.5 is EXTRA's.
 
     Source: QPRSGD (arXiv 2004.09125), gossip; the differences as in DCD-PSGD (arXiv 1803.06443);
         the correction with c = 1/2 and mixing before is EXTRA (arXiv 1404.6264, equation 2.13).

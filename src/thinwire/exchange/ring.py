@@ -52,7 +52,7 @@ class Ring(Streaming):
 
     Args:
         form: "ring", "two-phase", "gather" (for sparse messages), or "auto": `choose` says which.
-        feedback: `NoFeedback()`, as the paper has it, or `Feedback()`, which telescopes.
+        feedback: `NoFeedback()`, as we recall the paper, or `Feedback()`, which telescopes.
         links: "switched" where any rank reaches any other as fast as its neighbour, or
             "neighbours" where only neighbours do, or many senders to one overrun it.
         pipeline: segments go in pieces of about so many entries, so that one is coded while

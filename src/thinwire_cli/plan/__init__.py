@@ -38,7 +38,11 @@ def plan(
         ),
     ],
     step_time: Annotated[
-        str | None, typer.Option(help="Time of one training step on one machine: 0.8s, 350ms.")
+        str | None,
+        typer.Option(
+            help="Time that one machine computes in a step: 0.8s, 350ms. If two machines split "
+            "each step, that is half of a step alone."
+        ),
     ] = None,
     steps: Annotated[
         str | None,
