@@ -173,6 +173,14 @@ def test_a_checkpoint_of_another_run_is_refused_unless_the_run_begins_from_it(ru
     assert all(SYNCHRONOUS in log for log in logs), logs
 
 
+def test_optimizers_that_take_turns_are_refused_in_the_first_steps(run) -> None:
+    run.style = "in_turns"
+    first = run.listen()
+    output, log = first.communicate(timeout=200)
+    assert "SGD and SGD take turns on the same parameters" in log
+    assert (first.returncode, samples_in(output)) == (1, 5 * 24)
+
+
 def test_a_run_changes_to_local_steps_amid_its_training(run) -> None:
     run.steps = 80
     Path("train.py").write_text(SLOWS_DOWN + SCRIPT.read_text())

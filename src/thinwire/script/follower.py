@@ -150,6 +150,7 @@ class ScriptFollower:
         self._pid = os.getpid()
         self._without_rounds = WithoutRounds()
         self._replaced: WeakSet[Optimizer] = WeakSet()
+        self._times_replaced: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         self._finder = ManualStepFinder()
         self._manual: list[ManualSteps] = []
         FETCHES.before_fetch.append(self.end_manual_steps)
@@ -278,19 +279,25 @@ class ScriptFollower:
             block.first_step_begins()
         for old in older:
             if optimizer in self._replaced:
-                raise ConfigError(
-                    f"{type(optimizer).__name__} and {type(old.inner).__name__} take turns on the "
-                    "same parameters, and the rounds of each would undo the other's. Give each "
-                    "parameter to one optimizer"
-                )
+                raise _take_turns(optimizer, old.inner, "the rounds of each would undo the other's")
             self._replaced.add(old.inner)
             self.release(old, finish=True, leaves=self.world.has_run_for_each_optimizer)
         if optimizer not in self.deferred:
-            self.end_deferred(set(map(id, params_of(optimizer))))
+            self._replace_deferred(optimizer)
         for wrapped in self.wrapped_of(optimizer)[:1]:
             if wrapped.peers.guard is not None:
                 wrapped.peers.guard.post(len(wrapped.rounds_history), FIRST_STEP)
         self.world.attach(optimizer, models)
+
+    def _replace_deferred(self, optimizer: Optimizer) -> None:
+        """Ends the deferred optimizers whose parameters another one is about to train."""
+        params = set(map(id, params_of(optimizer)))
+        for old in self._deferred_on(params):
+            # One return may be a last phase of training.
+            if self._times_replaced.get(optimizer, 0) > 1:
+                raise _take_turns(optimizer, old, "a machine that joins could never catch up")
+            self._times_replaced[old] = self._times_replaced.get(old, 0) + 1
+        self.end_deferred(params)
 
     def defer(self, optimizer: Optimizer, deferred: Deferred) -> None:
         """Lets an optimizer train without rounds, until `deferred` asks for them."""
@@ -579,3 +586,10 @@ class ScriptFollower:
         finish = can_run_final_round(running, timeout)
         for rounds in running:
             self.release(rounds, finish)
+
+
+def _take_turns(one: Optimizer, other: Optimizer, harm: str) -> ConfigError:
+    return ConfigError(
+        f"{type(one).__name__} and {type(other).__name__} take turns on the same parameters, and "
+        f"{harm}. Give each parameter to one optimizer"
+    )
