@@ -133,6 +133,8 @@ class Driver:
         self._launcher = launcher
         self._has_reached_store = launcher is not None  # A launcher has, before its command began.
         self._warned_of_removal = False
+        # Shared by all calls, since those of several threads meet the same outage.
+        self._warned_of_outage_at: float | None = None
         self._pool = system.thread_pool(PARALLEL_CALLS, "thinwire-bucket")
 
     def drive(self, coroutine: StoreCoroutine[R]) -> R:
@@ -289,7 +291,7 @@ class Driver:
         """Calls the store until it answers, refuses, or has failed for `timeout` seconds."""
         began = self.system.monotonic()
         away_since = math.inf
-        warned_at: float | None = None
+        has_retried = False
         refused_since: float | None = None
         backoff = doubling(MIN_BACKOFF, MAX_BACKOFF_OF_PORT if self.store.restarts else MAX_BACKOFF)
         self.failed = True
@@ -327,8 +329,10 @@ class Driver:
                     f"{self.store} has failed for {now - began:.0f} s to {what}: {why}. Start this "
                     f"worker again when the store is back{other_way}"
                 )
+            has_retried = True
+            warned_at = self._warned_of_outage_at
             if warned_at is None or now - warned_at > REMINDER_INTERVAL:
-                warned_at = now
+                self._warned_of_outage_at = now
                 log_warning(
                     "unreachable", "%s: does not answer (%s); trying again", self.store, why
                 )
@@ -336,8 +340,10 @@ class Driver:
             self.store.renew()
         self._has_reached_store = True
         self.failed = False
-        if warned_at is not None:
+        if has_retried:
             self.outages += 1
+        if has_retried and self._warned_of_outage_at is not None:
+            self._warned_of_outage_at = None
             log_warning("unreachable", "%s: answers again", self.store)
         return result
 
