@@ -122,8 +122,8 @@ def page(rows: Rows) -> list[str]:
             [_special_line(case, rows) for case in SPECIAL_CASES],
         ),
         "With Adam's outer step size, SGD reaches a lower loss, as it would at a higher learning "
-        "rate. But it then moves further than the recipe asks, and forgets more. Prodigy is "
-        "alike: the plain mean costs it loss, above all from scratch, and it forgets less. "
+        "rate. But it then moves further than the recipe asks, and forgets more. With the "
+        "plain mean, Prodigy forgets less, but ends at a higher loss, above all from scratch. "
         "With eight workers, the drift correction takes its second rule, which sends gradients.",
         "Banking77 is by Casanueva and others, GSM8K by Cobbe and others, WikiText-2 by Merity and "
         "others, and CIFAR-10 by Krizhevsky, Nair and Hinton. The preference pairs are "

@@ -144,7 +144,7 @@ def test_shares_follow_the_speeds_and_each_sample_trains_once(tmp_path) -> None:
 
 
 @slow
-def test_without_steps_alone_the_last_line_gives_a_bound_and_the_way_out(tmp_path) -> None:
+def test_without_steps_alone_the_last_line_estimates_and_advises(tmp_path) -> None:
     run = Run("bucket", 2, tmp_path)
     first, _ = run.values(split_jobs.paced, fixed=0.06, each=(0, 0), steps=40)
     assert {len(rows) for rows in first["seen"][1:]} == {8}, "no step serves only to be timed"

@@ -64,7 +64,7 @@ class TrainingRecipe(NamedTuple):
 
     @staticmethod
     def of(data: MachineData, optimizer: Optimizer, resumes: bool, origin: str) -> TrainingRecipe:
-        """Returns that of this process, at the first step of an optimizer from this run."""
+        """Returns that of this process at an optimizer's first step; `origin` names its run."""
         options = command_options()
         facts = {
             "the checksum of the script's file": _checksum_of_script(),
@@ -165,7 +165,7 @@ def check_recipe(
 
 
 def check_origin(origin: str, machine: int, optimizer: int) -> StoreCoroutine[None]:
-    """Raises a ConfigError unless this run has begun from the other run that `origin` names.
+    """Raises a ConfigError for a checkpoint of run `origin`, unless this run has begun from one.
 
     With synchronous steps the most advanced model wins, so a checkpoint that an earlier experiment
     has left behind would replace this run's model.
