@@ -92,8 +92,8 @@ def run(
         Path | None,
         typer.Option(
             metavar="FILE",
-            help="A file that gets a line for each round, for `thinwire report`. The "
-            "screen then also shows each change of H.",
+            help="A file that gets a line for each synchronous step or round, for `thinwire "
+            "report`. The screen then also shows each change of H.",
         ),
     ] = None,
     join: Annotated[

@@ -52,6 +52,16 @@ def test_machines_take_synchronous_steps_through_an_overflow(host: Host, sizes) 
     run.check(places=[], expected=["slow-rounds"])
 
 
+@pytest.mark.in_ci("1")
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_synchronous_steps_keep_their_buffers_off_a_full_card(host: Host, ranks: int) -> None:
+    script = ["loop.py", "ddp", "--width", 1300, "--lr", 0.001]
+    run = Run(host, "listen", (ranks, ranks), script, options=("--sync", "gradients"))
+    host.finish(first := run.start(0, "--card-mib", 100), second := run.start(1))
+    assert ["buffers are on the host" in each.output for each in (first, second)] == [True, False]
+    run.check(places=[], expected=["slow-rounds"])
+
+
 @pytest.mark.in_ci("fsdp2")
 @pytest.mark.parametrize("way", ["ddp", "fsdp2"])
 def test_a_machine_of_two_ranks_receives_the_tensors_that_differ(host: Host, way: str) -> None:

@@ -12,6 +12,8 @@ import thinwire as tw
 from tests.released.promises import EXTRAS, RELEASED, breaks, core, module_lines
 
 CHECK = Path(__file__).parents[3] / "shared" / "released" / "check.py"
+PARTS = 3
+"""The archive is checked in so many calls, since all of it nears the time limit of one."""
 
 
 def released_in(module: str) -> set[str]:
@@ -47,8 +49,9 @@ def test_the_default_preset_has_its_released_keys() -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not CHECK.is_file(), reason=f"the archive of releases is not here: no {CHECK}")
-def test_every_sample_in_the_archive_of_releases_opens() -> None:
-    done = subprocess.run(
-        [sys.executable, CHECK], capture_output=True, text=True, check=False, timeout=900
-    )
+@pytest.mark.parametrize("part", range(PARTS))
+def test_every_sample_in_the_archive_of_releases_opens(part: int) -> None:
+    releases = sorted(folder.parent for folder in CHECK.parent.glob("*/settings"))
+    command = [sys.executable, CHECK, *releases[part::PARTS]]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=900)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -38,16 +38,20 @@ LOADERS = {
 LOOPS = ("plain", "Accelerate", "accumulating", "Trainer", "plain", "Lightning", "Accelerate")
 SCHEDULES = ("steps", "plateau", "batches", "samples", "none")
 EXTRAS = ("average", "early stop", "none", "cache", "clip")
+DIFFERENCES = ("rounding", "precision", "link", "memory", "none")
+"""How the second machine differs. The test gives it the link."""
 HEAD = """
 import os, sys, time
 from pathlib import Path
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 BATCH, SIZE, EPOCHS = 8, 96, 5
 name = sys.argv[1]
+differs = "DIFFERENCE" if name.startswith("machine-1") else "none"
 torch.manual_seed(0)
 inputs = torch.randn(SIZE, 16)
 labels = (inputs @ torch.randn(16, 4) + 2 * torch.randn(SIZE, 4)).argmax(1)
@@ -60,6 +64,19 @@ average = first.clone()
 optimizer = torch.optim.SGD(model.parameters(), 0.05, momentum=0.8)
 sizes = []
 decided_by = []
+
+def round_otherwise(*_):
+    for p in model.parameters():
+        p.data.mul_(1 + 2**-23)
+
+if differs == "rounding":
+    optimizer.register_step_post_hook(round_otherwise)
+
+def forward(x):
+    if differs == "memory":
+        return checkpoint(model, x, use_reentrant=False)
+    with torch.autocast("cpu", torch.float16, enabled=differs == "precision"):
+        return model(x).float()
 
 class Groups:
     def __len__(self):
@@ -87,7 +104,7 @@ def loss_of(x, y, mask):
         Path("is-due").touch()
         wait_for("machine-1.computes")
         time.sleep(0 if name == "alone" else 3)
-    out = model(x)
+    out = forward(x)
     return LOSS
 
 Path(name + ".ready").touch()
@@ -98,7 +115,7 @@ elif not WAITS_AT:
 loader = LOADER
 """
 TAIL = """
-last = nn.utils.parameters_to_vector(model.parameters()).detach()
+last = nn.utils.parameters_to_vector(model.state_dict().values())
 rate = optimizer.param_groups[0]["lr"]
 found = dict(first=first, last=last, average=average, rate=rate, sizes=sizes, loss=decided_by[-1:])
 torch.save(found, name + ".pt")
@@ -153,6 +170,7 @@ class Script(NamedTuple):
     window: int = 1
     is_late: bool = False
     reads_early: bool = False
+    difference: str = "none"
 
     @property
     def deals_micro_batches(self) -> bool:
@@ -173,6 +191,7 @@ class Script(NamedTuple):
         text = HEAD + body + TAIL
         values = {"LOSS": LOSSES[self.loss], "LOADER": LOADERS[self.loader]}
         values |= {"WINDOW": str(self.window), "WAITS_AT": str(16 * self.is_late)}
+        values["DIFFERENCE"] = self.difference
         values["HAS_PLATEAU"] = str(self.schedule == "plateau")
         for name, value in values.items():
             text = text.replace(name, value)
@@ -235,6 +254,13 @@ class Script(NamedTuple):
             body.append(_block("if accelerator.sync_gradients:", after_step))
         else:
             body = [*fetch, "(loss / WINDOW).backward()"]
+            if self.difference == "precision":
+                before.append(
+                    "scaler = torch.amp.GradScaler('cpu', 256, enabled=differs != 'none')"
+                )
+                body[-1] = "scaler.scale(loss / WINDOW).backward()"
+                step[-2:-1] = ["scaler.step(optimizer)", "scaler.update()"]
+                step.insert(0, "scaler.unscale_(optimizer)")
             body.append(_block("if (index + 1) % WINDOW == 0:", step + after_step))
         batches = _block("for index, batch in enumerate(loader):", body + each_batch)
         epochs = _block("for epoch in range(EPOCHS):", ["losses = []", batches, *after_epoch])
@@ -261,4 +287,6 @@ def script_of(seed: int) -> Script:
             extra=choice("extra", EXTRAS),
             reads_early=choice("read", "ny") == "y",
         )
-    return script._replace(is_late=choice("late", "nny") == "y")
+    return script._replace(
+        is_late=choice("late", "nny") == "y", difference=choice("difference", DIFFERENCES)
+    )

@@ -171,7 +171,7 @@ def shards_skip(me):
 
 def resumes(me, place, files, steps):
     """Loads this machine's file, if it has one, and saves one that is named after the place."""
-    enter(me, (1, 1), own_data=True, where=str(me.folder / place))
+    enter(me, (1, 1), own_data=True, where=str(me.folder / place), seed=ord(place))
     optimizer = torch.optim.AdamW((model := net()).parameters(), 0.01)
     states = torch.load(me.folder / f"{files[me.rank]}.pt") if files[me.rank] else ()
     for each, state in zip((model, optimizer), states, strict=False):

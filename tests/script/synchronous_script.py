@@ -56,7 +56,7 @@ def plain():
         optimizer.step()
         schedule.step()
         if style == "drifts" and out.endswith("1") and schedule.last_epoch == 2:
-            model[0].bias.data[0] += 1e-6
+            model[0].weight.data += 1e-3
 
 
 def by_hand():

@@ -2,12 +2,14 @@
 
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 import torch
 
 from tests.cli.test_run_join import line_with, machines  # noqa: F401
+from tests.port.forwarder import Forwarder
 from tests.ports import free_port
 from tests.script.generated import Script, script_of
 from thinwire_cli.invite import invitation_in
@@ -25,11 +27,24 @@ def start_both(script: Script, machines, monkeypatch, command, sync="gradients")
     monkeypatch.setenv("XDG_CACHE_HOME", str(Path("cache").resolve()))
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     Path("train.py").write_text(script.source)
-    options = f"--listen 127.0.0.1:{free_port()} --join run --sync {sync} --speed 1"
+    port = free_port()
+    options = f"--listen 127.0.0.1:{port} --join run --sync {sync} --speed 1"
     first = machines.start(options, *command, "machine-0")
     line_with("this is machine", first.stderr)
     monkeypatch.setenv("THINWIRE_JOIN", invitation_in(Path("run")).text)
-    return first, machines.start("--speed 1", *command, "machine-1")
+    options = "--speed 1"
+    if script.difference == "link":
+        link = Forwarder(port)
+        machines.callback(link.close)
+        link.change = dict.fromkeys(("up", "down"), with_bad_spells)
+        options += f" --join 127.0.0.1:{link.port}"
+    return first, machines.start(options, *command, "machine-1")
+
+
+def with_bad_spells(data: bytes) -> bytes:
+    """Lets the link stand still in every other second."""
+    time.sleep(max(0.0, 1 - time.monotonic() % 2))
+    return data
 
 
 def assert_one_training(script: Script, machines, monkeypatch, ranks=1) -> None:  # noqa: F811

@@ -31,7 +31,7 @@ class Run:
         Path("train.py").write_text(SCRIPT.read_text())
 
     def command(self, out):
-        python = TWO_RANKS if self.style == "ranks" else [sys.executable]
+        python = TWO_RANKS if "ranks" in self.style else [sys.executable]
         return [*python, "train.py", self.style, out, str(self.steps)]
 
     def listen(self, options=""):
@@ -144,32 +144,36 @@ def test_a_run_takes_a_newcomer_and_continues_after_a_stop(run) -> None:
 
 
 SLOWS_DOWN = """
-from thinwire.join_mode.steps import choice, protocol
+from thinwire.join_mode.steps import admission, choice
 
-def after_step(self, costs, may_be_local):
-    return choice.Choice(choice.LOCAL) if self.steps > 8 else self._replace(steps=self.steps + 1)
-
-choice.Choice.after_step = after_step
-protocol.best_bits = lambda *_, **__: 4
+choice.Choice.after_step = lambda self, *_: self._replace(steps=self.steps + 1)
+choice.Choice.is_too_slow = property(lambda self: self.steps > 9)
+admission.is_too_slow = lambda _: False
+admission.dispensable_member = lambda _: None
 """
 
 
-def test_a_checkpoint_of_another_run_is_refused_unless_the_run_begins_from_it(run) -> None:
+@pytest.mark.in_ci("--sync gradients --machines 2")
+@pytest.mark.parametrize("options", ["--sync gradients", "--sync gradients --machines 2"])
+def test_a_checkpoint_of_another_run_is_refused_unless_the_run_begins_from_it(run, options) -> None:
     run.style = "resumes"
     ended(run.listen("--sync gradients"))
     shutil.rmtree("run")
     Path("machine-0.state").rename("machine-1.state")
     run.monkeypatch.setenv("MEET", "2")
-    first = run.listen("--sync gradients")
+    first = run.listen(options)
     second = run.join()
     assert "a checkpoint of another run" in second.communicate(timeout=200)[1]
-    assert second.returncode != 0
-    ended(first)
-    assert run.distance(0) == 0
+    assert second.returncode == 1
+    (output,), _ = ended(first)
+    if "--machines" in options:  # Its first step has had only its own part.
+        assert samples_in(output) == 12 + 39 * 24
+    else:
+        assert run.distance(0) == 0
     shutil.rmtree("run")
     Path("machine-1.ready").unlink()
     shutil.copy("machine-1.state", "machine-0.state")
-    _, logs = run.together("--sync gradients")
+    _, logs = run.together(options)
     assert all(SYNCHRONOUS in log for log in logs), logs
 
 

@@ -7,7 +7,12 @@ import torch
 
 from tests.simulator.cluster import play
 from tests.simulator.invariants import violations
-from tests.simulator.scenario import elastic_from_seed, from_seed, synchronous_from_seed
+from tests.simulator.scenario import (
+    elastic_from_seed,
+    from_seed,
+    synchronous_from_seed,
+    unlike_from_seed,
+)
 
 
 def main() -> int:
@@ -18,12 +23,15 @@ def main() -> int:
         "--elastic", action="store_true", help="machines come and go, with split steps"
     )
     parser.add_argument("--synchronous", action="store_true", help="the same without rounds")
+    parser.add_argument("--unlike", action="store_true", help="the same with machines that differ")
     given = parser.parse_args()
     torch.set_num_threads(1)
     failed = 0
     draw = elastic_from_seed if given.elastic else from_seed
     if given.synchronous:
         draw = synchronous_from_seed
+    if given.unlike:
+        draw = unlike_from_seed
     for seed in range(given.first, given.end or given.first + 1):
         cluster = play(draw(seed))
         if given.end is None:

@@ -29,7 +29,7 @@ from thinwire.bucket.layout import RoundManifest, frame_checksum
 from thinwire.bucket.metadata import metadata_in
 from thinwire.compress import staged
 from thinwire.join_mode.model import download, provider
-from thinwire.join_mode.steps import protocol
+from thinwire.join_mode.steps import link, protocol, writer
 from thinwire.replica.model_files import Exported
 from thinwire.runtime import pacer
 
@@ -238,7 +238,9 @@ class Cluster:
         with (
             mock.patch.multiple(waits, **probe),
             mock.patch.multiple(pacer, CODING_ON_CPU=coding / PARAMETERS, MAX_CODING_THREADS=1),
-            mock.patch.multiple(protocol, MIN_TIMED_BYTES=0, SMALL_GRADIENT=0),
+            mock.patch.object(protocol, "SMALL_GRADIENT", 0),
+            mock.patch.object(link, "MIN_TIMED_BYTES", 0),
+            mock.patch.multiple(writer, WRITE_RATE=writer.WRITE_RATE / scale, SPARE_BYTES=0),
             mock.patch.object(staged, "MIN_ENTRIES", 1),
             mock.patch.object(large, "UPDATE_PIECE", max(512, int(large.UPDATE_PIECE / scale))),
             mock.patch.multiple(chunks, MIN_ENTRIES=entries, FROZEN_ENTRIES=2 * entries),

@@ -139,9 +139,19 @@ def _members_agree(cluster: Cluster) -> Iterator[str]:
     for (group, index), found in cluster.exchanges.items():
         if len(found) > 1:
             yield f"after exchange {index} of group {group}, steps and weights are {sorted(found)}"
-    if "are replaced" in str(cluster.timeline):
+    scripts = [script for machine in cluster.machines for script in machine.scripts]
+    rounds_alike = not any(each.rounding for each in cluster.scenario.machines)
+    if rounds_alike and any(getattr(script, "repairs", 0) for script in scripts):
         yield "weights have needed a repair"
-    for script in (script for machine in cluster.machines for script in machine.scripts):
+    if "gets a new state" in str(cluster.timeline):
+        yield "a member has needed a new state"
+    saved = [script for script in scripts if script.saved]
+    if not all(script.saved["trained"].isfinite().all() for script in saved):
+        yield "a saved model is not finite"
+    for first, second in pairwise(saved if not cluster.struck else ()):
+        if not first.saved["trained"].equal(second.saved["trained"]):
+            yield f"machines {first.rank} and {second.rank} have saved different weights"
+    for script in scripts:
         protocol = getattr(script, "sync", None)
         if protocol and protocol.why_local and cluster.scenario.sync == "gradients":
             yield f"machine {script.rank} takes local steps, since {protocol.why_local}"

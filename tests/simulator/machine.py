@@ -184,6 +184,7 @@ class Machine:
         self._command: Command | None = None
         self._is_claimed = False
         self._away_seconds = RESTART_SECONDS
+        self._spell_began = 0.0
         self._hangs_until = self._slow_until = self._outage_until = 0.0
         self._faults = [fault for fault in scenario.faults if fault.machine == number]
         self._furthest_step = 0
@@ -214,6 +215,7 @@ class Machine:
     def open_store(self, process: Process, follow: Follow | None = None) -> Store:
         cluster = self._cluster
         client = Client(process, self.link, cluster.network, cluster.weights, self._on_call)
+        client.free_bytes = self.scenario.free_bytes
         if self.scenario.listener is None:
             return BucketStore(client, cluster.bucket, cluster.bucket_link)
         return PortStore(client, lambda: cluster.machines[self.scenario.listener].listener, follow)
@@ -317,6 +319,7 @@ class Machine:
 
     def compute_step(self, process: Process, fraction: float) -> None:
         """Takes the time of a fraction of a step's forward and backward passes."""
+        self._begin_bad_spell_if_due()
         is_slow = self._scheduler.now < self._slow_until
         slowdown = SLOWDOWN_OF_STRAGGLER if self.scenario.straggler == self.number else SLOWDOWN
         self.step_seconds = fraction * self.hardware.step_seconds * (slowdown if is_slow else 1)
@@ -325,6 +328,13 @@ class Machine:
             process.sleep(left)
         if process is self._deadlocked:
             process.wait_until(lambda: False)
+
+    def _begin_bad_spell_if_due(self) -> None:
+        spells = self.hardware.bad_spells
+        if spells is not None and self._scheduler.now >= self._spell_began + spells.every:
+            self._spell_began = self._scheduler.now
+            self._change_link(slowdown=spells.slowdown)
+            self._scheduler.after(spells.seconds, lambda: self._change_link(slowdown=1.0))
 
     def has_stepped(self, script: Script) -> None:
         self._furthest_step = max(self._furthest_step, script.step)

@@ -56,8 +56,24 @@ class Fault:
 
 
 @dataclass(frozen=True)
+class BadSpells:
+    """Every so many seconds, a link is for some seconds slower by a factor."""
+
+    every: float
+    seconds: float
+    slowdown: float
+
+
+@dataclass(frozen=True)
 class Hardware:
-    """One machine: its link in Mbit/s, its one-way latency, and the seconds of its work."""
+    """One machine: its link in Mbit/s, its one-way latency, and the seconds of its work.
+
+    Args:
+        bad_spells: of its link.
+        rounding: with synchronous steps, the relative error of its optimizer.
+        overflows_every: so many of those steps, as in float16; 0 for never.
+        host_seconds: that each exchange adds, since its GPU has no room for the buffers.
+    """
 
     mbit: float
     step_seconds: float
@@ -66,6 +82,10 @@ class Hardware:
     load_seconds: float = 5.0
     coding_seconds: float = 0.0
     warm_up_seconds: float = 0.0
+    bad_spells: BadSpells | None = None
+    rounding: float = 0.0
+    overflows_every: int = 0
+    host_seconds: float = 0.0
 
 
 @dataclass(frozen=True)
@@ -94,6 +114,7 @@ class Scenario:
         is_elastic: whether they are started without numbers.
         sync: as `--sync`; with "auto", a script ends when the run has chosen local steps.
         swaps_notes: whether scripts with synchronous steps ask each other for numbers amid some.
+        free_bytes: on the listener's disk; None for plenty.
         seed: of the random numbers that processes draw.
     """
 
@@ -117,6 +138,7 @@ class Scenario:
     is_elastic: bool = False
     sync: Literal["updates", "gradients", "auto"] = "updates"
     swaps_notes: bool = False
+    free_bytes: float | None = None
     seed: int = 0
 
     @property
@@ -216,6 +238,23 @@ def synchronous_from_seed(seed: int) -> Scenario:
     return replace(
         scenario, machines=machines, listener=0, frozen=0, sync="gradients", swaps_notes=True
     )
+
+
+def unlike_from_seed(seed: int) -> Scenario:
+    """Returns the same with machines that differ in precision, rounding, memory and their links."""
+    scenario = synchronous_from_seed(seed)
+    draw = random.Random(f"unlike {seed}")
+    machines = tuple(
+        replace(
+            each,
+            rounding=draw.choice((0, 2**-20, 2**-5)),
+            overflows_every=draw.choice((0, 0, 7, 11)),
+            host_seconds=draw.choice((0, 0, 0.3)) * each.step_seconds,
+            bad_spells=draw.choice((None, BadSpells(draw.uniform(25, 60), 20, 30))),
+        )
+        for each in scenario.machines
+    )
+    return replace(scenario, machines=machines)
 
 
 def _drawn(seed: int) -> Scenario:

@@ -23,7 +23,7 @@ from thinwire.port.volatile import is_ephemeral, is_volatile
 from thinwire.wire.frame import HEADER
 
 UPDATE = re.compile(r"rounds/(\d+)/(\d+)")
-_OF_MODEL_SIZE = re.compile(r"(pieces|frozen)/.*/\d+|probes/.*|(states|steps)/.*-\d+")
+_OF_MODEL_SIZE = re.compile(r"(pieces|frozen)/.*/\d+|(step-)?probes/.*|(states|steps)/.*-\d+")
 _STEP_FRAME = re.compile(r"steps/[0-9a-f]{8}/\d+/\d+")
 _TEXT = bytes(range(32, 127))
 
@@ -106,6 +106,7 @@ class Client:
     network: Network
     weights: Weights
     on_call: CallHook
+    free_bytes: float | None = None
 
 
 class _Remote(Store):
@@ -406,3 +407,8 @@ class PortStore(_Remote):
 
     def probe(self, name: str) -> bool:
         return True
+
+    def free_bytes(self) -> int | None:
+        self._answer(self._connected())
+        free = self._client.free_bytes
+        return None if free is None else int(free / self._client.weights.scale)

@@ -21,10 +21,13 @@ from thinwire.join_mode.membership.rendezvous import SpeedInfo, exchange_shapes
 from thinwire.join_mode.plans.plan import Plan
 from thinwire.join_mode.plans.shape import MachineShape
 from thinwire.join_mode.state.phases import has_rounds
+from thinwire.join_mode.steps.admission import Outlook
 from thinwire.join_mode.steps.choice import StepCosts
-from thinwire.join_mode.steps.frames import Checksums, GradientInfo, StepFrame, StepHeader
+from thinwire.join_mode.steps.drift import are_finite, check_of
+from thinwire.join_mode.steps.frames import GradientInfo, ReplicaCheck, StepFrame, StepHeader
 from thinwire.join_mode.steps.mean import GradientMean
 from thinwire.join_mode.steps.protocol import CatchUp, SyncProtocol, is_wanted
+from thinwire.join_mode.steps.repair import Occasion
 
 BUCKETS = 2
 """In every other step, the second is sent ahead."""
@@ -36,6 +39,7 @@ class SynchronousScript(Script):
     Attributes:
         bits: of each of its exchanges with other machines.
         notes: how many it has swapped with others.
+        repairs: how often it has got the leader's weights.
         last_exchange: the group and the index of its last step; None if it was alone in that.
     """
 
@@ -53,6 +57,8 @@ class SynchronousScript(Script):
         self.can_skip = not scenario.epoch
         self.bits: list[int] = []
         self.notes = 0
+        self.repairs = 0
+        self._check = ReplicaCheck()
         self.last_exchange: tuple[str, int] | None = None
         self.sync: SyncProtocol | None = None
         self._mean: GradientMean | None = None
@@ -165,20 +171,44 @@ class SynchronousScript(Script):
             self.position = catch_up.state.steps[0]
             self._sizes = entries["sizes"] if self.sync.group else None
             self._mean = None
+            self._check = ReplicaCheck()
 
     def _train(self, samples: Counter) -> None:
         weight = self._model.trained
         gradients = [GRADIENTS[(8 * step + item) % len(GRADIENTS)] for step, item in samples]
         weight.grad = (sum(gradients, 0 * GRADIENTS[0]) / max(1, len(samples))).to(weight.dtype)
         self.last_exchange = None
+        hardware = self._machine.hardware
+        if hardware.overflows_every and (self.step + 1) % hardware.overflows_every == 0:
+            weight.grad[0, 0] = torch.inf
+        if self.sync.group is not None:
+            self.process.sleep(hardware.host_seconds)
+            samples = self._exchange(samples)
+        is_skipped = not are_finite([weight.grad])
+        if not is_skipped:
+            weight.data.add_(weight.grad, alpha=-LEARNING_RATE * (1 + hardware.rounding))
+        self.windows.in_model.update(samples)
+        if self.last_exchange is not None:
+            rounds_alike = not any(each.rounding for each in self._scenario.machines)
+            digest = self.digest() if rounds_alike else crc32(self._mean.flat.numpy())
+            self._machine.exchanges[self.last_exchange].add((self.step, digest))
+        self._check = ReplicaCheck()
         if self.sync.group is None:
             self._mean = self._sizes = None
         else:
-            samples = self._exchange(samples)
-        weight.data.add_(weight.grad, alpha=-LEARNING_RATE)
-        self.windows.in_model.update(samples)
-        if self.last_exchange is not None:
-            self._machine.exchanges[self.last_exchange].add((self.step, self.digest()))
+            self._equalize(is_skipped)
+
+    def _equalize(self, was_skipped: bool) -> None:
+        weight = self._model.trained
+        repairs = self.sync.repairs
+        left = self._scenario.steps - self.step - 1
+        occasion = Occasion(0, is_final=not left)
+        if repairs.is_due(occasion):
+            for sent in self._call(self.sync.repair(occasion, {"": weight})).values():
+                weight.data.copy_(sent)
+                self.repairs += 1
+        if repairs.step_ends(0) or was_skipped or left == 1:
+            self._check = check_of(self.step + 1, 0, [weight], [], self._mean.codec.sizes)
 
     def _exchange(self, samples: Counter) -> Counter:
         """Gives the weight the mean gradient, and returns the samples in that."""
@@ -197,11 +227,10 @@ class SynchronousScript(Script):
         ):
             half.grad = grad
         ahead = sync.begin_buckets() if samples and self.step % 2 else None
-        if ahead is not None:
-            ahead.send(1, self._mean.encode_bucket(1, bits, len(samples)))
+        if ahead is not None and (body := self._mean.encode_bucket(1, bits, len(samples))):
+            ahead.send(1, body)
         info, body = self._mean.encode(info, bits, 1.0, ahead.sent if ahead else ())
-        checksums = Checksums(self.digest()) if sync.is_check_due else Checksums()
-        own = StepFrame(StepHeader(info, self._report(), checksums), b"", body)
+        own = StepFrame(StepHeader(info, self._report(), self._check), b"", body)
         size = encoded_bytes(PARAMETERS, bits)
         frames = self._call(sync.exchange(own, size, self.windows.work))
         if len(frames) == 1:
@@ -243,3 +272,9 @@ class SynchronousScript(Script):
 
     def costs(self, machines: int) -> StepCosts:
         return StepCosts(self._machine.hardware.step_seconds / machines, Wait(), PARAMETERS)
+
+    def outlook(self) -> Outlook:
+        return Outlook(self._machine.hardware.step_seconds, self._scenario.steps - self.step)
+
+    def is_finite(self) -> bool:
+        return are_finite([self._model.trained])

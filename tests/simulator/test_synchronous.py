@@ -4,10 +4,20 @@ from collections import Counter
 from itertools import groupby, product
 
 import pytest
+import torch
 
 from tests.simulator.cluster import Cluster, play
 from tests.simulator.invariants import check
-from tests.simulator.scenario import Fault, Hardware, Scenario, synchronous_from_seed
+from tests.simulator.scenario import (
+    BadSpells,
+    Fault,
+    Hardware,
+    Scenario,
+    synchronous_from_seed,
+    unlike_from_seed,
+)
+from tests.simulator.synchronous import SynchronousScript
+from thinwire.join_mode.steps import writer
 
 QUICK_SEEDS = 24
 SEEDS = 2000
@@ -33,6 +43,7 @@ def test_a_seed_keeps_all_invariants(seed: int) -> None:
 def test_further_seeds_keep_all_invariants(first: int) -> None:
     for seed in range(first, first + 40):
         check(play(synchronous_from_seed(seed)))
+        check(play(unlike_from_seed(seed)))
 
 
 @pytest.mark.parametrize(("seconds", "least"), [((4, 4), 1.85), ((4, 12), 1.2), ((4, 4, 4), 2.4)])
@@ -66,11 +77,12 @@ def test_a_slow_link_gets_local_steps_at_once() -> None:
 
 def test_a_link_that_slows_down_costs_bits_and_then_leads_to_local_steps() -> None:
     slow = Fault("slow link", 1, step=20, seconds=3600)
-    cluster = run_of(Hardware(250, 4), Hardware(250, 4), faults=(slow,))
+    cluster = run_of(Hardware(250, 4), Hardware(250, 4), steps=400, faults=(slow,))
     first, second = (machine.scripts[-1] for machine in cluster.machines)
     assert [bits for bits, _ in groupby(first.bits)] == [4, 2]
     assert first.sync.why_local == second.sync.why_local != ""
     assert first.step == second.step
+    assert seconds_of(cluster) > 600
     assert first.digest() == second.digest()
 
 
@@ -79,3 +91,108 @@ def test_a_dead_machine_holds_up_the_others_for_seconds() -> None:
     cluster = run_of(*machines, steps=40, faults=(Fault("departure", 2, step=20, counts="all"),))
     check(cluster)
     assert seconds_of(cluster) < seconds_of(run_of(*machines[:2], steps=40)) + 10
+
+
+# Machines that differ.
+
+
+def scripts_of(cluster: Cluster) -> list[SynchronousScript]:
+    return [machine.scripts[-1] for machine in cluster.machines]
+
+
+@pytest.mark.parametrize("seed", range(QUICK_SEEDS // 2))
+def test_a_seed_of_machines_that_differ_keeps_all_invariants(seed: int) -> None:
+    check(play(unlike_from_seed(seed)))
+
+
+def test_bad_spells_cost_bits_only_while_they_last() -> None:
+    spells = BadSpells(every=400, seconds=240, slowdown=30)
+    cluster = run_of(Hardware(500, 4), Hardware(500, 4, bad_spells=spells), steps=270)
+    check(cluster)
+    first, _ = scripts_of(cluster)
+    assert [bits for bits, _ in groupby(first.bits)] == [4, 2, 4]
+    assert first.step == 270
+
+
+def test_a_wait_for_a_busy_machine_changes_no_bits() -> None:
+    stalls = tuple(Fault("hang", step % 2, step, seconds=12) for step in range(5, 45, 3))
+    cluster = run_of(Hardware(500, 4), Hardware(500, 4), steps=50, faults=stalls)
+    assert set(scripts_of(cluster)[0].bits) == {4}
+
+
+@pytest.mark.parametrize(("rounding", "least", "most"), [(2**-20, 1, 1), (2**-4, 3, 8)])
+def test_repairs_are_rare_and_cheap_and_end_in_one_model(rounding, least, most) -> None:
+    cluster = run_of(Hardware(500, 4), Hardware(500, 4, rounding=rounding), steps=150)
+    check(cluster)
+    assert least <= scripts_of(cluster)[1].repairs <= most
+    alike = run_of(Hardware(500, 4), Hardware(500, 4), steps=150)
+    assert seconds_of(cluster) < 1.025 * seconds_of(alike)
+
+
+@pytest.mark.parametrize("machines", [2, 3])
+@pytest.mark.parametrize(("culprit", "what"), [(0, "weights"), (1, "weights"), (1, "sizes")])
+def test_a_broken_member_gets_a_sound_state(monkeypatch, machines, culprit, what) -> None:
+    equalize = SynchronousScript._equalize
+
+    def with_damage(script, was_skipped):
+        if (script.rank, script.step, what) == (culprit, 12, "weights"):
+            script._model.trained.data[3, 5] = torch.nan
+        if (script.rank, script.step, what) == (culprit, 15, "sizes"):
+            script._mean.codec.sizes.view(torch.int32)[7] ^= 1
+        equalize(script, was_skipped)
+
+    monkeypatch.setattr(SynchronousScript, "_equalize", with_damage)
+    cluster = run_of(*[Hardware(1000, 4)] * machines, steps=40)
+    assert f"machine {culprit} gets a new state" in str(cluster.timeline)
+    first, *others = scripts_of(cluster)
+    assert all(each.saved["trained"].equal(first.saved["trained"]) for each in others)
+    assert all(each.last_exchange == first.last_exchange is not None for each in others)
+    assert seconds_of(cluster) < 40 * 4 / 1.7
+
+
+def test_a_machine_that_was_slow_for_a_while_gets_a_share_again() -> None:
+    slow = Fault("slow steps", 1, step=10, seconds=20)
+    cluster = run_of(
+        Hardware(1000, 0.5), Hardware(1000, 0.5), steps=700, straggler=1, faults=(slow,)
+    )
+    check(cluster)
+    assert "machine 1 is slow" in str(cluster.timeline)
+    assert scripts_of(cluster)[0].sync.assignment.newest.shares[:2] == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("steps", "seconds", "gains"), [(400, 4, True), (48, 4, False), (100, 60, False)]
+)
+def test_a_newcomer_on_a_slow_link_brings_local_steps_only_if_they_gain(steps, seconds, gains):
+    late = Hardware(5, seconds, starts_at=40)
+    cluster = run_of(Hardware(1000, 4), late, steps=steps)
+    first, _ = scripts_of(cluster)
+    assert bool(first.sync.why_local) == gains
+    assert ("would end no sooner" in str(cluster.timeline)) != gains
+    assert seconds_of(cluster) < 1.01 * 4 * steps
+
+
+def test_a_newcomer_that_comes_in_a_bad_spell_takes_synchronous_steps() -> None:
+    late = Hardware(500, 4, starts_at=200, bad_spells=BadSpells(200, 20, 100))
+    cluster = run_of(Hardware(500, 4), late, steps=100)
+    check(cluster)
+    assert "machine 1 stands by" in str(cluster.timeline)
+    assert scripts_of(cluster)[1].last_exchange is not None
+
+
+def test_a_full_disk_refuses_the_newcomer_and_holds_up_nobody() -> None:
+    cluster = run_of(Hardware(1000, 4), Hardware(1000, 4, starts_at=40), steps=30, free_bytes=1e7)
+    assert "the listener's disk has no room" in str(cluster.machines[1].errors[0])
+    assert not cluster.store.names("states")
+    assert seconds_of(cluster) < 1.02 * 4 * 30
+
+
+def test_stored_states_write_at_most_50_gb_a_day(monkeypatch) -> None:
+    stored = []
+    store_state = writer.store_state
+    monkeypatch.setattr(writer, "store_state", lambda *a: stored.append(1) or store_state(*a))
+    machines = (Hardware(1000, 60),) * 2
+    # The simulated state has 8 bytes a parameter, so this is Adam's of 40 M.
+    cluster = play(Scenario(80e6, machines, 120, window=8, is_elastic=True, sync="auto"))
+    periodic = len(stored) - 2  # Without the first and the last.
+    assert 35e9 < periodic * 640e6 * 86_400 / seconds_of(cluster) <= 50e9

@@ -47,11 +47,3 @@ def test_plan_times_the_compression(windows: Computer) -> None:
 def test_doctor_tests_a_folder(windows: Computer) -> None:
     (windows.folder / "shared").mkdir()
     assert "conditional" in windows.ask("doctor", "./shared")
-
-
-def test_optimizers_step_to_the_same_bits_as_on_linux(windows: Computer, linux: Computer) -> None:
-    programs = [each.python("-m", "tests.platforms.optimizer_steps") for each in (windows, linux)]
-    assert [program.wait() for program in programs] == [0, 0]
-    plain, alike = zip(*(each.output.splitlines()[-2:] for each in programs), strict=True)
-    assert plain[0] != plain[1], "else synchronous/rounding.py is no longer needed"
-    assert alike[0] == alike[1]

@@ -64,6 +64,10 @@ class Store(ABC):
         """Returns how often it has connected; 0 if it cannot tell."""
         return 0
 
+    def free_bytes(self) -> int | None:
+        """Returns the room on its disk; None if it cannot tell."""
+        return None
+
     @abstractmethod
     def create(self, name: str, data: bytes) -> bool:
         """Makes an object; returns False, and changes nothing, if there is one of that name."""
@@ -272,6 +276,9 @@ class EncryptedStore(Store):
 
     def connections(self) -> int:
         return self._store.connections()
+
+    def free_bytes(self) -> int | None:
+        return self._store.free_bytes()
 
     def _place(self, name: str) -> bytes:
         bound = self._run and not name.startswith(self._unbound)

@@ -61,6 +61,7 @@ WarningName = Literal[
     "unlike-data",
     "unreachable",
     "unsent-steps",
+    "unused-option",
     "unusual-optimizer",
     "waiting",
     "weights-written",

@@ -37,6 +37,8 @@ class Create:
     name: str
     data: bytes | tuple[Bytes, ...]
     """The object, or its pieces in order."""
+    waits_for_room: bool = True
+    """Whether a full disk is retried like an outage; otherwise the answer is False."""
 
 
 @dataclass(frozen=True)
@@ -76,13 +78,18 @@ class Bind:
 
 
 @dataclass(frozen=True)
+class FreeBytes:
+    """Asks for the room on the store's disk; the answer is None if that is not known."""
+
+
+@dataclass(frozen=True)
 class Pause:
     """Asks to sleep for `seconds`; the answer is the current time, in seconds."""
 
     seconds: float
 
 
-StoreOp = Create | Get | Names | Remove | Probe | Bind | Pause
+StoreOp = Create | Get | Names | Remove | Probe | Bind | FreeBytes | Pause
 StoreCoroutine = Generator[StoreOp, Any, R]
 
 
@@ -104,3 +111,11 @@ def get(name: str) -> StoreCoroutine[bytes | None]:
     """Returns one object, or None if it is not there."""
     data: bytes | None = (yield Get((name,)))[0]
     return data
+
+
+def replace_object(name: str, data: bytes) -> StoreCoroutine[None]:
+    """Stores an object that only this machine writes, in place of any earlier one."""
+    # Between the two calls a reader finds nothing, so a text that is there already must stay.
+    if not (yield Create(name, data)) and (yield from get(name)) != data:
+        yield Remove((name,))
+        yield Create(name, data)

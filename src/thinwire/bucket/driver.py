@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import math
 from collections.abc import Callable
 from concurrent.futures import Future, wait
@@ -18,6 +19,7 @@ from thinwire.bucket.calls import (
     REMINDER_INTERVAL,
     Bind,
     Create,
+    FreeBytes,
     Names,
     Offline,
     Pause,
@@ -42,6 +44,7 @@ RENEWAL_TIMEOUT = 5.0
 """Seconds for which a call that the store refuses is retried with renewed credentials."""
 NOT_RETRIED = (ConfigError, AttributeError, LookupError, NameError, ArithmeticError)
 """Errors that mean a mistake, not an outage."""
+NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 STOP_GRACE = 1.0
 """Seconds that a coroutine may still take once its machine was told to stop."""
 MAX_SILENCE = 30.0
@@ -214,13 +217,14 @@ class Driver:
         if isinstance(request, Probe):
             return self._retried(f"write {request.name}", partial(store.probe, request.name))
         if isinstance(request, Create):
-            pieces = (request.data,) if isinstance(request.data, bytes) else request.data
-            create = partial(store.create_of, request.name, pieces)
+            create = partial(self._create, request)
             return self._retried(
                 f"write {request.name}", partial(self._moving, request.name, create)
             )
         if isinstance(request, Names):
             return self._retried(f"list {request.folder}/", partial(store.names, request.folder))
+        if isinstance(request, FreeBytes):
+            return self._retried("tell its free space", store.free_bytes)
         if isinstance(request, Remove):
             return self._remove(request.names)
         objects: dict[str, bytes | None] = {}
@@ -230,6 +234,15 @@ class Driver:
             partial(self._moving, request.names[-1] if request.names else "", read),
         )
         return [objects[name] for name in request.names]
+
+    def _create(self, request: Create) -> bool:
+        pieces = (request.data,) if isinstance(request.data, bytes) else request.data
+        try:
+            return self.store.create_of(request.name, pieces)
+        except OSError as error:
+            if request.waits_for_room or error.errno not in NO_ROOM:
+                raise
+            return False
 
     def _moving(self, name: str, call: Callable[[], R]) -> R:
         if not name.startswith(MAY_BE_LARGE):

@@ -168,13 +168,6 @@ def compare(run: Run, own: Run, place: str) -> None:
             f"this worker differs from the run in {place} {found}. For a run with other settings, "
             "give another folder"
         )
-    # In join mode, a run's origin is that of the checkpoint it began from, or else its own name.
-    if run.get("origin") and own.get("origin", "") not in ("", own["name"], run["origin"]):
-        raise ConfigError(
-            f"this machine has loaded a checkpoint of another run than the one in {place}. Start "
-            "it without that checkpoint; or copy the checkpoint to all machines, and give a new "
-            "folder"
-        )
     note_releases(ours, {f"the run in {place}": theirs})
 
 

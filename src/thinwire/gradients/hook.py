@@ -24,9 +24,14 @@ from thinwire.base import host
 from thinwire.errors import ConfigError
 from thinwire.gradients.codec import check_bits, check_state
 from thinwire.gradients.padded import PaddedGradients, TensorFeedback
+from thinwire.internals.torch import is_compiled_whole
 
 STATE_FORMAT = 1
 """The format of `GradientHookState.state_dict`."""
+_HAS_NO_BUCKETS = (
+    'with optimize_ddp="python_reducer", DDP has no gradient buckets; leave that setting of '
+    "torch.compile at its default"
+)
 
 
 class _BucketLayout(NamedTuple):
@@ -248,6 +253,8 @@ def gradient_hook(state: GradientHookState, bucket: GradBucket) -> Future[Tensor
             f"gradient_hook: the state is a {type(state).__name__}; write "
             "ddp.register_comm_hook(tw.GradientHookState(ddp), tw.gradient_hook)"
         )
+    if isinstance(bucket, tuple):  # The state may have been given only the wrapped module.
+        raise ConfigError(f"gradient_hook: {_HAS_NO_BUCKETS}")
     return state._send(bucket)
 
 
@@ -262,6 +269,8 @@ def _check_arguments(model: object, group: object, scaler: object) -> None:
         problem = "process_group is not the group of the DDP model; leave it out"
     elif getattr(model, "skip_all_reduce_unused_params", False):
         problem = "the hook needs every bucket; make DDP with skip_all_reduce_unused_params=False"
+    elif is_compiled_whole(model):
+        problem = _HAS_NO_BUCKETS
     elif any(param.is_complex() and param.requires_grad for param in model.parameters()):
         problem = "the model trains complex parameters; keep them as pairs of real numbers"
     else:

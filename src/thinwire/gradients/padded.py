@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cached_property
 from typing import NamedTuple
 
 import torch
@@ -34,6 +33,7 @@ class PaddedGradients:
 
     Attributes:
         vector: the working buffer, for the methods of `codec`.
+        codec: has the vector's length.
     """
 
     def __init__(self, shapes: Sequence[torch.Size], device: torch.device) -> None:
@@ -46,11 +46,7 @@ class PaddedGradients:
         parts = torch.split(self.vector, self._lengths)
         self._views = [part.view(shape) for part, shape in zip(parts[::2], shapes, strict=True)]
         self._gaps = parts[1::2]
-
-    @cached_property
-    def codec(self) -> GradientCodec:
-        """Has the vector's length. A rank that only receives the mean needs none."""
-        return GradientCodec(len(self.vector), self.vector.device)
+        self.codec = GradientCodec(len(self.vector), self.vector.device)
 
     def feedback(self) -> list[TensorFeedback]:
         """Returns views of each tensor's state."""

@@ -147,7 +147,8 @@ PATCHES = {
             "script.libraries.trainer_state:write script.libraries.trainer_state:_set_existing",
         ),
         Patch(
-            "`clip_grad_norm_` and `clip_grad_value_`; `scale` and `unscale_` of `GradScaler`",
+            "`clip_grad_norm_` and `clip_grad_value_`; "
+            "`scale`, `unscale_` and `step` of `GradScaler`",
             "average the gradients before the script looks at them",
             "script.libraries.torch:_watch_gradients",
         ),

@@ -49,6 +49,7 @@ class Kind(IntEnum):
     NAMES = 4
     REMOVE = 5
     FOLLOW = 6
+    FREE_BYTES = 13
     # Answers.
     YES = 7
     NO = 8

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import threading
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
@@ -87,6 +89,8 @@ class ServedFolder:
         elif request.kind == Kind.FOLLOW:
             self._follow(client, name, Follow(*json.loads(bytes(request.data))))
             client.outbox.send(yes)
+        elif request.kind == Kind.FREE_BYTES:
+            client.outbox.send(self._free_bytes(request.number))
         elif not name:
             raise ConfigError("an object needs a name")
         elif request.kind == Kind.REMOVE and is_volatile(name):
@@ -103,6 +107,13 @@ class ServedFolder:
             # By its first bytes a client knows its own object, if an earlier answer was lost.
             with self._holder_of(name).reading(name) as (read_at, _):
                 client.outbox.send(Message(Kind.NO, request.number, data=read_at(0, START)))
+
+    def _free_bytes(self, number: int) -> Message:
+        with suppress(OSError):
+            usage = shutil.disk_usage(self._store.path)
+            if usage.total:  # Some network file systems report only zeros.
+                return Message(Kind.YES, number, data=b"%d" % usage.free)
+        return Message(Kind.NO, number)
 
     def _holder_of(self, name: str) -> FolderStore | VolatileObjects:
         return self._volatile if is_volatile(name) else self._store

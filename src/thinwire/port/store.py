@@ -115,6 +115,10 @@ class PortStore(Store):
     def connections(self) -> int:
         return self._connections
 
+    def free_bytes(self) -> int | None:
+        is_known, number = self._connected().ask(Kind.FREE_BYTES, self._address.folder)
+        return int(number) if is_known else None
+
     def _at(self, name: str) -> str:
         return checked_name(self._address.folder + name)
 

@@ -1,6 +1,7 @@
-"""The objects that a listener keeps in its memory: those in a folder named `steps` or `notes`.
+"""The objects that a listener keeps in its memory: those in `steps`, `notes` and `step-probes`.
 
 They are the frames and notes of single steps, which are read within a step, and then removed.
+A probe of the link takes the same way as these, and so needs no room on the disk.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from thinwire.errors import ConfigError
 
 MAX_BYTES = 1 << 34
 """The most that a listener holds. A larger gradient has no link on which it would pay."""
-_VOLATILE = re.compile(r"([^/]+/)?(steps|notes)(/.*)?")
+_VOLATILE = re.compile(r"([^/]+/)?(steps|notes|step-probes)(/.*)?")
 
 
 def is_volatile(name: str) -> bool:

@@ -90,7 +90,9 @@ class Meter:
             self._last_active = now
         idle_timeout = max(MIN_IDLE_SECONDS, MIN_IDLE_STEPS * self._step_seconds)
         # The first steps may compile the model, and there is no estimate of a step's time yet.
-        is_idle = status.rounds > 1 and now - self._last_active > idle_timeout
+        has_no_rounds = bool(status.trains) and not status.holds
+        is_warm = status.rounds > 1 or (has_no_rounds and status.taken > MIN_IDLE_STEPS)
+        is_idle = is_warm and now - self._last_active > idle_timeout
         is_idle = is_idle and not status.has_open_round  # Its update is on its way.
         speed, waiting = self._update_window(_Sample(now, status.taken, status.rounds, waited))
         reached = status.step if status.taken > 0 else 0

@@ -244,9 +244,9 @@ def _check_sync(joining: JoinOptions, options: Mapping[str, Any]) -> None:
             "--sync gradients needs a listener, since a folder or a bucket is too slow for an "
             "exchange in every step: give --listen PORT on the first machine"
         )
-    if options["preset"] or options["arguments"] or options.get("log"):
+    if options["preset"] or options["arguments"]:
         raise ConfigError(
-            "--H, --preset, --log and a preset's arguments are for local steps, so they do not go "
+            "--H, --preset and a preset's arguments are for local steps, so they do not go "
             "with --sync gradients; leave out one of them"
         )
     if joining.batch == "keep":

@@ -514,6 +514,7 @@ class Registry:
         store = self.store
         phases = [f"machines/phases/{name}" for name in store.names("machines/phases")]
         folders = ["machines/speeds", "machines/plans", "machines/ranks", *phases]
+        folders.append("machines/origins/0")
         if self.is_elastic:
             folders.append("machines/recipes/0")
         inside = [f"{folder}/{name}" for folder in folders for name in store.names(folder)]

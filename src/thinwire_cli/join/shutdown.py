@@ -85,7 +85,9 @@ class Shutdown:
             self._steps_at_request = status.taken
         # A script that is in no round now has nothing that a last one would wait for.
         has_model = status.holds or (status.trains and status.taken)
-        has_round = bool(has_model) and not (is_halted or own.idle_at)
+        # Without rounds, only its next step stores what it has trained.
+        is_idle = own.idle_at > 0 and status.rounds > 1
+        has_round = bool(has_model) and not (is_halted or is_idle)
         is_stepping = self._steps_seen < status.taken <= self._steps_at_request + MAX_STEPS_TO_ROUND
         self._steps_seen = status.taken
         # A listener's own calls are quick, so only the others' heartbeats show the transfer.

@@ -165,12 +165,16 @@ def main() -> None:
     options.add_argument("--width", type=int, default=64)
     options.add_argument("--lr", type=float, default=ADAMW["lr"])
     options.add_argument("--free-mib", type=int, help="what is left of rank 0's card after a step")
+    options.add_argument("--card-mib", type=int, help="all that this process may use of its card")
     options.add_argument("--other-weights", action="store_true", help="as from another file")
     options.add_argument("--freeze", action="store_true", help="the table does not train")
     args = options.parse_args()
     ADAMW["lr"] = args.lr
 
     torch.cuda.set_device(CARD)
+    if args.card_mib:
+        total = torch.cuda.get_device_properties(CARD).total_memory
+        torch.cuda.set_per_process_memory_fraction((args.card_mib << 20) / total)
     dist.init_process_group("nccl", device_id=CARD if args.device_id else None)
     net = Net(args.width)
     net.table.requires_grad_(not args.freeze)

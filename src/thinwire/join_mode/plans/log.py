@@ -28,7 +28,7 @@ def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
             result = f"machine {takers[0]} takes whole steps"
         LOG.info("%s, so %s", " and ".join(events), result)
     elif plan.shares != before.shares:
-        how = "given" if plan.how == "typed" else plan.how
+        how = "given" if plan.how == "typed" else plan.how or "assumed"
         LOG.info("by their %s speeds, the machines %s in the ratio %s", how, division, ratio)
     for each in sorted({*joined, *before.takers} & {*plan.members} - {*takers}):
         log_warning(
@@ -46,7 +46,7 @@ def _why_no_share(plan: Plan, cut: Cut) -> str:
     why = "is slow: even with the smallest part of a step it would hold up the others"
     if len(plan.takers) == cut.capacity:
         why = f"is one too many: {len(plan.takers)} machines already share {cut.in_words}"
-    return f"{why}. They take all samples, and rounds do not wait for it"
+    return f"{why}. They take all samples, and do not wait for it"
 
 
 def log_stragglers(before: Collection[int], now: Collection[int]) -> None:

@@ -8,7 +8,7 @@ all others read the result there.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from statistics import fmean
 from typing import Any, NamedTuple
 
@@ -90,6 +90,15 @@ class Assignment(NamedTuple):
     def stragglers(self) -> list[int]:
         """The machines that have a share, and are too slow to be waited for."""
         return sorted({*self.newest.takers} - {*self.awaited})
+
+    def forgetting(self, machines: Collection[int]) -> Assignment:
+        """Returns one in which those of these machines that have no share count as new."""
+        plan = self.newest
+        members = tuple(m for m in plan.members if plan.shares[m] or m not in machines)
+        if members == plan.members:
+            return self
+        following = plan._replace(members=members, number=plan.number + 1)
+        return self._replace(plans=(*self.plans, following))
 
     def to_json(self) -> tuple[list[Any], list[Any]]:
         """Returns the values of `RoundManifest.shares` and `RoundManifest.planner`."""

@@ -117,7 +117,8 @@ class JoinProtocol(StoreRounds):
         state: what this machine knows of the run. Before it joins, the script's side sets whether
             it `is_alone` so far.
         metadata: what it says in its next round; its script's side sets this.
-        origin: that of the checkpoint which its script has loaded; see `opening.compare`. It is ""
+        origin_of_run: what `OriginCheck` has returned.
+        origin: that of the checkpoint which its script has loaded; see `OriginCheck`. It is ""
             if the checkpoint names none, and None without a checkpoint.
         membership: what it knows of the other machines.
         assign: returns the assignment for a round's manifest, given the machines' reports.
@@ -156,6 +157,7 @@ class JoinProtocol(StoreRounds):
         self.state = RunState(Assignment.of(plans))
         self.metadata = RoundMetadata()
         self.origin: str | None = None
+        self.origin_of_run = ""
         self.membership = MachineMembership(
             identity, environment.channel, phase.folder, self.state.assignment
         )
@@ -232,7 +234,7 @@ class JoinProtocol(StoreRounds):
             # The launcher has checked the number of machines, which may change after a stop.
             own["settings"]["N"] = found["settings"].get("N")
         own[FINGERPRINTS] = frozen_fingerprints(self._site.worker)
-        own["origin"] = own["name"] if self.origin is None else self.origin
+        own["origin"] = self.origin or self.origin_of_run or own["name"]
         if self.membership.takes_over:
             own |= {"step": step, "shares": stored_plans(state.assignment.plans)}
         opened = yield from self._open(own, found)

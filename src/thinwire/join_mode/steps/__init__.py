@@ -12,8 +12,14 @@ gradient. So they keep equal weights and optimizer state, and take the steps of 
     ahead.py      sends those during the backward pass
     notes.py      numbers that machines tell each other before that pass
     rank_notes.py the same for local steps, and for machines with several ranks
+    link.py       how fast a machine's link is
     choice.py     how many bits the link affords, or that local steps are faster
+    admission.py  whether a machine on a slow link is worth local steps
+    drift.py      how far the members' weights are apart
+    repair.py     gives all of them the leader's
+    replica.py    what the protocol needs of a training
     states.py     weights and optimizer state in the run's folder
+    writer.py     when those are stored, and when not
     export.py     the model in such a state
 
 All objects under steps/ and notes/ live in the listener's memory, and are lost when it ends.

@@ -6,6 +6,7 @@ little, since the weights then stay nearer to one machine's.
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 from thinwire.algorithm import waits
@@ -27,11 +28,12 @@ LOCAL_SECONDS = 0.005
 STEPS_OF_ROUND = 8
 MIN_STEPS = 4
 """So many steps in a row must call for other bits."""
-MIN_STEPS_FOR_LOCAL = 16
-MIN_LOST_SECONDS = 5.0
-MAX_LOST_SECONDS = 60.0
-"""Local steps are for good. They need so many steps in a row, which have lost the first number of
-seconds; or two that have lost the second."""
+MIN_SAVED_SECONDS = 0.01
+"""Two bits must also save so much in a step. Less than that may be the work of a busy host."""
+MIN_RECOVERY = 1.5
+"""A run that has fallen to two bits returns once its link is so many times as fast as it was."""
+MIN_SLOW_SECONDS = 600.0
+"""Local steps are for good. So they must have been faster in every step of so many seconds."""
 
 
 class HiddenTransfer(NamedTuple):
@@ -62,6 +64,11 @@ class StepCosts(NamedTuple):
     entries: int
     round: float = 0.0
     overlap: HiddenTransfer = HiddenTransfer()
+
+    @property
+    def load(self) -> float:
+        """The time of an exchange of four bits, as a share of the step's."""
+        return (self.link.latency + self.transfer(SAFE_BITS)) / max(self.step, LITTLE_SECONDS)
 
     def transfer(self, bits: int) -> float:
         """Returns the seconds for which a gradient of so many bits is on the link."""
@@ -94,7 +101,7 @@ def best_bits(costs: StepCosts, may_be_local: bool = True) -> int:
     if may_be_local and costs.seconds(fewest) > MIN_GAIN * costs.seconds(LOCAL):
         return LOCAL
     rival = costs.seconds(LOCAL if may_be_local else fewest)
-    if safe > MIN_GAIN * rival:
+    if safe > MIN_GAIN * rival and safe - costs.seconds(fewest) > MIN_SAVED_SECONDS:
         return fewest
     return max(filter(costs.is_cheap, BITS))
 
@@ -102,37 +109,60 @@ def best_bits(costs: StepCosts, may_be_local: bool = True) -> int:
 class Choice(NamedTuple):
     """The bits of a group's next step, and the evidence against them.
 
+    Times are noisy, so a link near a limit would cross it again and again. But a run rises above
+    four bits only once, and takes back a fall to two only if the link has really changed. So on a
+    steady link the bits change at most twice.
+
     Args:
-        bits: one of `BITS`, or `LOCAL`.
+        bits: one of `BITS`.
         steps: in a row that have called for other bits.
         slow_steps: in a row in which local steps would have been clearly faster.
-        lost: the seconds that these would have saved.
+        slow_seconds: what these have taken.
+        may_rise: whether it may still choose more than four bits.
+        load_at_fall: the `StepCosts.load` at which it has fallen to two.
     """
 
     bits: int
     steps: int = 0
     slow_steps: int = 0
-    lost: float = 0.0
+    slow_seconds: float = 0.0
+    may_rise: bool = True
+    load_at_fall: float = math.inf
 
-    def after_step(self, costs: StepCosts, may_be_local: bool) -> Choice:
-        """Returns the choice after a further step. A link that slows down first costs bits."""
+    @property
+    def is_too_slow(self) -> bool:
+        """Whether the link has long been too slow for synchronous steps."""
+        return self.slow_steps >= 2 * MIN_STEPS and self.slow_seconds >= MIN_SLOW_SECONDS
+
+    def afresh(self) -> Choice:
+        """Returns the same bits without any evidence against them, for other members."""
+        return self._replace(steps=0, slow_steps=0, slow_seconds=0.0)
+
+    def after_step(self, costs: StepCosts, may_be_local: bool, seconds: float) -> Choice:
+        """Returns the choice after a further exchange, so many seconds after the last one."""
         best = best_bits(costs, may_be_local)
-        slow_steps = 0
-        lost = 0.0
+        choice = self.afresh()
         if best == LOCAL:
-            slow_steps = self.slow_steps + 1
-            lost = self.lost + costs.seconds(self.bits) - costs.seconds(LOCAL)
-            is_lasting = slow_steps >= MIN_STEPS_FOR_LOCAL and lost >= MIN_LOST_SECONDS
-            if is_lasting or (slow_steps > 1 and lost >= MAX_LOST_SECONDS):
-                return Choice(LOCAL)
+            slow_seconds = self.slow_seconds + seconds
+            choice = choice._replace(slow_steps=self.slow_steps + 1, slow_seconds=slow_seconds)
             best = best_bits(costs, may_be_local=False)
-        # The times are noisy, so bits that have cost little may cost up to twice that.
-        is_cheap = costs.is_cheap(self.bits, slack=2)
-        is_right = best == self.bits or (SAFE_BITS <= best < self.bits and is_cheap)
-        steps = 0 if is_right else self.steps + 1
-        if steps >= MIN_STEPS:
-            return Choice(best, 0, slow_steps, lost)
-        return Choice(self.bits, steps, slow_steps, lost)
+        bits = self._allowed(best, costs)
+        if bits == self.bits:
+            return choice
+        if self.steps + 1 < MIN_STEPS:
+            return choice._replace(steps=self.steps + 1)
+        return choice._replace(bits=bits, may_rise=False, load_at_fall=costs.load)
+
+    def _allowed(self, best: int, costs: StepCosts) -> int:
+        if best < SAFE_BITS:
+            return best
+        if self.bits < SAFE_BITS and MIN_RECOVERY * costs.load > self.load_at_fall:
+            return self.bits
+        if self.may_rise and best > self.bits:
+            return best
+        # Bits that have cost little may cost up to twice that.
+        stays = self.bits > SAFE_BITS and costs.is_cheap(self.bits, slack=2)
+        return self.bits if stays else SAFE_BITS
 
 
 def sizes_of_probe(entries: int) -> list[int]:

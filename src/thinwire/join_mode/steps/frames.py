@@ -40,7 +40,7 @@ class GradientInfo(NamedTuple):
         is_whole: whether it is of all samples of the step.
         losses: the place and the value of each scalar in its loss.
         ahead: the numbers of the buckets that were sent ahead.
-        system: its machine's operating system.
+        is_scaled: whether its loss scale is above 1, so that overflows are to be expected.
     """
 
     layout: int = 0
@@ -51,7 +51,7 @@ class GradientInfo(NamedTuple):
     is_whole: bool = False
     losses: Sequence[tuple[int, float]] = ()
     ahead: Sequence[int] = ()
-    system: str = ""
+    is_scaled: bool = False
 
     @property
     def is_sent(self) -> bool:
@@ -59,17 +59,27 @@ class GradientInfo(NamedTuple):
         return self.divisor > 0 and not self.overflows
 
 
-class Checksums(NamedTuple):
-    """What machines compare now and then; all are 0 in other steps.
+class ReplicaCheck(NamedTuple):
+    """What machines compare now and then. It is taken between two steps; see drift.py.
 
     Args:
-        weights: of the tensors that train.
-        buffers: of the buffers that are no running statistics.
-        data: of the dataset's size and classes, and of the latest batch.
+        step: of its optimizer, after which it was taken; 0 in a frame without a check.
+        optimizer: that one's number.
+        is_finite: whether all trained weights are.
+        codec: a checksum of the codec's sizes.
+        model: one of the trained weights, and of the buffers that are no running statistics.
+        weights: a sample of those weights.
+        buffers: a sample of each of those buffers.
+        data: a checksum of the dataset's size and classes, and of the latest batch.
     """
 
-    weights: int = 0
-    buffers: int = 0
+    step: int = 0
+    optimizer: int = 0
+    is_finite: bool = True
+    codec: int = 0
+    model: int = 0
+    weights: Sequence[float] = ()
+    buffers: Sequence[Sequence[float]] = ()
     data: int = 0
 
 
@@ -95,6 +105,7 @@ class LinkReport(NamedTuple):
         round_seconds, entries: see `StepCosts`.
         is_fixed: whether the user has ruled out local steps.
         overlap_seconds, overlap_share: a `HiddenTransfer`; that of the slowest link counts.
+        exchanges: in a step; one for each optimizer.
     """
 
     latency: float = 0.0
@@ -104,6 +115,7 @@ class LinkReport(NamedTuple):
     is_fixed: bool = False
     overlap_seconds: float = 0.0
     overlap_share: float = 0.0
+    exchanges: int = 1
 
 
 class StepHeader(NamedTuple):
@@ -111,7 +123,7 @@ class StepHeader(NamedTuple):
 
     gradient: GradientInfo = GradientInfo()
     report: StepReport = StepReport()
-    checksums: Checksums = Checksums()
+    check: ReplicaCheck = ReplicaCheck()
     link: LinkReport = LinkReport()
     orders: Orders = Orders()
 
@@ -148,11 +160,11 @@ def read_frame(data: bytes, address: Address, own: StepFrame, body_bytes: int) -
     length = int.from_bytes(rest[:4], "little")
     try:
         parts = json.loads(bytes(rest[4 : 4 + min(length, MAX_HEADER)]))
-        gradient, report, checksums, link, orders = parts
+        gradient, report, check, link, orders = parts
         header = StepHeader(
             GradientInfo(*gradient),
             StepReport(*report),
-            Checksums(*checksums),
+            _check_in(ReplicaCheck(*check)),
             LinkReport(*link),
             Orders(*orders),
         )
@@ -173,3 +185,17 @@ def read_frame(data: bytes, address: Address, own: StepFrame, body_bytes: int) -
     if not len(own.statistics) <= len(tensors) <= most:
         raise FrameError(f"{where} has {len(tensors):,} bytes of tensors, and not {most:,}")
     return StepFrame(header, tensors[: len(own.statistics)], tensors[len(own.statistics) :])
+
+
+def _check_in(parsed: ReplicaCheck) -> ReplicaCheck:
+    """Raises a ValueError or a TypeError unless it consists of numbers."""
+    return ReplicaCheck(
+        step=int(parsed.step),
+        optimizer=int(parsed.optimizer),
+        is_finite=bool(parsed.is_finite),
+        codec=int(parsed.codec),
+        model=int(parsed.model),
+        weights=tuple(map(float, parsed.weights)),
+        buffers=tuple(tuple(map(float, each)) for each in parsed.buffers),
+        data=int(parsed.data),
+    )

@@ -13,6 +13,7 @@ The same holds for a bucket that a frame names: without it, that frame counts fo
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Protocol
 
@@ -79,7 +80,8 @@ class StepGroup:
         """That of the next exchange."""
         return f"steps/{self.name}/{self.index}"
 
-    def _name_of(self, machine: int, piece: str = "") -> str:
+    def name_of(self, machine: int, piece: str = "") -> str:
+        """Returns the name of a machine's frame in the next exchange, or of a piece before it."""
         return f"{self.folder}/{machine}{piece}"
 
     def post(self, frame: bytes) -> StoreCoroutine[None]:
@@ -87,7 +89,7 @@ class StepGroup:
         self._grace = RECONNECT_SECONDS + 10 * self.link_seconds
         yield from self._disconnected({})
         began = yield from now()
-        if not (yield Create(self._name_of(self._machine), frame)):
+        if not (yield Create(self.name_of(self._machine), frame)):
             raise Dropped
         self.link_seconds = (yield from now()) - began
 
@@ -100,7 +102,7 @@ class StepGroup:
     def bucket_to_post(self, bucket: int, body: Bytes) -> Create:
         """Returns the call that sends a bucket ahead."""
         frame = seal(Kind.UPDATE, self.address(self._machine, bucket + 1), body)
-        return Create(self._name_of(self._machine, f"-{bucket}"), frame)
+        return Create(self.name_of(self._machine, f"-{bucket}"), frame)
 
     def buckets_of(
         self, machine: int, buckets: Sequence[int], absences: Absences
@@ -124,8 +126,28 @@ class StepGroup:
     ) -> StoreCoroutine[dict[int, bytes]]:
         """Posts a note, and returns the notes of that number of the members that have one."""
         piece = f"-n{number}"
-        yield Create(self._name_of(self._machine, piece), note)
+        yield Create(self.name_of(self._machine, piece), note)
         return (yield from self._await(self.members, absences, piece, is_note=True))
+
+    def await_leader(
+        self, piece: str, absences: Absences, timeout: float = math.inf
+    ) -> StoreCoroutine[bool]:
+        """Returns whether the leader posts a piece before it goes on with its step, or is gone."""
+        leader = self.leader
+        began = yield from now()
+        while f"{leader}{piece}" not in (posted := (yield Names(self.folder))):
+            own_notes = sum(name.startswith(f"{self._machine}-n") for name in posted)
+            waits_for_this = f"{leader}" in posted or f"{leader}-n{own_notes}" in posted
+            yield from absences.check_listener()
+            absent = yield from self._disconnected({leader: self.members[leader]})
+            newest = max(numbers((yield Names(f"steps/{self.name}"))), default=0)
+            waited = (yield from now()) - began
+            is_gone = absent or absences.is_gone(leader, self.members[leader], waited)
+            if waits_for_this or newest > self.index or is_gone or waited > timeout:
+                # It may have come since the first look.
+                return f"{leader}{piece}" in (yield Names(self.folder))
+            yield Pause(MAX_POLL)
+        return True
 
     def _await(
         self, members: Mapping[int, int], absences: Absences, piece: str, is_note: bool = False
@@ -138,7 +160,7 @@ class StepGroup:
             # A machine writes no note after its frame, so that ends the wait, too.
             have_gone_on = numbers((yield Names(self.folder))) if is_note else []
             asked_at = yield from now()
-            objects = yield Get(tuple(self._name_of(m, piece) for m in missing))
+            objects = yield Get(tuple(self.name_of(m, piece) for m in missing))
             time = yield from now()
             arrived = {m: GONE for m in missing if m in have_gone_on}
             arrived |= {m: data for m, data in zip(missing, objects, strict=True) if data}
@@ -154,7 +176,7 @@ class StepGroup:
             gone = {m for m in absent if time - absent_since[m] > self._grace}
             gone |= {m for m in missing if absences.is_gone(m, members[m], time - began)}
             for machine in sorted(gone):
-                yield Create(self._name_of(machine, "" if is_note else piece), GONE)
+                yield Create(self.name_of(machine, "" if is_note else piece), GONE)
             if not gone:
                 yield Pause(MAX_POLL)
         self._have_posted |= found.keys()
@@ -185,7 +207,7 @@ class StepGroup:
 
     def leave(self) -> StoreCoroutine[None]:
         """Tells the others not to wait for this machine."""
-        yield Create(self._name_of(self._machine), GONE)
+        yield Create(self.name_of(self._machine), GONE)
 
 
 def remove_folder(folder: str) -> StoreCoroutine[None]:

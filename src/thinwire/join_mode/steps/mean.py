@@ -10,7 +10,6 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from functools import cached_property
 from typing import NamedTuple
 
 import numpy as np
@@ -23,7 +22,6 @@ from thinwire.base import host
 from thinwire.base.flat import common_device
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError
-from thinwire.gradients.codec import GradientCodec
 from thinwire.gradients.padded import PaddedGradients
 from thinwire.internals.torch import version_of
 from thinwire.join_mode.steps.buckets import MIN_BUCKET, buckets_of, packed, unpacked
@@ -46,12 +44,13 @@ class GradientMean:
         params: those that train, in the same order on all machines.
         optimizer: the number of their optimizer.
         least: entries of a bucket.
-        is_shared: whether other ranks get `flat`, which must then be on the tensors' device.
+        on_host: whether its buffers must stay off the tensors' GPU.
 
     Attributes:
         layout: see `GradientInfo`.
         flat: (entries,) float32; after `apply`, the mean.
         buckets: the indices of each one's tensors.
+        codec: has the residual, and the entries' sizes.
     """
 
     def __init__(
@@ -59,27 +58,20 @@ class GradientMean:
         params: Sequence[Tensor],
         optimizer: int = 0,
         least: int = MIN_BUCKET,
-        is_shared: bool = False,
+        on_host: bool = False,
     ) -> None:
         self.params = list(params)
         sizes = [p.numel() for p in params]
         self.layout = crc32(repr((optimizer, sizes)).encode())
         # Where a device has no kernels, only the gradient should travel, and not the codec's state.
-        device = params[0].device if is_shared else kernels.usable(common_device(params[:1]))
+        device = host.CPU if on_host else kernels.usable(common_device(params[:1]))
         self._padded = PaddedGradients([p.shape for p in params], device)
         self.flat = self._padded.vector
         self.buckets = buckets_of(sizes, least)
         self._spans = [self._padded.span(each) for each in self.buckets]
         self._encoded: dict[int, _Encoded] = {}
-
-    @property
-    def codec(self) -> GradientCodec:
-        """Has the residual, and the entries' sizes."""
-        return self._padded.codec
-
-    @cached_property
-    def _codecs(self) -> list[GradientCodec]:
-        return [self.codec.part(span) for span in self._spans]
+        self.codec = self._padded.codec
+        self._codecs = [self.codec.part(span) for span in self._spans]
 
     def _grads(self, bucket: int) -> list[Tensor | None]:
         return [self.params[index].grad for index in self.buckets[bucket]]
@@ -173,12 +165,17 @@ class GradientMean:
         """Gives each tensor its part of `flat` as its gradient."""
         if loss_scale != 1:
             self.flat.mul_(loss_scale)
-        for index, p in enumerate(self.params):
-            if index in missing:
-                p.grad = None
-            elif p.grad is None:
-                p.grad = torch.empty_like(p)
+        prepare_gradients(self.params, missing)
         self._padded.write([p.grad for p in self.params])
+
+
+def prepare_gradients(params: Sequence[Tensor], missing: Collection[int]) -> None:
+    """Gives each tensor a gradient to be overwritten, but none to those of these indices."""
+    for index, p in enumerate(params):
+        if index in missing:
+            p.grad = None
+        elif p.grad is None:
+            p.grad = torch.empty_like(p)
 
 
 def _counted(frames: Mapping[int, StepFrame]) -> list[int]:
@@ -192,6 +189,8 @@ def _counted(frames: Mapping[int, StepFrame]) -> list[int]:
 def mean_of_statistics(frames: Mapping[int, StepFrame]) -> Tensor | None:
     """Returns the machines' running statistics, weighted by their samples; None without any."""
     counted = [frames[machine] for machine in _counted(frames)]
+    # A forward pass that overflows on one machine must not spoil the statistics of all.
+    counted = [f for f in counted if np.isfinite(np.frombuffer(f.statistics, np.float32)).all()]
     if not (counted and counted[0].statistics):
         return None
     total = sum(frame.header.gradient.divisor for frame in counted)

@@ -4,6 +4,7 @@
     steps/wants/2.5e0c1d2f      a `Want`: machine 2 waits to be admitted
     steps/offers/2.5e0c1d2f     the leader's `Offer` in answer, unless the machine has withdrawn
     steps/local                 why the run takes local steps
+    steps/insisting/2.81723     exists if that incarnation of machine 2 has --sync gradients
 
 The machine with the best bid trains on, and all others ask it for its state. An answer is created
 once, so a machine is admitted once at most, and never after it has withdrawn.
@@ -20,6 +21,7 @@ from typing import Any, NamedTuple
 
 from thinwire.bucket.calls import Create, Names, StoreCoroutine, get
 from thinwire.join_mode.machine.channel import RUNNING
+from thinwire.join_mode.machine.identity import MachineId
 from thinwire.join_mode.membership.peers import Peers
 from thinwire.join_mode.steps.states import Steps, steps_in
 
@@ -27,6 +29,7 @@ BIDS = "steps/bids"
 WANTS = "steps/wants"
 OFFERS = "steps/offers"
 LOCAL_STEPS = "steps/local"
+INSISTING = "steps/insisting"
 WITHDRAWN = b"withdrawn"
 _BID_NAME = re.compile(r"(\d{1,5})\.(\d{1,12})\.([0-2])\.(\d{1,18})")
 
@@ -87,6 +90,8 @@ class Want(NamedTuple):
         can_skip: whether its script can skip steps; else it must run through them.
         has_state: whether it has been given a state before.
         link: a `MeasuredLink` to the listener.
+        first_step: see `Outlook`.
+        tries: how often it has stood by.
     """
 
     machine: int
@@ -97,6 +102,8 @@ class Want(NamedTuple):
     can_skip: bool
     has_state: bool
     link: Sequence[float]
+    first_step: float = 0.0
+    tries: int = 0
 
 
 class Offer(NamedTuple):
@@ -104,23 +111,27 @@ class Offer(NamedTuple):
 
     Args:
         steps: those that the leader has; the machine's script must catch up with them.
-        state: the name of the state to load; "" if it needs none.
+        state: the path of the state to load; "" if it needs none.
         plans, planner: the group's `Assignment`.
         group: the name of the group in which it takes part; "" if its script is too far behind,
             and must ask again.
         exchange: the index of its first one.
         members: the number and the incarnation of each, the leader first.
         choice: the group's `Choice`.
+        why_refused: why it cannot be given the state; else "".
+        why_later: why it must stand by, and ask again; else "".
     """
 
     steps: Steps
-    state: str
-    plans: Sequence[Any]
-    planner: Sequence[Any]
+    state: str = ""
+    plans: Sequence[Any] = ()
+    planner: Sequence[Any] = ()
     group: str = ""
     exchange: int = 0
     members: Sequence[tuple[int, int]] = ()
     choice: Sequence[Any] = ()
+    why_refused: str = ""
+    why_later: str = ""
 
 
 def read_wants(bids: Mapping[int, Bid]) -> StoreCoroutine[dict[str, Want]]:
@@ -144,6 +155,33 @@ def read_offer(name: str) -> StoreCoroutine[Offer | None]:
         return None
     steps, *rest = json.loads(data)
     return Offer(steps_in(steps), *rest)
+
+
+def post_offer(name: str, offer: Offer) -> StoreCoroutine[bool]:
+    """Answers a want; returns False if its machine has withdrawn it."""
+    return bool((yield Create(f"{OFFERS}/{name}", json.dumps(offer).encode())))
+
+
+def insist(identity: MachineId) -> StoreCoroutine[None]:
+    """Tells later machines that local steps would end this one."""
+    yield Create(f"{INSISTING}/{identity.machine}.{identity.incarnation}", b"")
+
+
+def why_not_local(why: str, peers: Peers) -> StoreCoroutine[str]:
+    """Returns a refusal for a newcomer that needs local steps, if another machine insists."""
+    names = yield Names(INSISTING)
+    for machine, peer in sorted(peers.items()):
+        if peer.state in RUNNING and f"{machine}.{peer.incarnation}" in names:
+            return refusal_of_local(why, machine)
+    return ""
+
+
+def refusal_of_local(why: str, machine: int) -> str:
+    """Returns why a newcomer that needs local steps cannot join a machine that insists."""
+    return (
+        f"it needs local steps ({why}), and machine {machine} has --sync gradients. Remove that "
+        "cause, or start the run again without this option"
+    )
 
 
 def declare_local(why: str) -> StoreCoroutine[None]:

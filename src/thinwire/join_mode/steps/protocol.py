@@ -9,7 +9,7 @@ When a step's gradient is complete, it calls `meet`, and then `exchange` if it i
       +-- it was dropped, or all others are gone, or the listener has lost its memory
 
 A machine that is alone takes the plain script's steps. One that is too slow for a share stands by,
-with its state, until the others are gone or have finished.
+with its state. It asks again from time to time, and takes over if the others are gone.
 
 The class touches no clock, socket or file, so tests/simulator runs it unchanged.
 """
@@ -22,12 +22,12 @@ import re
 from collections import deque
 from collections.abc import Mapping, Sequence
 from functools import partial
-from statistics import median_low
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import NamedTuple
 
 from thinwire.algorithm.routes import MeasuredLink, Route
 from thinwire.algorithm.waits import Wait
 from thinwire.base.log import LOG
+from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import (
     Create,
@@ -42,9 +42,8 @@ from thinwire.bucket.calls import (
 )
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.layout import SETTINGS
-from thinwire.bucket.link_probe import probe_link
 from thinwire.bucket.manifests import DEFAULT_WAIT
-from thinwire.errors import FrameError
+from thinwire.errors import ConfigError, FrameError
 from thinwire.gradients.codec import BITS
 from thinwire.join_mode.machine.channel import HALTED, RUNNING, Channel, ClusterView
 from thinwire.join_mode.machine.identity import MachineId
@@ -56,19 +55,20 @@ from thinwire.join_mode.membership.waits import OFFLINE_AFTER
 from thinwire.join_mode.plans.plan import KEPT_PLANS, Plan
 from thinwire.join_mode.plans.planner import Assignment, replan
 from thinwire.join_mode.plans.ratio import Workload
+from thinwire.join_mode.steps import admission
 from thinwire.join_mode.steps.ahead import AheadTimes, BucketsAhead
 from thinwire.join_mode.steps.choice import (
-    LOCAL,
+    MIN_STEPS,
     SAFE_BITS,
     Choice,
-    HiddenTransfer,
     StepCosts,
     best_bits,
-    sizes_of_probe,
     why_local,
 )
+from thinwire.join_mode.steps.drift import drift_in
 from thinwire.join_mode.steps.frames import LinkReport, Orders, StepFrame, StepHeader, read_frame
 from thinwire.join_mode.steps.group import MAX_POLL, Dropped, StepGroup, remove_folder
+from thinwire.join_mode.steps.link import LinkTimer
 from thinwire.join_mode.steps.meeting import (
     BIDS,
     OFFERS,
@@ -81,77 +81,43 @@ from thinwire.join_mode.steps.meeting import (
     best_of_each,
     bids_in,
     declare_local,
+    insist,
+    post_offer,
     read_offer,
     read_wants,
     read_why_local,
+    refusal_of_local,
+    why_not_local,
 )
 from thinwire.join_mode.steps.notes import Notes
+from thinwire.join_mode.steps.repair import Occasion, Repairs, Weights
+from thinwire.join_mode.steps.replica import Replica
 from thinwire.join_mode.steps.states import (
     Steps,
     TrainingState,
     read_newest_state,
     read_state,
-    store_state,
 )
+from thinwire.join_mode.steps.writer import StateWriter, StoredState
 from thinwire.replica.fingerprints import may_be_same
 
-PROBE_ERROR = 2.0
-"""A link may be so many times as fast as its probe."""
 ASK_TIMEOUT = 30.0
 """Seconds for which the machine with the best bid waits for another one to ask."""
 MIN_GAP = 4
 MAX_GAP_SECONDS = 10.0
 """A group waits for a script that must run through so many steps, or steps of so many seconds."""
-CHECK_INTERVAL = 64
-"""Exchanges from one comparison of checksums to the next."""
-STORE_INTERVAL = 120.0
-STORE_SHARE = 0.02
-"""A group stores its state after so many seconds, but for no more than this share of its time."""
-MAX_REPAIRS = 8
-"""If weights have differed so often, the run takes local steps."""
+MAX_BREAKS = 4
+BREAK_SECONDS = 3600.0
+"""A machine that needs a new state so often in so many seconds leaves the run."""
 SMALL_GRADIENT = 1 << 16
 """Entries."""
-KEPT_TIMES = 5
-MIN_TIMED_BYTES = 1 << 16
-"""The time of a smaller body shows how busy the hosts are, and not the link's rate."""
 _GROUP_NAME = re.compile("[0-9a-f]{8}")
 WRITES_BUFFERS = "the model's forward pass writes buffers that depend on its samples"
+NO_GAIN = (
+    "with local steps the run would end no sooner than without this machine. To take them anyway, "
+    "start it with --sync updates"
+)
 HAS_ROUNDS = "the run has taken local steps before"
-
-
-Content = Literal["weights", "state", "export"]
-"""What is stored: the trained weights and the buffers; also the optimizers' state; or also the
-frozen weights."""
-
-
-class Replica(Protocol):
-    """What the protocol needs of a script's training."""
-
-    can_skip: bool
-    """Whether its script can skip steps."""
-
-    @property
-    def steps(self) -> Steps:
-        """Those that its script has taken."""
-
-    @property
-    def position(self) -> int:
-        """The steps that are in its weights."""
-
-    def digest(self) -> int:
-        """Returns a checksum of its weights, its optimizers' state, and its codecs' sizes."""
-
-    def has_plain_state(self) -> bool:
-        """Returns whether its optimizers' state consists of plain data and raw tensors."""
-
-    def frozen(self) -> Mapping[str, str]:
-        """Returns the fingerprints of its frozen tensors."""
-
-    def entries(self, content: Content) -> dict[str, Any]:
-        """Returns those of its `TrainingState`."""
-
-    def costs(self, machines: int) -> StepCosts:
-        """Returns what a step of so many machines would cost, without a link."""
 
 
 class CatchUp(NamedTuple):
@@ -185,6 +151,7 @@ class SyncProtocol:
         has_met: whether it has ever been in a group, or has given its state to another machine.
         costs: of a step, as of the last exchange.
         transfers: follows the transfers of states.
+        repairs: knows when weights are to be compared, and to be repaired.
     """
 
     def __init__(
@@ -203,6 +170,7 @@ class SyncProtocol:
         self.has_met = False
         self.costs = StepCosts(0.0, Wait(), 1)
         self.transfers = TransferMeter(f"machine {identity.machine}", driver.system)
+        self.repairs = Repairs(identity.machine, self.transfers)
         self._identity = identity
         self._machine = identity.machine
         self._channel = channel
@@ -218,25 +186,34 @@ class SyncProtocol:
         self._ignored: set[Bid] = set()
         # While all of these train, it stands by.
         self._stands_by_for: set[int] = set()
+        # How often it has stood by or been refused, and when it asks again.
+        self._tries = 0
+        self._retry_at = -math.inf
+        # Whether another machine's state is better than its own, whatever their steps.
+        self._is_outdated = False
+        # Whether it has been refused, and trains by itself until it asks again.
+        self._is_apart = False
+        self._has_trained = False
+        self._has_chosen = False
+        self._broken_at: deque[float] = deque(maxlen=MAX_BREAKS)
         # The leader that has admitted it, until their first exchange.
         self._admitted_by: int | None = None
         self._orders = Orders()
-        self._link = MeasuredLink(0.0, 0.0, 0.0)
-        self._has_probed = identity.listens
-        self._timings: deque[tuple[float, HiddenTransfer]] = deque(maxlen=KEPT_TIMES)
+        random_bytes = driver.system.random_bytes
+        self._link = LinkTimer(identity.listens, random_bytes, driver.store.connections)
+        self._needs_probe = True
+        self._writer = StateWriter(replica, self.transfers, random_bytes)
         self._ahead: BucketsAhead | None = None
         self._notes: Notes | None = None
         # An outage that a note has met, and for which the step must not wait a second time.
         self._outage: Stopped | None = None
-        self._next_store = math.inf
         self._has_served_export = False
-        self._repairs = 0
         driver.offline_after = OFFLINE_AFTER
         driver.has_joined = True
 
     def is_needed(self, view: ClusterView) -> bool:
         """Returns whether `meet` has anything to do."""
-        is_waiting = self._has_state or self._stands_by_for or self._expected
+        is_waiting = self._has_state or self._is_outdated or self._expected
         if self.group is not None or self._is_new or is_waiting:
             return True
         return is_wanted(view) and not self._channel.is_stopping()
@@ -272,7 +249,11 @@ class SyncProtocol:
     # Before an exchange.
 
     def meet(self) -> StoreCoroutine[CatchUp | None]:
-        """Finds this machine's group for the step under way, and admits newcomers to it."""
+        """Finds this machine's group for the step under way, and admits newcomers to it.
+
+        Raises:
+            ConfigError: this machine is new, and the run cannot take it.
+        """
         catch_up: CatchUp | None = None
         self._orders = Orders()
         try:
@@ -282,6 +263,7 @@ class SyncProtocol:
         finally:
             self.transfers.end()
         self._is_new = False
+        self._has_trained |= catch_up is None
         self._expected = set()
         if self.group is None and catch_up is None and not self.why_local:
             self.take_whole_steps()
@@ -292,8 +274,13 @@ class SyncProtocol:
         self._outage = None
         if outage is not None:
             raise outage
+        if self._is_new and not self._may_be_local:
+            yield from insist(self._identity)
+        if self._is_apart and (yield from now()) >= self._retry_at:
+            self._is_apart = False
         while True:
-            if self.group is None and (catch_up := (yield from self._find_group())):
+            is_looking = self.group is None and not self._is_apart
+            if is_looking and (catch_up := (yield from self._find_group())):
                 return catch_up
             leads = self.group is None or self.group.leader == self._machine
             if not leads or self._admitted_by is not None or (yield from self._lead()):
@@ -308,16 +295,20 @@ class SyncProtocol:
         """Returns when this machine has the best bid, or has got an answer to its want."""
         began = yield from now()
         want = ""
-        has_waited = self._is_new or self._has_state or bool(self._stands_by_for)
+        has_waited = self._is_new or self._has_state or self._is_outdated
         while not self.why_local:
+            yield from self._probe()  # Before its bid, from which on a leader waits for its want.
             bids = yield from self._read_bids()
-            if not self._stands_by_for <= bids.keys():
+            if not self._stands_by_for <= bids.keys() or (yield from now()) >= self._retry_at:
                 self._stands_by_for = set()
             rivals = yield from self._rivals(bids)
             if want and (offer := (yield from read_offer(want))) is not None:
                 if catch_up := (yield from self._accept(want, offer)):
                     return catch_up
+                if self._is_apart:
+                    return None
                 want = ""
+                continue
             self.why_local = yield from read_why_local()
             if not self.why_local and (rivals or self._is_new) and SETTINGS in (yield Names("")):
                 self.why_local = HAS_ROUNDS
@@ -339,6 +330,8 @@ class SyncProtocol:
         progress = partial(self.transfers.update, "model")
         state = yield from read_newest_state(self._replica.position, progress)
         self._has_state = False
+        self._is_outdated = False
+        self._stands_by_for = set()
         if state is None:
             if self._is_new and not self._replica.position:
                 refuse_after_end(self._channel.view().peers)
@@ -371,7 +364,7 @@ class SyncProtocol:
     def _rivals(self, bids: Mapping[int, Bid]) -> StoreCoroutine[list[Bid]]:
         """Returns the bids that are better than this machine's."""
         # One that has only been given a state must not take over from the giver.
-        is_waiting = self._stands_by_for or self._has_state
+        is_waiting = self._is_outdated or self._has_state
         standing = Standing.STANDS_BY if is_waiting else Standing.ALONE
         own = self._bid
         # A machine that trains alone renews its bid only when that would lose.
@@ -390,13 +383,9 @@ class SyncProtocol:
         return bool(awaited - bids.keys()) and waited < timeout
 
     def _probe(self) -> StoreCoroutine[None]:
-        if self._has_probed:
-            return
-        self._has_probed = True
-        noise = self._driver.system.random_bytes
-        sizes = sizes_of_probe(self._replica.costs(2).entries)
-        prefix = f"probes/{noise(4).hex()}"
-        self._link = yield from probe_link(prefix, sizes, noise, self._driver.store.connections)
+        if self._needs_probe and not self._stands_by_for:
+            self._needs_probe = False
+            yield from self._link.probe(self._replica.costs(2).entries)
 
     def _ask(self) -> StoreCoroutine[str]:
         """Posts a want, and returns its name."""
@@ -410,17 +399,26 @@ class SyncProtocol:
             frozen=replica.frozen(),
             can_skip=replica.can_skip,
             has_state=self._has_state,
-            link=self._link,
+            link=self._link.probed,
+            first_step=replica.outlook().first_step,
+            tries=self._tries,
         )
         name = f"{self._machine}.{self._driver.system.random_bytes(4).hex()}"
         yield Create(f"{WANTS}/{name}", json.dumps(want).encode())
         return name
 
     def _accept(self, want: str, offer: Offer) -> StoreCoroutine[CatchUp | None]:
-        """Follows an offer; returns None if its state cannot be read."""
+        """Follows an offer; returns None if it is a refusal, or if its state cannot be read."""
         yield Remove((f"{WANTS}/{want}",))
         yield Remove((f"{OFFERS}/{want}",))
         members = dict(offer.members)
+        if offer.why_refused:
+            yield from self._be_refused(offer.why_refused)
+            return None
+        if offer.why_later:
+            yield from self._stand_by({offer.members[0][0]})
+            self._log_slow_link(self._machine, offer.why_later, self._tries)
+            return None
         group = (
             StepGroup(offer.group, self._machine, members, offer.exchange) if offer.group else None
         )
@@ -440,9 +438,45 @@ class SyncProtocol:
             self.has_met = True
             self.choice = Choice(*offer.choice)
             self._admitted_by = offer.members[0][0]
+            self._has_chosen = True
             self._has_state = False
+            self._is_outdated = False
+            self._writer.group_begins((yield from now()))
             yield from self._post_bid(Standing.IN_GROUP)
         return CatchUp(offer.steps, state)
+
+    def _be_refused(self, why: str) -> StoreCoroutine[None]:
+        """Ends a newcomer. A machine that has trained keeps its model, which may be the better."""
+        yield from self.leave()
+        if not self._has_trained:
+            raise ConfigError(f"this machine cannot join the run, since {why}")
+        self._tries += 1
+        seconds = admission.seconds_to_retry(self._tries)
+        self._retry_at = (yield from now()) + seconds
+        self._is_apart = True
+        self._is_outdated = False
+        self._has_state = False
+        log_warning(
+            "refused",
+            "this machine trains on alone, and asks the others again in %s. They cannot take it, "
+            "since %s", format_seconds(seconds), why,
+        )  # fmt: skip
+
+    def _stand_by(self, others: set[int], cost: float = 0.0) -> StoreCoroutine[None]:
+        """Leaves the training to others for a while; a further try costs them so many seconds."""
+        self._stands_by_for = others
+        self._is_outdated = True
+        self._needs_probe = True
+        self._tries += 1
+        self._retry_at = (yield from now()) + admission.seconds_to_retry(self._tries, cost)
+
+    def _log_slow_link(self, machine: int, why: str, tries: int) -> None:
+        if tries <= 2:  # Later tries have the same reason as the second.
+            log_warning(
+                "slow-machine",
+                "machine %d stands by, and measures its link again later, since %s",
+                machine, why, mild=tries == 1,
+            )  # fmt: skip
 
     # The leader, which a machine that is alone is, too.
 
@@ -450,21 +484,17 @@ class SyncProtocol:
         """Returns False if a better bid has come meanwhile."""
         view = self._channel.view()
         why_local = self.why_local or (yield from read_why_local())
-        wants = {} if why_local else (yield from self._await_wants())
+        wants = {} if why_local or self._is_apart else (yield from self._await_wants())
         if wants is None:
             return False
         if wants:
-            yield from self._probe()
-        if wants and (why_local := self._why_not_admitted([*wants.values()])):
-            yield from declare_local(why_local)
-        elif wants:
-            yield from self._admit(wants)
+            why_local = yield from self._answer(wants)
         is_asked = view.wants_model and not self._has_served_export
         self._has_served_export = view.wants_model
         stop = view.stop and not self._channel.has(HALTED)
-        is_due = self.group is not None and (yield from now()) > self._next_store
+        is_due = self.group is not None and (yield from now()) > self._writer.due_at
         if (is_asked or stop or is_due) and not why_local:
-            yield from self.store_state("export" if is_asked else "state")
+            yield from self._writer.store("export" if is_asked else "state", is_last=stop)
         self._orders = self._orders._replace(stop=stop, why_local=why_local)
         if self.group is None:
             self._follow_orders(self._orders)
@@ -500,24 +530,79 @@ class SyncProtocol:
 
     def _costs_with(self, wants: Sequence[Want]) -> StepCosts:
         machines = len(wants) + (len(self.group.members) if self.group else 1)
-        links = [MeasuredLink(*want.link) for want in wants] + [self._link]
+        links = [MeasuredLink(*want.link) for want in wants] + [self._link.probed]
         slowest = MeasuredLink(*map(max, zip(*links, strict=True)))
         per_byte = Route("listener", machines).wait([slowest]).per_byte
         return self._replica.costs(machines)._replace(link=Wait(slowest.trip, per_byte))
 
-    def _why_not_admitted(self, wants: Sequence[Want]) -> str:
-        """Returns why the run must take local steps with these machines; "" if it need not."""
+    def _answer(self, wants: dict[str, Want]) -> StoreCoroutine[str]:
+        """Returns why the run takes local steps with these machines; else answers each of them."""
+        for name, want in list(wants.items()):
+            if not (why := self._why_not_synchronous(want)):
+                continue
+            if not (refusal := (yield from self._why_not_local(why))):
+                yield from declare_local(why)
+                return why
+            yield from self._refuse(name, wants.pop(name), refusal)
+        while wants and admission.is_too_slow(costs := self._costs_with([*wants.values()])):
+            why = why_local(costs)
+            if (yield from self._why_not_local(why)):
+                break
+            if not (why_later := self._why_later([*wants.values()], costs)):
+                yield from declare_local(why)
+                return why
+            name = max(wants, key=lambda each: self._costs_with([wants[each]]).load)
+            want = wants.pop(name)
+            leader = self._machine, self._identity.incarnation
+            yield from self._turn_away(name, want, Offer({}, members=[leader], why_later=why_later))
+            self._log_slow_link(want.machine, why_later, want.tries + 1)
+        if wants:
+            yield from self._admit(wants)
+        return ""
+
+    def _why_not_synchronous(self, want: Want) -> str:
         if not self._replica.has_plain_state():
             return "the optimizer's state has classes that only a pickle could send"
         own = self._replica.frozen()
-        for want in wants:
-            for name in sorted(own.keys() & want.frozen.keys()):
-                if not may_be_same(own[name], want.frozen[name]):
-                    return f"machine {want.machine} has another frozen tensor {name!r}"
-        costs = self._costs_with(wants)
-        # Local steps are for good, and a probe is slowed by TCP's start. So in doubt steps decide.
-        at_best = costs._replace(link=Wait(costs.link.latency, costs.link.per_byte / PROBE_ERROR))
-        return why_local(costs) if best_bits(at_best, self._may_be_local) == LOCAL else ""
+        for name in sorted(own.keys() & want.frozen.keys()):
+            if not may_be_same(own[name], want.frozen[name]):
+                return f"machine {want.machine} has another frozen tensor {name!r}"
+        return ""
+
+    def _why_not_local(self, why: str) -> StoreCoroutine[str]:
+        if not self._may_be_local:
+            return refusal_of_local(why, self._machine)
+        # A newcomer that insists has only itself to end.
+        members = self.group.members if self.group else {}
+        peers = {m: peer for m, peer in self._channel.view().peers.items() if m in members}
+        return (yield from why_not_local(why, peers))
+
+    def _why_later(self, wants: Sequence[Want], costs: StepCosts) -> str:
+        """Returns why the run does not turn to local steps for machines on slow links; or ""."""
+        if not self._has_trained:
+            return ""  # They begin together. Later they would need the model, over that link.
+        if not all(want.tries for want in wants):
+            return why_local(costs)  # It may be a bad moment.
+        outlook = self._replica.outlook()
+        members = len(self.group.members) if self.group else 1
+        without = self.costs if self.group and self.costs.step else self._replica.costs(members)
+        added = sum(admission.relative_speed(want.first_step, outlook) for want in wants)
+        together = costs._replace(step=without.step * members / (members + added))
+        if admission.local_steps_gain(together, without, outlook.steps_left):
+            return ""
+        return f"{why_local(costs)}, and {NO_GAIN}"
+
+    def _refuse(self, name: str, want: Want, why: str) -> StoreCoroutine[None]:
+        log_warning("refused", "training continues without machine %d, since %s", want.machine, why)
+        yield from self._turn_away(name, want, Offer({}, why_refused=why))
+
+    def _turn_away(self, name: str, want: Want, offer: Offer) -> StoreCoroutine[None]:
+        bids = yield from self._read_bids()
+        # Its bid may outlast the next step, which must not wait for a further want.
+        self._ignored = {
+            bid for m, bid in bids.items() if m == want.machine or bid in self._ignored
+        }
+        yield from post_offer(name, offer)
 
     def _admit(self, wants: Mapping[str, Want]) -> StoreCoroutine[None]:
         replica = self._replica
@@ -529,14 +614,19 @@ class SyncProtocol:
         digest = replica.digest() if self.group is None else None
         equal = {n for n, w in near.items() if (w.position, w.digest) == (position, digest)}
         waiting = {n for n, w in wants.items() if w.has_state and n not in near}
-        state = ""
+        stored = StoredState()
         if wants.keys() - equal - waiting:
-            state = yield from self.store_state()
+            stored = yield from self._writer.store("state")
+        if stored.why_not:
+            for name in sorted(wants.keys() - equal):
+                yield from self._refuse(name, wants[name], stored.why_not)
+            wants = near = {name: wants[name] for name in sorted(equal)}
+        state = stored.path
         self.has_met = True
         answer = Offer(replica.steps, state, *self.assignment.to_json())
         for name in wants.keys() - near.keys():
             offer = answer._replace(state="" if name in waiting else state)
-            yield Create(f"{OFFERS}/{name}", json.dumps(offer).encode())
+            yield from post_offer(name, offer)
         if not near:
             return
         group = self.group or (yield from self._found_group(costs))
@@ -545,7 +635,7 @@ class SyncProtocol:
         answer = answer._replace(group=group.name, exchange=group.index, members=members)
         for name, want in near.items():
             offer = answer._replace(state="" if name in equal else state, choice=self.choice)
-            if not (yield Create(f"{OFFERS}/{name}", json.dumps(offer).encode())):
+            if not (yield from post_offer(name, offer)):
                 # It has withdrawn, and the other newcomers have been told to expect it.
                 yield from StepGroup(group.name, want.machine, {}, group.index).leave()
         self._orders = Orders(admitted)
@@ -557,35 +647,25 @@ class SyncProtocol:
         self.group = StepGroup(name, self._machine, {self._machine: self._identity.incarnation}, 0)
         bits = max(best_bits(costs, self._may_be_local), min(BITS))
         # A probe is short, so a large gradient gets more bits only once steps have shown the link.
-        self.choice = Choice(bits if costs.entries <= SMALL_GRADIENT else min(bits, SAFE_BITS))
-        self._next_store = min(self._next_store, (yield from now()) + STORE_INTERVAL)
+        if costs.entries > SMALL_GRADIENT:
+            bits = min(bits, SAFE_BITS)
+        # A machine that comes back finds the bits that steps have chosen.
+        self.choice = self.choice.afresh() if self._has_chosen else Choice(bits)
+        self._has_chosen = True
+        self._writer.group_begins((yield from now()))
         yield from self._post_bid(Standing.IN_GROUP)
         return self.group
 
-    def store_state(self, content: Content = "state") -> StoreCoroutine[str]:
-        """Stores this machine's state, and returns its name."""
-        began = yield from now()
-        state = TrainingState(self._replica.steps, self._replica.entries(content))
-        token = self._driver.system.random_bytes(4).hex()
-        name = yield from store_state(state, token, partial(self.transfers.update, "state"))
-        self.transfers.end()
-        time = yield from now()
-        self._next_store = time + max(STORE_INTERVAL, (time - began) / STORE_SHARE)
-        return name
-
     # An exchange.
-
-    @property
-    def is_check_due(self) -> bool:
-        """Whether the next frame must have checksums."""
-        assert self.group is not None
-        # The first few serve a script with several optimizers, and one that differs at once.
-        return self.group.index < 4 or self.group.index % CHECK_INTERVAL == 0
 
     def exchange(
         self, own: StepFrame, body_bytes: int, work: Workload
     ) -> StoreCoroutine[dict[int, StepFrame]]:
-        """Returns the frames of all members; only this machine's if it has become alone."""
+        """Returns the frames of all members; only this machine's if it has become alone.
+
+        Raises:
+            ConfigError: this machine keeps needing a new state.
+        """
         group = self.group
         assert group is not None
         link = self._link_report(group)
@@ -597,9 +677,9 @@ class SyncProtocol:
             ahead = self._own_buckets()
             times = ahead.wait(began, self._link.trip) if ahead else AheadTimes()
             frames = yield from self._collect_frames(group, own, body_bytes)
-            if body_bytes >= MIN_TIMED_BYTES and not self._identity.listens:
-                self._take_times(times, group.link_seconds, body_bytes)
             yield from self._after_exchange(group, frames, work)
+            if own.header.gradient.is_sent:
+                yield from self._link.exchange_ends(times, group.link_seconds, body_bytes)
         except Dropped:
             log_warning(
                 "machine-away",
@@ -617,17 +697,15 @@ class SyncProtocol:
         return frames
 
     def _link_report(self, group: StepGroup) -> LinkReport:
-        per_byte, overlap = median_low(self._timings or [(self._link.up, HiddenTransfer())])
+        per_byte, overlap, _ = self._link.quickest
         notes = self._notes.count if self._notes and self._notes.folder == group.folder else 0
-        latency = (1 + notes) * self._link.trip
+        exchanges = self._replica.outlook().exchanges
+        latency = (exchanges + notes) * self._link.trip
         costs = self._replica.costs(2)
         is_fixed = not self._may_be_local
-        return LinkReport(latency, per_byte, costs.round, costs.entries, is_fixed, *overlap)
-
-    def _take_times(self, ahead: AheadTimes, link_seconds: float, body_bytes: int) -> None:
-        transfer = ahead.hidden + max(0.0, link_seconds - self._link.trip)
-        overlap = HiddenTransfer(ahead.window, ahead.hidden / transfer if transfer else 0.0)
-        self._timings.append((transfer / body_bytes, overlap))
+        return LinkReport(
+            latency, per_byte, costs.round, costs.entries, is_fixed, *overlap, exchanges
+        )
 
     def _collect_frames(
         self, group: StepGroup, own: StepFrame, body_bytes: int
@@ -658,73 +736,89 @@ class SyncProtocol:
     ) -> StoreCoroutine[None]:
         """All members derive the same from the same frames."""
         headers = {machine: frame.header for machine, frame in sorted(frames.items())}
-        reports = {machine: header.report for machine, header in headers.items()}
-        self.assignment = replan(self.assignment, reports, work, H=1)
+        admitted = {m for header in headers.values() for m, _ in header.orders.admitted}
+        too_slow = self._choose_bits(headers)
+        reports = {m: header.report for m, header in headers.items() if m not in too_slow}
+        self.assignment = replan(self.assignment.forgetting(admitted), reports, work, H=1)
         self.assignment = self.assignment._replace(plans=self.assignment.plans[-KEPT_PLANS:])
-        self._choose_bits(headers)
         for header in headers.values():
             self._follow_orders(header.orders)
-        plan = self.assignment.newest
-        too_slow = {*plan.members} - {*self.assignment.awaited}
-        differing = self._compare(headers)
-        staying = headers.keys() - too_slow - differing
+        too_slow |= {*self.assignment.newest.members} - {*self.assignment.awaited}
+        broken = self._compare(headers, has_newcomers=bool(admitted))
+        staying = headers.keys() - too_slow - broken.keys()
         if self._machine in too_slow:
-            self._stands_by_for = staying
+            yield from self._stand_by(staying, self._cost_of_retry(headers, work))
         elif self._machine in staying:
-            self._expected = differing
+            self._expected = set(broken)
         else:
             self._expected = staying
+            self._is_outdated = True
         if len(staying) < 2 or self._machine not in staying or self.why_local:
             self.group = None
         yield from group.exchange_ends(staying)
         if self.why_local:
             yield from declare_local(self.why_local)
         elif self.group is None:
-            standing = Standing.STANDS_BY if self._stands_by_for else Standing.ALONE
+            standing = Standing.STANDS_BY if self._is_outdated else Standing.ALONE
             yield from self._post_bid(standing)
+        if self._machine in broken:
+            yield from self._count_break(broken[self._machine])
 
-    def _choose_bits(self, headers: Mapping[int, StepHeader]) -> None:
+    def _cost_of_retry(self, headers: Mapping[int, StepHeader], work: Workload) -> float:
+        """Returns the seconds for which this machine would hold up the others to be timed again."""
+        is_typed = any(header.report.speed for header in headers.values())
+        plan = self.assignment.newest
+        if self._machine in plan.members and (is_typed or len(plan.takers) == work.cut.capacity):
+            return math.inf  # No timing would give it a share.
+        own = headers[self._machine]
+        transfer = admission.STATE_BYTES * own.link.entries * self._link.probed.down
+        return transfer + MIN_STEPS * own.report.seconds
+
+    def _choose_bits(self, headers: Mapping[int, StepHeader]) -> set[int]:
+        """Returns the members that must stand by for their slow links."""
         seconds = [each.report.seconds for each in headers.values() if each.gradient.divisor]
         if len(seconds) < 2 or not all(seconds):
-            return
-        links = [each.link for each in headers.values()]
-        link = LinkReport(*map(max, zip(*links, strict=True)))
-        slowest = max(links, key=lambda each: each.per_byte)
-        wait = Wait(link.latency, link.per_byte)
-        overlap = HiddenTransfer(slowest.overlap_seconds, min(1.0, slowest.overlap_share))
-        self.costs = StepCosts(max(seconds), wait, link.entries, link.round_seconds, overlap)
-        choice = self.choice.after_step(self.costs, may_be_local=not link.is_fixed)
-        if choice.bits == LOCAL:
-            self.why_local = why_local(self.costs)
-            return
-        if choice.bits != self.choice.bits:
-            self._timings.clear()
-        self.choice = choice
+            return set()
+        costs = self.costs = admission.costs_in(headers)
+        exchanges = max(1, *(each.link.exchanges for each in headers.values()))
+        elapsed = costs.seconds(self.choice.bits) / exchanges
+        self.choice = self.choice.after_step(costs, _may_be_local(headers), elapsed)
+        if not self.choice.is_too_slow:
+            return set()
+        self.choice = self.choice.afresh()
+        machine = admission.dispensable_member(headers)
+        if machine is None:
+            self.why_local = why_local(costs)
+            return set()
+        self._log_slow_link(machine, f"{why_local(costs)}, and {NO_GAIN}", tries=2)
+        return {machine}
 
     def _follow_orders(self, orders: Orders) -> None:
         self.why_local = self.why_local or orders.why_local
         if orders.stop:
             self._channel.halt()
 
-    def _compare(self, headers: Mapping[int, StepHeader]) -> set[int]:
-        """Returns the machines whose weights are not the leader's. They ask for its state."""
-        checksums = {machine: header.checksums for machine, header in headers.items()}
-        first = checksums[min(checksums)]
-        if len({each.buffers for each in checksums.values()}) > 1:
+    def _compare(self, headers: Mapping[int, StepHeader], has_newcomers: bool) -> Mapping[int, str]:
+        """Returns the members that must ask for a new state, each with the reason."""
+        drift = drift_in({machine: header.check for machine, header in headers.items()})
+        if drift is not None and self.repairs.writes_buffers(drift) and _may_be_local(headers):
             self.why_local = self.why_local or WRITES_BUFFERS
-        differing = {m for m, each in checksums.items() if each.weights != first.weights}
-        if not differing or self.why_local:
-            return set()
-        self._repairs += 1
-        if self._repairs >= MAX_REPAIRS:
-            # Their arithmetic differs, or the script writes weights by its own samples.
-            self.why_local = "the machines' weights keep drifting apart"
-            return set()
-        LOG.info(
-            "the weights of machines %s differ from those of machine %d, and are replaced",
-            sorted(differing), min(checksums),
-        )  # fmt: skip
-        return differing
+        self.repairs.exchange_ends(drift, has_newcomers)
+        if drift is None or self.why_local:
+            return {}
+        for machine, why in drift.broken.items():
+            log_warning("machines-differ", "machine %d gets a new state, since %s", machine, why)
+        return drift.broken
+
+    def _count_break(self, why: str) -> StoreCoroutine[None]:
+        times = self._broken_at
+        times.append((yield from now()))
+        if len(times) == MAX_BREAKS and times[-1] - times[0] < BREAK_SECONDS:
+            yield from self.leave()
+            raise ConfigError(
+                f"this machine leaves the run, since it has needed a new state {MAX_BREAKS} times: "
+                f"{why}. Give it the precision of the others, and try it with `thinwire doctor`"
+            )
 
     def refuse_frames(self, error: FrameError) -> StoreCoroutine[None]:
         """Leaves a group whose frames cannot be applied. Local steps compare the machines anew."""
@@ -741,11 +835,28 @@ class SyncProtocol:
         self.group = None
         self._bid = None
         self._stands_by_for = set()
+        self._is_outdated = False
         if isinstance(error, Offline):
             log_warning(
                 "unreachable",
                 "%s, so this machine continues alone, and finishes the training if need be", error,
             )  # fmt: skip
+
+    # Between two steps.
+
+    def repair(self, occasion: Occasion, weights: Weights) -> StoreCoroutine[Weights]:
+        """Returns the leader's tensors, if they are to replace these; see repair.py."""
+        group = self.group
+        if group is None or self._admitted_by is not None or self._outage is not None:
+            return {}
+        per_byte = self.costs.link.per_byte
+        try:
+            return (yield from self.repairs.repair(group, self, occasion, weights, per_byte))
+        except Dropped:
+            pass  # The next exchange finds that, too.
+        except Stopped as error:
+            self._outage = error
+        return {}
 
     # What an exchange asks while it waits.
 
@@ -771,7 +882,7 @@ class SyncProtocol:
         view = self._channel.view()
         leads = self.group is None or self.group.leader == self._machine
         if leads and view.is_connected and (self.has_met or is_wanted(view)):
-            yield from self.store_state("weights")
+            yield from self._writer.store("weights", is_last=True)
 
     def leave(self) -> StoreCoroutine[None]:
         """Tells the others that this script has ended."""
@@ -788,6 +899,10 @@ def is_wanted(view: ClusterView) -> bool:
     """Returns whether anybody may want the state of a machine that trains alone."""
     has_partners = any(peer.state in RUNNING and peer.trains for peer in view.peers.values())
     return view.is_connected and (has_partners or view.stop or view.wants_model)
+
+
+def _may_be_local(headers: Mapping[int, StepHeader]) -> bool:
+    return not any(header.link.is_fixed for header in headers.values())
 
 
 def _better_than(own: Bid, bids: Mapping[int, Bid]) -> list[Bid]:

@@ -60,18 +60,34 @@ def stored_states() -> StoreCoroutine[list[str]]:
     return sorted(filter(_INDEX_NAME.fullmatch, (yield Names(STATES))), key=position_of)
 
 
-def store_state(state: TrainingState, token: str, progress: Progress) -> StoreCoroutine[str]:
-    """Stores a state, removes older ones, and returns its name; `token` is a new random one."""
-    name = f"{sum(state.steps.values())}.{token}"
-    total = _bytes_in(state.entries)
+def write_state(path: str, state: TrainingState, progress: Progress) -> StoreCoroutine[bool]:
+    """Writes a state under a new path. Returns False, and leaves nothing, if there is no room."""
+    total = bytes_in(state.entries)
     sizes: list[int] = []
     for piece in _pieces(state.entries):
         progress(sum(sizes), total)
         file = io.BytesIO()
         tensor_file.save(piece, file)
-        yield Create(f"{STATES}/{name}-{len(sizes)}", file.getvalue())
+        if not (yield Create(f"{path}-{len(sizes)}", file.getvalue(), waits_for_room=False)):
+            break
         sizes.append(file.tell())
-    yield Create(f"{STATES}/{name}", json.dumps(StateIndex(state.steps, sizes)).encode())
+    else:
+        index = json.dumps(StateIndex(state.steps, sizes)).encode()
+        if (yield Create(path, index, waits_for_room=False)):
+            return True
+    yield Remove(tuple(f"{path}-{number}" for number in range(len(sizes))))
+    return False
+
+
+def store_state(state: TrainingState, token: str, progress: Progress) -> StoreCoroutine[str]:
+    """Stores a state, and removes older ones; `token` is a new random one.
+
+    Returns:
+        Its path; "" if the disk is full.
+    """
+    name = f"{sum(state.steps.values())}.{token}"
+    if not (yield from write_state(f"{STATES}/{name}", state, progress)):
+        return ""
     earlier = [
         each for each in (yield from stored_states()) if position_of(each) <= position_of(name)
     ]
@@ -79,17 +95,17 @@ def store_state(state: TrainingState, token: str, progress: Progress) -> StoreCo
     names = sorted((yield Names(STATES)), key=len)  # Each index goes before its pieces.
     older = (each for each in names if position_of(each) <= position_of(name))
     yield Remove(tuple(f"{STATES}/{n}" for n in older if n.partition("-")[0] not in kept))
-    return name
+    return f"{STATES}/{name}"
 
 
-def read_state(name: str, progress: Progress) -> StoreCoroutine[TrainingState | None]:
+def read_state(path: str, progress: Progress) -> StoreCoroutine[TrainingState | None]:
     """Returns a state; None if it is damaged, or has just been removed."""
     entries: dict[str, Any] = {}
     try:
-        steps, sizes = json.loads((yield from get(f"{STATES}/{name}")) or b"")
+        steps, sizes = json.loads((yield from get(path)) or b"")
         for number in range(len(sizes)):
             progress(sum(sizes[:number]), sum(sizes))
-            data = yield from get(f"{STATES}/{name}-{number}")
+            data = yield from get(f"{path}-{number}")
             entries |= tensor_file.load(io.BytesIO(data or b""))
         return TrainingState(steps_in(steps), entries)
     except (ValueError, TypeError, AttributeError, FrameError):
@@ -101,7 +117,7 @@ def read_newest_state(after: int, progress: Progress) -> StoreCoroutine[Training
     for name in reversed((yield from stored_states())):
         if position_of(name) <= after:
             break
-        if (state := (yield from read_state(name, progress))) is not None:
+        if (state := (yield from read_state(f"{STATES}/{name}", progress))) is not None:
             return state
         log_warning("damaged-file", "%s/%s is damaged, and is not used", STATES, name)
     return None
@@ -112,7 +128,7 @@ def _pieces(entries: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     size = 0
     for name, value in entries.items():
         piece[name] = value
-        size += _bytes_in(value)
+        size += bytes_in(value)
         if size >= PIECE_BYTES:
             yield piece
             piece = {}
@@ -120,7 +136,8 @@ def _pieces(entries: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
     yield piece
 
 
-def _bytes_in(value: Any) -> int:
+def bytes_in(value: Any) -> int:
+    """Returns the size of the tensors among a state's entries."""
     if isinstance(value, Mapping):
-        return sum(map(_bytes_in, value.values()))
+        return sum(map(bytes_in, value.values()))
     return value.nbytes if isinstance(value, Tensor) else 0

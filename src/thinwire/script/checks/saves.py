@@ -8,6 +8,7 @@ has kept a copy of it for many epochs.
 from __future__ import annotations
 
 import json
+import math
 import os
 import time
 import weakref
@@ -44,6 +45,7 @@ from thinwire.script.closing.closer import Closer, methods_called_by_script
 from thinwire.script.rounds import ScriptRounds
 
 TOPIC = "saved"
+HAS_NAN = "the last model that %s %d has saved holds NaN. Take an earlier checkpoint"
 END_TIMEOUT = 10.0
 """Seconds for which a machine that has ended waits for the others. The last one compares anyway."""
 MAX_LABELS = 32
@@ -240,6 +242,10 @@ class SaveCheck:
         board = self.board
         self.board = None
         if board is None or not self._saves or board.is_stopping() or has_failed():
+            return
+        last = self._saves.get(LAST_FILE)
+        if last is not None and any(map(math.isnan, last.sketch)):
+            self._last_line = partial(log_warning, "non-finite", HAS_NAN, board.noun, board.member)
             return
         if not board.others():
             return

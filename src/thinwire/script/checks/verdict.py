@@ -23,6 +23,9 @@ OTHER_WEIGHTS = (
     "of state_dict() is the same everywhere"
 )
 
+ROUNDING = "That is only the rounding of their optimizers: take any one"
+MAX_ROUNDING = 1e-5
+"""Of the norm."""
 CAME_LATE = (
     "Take the file of {noun} {early}: {noun} {late} has joined at step {step:,}, and its script's "
     "best score or average lacks the steps before"
@@ -85,12 +88,19 @@ def _saved(
     )
 
 
-def _distance(first: Saved, second: Saved) -> str:
-    """Returns a sentence on how much two models differ; "" if their sketches do not tell."""
+def _relative_distance(first: Saved, second: Saved) -> float:
+    """Returns the distance of two models over their norm; NaN if their sketches do not tell."""
     norm = math.hypot(*first.sketch)
     if len(first.sketch) != len(second.sketch) or not 0 < norm < math.inf:
+        return math.nan
+    return math.dist(first.sketch, second.sketch) / norm
+
+
+def _distance(first: Saved, second: Saved) -> str:
+    """Returns a sentence on how much two models differ; "" if their sketches do not tell."""
+    percent = float(f"{100 * _relative_distance(first, second):.2g}")
+    if math.isnan(percent):
         return ""
-    percent = float(f"{100 * math.dist(first.sketch, second.sketch) / norm:.2g}")
     return f". They differ by about {percent:g} % of their norm"
 
 
@@ -117,6 +127,8 @@ def difference(noun: str, members: tuple[int, int], own: Saves, other: Saves) ->
             text += f"those of steps {first.step:,} and {second.step:,}"
         elif first.written_at != second.written_at:
             text += f"after the rounds of steps {first.written_at:,} and {second.written_at:,}"
+        elif _relative_distance(first, second) < MAX_ROUNDING and first.step != UNKNOWN:
+            return f"{text}both of step {first.step:,}{_distance(first, second)}. {ROUNDING}"
         else:
             text += f"at step {first.written_at:,}, each has weights that no round has shared"
             advice = OTHER_WEIGHTS

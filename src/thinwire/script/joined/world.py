@@ -13,11 +13,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from thinwire.base.command import ON_ROUNDS
-from thinwire.base.ending import has_failed
+from thinwire.base.ending import ending_error, has_failed
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning, warn, warn_once
-from thinwire.errors import OWN_ROUNDS, ConfigError
+from thinwire.errors import OWN_ROUNDS, ConfigError, ThinwireError
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import unwrapped_module
 from thinwire.replica.site import is_sharded
@@ -203,7 +203,8 @@ class JoinedWorld(World):
         splitter = self._data.splitter
         cut = self._data.dealer.cut
         cut_parts = sum(1 for part in splitter.parts if part.fraction < 1)
-        if has_failed() and cut.unit == "sample" and 0 < cut_parts <= 2:
+        is_of_script = has_failed() and not isinstance(ending_error(), ThinwireError)
+        if is_of_script and cut.unit == "sample" and 0 < cut_parts <= 2:
             LOG.info(FAILED_ON_CUT_BATCH, cut.items, option_for_shards())
 
     def _warn_if_untrained(self, least: int) -> None:

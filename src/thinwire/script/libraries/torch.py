@@ -274,8 +274,6 @@ def _watch_gradients() -> None:
             # It may be a generator.
             parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
             _uncompiled()(joined_world().gradients_are_needed, parameters)
-            with joined_world().synchronous.rounding():
-                return original(parameters, *args, **kwargs)
         return original(parameters, *args, **kwargs)
 
     for name in ("clip_grad_norm_", "clip_grad_value_"):
@@ -292,7 +290,18 @@ def _watch_gradients() -> None:
     def unscale(original: Call, scaler: Any, optimizer: Any) -> Any:
         if follower.cache_info().currsize:
             _uncompiled()(joined_world().gradients_are_needed, _params_in(optimizer))
+            _uncompiled()(joined_world().synchronous.scaler_has_unscaled, optimizer)
         return original(scaler, optimizer)
+
+    # For a fused optimizer, this looks at the gradients without any call of `unscale_`.
+    @patch(torch.amp.GradScaler, "step")  # type: ignore[attr-defined, unused-ignore]
+    def step(original: Call, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
+        if not (follower.cache_info().currsize and scaler.is_enabled()):
+            return original(scaler, optimizer, *args, **kwargs)
+        _uncompiled()(joined_world().gradients_are_needed, _params_in(optimizer))
+        result = original(scaler, optimizer, *args, **kwargs)
+        _uncompiled()(joined_world().synchronous.scaler_has_stepped, optimizer)
+        return result
 
 
 def _params_in(optimizer: Any) -> list[Any]:

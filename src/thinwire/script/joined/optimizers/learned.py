@@ -75,6 +75,8 @@ def state_of(optimizer: Optimizer) -> dict[str, Any]:
 def load_state(optimizer: Optimizer, state: dict[int, Any], rest: dict[str, Any]) -> None:
     """Loads the state of each tensor, and the rest of a `state_dict`, but for the rates."""
     groups = optimizer.param_groups
+    if state:
+        optimizer.state.clear()  # A GPU may have no room for the old state beside the new one.
     optimizer.load_state_dict({**rest, "state": state})
     # Schedulers and trainers may hold the groups themselves.
     for group, loaded in zip(groups, optimizer.param_groups, strict=True):

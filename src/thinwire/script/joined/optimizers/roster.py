@@ -10,9 +10,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from thinwire.base.command import command_options
+from thinwire.bucket.opening import find_run
 from thinwire.join_mode.membership.arrival import Arrival
+from thinwire.join_mode.membership.origin import Origin, OriginCheck, name_of_run
 from thinwire.join_mode.plans.plan import Plan
-from thinwire.join_mode.state.phases import Phase, has_rounds
+from thinwire.join_mode.state.phases import Phase, has_rounds, read_newest_phase
 from thinwire.join_mode.state.trainings import begin_training
 from thinwire.port.address import SCHEME
 from thinwire.replica.held import params_of, steps_taken
@@ -36,12 +38,12 @@ from thinwire.script.joined.process.machine import (
 from thinwire.script.joined.process.recipe import (
     TrainingRecipe,
     check_data_between_systems,
-    check_origin,
     check_recipe,
 )
 from thinwire.script.joined.process.store import (
     newest_phase,
     of_first_rank,
+    open_driver,
     own_training,
     training_driver,
 )
@@ -78,6 +80,7 @@ class OptimizerRoster:
         self.numbers: list[int] = []
         self.step_of_trainer = 0
         self._on_step = on_step
+        self._origins: dict[int, str] = {}
         self._has_begun = False
 
     def stepped(self) -> None:
@@ -126,11 +129,15 @@ class OptimizerRoster:
             is_synchronous: True if it is to take synchronous steps.
 
         Raises:
-            ConfigError: an elastic run cannot split its steps, or trains something else.
+            ConfigError: an elastic run cannot split its steps, or trains something else; or the
+                optimizer has loaded a checkpoint of another run.
         """
         data = self.data
         data.training_begins()
         confirm_split(data)
+        if number not in self._origins and (not self.numbers or self.steps_of(optimizer)):
+            check = partial(self._check_origin, optimizer, number, is_synchronous)
+            self._origins[number] = of_first_rank(check, *own_ranks())
         if not (data.splits_steps or data.is_elastic) or self.reporter is None:
             return True
         find = partial(self._find_first_members, optimizer, number, is_synchronous)
@@ -139,6 +146,23 @@ class OptimizerRoster:
             takers = members[: data.dealer.cut.capacity or None]
             data.dealer.plans = [Plan.equal(data.plans[-1].unit, takers, data.machines)]
         return bool(members)
+
+    def origin_of(self, number: int) -> str:
+        """Returns the name of the run for the checkpoints of the optimizer with this number."""
+        return self._origins.get(number) or name_of_run(command_options()["join"]["seed"])
+
+    def _check_origin(self, optimizer: Optimizer, number: int, is_synchronous: bool) -> str:
+        channel = launcher_channel()
+        if self.numbers and channel is not None and not channel.view().is_connected:
+            return ""
+        loaded = LOADED_STATES.get(optimizer, {})
+        has_steps = optimizer in WAS_LOADED and self.steps_of(optimizer) > 0
+        # Only with synchronous steps would a checkpoint without any name replace the run's model.
+        is_plain = is_synchronous and has_steps and RUN not in loaded
+        in_rounds = partial(_name_in_rounds, number, len(params_of(optimizer)))
+        seed = command_options()["join"]["seed"]
+        check = OriginCheck(self.data.machine, number, seed, channel, in_rounds)
+        return training_driver().drive(check.admit(Origin(str(loaded.get(RUN) or ""), is_plain)))
 
     def _find_first_members(
         self, optimizer: Optimizer, number: int, is_synchronous: bool
@@ -153,16 +177,12 @@ class OptimizerRoster:
         folder = Phase(number, training=own_training().number).folder
         arrival = arrival_of(optimizer, number)
         drive = training_driver().drive
-        origin = _origin_of(optimizer)
         if data.is_elastic:
-            recipe = TrainingRecipe.of(data, optimizer, resumes=steps > 0, origin=origin)
+            recipe = TrainingRecipe.of(data, optimizer, resumes=steps > 0)
             drive(arrival.await_first_machine())
-            # Local steps compare the origin with that in the run's settings.
-            if is_synchronous and origin != _origin_of_elastic_run():
-                drive(check_origin(origin, data.machine, number))
             drive(check_recipe(recipe, data.machine, number, channel.view().peers))
         elif data.splits_steps and command_options()["join"]["where"].startswith(SCHEME):
-            recipe = TrainingRecipe.of(data, optimizer, resumes=True, origin=origin)
+            recipe = TrainingRecipe.of(data, optimizer, resumes=True)
             drive(
                 check_data_between_systems(
                     recipe, own_identity(), number, lambda: channel.view().peers
@@ -190,7 +210,7 @@ class OptimizerRoster:
         assert channel is not None
         assert self.reporter is not None
         steps = self.steps_of(optimizer)
-        origin = _origin_of(optimizer)
+        origin = LOADED_STATES.get(optimizer, {}).get(RUN) or self.origin_of(number)
         LOADED_STATES.pop(optimizer, None)
         phase = Phase(number, 0, steps, data.machine, trained, own_training().number)
         plain = kind(optimizer, phase, origin, data, self.follower, channel, was_cut_off)
@@ -255,15 +275,15 @@ def arrival_of(optimizer: Optimizer, number: int) -> Arrival:
     return Arrival(own_identity(), channel, folder, is_stored)
 
 
-def _origin_of(optimizer: Optimizer) -> str:
-    """Returns the name of the run from which a new optimizer's state comes; "" if unknown."""
-    return str(LOADED_STATES.get(optimizer, {}).get(RUN) or _origin_of_elastic_run())
-
-
-def _origin_of_elastic_run() -> str:
-    """Returns the name in a checkpoint that is saved before the store has any run."""
-    options = command_options()["join"]
-    return f"{options['seed']:08x}" if options.get("elastic") else ""
+def _name_in_rounds(number: int, held: int) -> str | None:
+    """Returns the origin in the settings of an optimizer's rounds; None if it has had none."""
+    drive = training_driver().drive
+    if not drive(has_rounds(number, held)):
+        return None
+    phase = drive(read_newest_phase(number, held))._replace(training=own_training().number)
+    driver = open_driver(phase.folder)
+    run = driver.drive(find_run(str(driver.store)))
+    return None if run is None else str(run.get("origin", ""))
 
 
 def indices_of(some: list[Tensor], params: list[Tensor]) -> list[int]:

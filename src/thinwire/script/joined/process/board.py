@@ -8,7 +8,7 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import cached_property
 
-from thinwire.bucket.calls import Create, Get, Remove, StoreCoroutine, get
+from thinwire.bucket.calls import Get, StoreCoroutine, replace_object
 from thinwire.bucket.driver import Driver
 from thinwire.errors import ThinwireError
 from thinwire.join_mode.machine.channel import RUNNING, Channel
@@ -74,14 +74,6 @@ class MachineBoard(Noticeboard):
 
 def _name(topic: str, machine: int) -> str:
     return f"machines/checks/{topic}/{machine}"
-
-
-def replace_object(name: str, data: bytes) -> StoreCoroutine[None]:
-    """Stores an object that only this machine writes, in place of any earlier one."""
-    # Between the two calls a reader finds nothing, so a text that is there already must stay.
-    if not (yield Create(name, data)) and (yield from get(name)) != data:
-        yield Remove((name,))
-        yield Create(name, data)
 
 
 def _get_all(names: list[str]) -> StoreCoroutine[list[bytes | None]]:

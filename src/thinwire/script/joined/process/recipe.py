@@ -22,7 +22,7 @@ from torch.optim import Optimizer
 from thinwire.base.command import command_options
 from thinwire.base.files import encoding_of
 from thinwire.base.text import one_line
-from thinwire.bucket.calls import Names, StoreCoroutine, get
+from thinwire.bucket.calls import Names, StoreCoroutine, get, replace_object
 from thinwire.bucket.layout import numbers
 from thinwire.errors import ConfigError
 from thinwire.join_mode.machine.channel import RUNNING
@@ -32,7 +32,6 @@ from thinwire.platforms import native
 from thinwire.replica.held import params_of
 from thinwire.script.checks.settings import MAX_VALUE, settings_of
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.process.board import replace_object
 from thinwire.script.joined.watch.content import Probe, differing_samples
 
 RECIPES = "machines/recipes"
@@ -40,8 +39,7 @@ SHAPE = "ranks x batch size x accumulation"
 SIZE = "the size of the training data"
 SYSTEM = "the operating system"
 FILES = "the checksums of the data's files"
-ORIGIN = "the run of its checkpoint"
-"""These three facts are no difference by themselves."""
+"""These two facts are no difference by themselves."""
 OF_DATA = ("training data", "of the data", "number of parameters", "last step")
 """Words of the differences that two systems can cause by reading the same files."""
 BETWEEN_SYSTEMS = (
@@ -63,8 +61,8 @@ class TrainingRecipe(NamedTuple):
     probe: Probe
 
     @staticmethod
-    def of(data: MachineData, optimizer: Optimizer, resumes: bool, origin: str) -> TrainingRecipe:
-        """Returns that of this process at an optimizer's first step; `origin` names its run."""
+    def of(data: MachineData, optimizer: Optimizer, resumes: bool) -> TrainingRecipe:
+        """Returns that of this process at an optimizer's first step."""
         options = command_options()
         facts = {
             "the checksum of the script's file": _checksum_of_script(),
@@ -74,7 +72,6 @@ class TrainingRecipe(NamedTuple):
             SHAPE: " x ".join(map(str, data.shapes()[data.machine][:3])),
             "what is split": data.dealer.cut.in_words,
             SYSTEM: native.NAME,
-            ORIGIN: origin,
         }
         probe: Probe = []
         for each in [each for each in data.open_passes() if each.is_training_pass()][:1]:
@@ -94,7 +91,7 @@ class TrainingRecipe(NamedTuple):
         """Returns the first way in which another machine's differs; "" for none."""
         for name, own in self.facts.items():
             theirs = other.facts.get(name, own)
-            if name not in (SYSTEM, FILES, ORIGIN) and theirs != own:
+            if name not in (SYSTEM, FILES) and theirs != own:
                 values = f"{one_line(own, MAX_VALUE)} here, and {one_line(theirs, MAX_VALUE)} there"
                 return f"{name} is {values}"
         has_other_system = self._other_system(other) is not None
@@ -162,26 +159,6 @@ def check_recipe(
     for other in others[:1]:
         yield from _compare(own, other, f"{folder}/{other}", own.difference)
     yield from replace_object(f"{folder}/{machine}", json.dumps(own).encode())
-
-
-def check_origin(origin: str, machine: int, optimizer: int) -> StoreCoroutine[None]:
-    """Raises a ConfigError for a checkpoint of run `origin`, unless this run has begun from one.
-
-    With synchronous steps the most advanced model wins, so a checkpoint that an earlier experiment
-    has left behind would replace this run's model.
-    """
-    folder = f"{RECIPES}/{optimizer}"
-    stored = numbers((yield Names(folder)))
-    if {*stored} <= {machine}:
-        return
-    for each in stored:
-        recipe = yield from _read_recipe(f"{folder}/{each}")
-        if recipe is None or recipe.facts.get(ORIGIN, origin) == origin:
-            return
-    raise ConfigError(
-        "this machine has loaded a checkpoint of another run than the one that it joins. Start it "
-        "without that checkpoint; or copy the checkpoint to all machines, and give a new folder"
-    )
 
 
 def check_data_between_systems(

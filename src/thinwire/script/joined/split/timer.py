@@ -106,6 +106,15 @@ def _means(steps: Sequence[TimedStep]) -> tuple[float, float]:
     return fmean(each.fraction for each in steps), fmean(each.seconds for each in steps)
 
 
+class _Marked(NamedTuple):
+    """A step whose events a GPU may not have reached yet."""
+
+    step: TimedStep
+    waited: float
+    gaps: list[Any]
+    marks: list[Any]
+
+
 class StepTimer:
     """Times steps on a device, and gives each to `take`. It never waits for a GPU."""
 
@@ -116,12 +125,20 @@ class StepTimer:
         # The start of the present step, and the points between its micro-batches.
         self._marks: list[Any] = []
         self._waited = 0.0
-        self._queued: deque[tuple[TimedStep, float, list[Any]]] = deque(maxlen=KEPT_STEPS)
+        # The start and the end of each exchange amid the step.
+        self._gaps: list[Any] = []
+        self._queued: deque[_Marked] = deque(maxlen=KEPT_STEPS)
 
     def step_begins(self) -> None:
         """Notes that the script has control again."""
         self._marks = [self._now()]
         self._waited = 0.0
+        self._gaps = []
+
+    def mark_exchange(self) -> None:
+        """Notes the start or the end of an exchange amid the step, whose time does not count."""
+        if self._marks:
+            self._gaps.append(self._now())
 
     def leave_out(self, seconds: float) -> None:
         """Takes a wait for other machines amid the step."""
@@ -135,11 +152,14 @@ class StepTimer:
     def step_ends(self, step: TimedStep) -> None:
         """Notes the end of a step, before its round."""
         if self._marks:
-            self._queued.append((step, self._waited, [*self._marks, self._now()]))
+            self._queued.append(
+                _Marked(step, self._waited, self._gaps, [*self._marks, self._now()])
+            )
             self._marks = []
-        while self._queued and (not self._has_events or self._queued[0][-1][-1].query()):
-            step, waited, (began, *passes, ended) = self._queued.popleft()
+        while self._queued and (not self._has_events or self._queued[0].marks[-1].query()):
+            step, waited, gaps, (began, *passes, ended) = self._queued.popleft()
             inner = max(0.0, self._between(passes[0], passes[-1]) - waited) if passes else 0.0
+            waited += sum(map(self._between, gaps[::2], gaps[1::2]))
             seconds = max(MIN_SECONDS, self._between(began, ended) - waited)
             self._take(step._replace(seconds=seconds, in_micro_batches=inner))
 

@@ -16,13 +16,15 @@ from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import Offline, unless_stopped
 from thinwire.bucket.metadata import RoundMetadata, ScriptProgress
+from thinwire.errors import ConfigError
 from thinwire.join_mode.state.phases import Phase, announce_phase
-from thinwire.join_mode.steps.meeting import declare_local
+from thinwire.join_mode.steps.meeting import declare_local, why_not_local
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import Part, unwrapped_module
 from thinwire.script.backward_steps import BackwardSteps
 from thinwire.script.checks.settings import post_checks
 from thinwire.script.in_step import Peers
+from thinwire.script.joined.launcher import launcher_channel
 from thinwire.script.joined.optimizers.ddp import DDPTracker, store_key
 from thinwire.script.joined.optimizers.plain_steps import PlainSteps
 from thinwire.script.joined.optimizers.roster import OptimizerRoster, arrival_of, indices_of
@@ -106,8 +108,18 @@ class LocalStepping(Stepping):
         """Notes why this machine cannot take synchronous steps, and tells the others."""
         refuse_if_asked(why)
         if not self._why_local and has_listener() and own_ranks()[0] == 0:
+            self.refuse_if_others_insist(why)
             training_driver().drive(unless_stopped(declare_local(why)))
         self._why_local = self._why_local or why
+
+    def refuse_if_others_insist(self, why: str) -> None:
+        """Raises a ConfigError if this newcomer's local steps would end a running machine."""
+        channel = launcher_channel()
+        if channel is None or own_ranks()[0] or self._roster.numbers:
+            return
+        asking = unless_stopped(why_not_local(why, channel.view().peers))
+        if refusal := training_driver().drive(asking):
+            raise ConfigError(f"this machine cannot join the run, since {refusal}")
 
     def take_over(self, plain: PlainSteps, optimizer: Optimizer, models: list[Any]) -> None:
         """Gives rounds to an optimizer that has stepped without any."""
@@ -202,6 +214,7 @@ class LocalStepping(Stepping):
             log_warning("partial-resume", CHECKPOINT_OF_DDP_MODE)
         protocol.metadata = RoundMetadata(script=ScriptProgress(step=script_steps + 1))
         protocol.origin = loaded.get(RUN, "" if script_steps or phase.step else None)
+        protocol.origin_of_run = self._roster.origin_of(phase.optimizer)
         protocol.state.is_alone = was_alone
         earlier = (r for r in follower.rounds if _keeper(r).phase.optimizer < phase.optimizer)
         has_buffers = not any(m in old.models for old in earlier for m in models)

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -33,7 +32,7 @@ from thinwire.script.joined.process.store import (
 from thinwire.script.joined.stepping.kind import Stepping
 from thinwire.script.joined.stepping.local import LocalStepping
 from thinwire.script.joined.synchronous.gradients import marks_of
-from thinwire.script.joined.synchronous.rounding import SameRounding
+from thinwire.script.joined.synchronous.memory import compile_kernels
 from thinwire.script.joined.synchronous.session import SyncSession
 from thinwire.script.joined.synchronous.steps import CatchUpSkipper, SynchronousSteps
 from thinwire.script.joined.synchronous.support import (
@@ -63,6 +62,7 @@ class SynchronousStepping(Stepping):
         self._scaler: Callable[[], Any] = lambda: None
         # Of the gradients of each new optimizer, after the last backward pass.
         self._marks: WeakKeyDictionary[Optimizer, list[Tensor]] = WeakKeyDictionary()
+        self._unscaled: WeakSet[Optimizer] = WeakSet()
 
     def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
         data = self._data
@@ -85,9 +85,13 @@ class SynchronousStepping(Stepping):
             if why and not has_state:
                 self._local.explain(why)
                 return False
+            if why:
+                self._local.refuse_if_others_insist(why)
         elif session.why_local or self._follower.rounds:
             return False
         if session is None:  # Otherwise the machines have met for an earlier optimizer.
+            if own_ranks()[0] == 0:
+                compile_kernels(params_of(optimizer))
             self._roster.arrive(optimizer, number, is_synchronous=True)
             assert self._roster.reporter is not None
             channel = launcher_channel()
@@ -99,7 +103,8 @@ class SynchronousStepping(Stepping):
         trained = indices_of(training_in(optimizer), params_of(optimizer))
         steps = self._roster.defer(optimizer, number, trained, kind=SynchronousSteps)
         assert isinstance(steps, SynchronousSteps)
-        steps.synchronize(optimizer, session, models, passes, self._marks.pop(optimizer, []))
+        marks = self._marks.pop(optimizer, [])
+        steps.synchronize(optimizer, session, models, passes, marks, optimizer in self._unscaled)
         if session.why_local and not steps.steps_behind:
             del self._follower.deferred[optimizer]
             self._local.take_over(steps, optimizer, models)
@@ -120,10 +125,15 @@ class SynchronousStepping(Stepping):
             if (deferred := follower.deferred.get(optimizer)) is not None:
                 deferred.gradient_is_needed(optimizer)
 
-    def rounding(self) -> AbstractContextManager[object]:
-        """Returns the context in which the machines clip the mean gradient to the same bits."""
-        is_mixed = self._session is not None and self._session.mixes_systems
-        return SameRounding() if is_mixed else nullcontext()
+    def scaler_has_unscaled(self, optimizer: Optimizer) -> None:
+        """Notes that, since a new optimizer may meet the other machines only at its step."""
+        self._unscaled.add(innermost(optimizer))
+
+    def scaler_has_stepped(self, optimizer: Optimizer) -> None:
+        """Runs after a scaler has stepped an optimizer, or has skipped that."""
+        steps = self._follower.deferred.get(innermost(optimizer))
+        if isinstance(steps, SynchronousSteps):
+            steps.scaler_has_stepped(innermost(optimizer))
 
     def _may_begin_early(self, optimizer: Optimizer) -> bool:
         """Returns whether a new optimizer is certain to take the step that is under way."""
@@ -141,6 +151,7 @@ class SynchronousStepping(Stepping):
         self._scaler = ref(scaler)
 
     def backward_begins(self) -> None:
+        self._unscaled.clear()
         for deferred in self._follower.deferred.values():
             if isinstance(deferred, SynchronousSteps):
                 deferred.backward_begins()

@@ -19,18 +19,20 @@ from typing import Any
 from weakref import ref
 
 import torch
-from isal.isal_zlib import crc32
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.weak import WeakIdKeyDictionary
 
-from thinwire.base import piecewise, tensor_file
+from thinwire.base import tensor_file
 from thinwire.base.flat import unwrapped_name
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import persistent_buffers
+from thinwire.join_mode.steps.admission import Outlook
 from thinwire.join_mode.steps.choice import StepCosts
+from thinwire.join_mode.steps.drift import are_finite, checksum_of_tensors
 from thinwire.join_mode.steps.mean import GradientMean
-from thinwire.join_mode.steps.protocol import CatchUp, Content
+from thinwire.join_mode.steps.protocol import CatchUp
+from thinwire.join_mode.steps.replica import Content
 from thinwire.join_mode.steps.states import Steps, TrainingState
 from thinwire.replica.fingerprints import fingerprints_of
 from thinwire.replica.held import params_of
@@ -45,6 +47,7 @@ from thinwire.script.joined.optimizers.learned import (
     write_learned,
 )
 from thinwire.script.joined.optimizers.state import training_in
+from thinwire.script.joined.synchronous.support import setting
 from thinwire.trainers.rollouts import tensors_in
 
 
@@ -53,7 +56,10 @@ class Trained:
 
     Attributes:
         steps: returns those that the script has taken with it.
-        mean: exists while its machine is in a group.
+        first_step: those that it had when this process began.
+        mean: exists on the first rank while its machine is in a group.
+        is_unscaled: whether a scaler has already divided the gradient under way by its scale.
+        is_skipped: whether all machines skip the step under way.
     """
 
     def __init__(
@@ -66,6 +72,9 @@ class Trained:
         self.number = number
         self.optimizer = ref(optimizer)
         self.steps = steps
+        self.first_step = steps()
+        self.is_unscaled = False
+        self.is_skipped = False
         self.mean: GradientMean | None = None
         self.has_ended = False
         # A script's function may return, and drop its model, before the last state is stored.
@@ -116,7 +125,7 @@ class ScriptReplica:
     Attributes:
         trained: by the optimizer's number.
         scaler: returns the script's `GradScaler`, if it has one.
-        step_costs: serves `costs`.
+        step_costs, step_outlook: serve `costs` and `outlook`.
         lacking: the steps that the script has run through beyond its state.
     """
 
@@ -125,6 +134,7 @@ class ScriptReplica:
         self.trained: dict[int, Trained] = {}
         self.scaler: Callable[[], Any] = lambda: None
         self.step_costs: Callable[[int], StepCosts]
+        self.step_outlook: Callable[[], Outlook]
         self.can_skip = False
         self.lacking = 0
         self._has_trained: WeakIdKeyDictionary = WeakIdKeyDictionary()
@@ -158,6 +168,12 @@ class ScriptReplica:
 
     def costs(self, machines: int) -> StepCosts:
         return self.step_costs(machines)
+
+    def outlook(self) -> Outlook:
+        return self.step_outlook()
+
+    def is_finite(self) -> bool:
+        return all(are_finite(self._weights(each).values()) for each in self.trained.values())
 
     def digest(self) -> int:
         optimizers = (each.optimizer() for each in self.trained.values())
@@ -196,6 +212,12 @@ class ScriptReplica:
         if (scaler := self.scaler()) is not None:
             entries["scaler"] = scaler.state_dict()
         return entries
+
+    def shared_tensors(self, trained: Trained) -> dict[str, Tensor]:
+        """Returns the weights and buffers that should be equal on all machines, each once."""
+        buffers = {} if setting("buffers") == "local" else trained.buffers()
+        unique = {id(t): (name, t) for name, t in (self._weights(trained) | buffers).items()}
+        return dict(unique.values())
 
     def _weights(self, trained: Trained) -> dict[str, Tensor]:
         self.note_trained(trained)
@@ -262,7 +284,7 @@ class ScriptReplica:
         if (scaler := self.scaler()) is not None and entries.get("scaler"):
             before = scaler.get_scale()
             scaler.load_state_dict(entries["scaler"])
-            optimizers = (each.optimizer() for each in self.trained.values())
+            optimizers = (t.optimizer() for t in self.trained.values() if not t.is_unscaled)
             for p in (p for each in optimizers if each is not None for p in params_of(each)):
                 if p.grad is not None:
                     p.grad.mul_(scaler.get_scale() / before)
@@ -301,14 +323,3 @@ class ScriptReplica:
                 tensor.data.copy_(stored)
                 if isinstance(tensor, nn.Parameter) and tensor.requires_grad:
                     self._has_trained[tensor] = True
-
-
-def checksum_of_tensors(tensors: Iterable[Tensor]) -> int:
-    """Returns a number that changes with any bit of these tensors. Their device computes it."""
-    sums = []
-    for tensor in tensors:
-        if type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided:
-            kind = {2: torch.int16, 4: torch.int32}.get(tensor.element_size(), torch.uint8)
-            pieces = piecewise.pieces(tensor.detach()) if tensor.numel() else ()
-            sums += [each.reshape(-1).contiguous().view(kind).sum().cpu() for each in pieces]
-    return crc32(repr([int(each) for each in sums]).encode()) | 1

@@ -17,14 +17,15 @@ from thinwire.script.joined.optimizers.plain_steps import PlainSteps
 from thinwire.script.joined.optimizers.state import training_in
 from thinwire.script.joined.synchronous.gradients import PassCounter, marks_of
 from thinwire.script.joined.synchronous.replica import Trained
-from thinwire.script.joined.synchronous.rounding import stepping_alike
 from thinwire.script.joined.synchronous.session import SyncSession
+from thinwire.script.joined.synchronous.skips import without_effect
 
 
 class SynchronousSteps(PlainSteps):
     """An optimizer without rounds, whose gradients are the mean of all machines that are there."""
 
     _is_in_closure = False
+    _is_skipping = False
 
     def synchronize(
         self,
@@ -33,6 +34,7 @@ class SynchronousSteps(PlainSteps):
         models: Sequence[nn.Module],
         passes: int,
         marks: Sequence[Tensor],
+        is_unscaled: bool,
     ) -> None:
         """Adds the optimizer to the session, and meets the other machines.
 
@@ -42,6 +44,7 @@ class SynchronousSteps(PlainSteps):
             models: that the optimizer trains.
             passes: the backward passes of the process when the optimizer was made.
             marks: of its gradients after the last pass.
+            is_unscaled: whether a scaler has divided them by its scale since.
         """
         self._session = session
         self._counter = PassCounter(passes)
@@ -50,6 +53,7 @@ class SynchronousSteps(PlainSteps):
         self._is_idle = False
         self._during_step = ExitStack()
         self._trained = Trained(self.phase.optimizer, optimizer, models, lambda: self.steps)
+        self._trained.is_unscaled = is_unscaled
         self._hooks.append(optimizer.register_step_pre_hook(never_compiled(self._before_step)))
         session.add(self._trained, params_of(optimizer)[0].device)
         session.meet(self._trained)
@@ -78,6 +82,7 @@ class SynchronousSteps(PlainSteps):
 
     def backward_begins(self) -> None:
         """Runs before each backward pass of the script."""
+        self._trained.is_unscaled = False
         if self._session.in_group and self._is_last_pass() and not is_capturing():
             self._session.last_pass_begins(self._trained)
 
@@ -130,17 +135,29 @@ class SynchronousSteps(PlainSteps):
 
     def _prepare_step(self, optimizer: Optimizer) -> None:
         self.gradient_is_needed(optimizer)
-        self._during_step.close()  # The last step may have raised an error.
-        if self._session.mixes_systems:
-            self._during_step.enter_context(stepping_alike(optimizer))
+        # The hooks of a subclass and of its base may both run.
+        if self._trained.is_skipped and not self._is_skipping:
+            self._is_skipping = True
+            self._during_step.enter_context(without_effect(optimizer))
         if self._is_idle and not self._own_rates:
             for group in optimizer.param_groups:
                 if (rate := group.get("lr")) is not None:
                     self._own_rates.append((group, rate))
                     group["lr"] = torch.zeros_like(rate) if isinstance(rate, Tensor) else 0.0
 
+    def scaler_has_stepped(self, optimizer: Optimizer) -> None:
+        """Counts a step that a scaler has skipped, so that it ends where the others' does."""
+        self._after_step(optimizer)
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        is_open = self._begun_at is not None
+        super()._after_step(optimizer)
+        if is_open and not self.was_idle:
+            self._session.step_ends(self._trained)
+
     def _step_is_counted(self) -> None:
         self._during_step.close()
+        self._is_skipping = False
         while self._own_rates:
             group, rate = self._own_rates.pop()
             group["lr"] = rate
@@ -157,6 +174,11 @@ class SynchronousSteps(PlainSteps):
         self.steps += skipped
         self._data.dealer.skims = False
         return skipped
+
+    def remove_hooks(self) -> None:
+        super().remove_hooks()
+        if self.why_local:
+            self._session.rounds_begin()
 
     def end(self) -> None:
         self._during_step.close()

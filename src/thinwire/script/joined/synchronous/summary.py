@@ -12,6 +12,7 @@ from thinwire.base.warning import log_warning
 from thinwire.join_mode.plans.streak import MIN_SPEEDUP
 from thinwire.join_mode.steps.frames import StepFrame
 from thinwire.script.joined.optimizers.speed_up import SpeedUp
+from thinwire.script.joined.synchronous.support import warn_of_unused_settings
 
 FORECAST_STEPS = 8
 """A forecast is made once so many steps in a row have had the same plan and bits."""
@@ -30,7 +31,7 @@ class StepSummary:
     def __init__(self) -> None:
         self._speed_up = SpeedUp()
         self._bits = 0
-        self._exchanges = 0
+        self._steps = 0
         self._seconds = 0.0
         self._steady: tuple[object, ...] = ()
         self._steady_times: list[float] = []
@@ -47,14 +48,15 @@ class StepSummary:
                 "the machines take synchronous steps: they exchange gradients of %d bits in every "
                 "step, and so train the model of one machine", bits,
             )  # fmt: skip
+            warn_of_unused_settings()
         elif bits != self._bits:
             LOG.info("by the measured link, the gradients now have %d bits", bits)
         self._bits = bits
 
-    def exchange_ends(self, frames: Mapping[int, StepFrame], plan: int, now: float) -> None:
-        """Takes an exchange with other machines."""
+    def step_ends(self, frames: Mapping[int, StepFrame], plan: int, now: float) -> None:
+        """Takes the first exchange of a step with other machines."""
         if self._ended_at:
-            self._exchanges += 1
+            self._steps += 1
             self._seconds += now - self._ended_at
         self._ended_at = now
         self._speed_up.after_round((frame.header.report for frame in frames.values()), 1.0)
@@ -64,7 +66,6 @@ class StepSummary:
         if not self._has_forecast and self._speed_up.whole:
             self._steady_times.append(now)
             self._forecast()
-        self._compare_data(frames)
 
     def why_no_gain(self, frames: Mapping[int, StepFrame], now: float) -> str:
         """Returns a reason once all machines have long computed whole steps; else ""."""
@@ -100,10 +101,9 @@ class StepSummary:
                 text, format_seconds(seconds), format_seconds(self._speed_up.whole),
             )  # fmt: skip
 
-    def _compare_data(self, frames: Mapping[int, StepFrame]) -> None:
-        checksums = {
-            m: f.header.checksums.data for m, f in frames.items() if f.header.checksums.data
-        }
+    def compare_data(self, frames: Mapping[int, StepFrame]) -> None:
+        """Warns once if the checks in these frames show other data."""
+        checksums = {m: f.header.check.data for m, f in frames.items() if f.header.check.data}
         if len({*checksums.values()}) > 1 and not self._has_warned_of_data:
             self._has_warned_of_data = True
             log_warning(
@@ -115,11 +115,11 @@ class StepSummary:
 
     def log_end(self, sent: int, received: int, paused: float) -> None:
         """Logs the bytes, and the speed-up of the steps that were shared."""
-        if self._exchanges:
-            gain = self._speed_up.in_words(self._exchanges, self._seconds, paused)
+        if self._steps:
+            gain = self._speed_up.in_words(self._steps, self._seconds, paused)
             LOG.info(
                 "after %s synchronous steps, this machine has sent %s and received %s%s",
-                f"{self._exchanges + 1:,}", format_size(sent), format_size(received),
+                f"{self._steps + 1:,}", format_size(sent), format_size(received),
                 f". {gain}" if gain else "",
             )  # fmt: skip
-        self._exchanges = 0
+        self._steps = 0

@@ -7,8 +7,9 @@ from collections.abc import Sequence
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
 
-from thinwire.base.command import command_options
+from thinwire.base.command import SETTINGS, command_options
 from thinwire.base.log import LOG
+from thinwire.base.warning import warn_once
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import in_backward
 from thinwire.port.address import SCHEME
@@ -24,6 +25,22 @@ def asked_for() -> str:
     return str(command_options()["join"].get("sync") or "")
 
 
+def setting(name: str) -> object:
+    """Returns the value of `--set` with this name; None without one."""
+    return command_options().get("settings", {}).get(name)
+
+
+def warn_of_unused_settings() -> None:
+    """Names each `--set` that has no meaning for synchronous steps."""
+    for name in SETTINGS:
+        if name not in ("outer_on", "buffers") and setting(name) is not None:
+            warn_once(
+                "unused-option",
+                f"--set {name} applies only to local steps, so it has no effect while the run "
+                "takes synchronous ones. Leave it out, or add --sync updates",
+            )
+
+
 def why_command_is_local() -> str:
     """Returns how the command asks for local steps; "" if it does not."""
     options = command_options()
@@ -31,8 +48,6 @@ def why_command_is_local() -> str:
         return "the command has --sync updates"
     if options.get("preset") or options.get("arguments"):
         return "the command sets their method"
-    if options.get("log"):
-        return "--log records rounds"
     return ""
 
 

@@ -1,0 +1,67 @@
+"""Prints how far the weights of two machines drift apart if they only round differently.
+
+Both clip and apply the same gradients, as with synchronous steps, and nothing repairs them. A cell
+has their distance as a share of how far the weights have moved.
+"""
+
+import os
+import subprocess
+import sys
+import tempfile
+from itertools import product
+from pathlib import Path
+
+import numpy as np
+import torch
+
+STEPS = (10, 100, 1000, 10_000)
+SIZE = 20_000
+DTYPES = ("float32", "bfloat16")
+OTHERS = {
+    "no vector instructions": ("plain", {"ATEN_CPU_CAPABILITY": "default"}),
+    "fused AdamW": ("fused", {}),
+}
+
+
+def train(dtype: str, kind: str, file: str) -> None:
+    """Saves the weights at the start, and after each of `STEPS`."""
+    torch.set_num_threads(1)
+    numbers = np.random.default_rng(0)
+
+    def draw() -> torch.Tensor:
+        return torch.from_numpy(numbers.standard_normal(SIZE, np.float32))
+
+    weight = (0.02 * draw()).to(getattr(torch, dtype)).requires_grad_()
+    optimizer = torch.optim.AdamW([weight], 1e-3, fused=kind == "fused")
+    kept = [weight.detach().double()]
+    for step in range(1, STEPS[-1] + 1):
+        weight.grad = draw().to(weight.dtype)
+        torch.nn.utils.clip_grad_norm_([weight], 1.0)
+        optimizer.step()
+        if step in STEPS:
+            kept.append(weight.detach().double())
+    torch.save(torch.stack(kept), file)
+
+
+def weights_of(dtype: str, kind: str, variables: dict[str, str]) -> torch.Tensor:
+    """Runs `train` in a new process, since torch chooses its instructions when it is imported."""
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder, "weights.pt")
+        command = [sys.executable, "-m", "bench.drift", dtype, kind, file]
+        subprocess.run(command, env=os.environ | variables, check=True)
+        return torch.load(file)
+
+
+def main() -> None:
+    """Prints the table."""
+    print("| weights | the other machine has |", *(f"{n:,} steps |" for n in STEPS))
+    first = {dtype: weights_of(dtype, "plain", {}) for dtype in DTYPES}
+    for dtype, name in product(DTYPES, OTHERS):
+        own = first[dtype]
+        other = weights_of(dtype, *OTHERS[name])
+        shares = (own - other)[1:].norm(dim=1) / (own[1:] - own[0]).norm(dim=1)
+        print(f"| {dtype} | {name} |", *(f"{share:.1e} |" for share in shares))
+
+
+if __name__ == "__main__":
+    train(*sys.argv[1:]) if sys.argv[1:] else main()
