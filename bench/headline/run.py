@@ -18,7 +18,7 @@ import re
 import shutil
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from statistics import fmean
 
@@ -72,9 +72,13 @@ def invitation_of(folder: Path, host: str) -> str:
 
 def measure(
     method: str, script: list[str], files: Path | None, batch: str, rate: float = RATE,
-    trip: float = TRIP, options: Sequence[str] = (),
+    trip: float | None = TRIP, options: Sequence[str] = (), on_second: Sequence[str] = (),
+    meanwhile: Callable[[Lab, Path], None] = lambda lab, log: None,
 ) -> stored.Row:  # fmt: skip
-    """Runs a script on one host or on two, each in its own folder with a copy of some files."""
+    """Runs a script on one host or on two, each in its own folder with a copy of some files.
+
+    The second host gets the variables `on_second`, and `meanwhile` runs beside the scripts.
+    """
     hosts = range(2 if method in (THINWIRE, DDP) else 1)
     with tempfile.TemporaryDirectory() as top, Lab(2, rate, trip=trip) as lab:
         folders = [Path(top, str(host)) for host in hosts]
@@ -86,6 +90,7 @@ def measure(
                     shutil.copytree(files, folder, dirs_exist_ok=True)
                     (folder / "bench.py").unlink(missing_ok=True)  # nanoGPT's hides our package.
                 command = ["ip", "netns", "exec", lab.names[host], "env", f"--chdir={folder}"]
+                command += on_second if host else ()
                 environment = {"XDG_CACHE_HOME": str(folder), "GLOO_SOCKET_IFNAME": "eth0"}
                 if method == THINWIRE:
                     command += [*launcher_of(host, batch), *options]
@@ -94,6 +99,7 @@ def measure(
                     environment |= jobs.variables(host, 2, lab.address(0), PORT)
                 running.append(jobs.start([*command, sys.executable, *script], environment, log))
             try:
+                meanwhile(lab, log)
                 jobs.wait(running)
             finally:
                 sys.stderr.write(log.read_text())

@@ -278,12 +278,17 @@ class Lab:
                 "peer", "name", port, "netns", self.switch,
             )  # fmt: skip
             _ip("-n", self.switch, "link", "set", port, "master", "switch", "up")
-            if self.rate is not None:
-                burst = self.burst or (0.0005 if self.rate <= 2e8 else 0.004)
-                burst = max(6_000, int(self.rate / 8 * burst))
-                bucket = ["rate", f"{self.rate:.0f}bit", "burst", f"{burst}b", "latency", "100ms"]
-                for where, device in ((name, "eth0"), (self.switch, port)):
-                    _tc("-n", where, "qdisc", "add", "dev", device, "root", "tbf", *bucket)
+        if self.rate is not None:
+            self.set_rate(self.rate)
+
+    def set_rate(self, rate: float) -> None:
+        """Gives all links of a lab without delay or loss this rate, also while a job runs."""
+        burst = self.burst or (0.0005 if rate <= 2e8 else 0.004)
+        burst = max(6_000, int(rate / 8 * burst))
+        bucket = ["rate", f"{rate:.0f}bit", "burst", f"{burst}b", "latency", "100ms"]
+        for host, name in enumerate(self.names):
+            for where, device in ((name, "eth0"), (self.switch, f"port{host}")):
+                _tc("-n", where, "qdisc", "replace", "dev", device, "root", "tbf", *bucket)
 
     def _join_by_relay(self) -> None:
         trip = self.trip or 0.0

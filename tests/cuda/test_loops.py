@@ -57,7 +57,7 @@ def test_machines_take_synchronous_steps_through_an_overflow(host: Host, sizes) 
 def test_synchronous_steps_keep_their_buffers_off_a_full_card(host: Host, ranks: int) -> None:
     script = ["loop.py", "ddp", "--width", 1300, "--lr", 0.001]
     run = Run(host, "listen", (ranks, ranks), script, options=("--sync", "gradients"))
-    host.finish(first := run.start(0, "--card-mib", 100), second := run.start(1))
+    host.finish(first := run.start(0, "--card-mib", 70), second := run.start(1))
     assert ["buffers are on the host" in each.output for each in (first, second)] == [True, False]
     run.check(places=[], expected=["slow-rounds"])
 

@@ -10,9 +10,10 @@ import pytest
 from thinwire.algorithm import forecast, pacing, waits
 from thinwire.compress import THINNING
 from thinwire.join_mode.plans import planner, ratio, streak
-from thinwire.join_mode.steps import choice, group, protocol
+from thinwire.join_mode.steps import admission, choice, group, link, protocol, repair, writer
 from thinwire.method import damping, matrices, missing_steps, non_iid, orthogonalize
 from thinwire.port import volatile
+from thinwire.script.joined.synchronous import skips
 
 ROOT = Path(__file__).parents[2]
 QUOTED = {
@@ -56,13 +57,21 @@ QUOTED = {
         f"at most {100 * choice.LITTLE_SHARE:g} % of a step longer than {choice.SAFE_BITS} bits",
         f"or {1000 * choice.LITTLE_SECONDS:g} ms |",
         f"when {choice.MIN_STEPS} steps in a row",
-        f"faster for {choice.MIN_STEPS_FOR_LOCAL} steps in a row",
-        f"would have saved {choice.MIN_LOST_SECONDS:g} seconds",
+        f"save over {1000 * choice.MIN_SAVED_SECONDS:g} ms",
+        f"its link is {choice.MIN_RECOVERY:g} times as fast",
+        f"too slow for {choice.MIN_SLOW_SECONDS / 60:g} minutes",
+        f"last {link.KEPT_SECONDS:g} seconds, or in the last {link.KEPT_TIMES} exchanges",
+        f"asks again after {admission.FIRST_RETRY:g} seconds",
+        f"over {100 * admission.RETRY_SHARE:g} % of the others' time",
+        f"causes {skips.MAX_OWN_OVERFLOWS} such skips",
         f"the others wait {group.RECONNECT_SECONDS:g} seconds",
-        f"every {protocol.CHECK_INTERVAL} exchanges",
-        f"have differed {protocol.MAX_REPAIRS} times",
-        f"every {protocol.STORE_INTERVAL:g} seconds",
-        f"over {100 * protocol.STORE_SHARE:g} % of the time",
+        f"every {repair.CHECK_INTERVAL} steps",
+        f"up to {100 * repair.TOLERANCE:g} % of the weights' move",
+        f"at most {100 * repair.TIME_SHARE:g} % of the run's time",
+        f"needs {protocol.MAX_BREAKS} within an hour",
+        f"every {writer.MIN_INTERVAL:g} seconds",
+        f"over {100 * writer.TIME_SHARE:g} % of the time",
+        f"at most {writer.WRITE_RATE * 86_400 / 1e9:g} GB a day",
         f"up to {volatile.MAX_BYTES >> 30} GiB",
     ],
     "tuning": [f"(r + 1)^-{THINNING})"],

@@ -35,6 +35,16 @@ def test_on_three_ranks(case: str, job: tuple[Path, str]) -> None:
     assert len([*folder.glob(f"{case}-*")]) == RANKS, errors[:6000]
 
 
+def test_the_compilers_own_reducer_is_refused() -> None:
+    model = nn.Linear(1, 1)
+    state = tw.GradientHookState(model)
+    with pytest.raises(tw.ConfigError, match="python_reducer"):
+        tw.gradient_hook(state, (torch.ones(1, 1), model.weight))
+    model._use_python_reducer = True
+    with pytest.raises(tw.ConfigError, match="python_reducer"):
+        tw.GradientHookState(model)
+
+
 def skipping() -> nn.Module:
     model = nn.Linear(1, 1)
     model.skip_all_reduce_unused_params = True

@@ -74,8 +74,9 @@ if "spare" in traits:  # With it, only a step shows which optimizer trains.
 scaler = torch.amp.GradScaler("cpu", enabled="scaler" in traits or out == "alone")
 overflows_at = (1, 2, 17) if "overflows" in traits or out == "alone" else ()
 for step, (inputs, labels) in enumerate(batches(), 1):
-    print(f"computed {len(labels)}", flush=True)
-    time.sleep(0.2 if Path("held").exists() else 0.0005 * len(labels))
+    if "quiet" not in traits:
+        print(f"computed {len(labels)}", flush=True)
+        time.sleep(0.2 if Path("held").exists() else 0.0005 * len(labels))
     if "centre" in traits:
         model.centre.lerp_(inputs.mean(0), 0.1)
     output = wrapped(inputs.to(dtype))

@@ -161,7 +161,7 @@ def test_a_machine_that_was_slow_for_a_while_gets_a_share_again() -> None:
 
 
 @pytest.mark.parametrize(
-    ("steps", "seconds", "gains"), [(400, 4, True), (48, 4, False), (100, 60, False)]
+    ("steps", "seconds", "gains"), [(400, 4, True), (64, 4, False), (120, 60, False)]
 )
 def test_a_newcomer_on_a_slow_link_brings_local_steps_only_if_they_gain(steps, seconds, gains):
     late = Hardware(5, seconds, starts_at=40)
@@ -173,7 +173,7 @@ def test_a_newcomer_on_a_slow_link_brings_local_steps_only_if_they_gain(steps, s
 
 
 def test_a_newcomer_that_comes_in_a_bad_spell_takes_synchronous_steps() -> None:
-    late = Hardware(500, 4, starts_at=200, bad_spells=BadSpells(200, 20, 100))
+    late = Hardware(500, 4, starts_at=200, bad_spells=BadSpells(200, 60, 100))
     cluster = run_of(Hardware(500, 4), late, steps=100)
     check(cluster)
     assert "machine 1 stands by" in str(cluster.timeline)

@@ -37,7 +37,7 @@ class Origin(NamedTuple):
 
     Args:
         name: in its checkpoint; "" if it has none, or if that names no run.
-        is_plain: whether it has a checkpoint that was saved without thinwire.
+        is_plain: whether it has a checkpoint that names no run, as one saved without thinwire.
     """
 
     name: str = ""
@@ -63,14 +63,16 @@ class OriginCheck:
     channel: Channel | None
     name_in_rounds: Callable[[], str | None]
 
-    def admit(self, own: Origin) -> StoreCoroutine[str]:
-        """Returns the name for this machine's checkpoints.
+    def admit(self, own: Origin, may_wait: bool = True) -> StoreCoroutine[str]:
+        """Returns the name for this machine's checkpoints. It `may_wait` for the first machine.
 
         Raises:
             ConfigError: its checkpoint is of another run.
         """
         is_foreign = own.name not in ("", name_of_run(self.seed))
-        stored = yield from self._read(awaits_first=is_foreign or own.is_plain)
+        stored = yield from self._read(awaits_first=may_wait and (is_foreign or own.is_plain))
+        if not stored and (yield Names("states")):
+            own = own._replace(is_plain=True)  # An earlier release may have left out the name.
         # A machine that has been the only one may change its mind.
         is_first = all(each > self.machine for each in stored) or {*stored} == {self.machine}
         names = [] if is_first else [each.name for each in stored.values()]

@@ -11,6 +11,8 @@ from thinwire.join_mode.steps.frames import LinkReport, StepHeader
 
 PROBE_ERROR = 2.0
 """A link may be so many times as fast as its probe, which TCP's start slows down."""
+MIN_SLOW_PROBES = 3
+"""So many probes of a newcomer in a row, which span 90 seconds, tell a slow link from a spell."""
 FIRST_STEP_ERROR = 2.0
 """A machine may be so many times as fast as its first step suggests."""
 FIRST_RETRY = 30.0

@@ -18,9 +18,11 @@ from thinwire.base import piecewise
 from thinwire.join_mode.steps.frames import ReplicaCheck
 
 SAMPLE_ENTRIES = 256
-MAX_BUFFERS = 64
-BUFFER_ENTRIES = 16
-"""A check has about so many weights, and of up to so many buffers so many entries each."""
+MAX_BUFFERS = 256
+SKETCH_ENTRIES = 8
+"""A check has about so many weights, and of up to so many buffers a sketch of this size."""
+LARGEST_ENTRY = 1e30
+"""A larger one belongs to a mask, and counts as 0."""
 PIECE_ENTRIES = 1 << 18
 """The temporaries of a check stay this small, since the GPU may be full."""
 
@@ -48,15 +50,15 @@ def check_of(
 ) -> ReplicaCheck:
     """Returns the check of an optimizer's tensors, and of the sizes of its codec."""
     chosen = _spread(weights, SAMPLE_ENTRIES)
-    samples = _samples(chosen, SAMPLE_ENTRIES // max(1, len(chosen)))
+    sketches = _values([_sketch(each) for each in _spread(buffers, MAX_BUFFERS)])
     return ReplicaCheck(
         step=step,
         optimizer=optimizer,
         is_finite=are_finite(weights),
         codec=checksum_of_tensors([sizes]),
         model=checksum_of_tensors([*weights, *buffers]),
-        weights=[value for sample in samples for value in sample],
-        buffers=_samples(_spread(buffers, MAX_BUFFERS), BUFFER_ENTRIES),
+        weights=_values([_sample(each, SAMPLE_ENTRIES // len(chosen)) for each in chosen]),
+        buffers=[sketches[n : n + SKETCH_ENTRIES] for n in range(0, len(sketches), SKETCH_ENTRIES)],
     )
 
 
@@ -104,8 +106,8 @@ def checksum_of_tensors(tensors: Iterable[Tensor]) -> int:
 
 
 def are_finite(tensors: Iterable[Tensor]) -> bool:
-    """Returns whether these tensors hold neither a NaN nor an infinity."""
-    return all(_values([piece.isfinite().all() for piece in _pieces(tensors)]))
+    """Returns whether these tensors hold neither NaN nor +inf. A weight of -inf is a mask."""
+    return all(_values([(piece < math.inf).all() for piece in _pieces(tensors)]))
 
 
 def _is_plain(tensor: Tensor) -> bool:
@@ -123,13 +125,26 @@ def _spread(tensors: Sequence[Tensor], most: int) -> list[Tensor]:
     return real[:: max(1, math.ceil(len(real) / most))]
 
 
-def _samples(tensors: Sequence[Tensor], entries: int) -> list[list[float]]:
+def _without_masks(tensor: Tensor) -> Tensor:
+    values = tensor.float()
+    return values.where(values.abs() < LARGEST_ENTRY, 0.0)
+
+
+def _sample(tensor: Tensor, entries: int) -> Tensor:
     # An odd stride does not stay in one column.
-    strided = (t.detach().reshape(-1)[:: t.numel() // entries | 1][:entries] for t in tensors)
-    # A mask or an observer may hold infinities.
-    samples = [each.float().nan_to_num(0.0, 0.0, 0.0) for each in strided]
-    values = iter(_values(samples))
-    return [[next(values) for _ in range(len(sample))] for sample in samples]
+    return _without_masks(tensor.detach().reshape(-1)[:: tensor.numel() // entries | 1][:entries])
+
+
+def _sketch(tensor: Tensor) -> Tensor:
+    """Returns sums of all entries with fixed signs: a step may write only a few rows."""
+    sums = torch.zeros(SKETCH_ENTRIES, dtype=torch.float32, device=tensor.device)
+    for piece in _pieces([tensor]):
+        values = _without_masks(piece.reshape(-1))
+        values = nn.functional.pad(values, (0, -len(values) % SKETCH_ENTRIES))
+        places = torch.arange(len(values), device=tensor.device)
+        is_negative = places.mul_(places).mul_(40_503).bitwise_and_(1 << 19).bool()
+        sums += torch.where(is_negative, -values, values).view(-1, SKETCH_ENTRIES).sum(0)
+    return sums
 
 
 def _values(tensors: Sequence[Tensor]) -> list[float]:

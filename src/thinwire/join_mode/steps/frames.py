@@ -69,7 +69,7 @@ class ReplicaCheck(NamedTuple):
         codec: a checksum of the codec's sizes.
         model: one of the trained weights, and of the buffers that are no running statistics.
         weights: a sample of those weights.
-        buffers: a sample of each of those buffers.
+        buffers: a sketch of each of those buffers.
         data: a checksum of the dataset's size and classes, and of the latest batch.
     """
 

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from thinwire.algorithm.routes import MeasuredLink
 from thinwire.bucket.calls import StoreCoroutine, get, now
 from thinwire.bucket.link_probe import probe_link
+from thinwire.join_mode.steps.admission import PROBE_ERROR
 from thinwire.join_mode.steps.ahead import AheadTimes
 from thinwire.join_mode.steps.choice import HiddenTransfer, sizes_of_probe
 
@@ -46,6 +47,7 @@ class LinkTimer:
 
     Attributes:
         probed: the result of the last probe.
+        has_failed_steps: whether real steps have shown it to be too slow.
     """
 
     def __init__(
@@ -55,6 +57,7 @@ class LinkTimer:
         connections: Callable[[], int],
     ) -> None:
         self.probed = MeasuredLink(0.0, 0.0, 0.0)
+        self.has_failed_steps = False
         self._is_listener = is_listener
         self._random_bytes = random_bytes
         self._connections = connections
@@ -66,6 +69,12 @@ class LinkTimer:
     def trip(self) -> float:
         """The seconds of a round trip."""
         return min(self._trips, default=0.0)
+
+    @property
+    def promised(self) -> MeasuredLink:
+        """What a leader is told. A link that has failed loses the benefit of the doubt."""
+        factor = PROBE_ERROR if self.has_failed_steps else 1.0
+        return self.probed._replace(up=factor * self.probed.up, down=factor * self.probed.down)
 
     @property
     def quickest(self) -> TimedTransfer:

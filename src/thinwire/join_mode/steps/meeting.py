@@ -91,7 +91,7 @@ class Want(NamedTuple):
         has_state: whether it has been given a state before.
         link: a `MeasuredLink` to the listener.
         first_step: see `Outlook`.
-        tries: how often it has stood by.
+        slow_probes: how often in a row it has had to stand by for its link.
     """
 
     machine: int
@@ -103,7 +103,7 @@ class Want(NamedTuple):
     has_state: bool
     link: Sequence[float]
     first_step: float = 0.0
-    tries: int = 0
+    slow_probes: int = 0
 
 
 class Offer(NamedTuple):

@@ -189,11 +189,13 @@ class SyncProtocol:
         # How often it has stood by or been refused, and when it asks again.
         self._tries = 0
         self._retry_at = -math.inf
+        self._slow_probes = 0
         # Whether another machine's state is better than its own, whatever their steps.
         self._is_outdated = False
         # Whether it has been refused, and trains by itself until it asks again.
         self._is_apart = False
         self._has_trained = False
+        self._has_resumed = False
         self._has_chosen = False
         self._broken_at: deque[float] = deque(maxlen=MAX_BREAKS)
         # The leader that has admitted it, until their first exchange.
@@ -338,6 +340,7 @@ class SyncProtocol:
             return None
         if not self.why_local:
             self.take_whole_steps()
+        self._has_resumed = True
         LOG.info("the run's stored state is at step %d, and continues", max(state.steps.values()))
         return CatchUp(state.steps, state)
 
@@ -399,9 +402,9 @@ class SyncProtocol:
             frozen=replica.frozen(),
             can_skip=replica.can_skip,
             has_state=self._has_state,
-            link=self._link.probed,
+            link=self._link.promised,
             first_step=replica.outlook().first_step,
-            tries=self._tries,
+            slow_probes=self._slow_probes,
         )
         name = f"{self._machine}.{self._driver.system.random_bytes(4).hex()}"
         yield Create(f"{WANTS}/{name}", json.dumps(want).encode())
@@ -413,12 +416,14 @@ class SyncProtocol:
         yield Remove((f"{OFFERS}/{want}",))
         members = dict(offer.members)
         if offer.why_refused:
-            yield from self._be_refused(offer.why_refused)
+            yield from self._be_refused(offer.why_refused, offer.members[0][0])
             return None
         if offer.why_later:
+            self._slow_probes += 1
             yield from self._stand_by({offer.members[0][0]})
-            self._log_slow_link(self._machine, offer.why_later, self._tries)
+            self._log_slow_link(self._machine, offer.why_later, self._slow_probes)
             return None
+        self._slow_probes = 0
         group = (
             StepGroup(offer.group, self._machine, members, offer.exchange) if offer.group else None
         )
@@ -445,8 +450,12 @@ class SyncProtocol:
             yield from self._post_bid(Standing.IN_GROUP)
         return CatchUp(offer.steps, state)
 
-    def _be_refused(self, why: str) -> StoreCoroutine[None]:
+    def _be_refused(self, why: str, leader: int) -> StoreCoroutine[None]:
         """Ends a newcomer. A machine that has trained keeps its model, which may be the better."""
+        if self._has_trained and (self._is_outdated or self._has_state):
+            log_warning("refused", "this machine stands by, and asks again later, since %s", why)
+            yield from self._stand_by({leader})
+            return
         yield from self.leave()
         if not self._has_trained:
             raise ConfigError(f"this machine cannot join the run, since {why}")
@@ -454,8 +463,6 @@ class SyncProtocol:
         seconds = admission.seconds_to_retry(self._tries)
         self._retry_at = (yield from now()) + seconds
         self._is_apart = True
-        self._is_outdated = False
-        self._has_state = False
         log_warning(
             "refused",
             "this machine trains on alone, and asks the others again in %s. They cannot take it, "
@@ -470,12 +477,12 @@ class SyncProtocol:
         self._tries += 1
         self._retry_at = (yield from now()) + admission.seconds_to_retry(self._tries, cost)
 
-    def _log_slow_link(self, machine: int, why: str, tries: int) -> None:
-        if tries <= 2:  # Later tries have the same reason as the second.
+    def _log_slow_link(self, machine: int, why: str, slow_probes: int) -> None:
+        if slow_probes in (1, admission.MIN_SLOW_PROBES):  # The others bring no news.
             log_warning(
                 "slow-machine",
                 "machine %d stands by, and measures its link again later, since %s",
-                machine, why, mild=tries == 1,
+                machine, why, mild=slow_probes == 1,
             )  # fmt: skip
 
     # The leader, which a machine that is alone is, too.
@@ -553,9 +560,8 @@ class SyncProtocol:
                 return why
             name = max(wants, key=lambda each: self._costs_with([wants[each]]).load)
             want = wants.pop(name)
-            leader = self._machine, self._identity.incarnation
-            yield from self._turn_away(name, want, Offer({}, members=[leader], why_later=why_later))
-            self._log_slow_link(want.machine, why_later, want.tries + 1)
+            yield from self._turn_away(name, want, Offer({}, why_later=why_later))
+            self._log_slow_link(want.machine, why_later, want.slow_probes + 1)
         if wants:
             yield from self._admit(wants)
         return ""
@@ -579,9 +585,9 @@ class SyncProtocol:
 
     def _why_later(self, wants: Sequence[Want], costs: StepCosts) -> str:
         """Returns why the run does not turn to local steps for machines on slow links; or ""."""
-        if not self._has_trained:
+        if not (self._has_trained or self._has_resumed):
             return ""  # They begin together. Later they would need the model, over that link.
-        if not all(want.tries for want in wants):
+        if any(want.slow_probes + 1 < admission.MIN_SLOW_PROBES for want in wants):
             return why_local(costs)  # It may be a bad moment.
         outlook = self._replica.outlook()
         members = len(self.group.members) if self.group else 1
@@ -602,7 +608,8 @@ class SyncProtocol:
         self._ignored = {
             bid for m, bid in bids.items() if m == want.machine or bid in self._ignored
         }
-        yield from post_offer(name, offer)
+        leader = self._machine, self._identity.incarnation
+        yield from post_offer(name, offer._replace(members=[leader]))
 
     def _admit(self, wants: Mapping[str, Want]) -> StoreCoroutine[None]:
         replica = self._replica
@@ -790,7 +797,10 @@ class SyncProtocol:
         if machine is None:
             self.why_local = why_local(costs)
             return set()
-        self._log_slow_link(machine, f"{why_local(costs)}, and {NO_GAIN}", tries=2)
+        self._log_slow_link(
+            machine, f"{why_local(costs)}, and {NO_GAIN}", admission.MIN_SLOW_PROBES
+        )
+        self._link.has_failed_steps |= machine == self._machine
         return {machine}
 
     def _follow_orders(self, orders: Orders) -> None:

@@ -39,6 +39,8 @@ FLOAT32_ROUNDING = 1e-6
 """Weights that have hardly moved may differ by this share of their norm."""
 BEYOND_ROUNDING = 0.1
 """No rounding explains a distance of this share of the norm."""
+SUSPICIOUS = 0.03
+"""Of a buffer's norm: more than bfloat16 explains, as when a few rows of a memory bank differ."""
 TIME_SHARE = 0.02
 SECONDS_FOR_SAVES = 5.0
 """Transfers take at most this share of the time; those for a save may borrow so many seconds."""
@@ -236,7 +238,7 @@ class Repairs:
             f"{self._machine}"
         )
         norm = math.hypot(*drift.reference.weights)
-        is_rounding = drift.weights <= BEYOND_ROUNDING * norm and drift.buffers <= BEYOND_ROUNDING
+        is_rounding = drift.weights <= BEYOND_ROUNDING * norm and drift.buffers <= SUSPICIOUS
         if is_rounding and not self._has_logged:
             self._has_logged = True
             LOG.info("%s, and are replaced from time to time", text)

@@ -98,6 +98,13 @@ def store_state(state: TrainingState, token: str, progress: Progress) -> StoreCo
     return f"{STATES}/{name}"
 
 
+def remove_all_but_newest() -> StoreCoroutine[None]:
+    """Makes room for a further state."""
+    older = (yield from stored_states())[:-1]
+    names = sorted((yield Names(STATES)), key=len)  # Each index goes before its pieces.
+    yield Remove(tuple(f"{STATES}/{name}" for name in names if name.partition("-")[0] in older))
+
+
 def read_state(path: str, progress: Progress) -> StoreCoroutine[TrainingState | None]:
     """Returns a state; None if it is damaged, or has just been removed."""
     entries: dict[str, Any] = {}

@@ -12,7 +12,12 @@ from thinwire.base.warning import WarningName, log_warning
 from thinwire.bucket.calls import FreeBytes, StoreCoroutine, now
 from thinwire.join_mode.machine.transfers import TransferMeter
 from thinwire.join_mode.steps.replica import Content, Replica
-from thinwire.join_mode.steps.states import TrainingState, bytes_in, store_state
+from thinwire.join_mode.steps.states import (
+    TrainingState,
+    bytes_in,
+    remove_all_but_newest,
+    store_state,
+)
 
 MIN_INTERVAL = 120.0
 TIME_SHARE = 0.02
@@ -65,12 +70,15 @@ class StateWriter:
         self.due_at = max(self._written_until, began + MIN_INTERVAL)
         if not self._replica.is_finite():
             why = "the model's weights are not finite. Resume the run from an earlier checkpoint"
-            return self._refuse("non-finite", why)
+            return self._refuse("non-finite", why, is_last)
         state = TrainingState(self._replica.steps, self._replica.entries(content))
         size = bytes_in(state.entries)
         # The script's next checkpoint is about as large, and must still fit.
         needed = SPARE_BYTES + (size if is_last else 2 * size)
         free = yield FreeBytes()
+        if free is not None and free < needed:
+            yield from remove_all_but_newest()
+            free = yield FreeBytes()
         path = ""
         if free is None or free >= needed:
             progress = partial(self._transfers.update, "state")
@@ -83,15 +91,20 @@ class StateWriter:
                 f"the listener's disk has no room for a state of {format_size(size)}. Keep "
                 f"{format_size(needed)} free on the disk of the run's folder"
             )
-            return self._refuse("cannot-write", why)
+            return self._refuse("cannot-write", why, is_last)
         written_until = max(time, self._written_until) + size / WRITE_RATE
         self._written_until = min(written_until, time + MAX_WEAR_INTERVAL)
         self.due_at = max(self.due_at, self._written_until)
         self._has_warned = False
         return StoredState(path)
 
-    def _refuse(self, name: WarningName, why: str) -> StoredState:
-        if not self._has_warned:
+    def _refuse(self, name: WarningName, why: str, is_last: bool) -> StoredState:
+        if is_last:
+            log_warning(
+                name, "the run's folder lacks the latest steps, so a resume or an export will, "
+                "too: %s", why,
+            )  # fmt: skip
+        elif not self._has_warned:
             log_warning(name, "no state is stored, and no machine can join, since %s", why)
         self._has_warned = True
         return StoredState(why_not=why)

@@ -21,6 +21,8 @@ from thinwire.trainers.hooked import innermost
 
 OWN_KEYS = ("params", "param_names", "lr", "initial_lr")
 """Of a parameter group. A script that runs through missed steps computes its rate from its own."""
+OF_MACHINE = ("fused", "foreach", "capturable")
+"""These say how a machine computes a step, and so are not taken from another one."""
 Learned = dict[str, Any]
 """Plain data and tensors, as they are stored."""
 
@@ -72,9 +74,16 @@ def state_of(optimizer: Optimizer) -> dict[str, Any]:
     return {key: each for key, each in optimizer.state_dict().items() if key != ROUNDS_STATE_KEY}
 
 
-def load_state(optimizer: Optimizer, state: dict[int, Any], rest: dict[str, Any]) -> None:
-    """Loads the state of each tensor, and the rest of a `state_dict`, but for the rates."""
+def load_state(
+    optimizer: Optimizer, state: dict[int, Any], rest: dict[str, Any], casts: bool = False
+) -> None:
+    """Loads the state of each tensor, and the rest of a `state_dict`, but for the rates.
+
+    With `casts`, the sender's weights have another dtype, so the state takes this machine's.
+    """
     groups = optimizer.param_groups
+    for group, sent in zip(groups, rest.get("param_groups", ()), strict=False):
+        sent.update({key: group[key] for key in OF_MACHINE if key in group})
     if state:
         optimizer.state.clear()  # A GPU may have no room for the old state beside the new one.
     optimizer.load_state_dict({**rest, "state": state})
@@ -87,5 +96,7 @@ def load_state(optimizer: Optimizer, state: dict[int, Any], rest: dict[str, Any]
         own = optimizer.state.get(p, {})
         for key, sent in state.get(index, {}).items():
             held = own.get(key)
-            if isinstance(sent, Tensor) and isinstance(held, Tensor) and held.dtype != sent.dtype:
+            if not (isinstance(sent, Tensor) and isinstance(held, Tensor)):
+                continue
+            if held.dtype != sent.dtype and not (casts and sent.is_floating_point()):
                 own[key] = sent.to(held.device)

@@ -158,11 +158,13 @@ class OptimizerRoster:
         loaded = LOADED_STATES.get(optimizer, {})
         has_steps = optimizer in WAS_LOADED and self.steps_of(optimizer) > 0
         # Only with synchronous steps would a checkpoint without any name replace the run's model.
-        is_plain = is_synchronous and has_steps and RUN not in loaded
+        is_plain = is_synchronous and has_steps and not loaded.get(RUN)
         in_rounds = partial(_name_in_rounds, number, len(params_of(optimizer)))
         seed = command_options()["join"]["seed"]
         check = OriginCheck(self.data.machine, number, seed, channel, in_rounds)
-        return training_driver().drive(check.admit(Origin(str(loaded.get(RUN) or ""), is_plain)))
+        origin = Origin(str(loaded.get(RUN) or ""), is_plain)
+        # A machine without a checkpoint stores an origin only for its first optimizer.
+        return training_driver().drive(check.admit(origin, may_wait=not self.numbers))
 
     def _find_first_members(
         self, optimizer: Optimizer, number: int, is_synchronous: bool

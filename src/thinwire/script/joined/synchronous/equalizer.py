@@ -90,7 +90,7 @@ class Equalizer:
             self._equalize(Occasion(self._trained.number, _place_in_script(), is_final))
 
     def _equalize(self, occasion: Occasion) -> None:
-        if not self._repairs.is_due(occasion):
+        if self._trained.is_released or not self._repairs.is_due(occasion):
             return
         tensors = self._replica.shared_tensors(self._trained)
         received = self._repair(occasion, tensors)

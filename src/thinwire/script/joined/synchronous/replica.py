@@ -87,10 +87,16 @@ class Trained:
         """Those that still exist."""
         return [model for each in self._models if (model := each()) is not None]
 
+    @property
+    def is_released(self) -> bool:
+        """Whether a later optimizer has taken its place."""
+        return not self._held
+
     def release(self) -> None:
         """Keeps nothing alive any more."""
         self._held = []
         self._layers = []
+        self.is_skipped = False
         self.mean = None
 
     def _named(
@@ -173,7 +179,10 @@ class ScriptReplica:
         return self.step_outlook()
 
     def is_finite(self) -> bool:
-        return all(are_finite(self._weights(each).values()) for each in self.trained.values())
+        return all(each.is_released or self._is_finite(each) for each in self.trained.values())
+
+    def _is_finite(self, trained: Trained) -> bool:
+        return are_finite(self._weights(trained).values())
 
     def digest(self) -> int:
         optimizers = (each.optimizer() for each in self.trained.values())
@@ -197,6 +206,8 @@ class ScriptReplica:
     def entries(self, content: Content) -> dict[str, Any]:
         entries: dict[str, Any] = {}
         for number, each in self.trained.items():
+            if each.is_released and not self._is_finite(each):
+                continue  # An earlier trial of a sweep has diverged.
             entries |= self._entries_of_model(each, with_frozen=content == "export")
             optimizer = each.optimizer()
             if content == "weights" or optimizer is None or each.has_ended:
@@ -250,6 +261,9 @@ class ScriptReplica:
         self._targets = catch_up.steps
         if catch_up.state is not None:
             self._state = catch_up.state
+            if (scaler := self.scaler()) is not None:
+                # Steps without training never overflow, so they would raise its scale without end.
+                self._state.entries.setdefault("scaler", scaler.state_dict())
             self._write_tensors(self.trained.values(), with_weights=True)
         reached = self._targets if self._state is None else self._state.steps
         self.lacking = sum(self._targets.values()) - sum(reached.values())
@@ -279,7 +293,12 @@ class ScriptReplica:
                 state = {
                     int(n[len(prefix) :]): s for n, s in entries.items() if n.startswith(prefix)
                 }
-                load_state(optimizer, deepcopy(state), deepcopy(entries[f"optimizer/{number}"]))
+                weights = self._weights(each).items()
+                casts = any(
+                    entries.get(f"model/{number}/{n}", p).dtype != p.dtype for n, p in weights
+                )
+                rest = deepcopy(entries[f"optimizer/{number}"])
+                load_state(optimizer, deepcopy(state), rest, casts)
                 write_learned(optimizer, self._data, deepcopy(entries.get(f"learned/{number}", {})))
         if (scaler := self.scaler()) is not None and entries.get("scaler"):
             before = scaler.get_scale()

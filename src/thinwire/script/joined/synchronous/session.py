@@ -201,6 +201,8 @@ class SyncSession:
 
     def add(self, trained: Trained, device: torch.device) -> None:
         """Takes an optimizer at its first step."""
+        if self._size > 1 and self._in_group:
+            self._on_first_rank(lambda _: None)  # A repair must reach models that may now be freed.
         self.replica.add(trained)
         self._device = device
         if self._protocol is not None:

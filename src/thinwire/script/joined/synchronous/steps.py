@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from thinwire.internals.torch import is_capturing, never_compiled
+from thinwire.join_mode.steps.drift import are_finite
 from thinwire.replica.held import params_of
 from thinwire.script.joined.optimizers.plain_steps import PlainSteps
 from thinwire.script.joined.optimizers.state import training_in
@@ -71,7 +72,9 @@ class SynchronousSteps(PlainSteps):
         return self._session.has_trained
 
     def _is_wanted(self, optimizer: Optimizer) -> bool:
-        return bool(self._session.why_local) and not self.steps_behind
+        # Rounds would take the hooks that skip this step.
+        is_free = not (self.steps_behind or self._trained.is_skipped)
+        return bool(self._session.why_local) and is_free
 
     # The gradient.
 
@@ -136,7 +139,7 @@ class SynchronousSteps(PlainSteps):
     def _prepare_step(self, optimizer: Optimizer) -> None:
         self.gradient_is_needed(optimizer)
         # The hooks of a subclass and of its base may both run.
-        if self._trained.is_skipped and not self._is_skipping:
+        if not self._is_skipping and self._must_skip(optimizer):
             self._is_skipping = True
             self._during_step.enter_context(without_effect(optimizer))
         if self._is_idle and not self._own_rates:
@@ -144,6 +147,13 @@ class SynchronousSteps(PlainSteps):
                 if (rate := group.get("lr")) is not None:
                     self._own_rates.append((group, rate))
                     group["lr"] = torch.zeros_like(rate) if isinstance(rate, Tensor) else 0.0
+
+    def _must_skip(self, optimizer: Optimizer) -> bool:
+        if not any(each.is_skipped for each in self._session.replica.trained.values()):
+            return False
+        # Clipping by a common norm carries another optimizer's NaN over to this one.
+        grads = (p.grad for p in params_of(optimizer) if p.grad is not None)
+        return self._trained.is_skipped or not are_finite(grads)
 
     def scaler_has_stepped(self, optimizer: Optimizer) -> None:
         """Counts a step that a scaler has skipped, so that it ends where the others' does."""
