@@ -103,7 +103,7 @@ def loss_of(x, y, mask):
     if len(sizes) == WAITS_AT and name == "machine-0":
         Path("is-due").touch()
         wait_for("machine-1.computes")
-        time.sleep(0 if name == "alone" else 3)
+        time.sleep(0 if name == "alone" else SECONDS_TO_JOIN)
     out = forward(x)
     return LOSS
 
@@ -192,6 +192,7 @@ class Script(NamedTuple):
         values = {"LOSS": LOSSES[self.loss], "LOADER": LOADERS[self.loader]}
         values |= {"WINDOW": str(self.window), "WAITS_AT": str(16 * self.is_late)}
         values["DIFFERENCE"] = self.difference
+        values["SECONDS_TO_JOIN"] = "10" if self.difference == "link" else "3"
         values["HAS_PLATEAU"] = str(self.schedule == "plateau")
         for name, value in values.items():
             text = text.replace(name, value)

@@ -18,6 +18,7 @@ from thinwire.bucket.rounds import DEFAULT_STORE_TIMEOUT
 from thinwire.gradients.codec import encoded_bytes
 from thinwire.join_mode.membership.arrival import Arrival
 from thinwire.join_mode.membership.rendezvous import SpeedInfo, exchange_shapes
+from thinwire.join_mode.plans.dealer import MAX_READ_AHEAD
 from thinwire.join_mode.plans.plan import Plan
 from thinwire.join_mode.plans.shape import MachineShape
 from thinwire.join_mode.state.phases import has_rounds
@@ -85,6 +86,7 @@ class SynchronousScript(Script):
 
     def _take_step(self) -> None:
         windows = self.windows
+        windows.dealer.skims = self._target - self.step > MAX_READ_AHEAD
         self._fraction = windows.deal(self.step)
         self._machine.compute_step(self.process, self._fraction)
         if self.sync is not None and self._scenario.swaps_notes:

@@ -150,6 +150,7 @@ def test_a_broken_member_gets_a_sound_state(monkeypatch, machines, culprit, what
     assert seconds_of(cluster) < 40 * 4 / 1.7
 
 
+@pytest.mark.slow
 def test_a_machine_that_was_slow_for_a_while_gets_a_share_again() -> None:
     slow = Fault("slow steps", 1, step=10, seconds=20)
     cluster = run_of(
@@ -158,6 +159,16 @@ def test_a_machine_that_was_slow_for_a_while_gets_a_share_again() -> None:
     check(cluster)
     assert "machine 1 is slow" in str(cluster.timeline)
     assert scripts_of(cluster)[0].sync.assignment.newest.shares[:2] == (1, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("epoch", [0, 11], ids=["trainer", "plain loop"])
+def test_timing_a_machine_that_stays_slow_costs_the_other_little(epoch) -> None:
+    cluster = run_of(Hardware(1000, 0.5), Hardware(1000, 6), steps=1500, epoch=epoch)
+    first, second = scripts_of(cluster)
+    assert second.sync._tries > 1
+    assert first.windows.in_model == Counter(product(range(1500), range(8)))
+    assert seconds_of(cluster) < 1.07 * 1500 * 0.5
 
 
 @pytest.mark.parametrize(

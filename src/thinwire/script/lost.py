@@ -5,6 +5,7 @@ This applies when a rank is lost, and to any thinwire error in a script that doe
 
 from __future__ import annotations
 
+import atexit
 import functools
 import inspect
 import linecache
@@ -36,6 +37,9 @@ def install_excepthook() -> None:
             is_ours = isinstance(error, ThinwireError)
             if is_ours and command_options() and not _script_imports_thinwire(trace):
                 sys.stderr.write(f"thinwire: {error}\n")
+                if command_options().get("join"):
+                    # torch can abort if only Python's last collection frees a step's tensors.
+                    atexit.register(traceback.clear_frames, trace)
             else:
                 previous_hook(kind, error, trace)
         elif isinstance(error, TransportError):

@@ -173,6 +173,7 @@ class SyncProtocol:
         self.repairs = Repairs(identity.machine, self.transfers)
         self._identity = identity
         self._machine = identity.machine
+        self._member = identity.machine, identity.incarnation
         self._channel = channel
         self._driver = driver
         self._replica = replica
@@ -190,6 +191,8 @@ class SyncProtocol:
         self._tries = 0
         self._retry_at = -math.inf
         self._slow_probes = 0
+        # The steps by which its script was behind at the last offer.
+        self._gap = 0
         # Whether another machine's state is better than its own, whatever their steps.
         self._is_outdated = False
         # Whether it has been refused, and trains by itself until it asks again.
@@ -411,7 +414,7 @@ class SyncProtocol:
         return name
 
     def _accept(self, want: str, offer: Offer) -> StoreCoroutine[CatchUp | None]:
-        """Follows an offer; returns None if it is a refusal, or if its state cannot be read."""
+        """Follows an offer; returns None if it must ask again, or if its state cannot be read."""
         yield Remove((f"{WANTS}/{want}",))
         yield Remove((f"{OFFERS}/{want}",))
         members = dict(offer.members)
@@ -424,6 +427,10 @@ class SyncProtocol:
             self._log_slow_link(self._machine, offer.why_later, self._slow_probes)
             return None
         self._slow_probes = 0
+        if self._falls_behind(offer):
+            self._has_state = False  # The next try needs a newer one.
+            yield from self._stand_by({offer.members[0][0]})
+            return None
         group = (
             StepGroup(offer.group, self._machine, members, offer.exchange) if offer.group else None
         )
@@ -449,6 +456,12 @@ class SyncProtocol:
             self._writer.group_begins((yield from now()))
             yield from self._post_bid(Standing.IN_GROUP)
         return CatchUp(offer.steps, state)
+
+    def _falls_behind(self, offer: Offer) -> bool:
+        """Returns whether a machine that has stood by is still too slow to catch up."""
+        before = self._gap
+        self._gap = sum(offer.steps.values()) - sum(self._replica.steps.values())
+        return self._tries > 0 and not (offer.group or offer.state) and self._gap >= before
 
     def _be_refused(self, why: str, leader: int) -> StoreCoroutine[None]:
         """Ends a newcomer. A machine that has trained keeps its model, which may be the better."""
@@ -578,10 +591,7 @@ class SyncProtocol:
     def _why_not_local(self, why: str) -> StoreCoroutine[str]:
         if not self._may_be_local:
             return refusal_of_local(why, self._machine)
-        # A newcomer that insists has only itself to end.
-        members = self.group.members if self.group else {}
-        peers = {m: peer for m, peer in self._channel.view().peers.items() if m in members}
-        return (yield from why_not_local(why, peers))
+        return (yield from why_not_local(why, self._channel.view().peers))
 
     def _why_later(self, wants: Sequence[Want], costs: StepCosts) -> str:
         """Returns why the run does not turn to local steps for machines on slow links; or ""."""
@@ -608,8 +618,7 @@ class SyncProtocol:
         self._ignored = {
             bid for m, bid in bids.items() if m == want.machine or bid in self._ignored
         }
-        leader = self._machine, self._identity.incarnation
-        yield from post_offer(name, offer._replace(members=[leader]))
+        yield from post_offer(name, offer._replace(members=[self._member]))
 
     def _admit(self, wants: Mapping[str, Want]) -> StoreCoroutine[None]:
         replica = self._replica
@@ -630,7 +639,7 @@ class SyncProtocol:
             wants = near = {name: wants[name] for name in sorted(equal)}
         state = stored.path
         self.has_met = True
-        answer = Offer(replica.steps, state, *self.assignment.to_json())
+        answer = Offer(replica.steps, state, *self.assignment.to_json(), members=[self._member])
         for name in wants.keys() - near.keys():
             offer = answer._replace(state="" if name in waiting else state)
             yield from post_offer(name, offer)
