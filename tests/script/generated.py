@@ -192,6 +192,7 @@ class Script(NamedTuple):
         values = {"LOSS": LOSSES[self.loss], "LOADER": LOADERS[self.loader]}
         values |= {"WINDOW": str(self.window), "WAITS_AT": str(16 * self.is_late)}
         values["DIFFERENCE"] = self.difference
+        # A probe of the link has to pass several bad spells.
         values["SECONDS_TO_JOIN"] = "10" if self.difference == "link" else "3"
         values["HAS_PLATEAU"] = str(self.schedule == "plateau")
         for name, value in values.items():

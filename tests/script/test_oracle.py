@@ -84,7 +84,7 @@ def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines,
 @pytest.mark.parametrize(
     "script",
     [
-        Script("plain", "batch sampler", "mask", "plateau", "early stop"),
+        Script("plain", "batch sampler", "mask", "plateau", "early stop", difference="precision"),
         Script("Accelerate", "in order", "sum", "batches", window=2),
         Script("plain", "in order", "mask", "samples"),
         Script("accumulating", "in order", "two divisors", "plateau", window=2, reads_early=True),

@@ -16,7 +16,7 @@ from thinwire.script.joined.split.coupling import BatchShape, couples_samples
 from thinwire.script.joined.split.divisors import LossDivisors
 from thinwire.script.joined.split.others import OtherParts
 from thinwire.script.joined.split.shares import REGULAR_PASSES
-from thinwire.script.joined.split.terms import LossGraph
+from thinwire.script.joined.split.terms import LossGraph, mark_loss_scale
 
 EACH = "F.cross_entropy(out, y, reduction='none')"
 UNLIKE = (*COUPLED, "two divisors")
@@ -202,3 +202,16 @@ def test_the_generated_scripts_have_every_choice() -> None:
     assert all(len({getattr(each, kind) for each in scripts}) > 1 for kind in Script._fields)
     for script in scripts:
         compile(script.source, "train.py", "exec")
+
+
+def test_a_loss_has_its_place_with_and_without_a_scaler_and_a_cast() -> None:
+    found = []
+    for dtype in (torch.float32, torch.float16):
+        term = torch.ones(3, dtype=dtype, requires_grad=True).mean().float()
+        scaled = loss = term / 2
+        if dtype == torch.float16:
+            mark_loss_scale(scaled := loss * 1024)
+        graph = LossGraph(scaled)
+        places = graph.places({each.grad_fn for each in (scaled, loss, term)})
+        found.append((graph.kind, places[loss.grad_fn], places[term.grad_fn]))
+    assert found == [(("Div", "Mean"), 0, 1)] * 2

@@ -33,6 +33,7 @@ from thinwire.script.joined.process.machine import (
     own_ranks,
     stop_threads,
 )
+from thinwire.script.joined.split.terms import mark_loss_scale
 from thinwire.script.joined.stepping.kind import Stepping
 from thinwire.script.joined.stepping.local import LocalStepping
 from thinwire.script.joined.stepping.questions import RankQuestions
@@ -189,8 +190,9 @@ class JoinedWorld(World):
         for kind in self._kinds:
             kind.gradients_are_needed(params)
 
-    def scaler_scales(self, scaler: Any) -> None:
-        """Notes the scaler whose factor the next gradients have."""
+    def scaler_scales(self, scaler: Any, scaled: Any) -> None:
+        """Notes the scaler whose factor the next gradients have, and its scaled loss."""
+        mark_loss_scale(scaled)
         for kind in self._kinds:
             kind.scaler_scales(scaler)
 

@@ -282,9 +282,10 @@ def _watch_gradients() -> None:
 
     @patch(torch.amp.GradScaler, "scale")  # type: ignore[attr-defined, unused-ignore]
     def scale(original: Call, scaler: Any, outputs: Any) -> Any:
+        scaled = original(scaler, outputs)
         if follower.cache_info().currsize and scaler.is_enabled():
-            _uncompiled()(joined_world().scaler_scales, scaler)
-        return original(scaler, outputs)
+            _uncompiled()(joined_world().scaler_scales, scaler, scaled)
+        return scaled
 
     @patch(torch.amp.GradScaler, "unscale_")  # type: ignore[attr-defined, unused-ignore]
     def unscale(original: Call, scaler: Any, optimizer: Any) -> Any:

@@ -7,7 +7,7 @@ Autograd has saved the divisors for the backward pass, so they are the very ones
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from functools import cached_property
 from math import prod
 from typing import Any, NamedTuple
@@ -26,6 +26,8 @@ LINEAR = (
 """Autograd's names for the operations by which a loss is put together from its terms."""
 MAX_TERMS = 64
 """A larger tensor holds samples, and no terms."""
+IS_LOSS_SCALE = "thinwire.is_loss_scale"
+"""A key in the metadata of a node."""
 MEAN = 1
 SUM = 2
 """torch's numbers for the `reduction` of a loss function."""
@@ -73,8 +75,20 @@ class LossGraph:
 
     @property
     def kind(self) -> tuple[str, ...]:
-        """The names of its `scalars`."""
-        return tuple(map(_name_of, self.scalars))
+        """The names of its `scalars`, without those that depend on the machine's precision."""
+        return tuple(_name_of(node) for node in self.scalars if not _is_of_precision(node))
+
+    def places(self, nodes: Container[Any]) -> dict[Any, int]:
+        """Numbers some of its `scalars` in the same way on machines of any precision."""
+        places: dict[Any, int] = {}
+        place = 0
+        for index, node in enumerate(self.scalars):
+            if node in nodes:
+                # A cast stands for its operand. What other machines may lack is numbered apart.
+                is_apart = IS_LOSS_SCALE in node.metadata or place in places.values()
+                places[node] = -1 - index if is_apart else place
+            place += not _is_of_precision(node)
+        return places
 
     @cached_property
     def of_samples(self) -> list[Term]:
@@ -107,6 +121,17 @@ class LossGraph:
             del self.scalars[known:]
             if _reduces_first_dimension(node, operands[0]):
                 yield _term_of(node, operands[0], factors)
+
+
+def mark_loss_scale(scaled: Any) -> None:
+    """Takes what a `GradScaler` has made of a loss."""
+    if isinstance(scaled, Tensor) and scaled.grad_fn is not None:
+        node: Any = scaled.grad_fn
+        node.metadata[IS_LOSS_SCALE] = True
+
+
+def _is_of_precision(node: Any) -> bool:
+    return _name_of(node) == "ToCopy" or IS_LOSS_SCALE in node.metadata
 
 
 def _name_of(node: Any) -> str:

@@ -33,9 +33,8 @@ class LossValues:
 
     def add(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
         """Takes a backward pass."""
-        places = {node: place for place, node in enumerate(graph.scalars)}
-        tensors = (each for each in (loss, *_scalars_of_script()) if each.grad_fn in places)
-        held = {places[each.grad_fn]: each for each in tensors}
+        tensors = {each.grad_fn: each for each in (loss, *_scalars_of_script())}
+        held = {place: tensors[node] for node, place in graph.places(tensors).items()}
         for place, tensor in held.items():
             # It shares its memory with the script's tensor, but not its graph or its version.
             own = tensor.data
