@@ -1,6 +1,6 @@
-"""Prints how far the weights of two machines drift apart if they only round differently.
+"""Measures how far the weights of two machines drift apart if they only round differently.
 
-Both clip and apply the same gradients, as with synchronous steps, and nothing repairs them. A cell
+Both clip and apply the same gradients, as with synchronous steps, and nothing repairs them. A row
 has their distance as a share of how far the weights have moved.
 """
 
@@ -13,6 +13,8 @@ from pathlib import Path
 
 import numpy as np
 import torch
+
+from bench import stored
 
 STEPS = (10, 100, 1000, 10_000)
 SIZE = 20_000
@@ -53,14 +55,15 @@ def weights_of(dtype: str, kind: str, variables: dict[str, str]) -> torch.Tensor
 
 
 def main() -> None:
-    """Prints the table."""
-    print("| weights | the other machine has |", *(f"{n:,} steps |" for n in STEPS))
+    """Stores a row for each dtype and each other machine."""
     first = {dtype: weights_of(dtype, "plain", {}) for dtype in DTYPES}
     for dtype, name in product(DTYPES, OTHERS):
         own = first[dtype]
         other = weights_of(dtype, *OTHERS[name])
         shares = (own - other)[1:].norm(dim=1) / (own[1:] - own[0]).norm(dim=1)
-        print(f"| {dtype} | {name} |", *(f"{share:.1e} |" for share in shares))
+        key = {"job": "drift", "dtype": dtype, "other": name}
+        found = {"steps": STEPS, "distances": [float(f"{share:.2g}") for share in shares]}
+        stored.store("synchronous", "python -m bench.drift", key, found)
 
 
 if __name__ == "__main__":

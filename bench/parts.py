@@ -71,6 +71,7 @@ PARTS = {
         [
             "bench.headline.synchronous lora --seeds 0 1 2",
             "bench.headline.synchronous banking --seeds 0 1 2 --data {text}/banking77",
+            "bench.drift",
         ],
     ),
     "lora": _headline("lora", 15),

@@ -34,6 +34,9 @@ On the slower link, four bits take 210 ms, and TCP starts slowly in every step. 
 hides part of that, and a step waits for about 130 ms. The probe and the first exchange take 4 s.
 Local steps, by `--sync updates`, have [a higher speed-up](headline.md#lora-on-smollm2-135m) there,
 and a slightly higher loss."""
+DRIFT = """\
+Two copies of AdamW clip and apply the same random gradients, and nothing repairs them. A cell has
+the distance between their weights, as a share of how far those have moved."""
 NOTES_ON_BANKING = """\
 A gradient of 4 bits has 12 MB, of which about half is sent: the embedding's rows of words that no
 recent batch has had are zero. A step waits for about 65 ms of coding, and for the part with the
@@ -71,6 +74,12 @@ def _table(rows: Sequence[Row], job: str, last: str) -> list[str]:
     return [table([*head, last], lines), source(rows)]
 
 
+def _table_of_drift(rows: Sequence[Row]) -> list[str]:
+    head = ["weights", "the other machine has", *(f"{n:,} steps" for n in rows[0]["steps"])]
+    lines = [[r["dtype"], r["other"], *(f"{each:.1e}" for each in r["distances"])] for r in rows]
+    return [table(head, lines), source(rows)]
+
+
 def page(rows: Sequence[Row]) -> list[str]:
     """Returns the page's paragraphs."""
     picture = f"![The loss of each step, on one machine and on two]({NAME}.png)"
@@ -86,6 +95,9 @@ def page(rows: Sequence[Row]) -> list[str]:
         BANKING,
         *_table(rows, "banking", "accuracy"),
         NOTES_ON_BANKING,
+        "## Drift by rounding",
+        DRIFT,
+        *_table_of_drift(find(rows, job="drift")),
     ]
 
 
