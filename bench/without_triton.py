@@ -16,6 +16,8 @@ from contextlib import nullcontext
 from math import prod
 from statistics import median
 
+from thinwire.sync.reducer.buckets import Body
+
 os.environ["TRITON_INTERPRET"] = "1"
 
 import torch
@@ -31,10 +33,9 @@ from tests.runtime.impostor import (
     language_model,
     without_kernels,
 )
-from thinwire.join_mode.steps.frames import GradientInfo, StepFrame, StepHeader
-from thinwire.join_mode.steps.mean import GradientMean
 from thinwire.kernels import cpu
 from thinwire.simulate import lockstep
+from thinwire.sync.reducer.mean import GradientMean
 
 COMMAND = "python -m bench.without_triton"
 BITS = 4
@@ -50,9 +51,11 @@ def synchronous_step(shapes: Shapes, far: bool) -> Callable[[], None]:
         p.grad = put(torch.randn(p.shape))
 
     def step() -> None:
-        info, body = mean.encode(GradientInfo(mean.layout, 1.0), BITS, 1.0)
-        frames = dict.fromkeys((0, 1), StepFrame(StepHeader(info), b"", body))
-        mean.write(mean.apply(frames, 0, BITS), 1.0)
+        for bucket in range(len(mean.buckets)):
+            own = mean.encode(bucket, BITS, 1.0)
+            other = Body.unpacked(own.packed(), mean.blocks(bucket), BITS)
+            mean.apply(bucket, [own, other], 0, 0.5)
+        mean.write((), 1.0)
 
     return step
 

@@ -106,6 +106,8 @@ from thinwire.transport.private import Private
 from thinwire.version import __version__
 
 LAZY = {
+    "Run": "thinwire.connected.run",
+    "connect": "thinwire.connected.run",
     "GradientHookState": "thinwire.gradients.hook",
     "gradient_hook": "thinwire.gradients.hook",
     "HubGroup": "thinwire.hub.group",
@@ -118,6 +120,7 @@ LAZY = {
 """Names whose module is imported only for them, so that join mode loads no hub and no snapshots."""
 
 if TYPE_CHECKING:
+    from thinwire.connected.run import Run, connect
     from thinwire.gradients.hook import GradientHookState, gradient_hook
     from thinwire.hub.group import HubGroup
     from thinwire.hub.join import join
@@ -200,6 +203,7 @@ __all__ = [
     "Rotated",
     "RoundReport",
     "RoundTimeout",
+    "Run",
     "RunLog",
     "Seat",
     "Server",
@@ -224,6 +228,7 @@ __all__ = [
     "__version__",
     "attach",
     "choco_sgd",
+    "connect",
     "consensus_distance",
     "d_psgd",
     "deep_squeeze",

@@ -62,8 +62,8 @@ def _export(snapshots: str, folder: Path, step: int | None, kind: str, key: Path
         newest_model,
         settings_in,
     )
+    from thinwire.connected.export import exported_state
     from thinwire.hub import is_hub_state, needs_grpc
-    from thinwire.join_mode.steps.export import exported_state
     from thinwire.port import open_place
     from thinwire.port.address import SCHEME
     from thinwire.snapshots.export import export as write

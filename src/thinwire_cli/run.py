@@ -172,6 +172,14 @@ def run(
             "done. Five failures in a row without progress end it, and so does a signal.",
         ),
     ] = False,
+    no_peer_port: Annotated[
+        bool,
+        typer.Option(
+            "--no-peer-port",
+            help="Open no port for other joined machines. From three machines on, each otherwise "
+            "opens one, so that gradients need not pass through the listener.",
+        ),
+    ] = False,
     max_bandwidth: Annotated[
         str | None,
         typer.Option(
@@ -212,7 +220,12 @@ def run(
         join = invitation.address.target
         alternatives = invitation.alternatives
     joining = None
-    if own_data or restart or (join, listen, machine, machines, speed, batch) != (None,) * 6:
+    if (
+        own_data
+        or restart
+        or no_peer_port
+        or (join, listen, machine, machines, speed, batch) != (None,) * 6
+    ):
         from thinwire_cli.join.options import check, parse_join_options
 
         joining = parse_join_options(
@@ -225,7 +238,9 @@ def run(
             invitation is not None,
             machines,
         )
-        joining = replace(joining, speed=speed, restarts=restart, sync=sync)
+        joining = replace(
+            joining, speed=speed, restarts=restart, sync=sync, peer_port=not no_peer_port
+        )
         if batch is not None:
             joining = replace(joining, batch=batch)
         check(joining, command, chosen | {"key": key or invitation})

@@ -35,7 +35,7 @@ def test_a_listener_that_nobody_reaches_mentions_the_firewall(
     tmp_path: Path, monkeypatch, caplog, listen: str, peers: dict, mentions: bool
 ) -> None:
     options = parse_join_options(None, listen, None, False, ["python"], False)
-    host = machine._RealHost(options, ["sleep", "0.1"], "run", [], dict, Traffic())
+    host = machine.RealHost(options, ["sleep", "0.1"], "run", [], dict, Traffic())
     monkeypatch.setattr(machine, "ALONE_TIMEOUT", 0.0)
     monkeypatch.setattr(host, "greet", lambda admission: None)
     monkeypatch.setattr(host, "environment", lambda *_: {})

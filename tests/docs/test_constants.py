@@ -10,10 +10,13 @@ import pytest
 from thinwire.algorithm import forecast, pacing, waits
 from thinwire.compress import THINNING
 from thinwire.join_mode.plans import planner, ratio, streak
-from thinwire.join_mode.steps import admission, choice, group, link, protocol, repair, writer
 from thinwire.method import damping, matrices, missing_steps, non_iid, orthogonalize
-from thinwire.port import volatile
-from thinwire.script.joined.synchronous import skips
+from thinwire.sync.costs import admission, choice, link
+from thinwire.sync.group import quorum
+from thinwire.sync.membership import verdict
+from thinwire.sync.peers import dialer
+from thinwire.sync.reducer import skips
+from thinwire.sync.state import repair, writer
 
 ROOT = Path(__file__).parents[2]
 QUOTED = {
@@ -64,15 +67,16 @@ QUOTED = {
         f"asks again after {admission.FIRST_RETRY:g} seconds",
         f"over {100 * admission.RETRY_SHARE:g} % of the others' time",
         f"causes {skips.MAX_OWN_OVERFLOWS} such skips",
-        f"the others wait {group.RECONNECT_SECONDS:g} seconds",
+        f"the others wait {quorum.RECONNECT_SECONDS:g} seconds",
         f"every {repair.CHECK_INTERVAL} steps",
         f"up to {100 * repair.TOLERANCE:g} % of the weights' move",
         f"at most {100 * repair.TIME_SHARE:g} % of the run's time",
-        f"needs {protocol.MAX_BREAKS} within an hour",
+        f"needs {verdict.MAX_BREAKS} within an hour",
         f"every {writer.MIN_INTERVAL:g} seconds",
         f"over {100 * writer.TIME_SHARE:g} % of the time",
         f"at most {writer.WRITE_RATE * 86_400 / 1e9:g} GB a day",
-        f"up to {volatile.MAX_BYTES >> 30} GiB",
+        f"over {repair.MAX_BYTES >> 30} GiB of trained",
+        f"up to {2 * dialer.DIRECT_TIMEOUT:g} seconds to find out",
     ],
     "tuning": [f"(r + 1)^-{THINNING})"],
 }

@@ -27,6 +27,7 @@ register_optimizer_step_pre_hook(wait_while_held)
 """Else the tiny model would have finished before the preemption."""
 
 
+@pytest.mark.in_ci("default")
 @pytest.mark.slow
 @pytest.mark.network
 @pytest.mark.parametrize(

@@ -99,6 +99,7 @@ def test_a_worker_that_waits_for_a_quorum_says_so_and_ends_when_it_is_told(numbe
     assert ("KeyboardInterrupt" in left) == (number == signal.SIGINT), left
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_rounds_that_are_late_outlive_a_worker_and_take_it_in_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -485,8 +485,7 @@ def left(exchange: tw.Exchange, C: Compressor, rounds: int = 300) -> tuple[float
             float(np.linalg.norm(X - mean, axis=1).mean() / np.linalg.norm(best)))  # fmt: skip
 
 
-@pytest.mark.in_ci("Choco(topology=Hypercube())-TopK*", "DPSGD(topology=RandomMatching*")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("exchange", "C"),
     [

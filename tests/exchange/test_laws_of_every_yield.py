@@ -228,6 +228,7 @@ FIRST = (("gossip", 2), ("all-reduce", 2))
 """One group of neighbours, one that sums: `make test` tries every kind of fault on them."""
 
 
+@pytest.mark.in_ci("gather-2", "server-2")
 @pytest.mark.parametrize(
     ("name", "N"),
     [
@@ -248,9 +249,8 @@ def test_no_fault_at_any_yield_of_any_exchange_does_harm(name, N, record_propert
     assert runs > 50 * (N - 1)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", MENDING)
-@pytest.mark.in_ci("gossip, corrected", "choco, measured")
 def test_whatever_two_workers_lose_of_three_rounds_they_mend(name: str) -> None:
     # A loss, the plea and the replicas: any of the six messages, in any combination.
     assert lose_all(name, 2, 3, range(1, 7)) == 63

@@ -59,8 +59,7 @@ def test_small_thresholds_change_no_bit(name: str, N: int, dtype: torch.dtype, m
         assert above == digests(name, N, dtype)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci("*.LEAST_TILE", "*.slices.*", "*.RING_ABOVE", "*.MOST_AHEAD")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("threshold", MEMORY | WIRE)
 def test_each_threshold_alone_changes_no_bit(threshold: str) -> None:
     for name, N in (("default", 2), ("default", 5), ("qprsgd_ring", 3)):

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.network
 layouts = pytest.mark.parametrize("way", ["process group", variant(2)], ids=["ranks", "machines"])
 
 
-@pytest.mark.in_ci("machines")
+@pytest.mark.exhaustive
 @layouts
 def test_it_follows_the_line_and_the_log_replays_the_run(way, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -34,7 +34,7 @@ def test_it_follows_the_line_and_the_log_replays_the_run(way, tmp_path) -> None:
     assert "a few percent of loss" not in log
 
 
-@pytest.mark.in_ci("machines")
+@pytest.mark.exhaustive
 @layouts
 def test_a_probe_fits_the_first_round_to_a_capped_link(way, tmp_path) -> None:
     with run_of(way, tmp_path) as run:

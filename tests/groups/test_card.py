@@ -97,8 +97,7 @@ def sharded(folder, shards: int, job: str = "trains", **given):
         return run.values(Job("tests.groups.shard_jobs", job), **given)[0]
 
 
-@pytest.mark.in_ci("False-2")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("joins", "late"), [(False, 2), (True, 0)])
 def test_shards_are_evened_out_as_whole_matrices(tmp_path, joins, late) -> None:
     # Each rank compresses its own part, which would hide the difference.

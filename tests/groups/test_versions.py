@@ -59,7 +59,7 @@ def oldest(tmp_path_factory) -> Path:
     return folder / "src"
 
 
-@pytest.mark.in_ci("bucket", "process group")
+@pytest.mark.in_ci("bucket")
 def test_the_oldest_compatible_commit_trains_with_this_one(way, oldest, tmp_path) -> None:
     # Golden files do not show how ranks meet, and what they write to torch's store.
     with run_of(way, tmp_path) as run, ExitStack() as running:

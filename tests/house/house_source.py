@@ -32,6 +32,8 @@ ROOMS = (
     ("simulate",),
     ("hub", "runs", "snapshots", "elastic", "bucket", "trainers"),
     ("join_mode",),
+    ("sync",),
+    ("connected",),
     ("script",),
     ("names", "moved", "flat", "ledger", "value", "huggingface", "lightning", "accelerate"),
     ("door",),

@@ -197,3 +197,34 @@ def test_the_modules_of_join_mode_lead_to_no_hub_elastic_group_or_snapshot(graph
         waiting.extend(graph[module] - reached - TABLES)
     assert "thinwire.trainers.attach" in reached
     assert sorted(module for module in reached if module.startswith(NOT_IN_JOIN_MODE)) == []
+
+
+def test_the_synchronous_core_leads_to_no_script_trainer_or_round(graph: Graph) -> None:
+    waiting = [module for module in graph if module.startswith("thinwire.sync")]
+    reached: set[str] = set()
+    while waiting:
+        reached.add(module := waiting.pop())
+        waiting.extend(graph[module] - reached - TABLES)
+    inside = {module.removeprefix("thinwire.") for module in reached}
+    rooms = (
+        "script",
+        "trainers",
+        "runtime",
+        "replica",
+        "connected",
+        "exchange",
+        "join_mode.rounds",
+    )
+    assert "gradients.codec" in inside
+    assert sorted(module for module in inside if module.startswith(rooms)) == []
+    of_bucket = {module for module in inside if module.startswith("bucket.")}
+    assert of_bucket == {"bucket.calls", "bucket.driver", "bucket.layout", "bucket.link_probe"}
+
+
+def test_the_synchronous_core_has_no_global_state_and_reads_no_options() -> None:
+    for module in (each for each in MODULES if each.startswith("thinwire.sync")):
+        tree = tree_of(MODULES[module])
+        values = [getattr(node, "value", None) for node in tree.body]
+        assert not any(isinstance(v, ast.List | ast.Dict | ast.Set) for v in values), module
+        assert not any(isinstance(node, ast.Global) for node in nodes_of(tree)), module
+        assert "thinwire.base.command" not in imported_by(module, tree), module

@@ -27,7 +27,7 @@ NO_PATCHES = {
     "script.joined.data.loaders:inside_loader",
     "platforms.keeper:wait", "platforms.posix:exit_like", "platforms.posix_tree:run",
     "platforms.posix_tree:_wait_until_readable", "platforms.windows:lock",
-    "platforms.windows_tree:run",
+    "platforms.windows_tree:run", "platforms.linux:limit_retransmissions", "port.stream:prepare",
 }  # fmt: skip
 """Functions that change an object of thinwire's own making, and the helper that others call."""
 

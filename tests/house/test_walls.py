@@ -28,6 +28,8 @@ IDS = [str(path.relative_to(SRC)) for path in files()]
 LIVE = (
     "hub.service", "hub.server", "hub.executor", "hub.endpoint", "hub.group",
     "hub", "port", "port.connection", "port.listener",
+    "port.acceptor", "port.stream", "port.switchboard", "sync.peers.dialer", "sync.peers.tcp",
+    "connected.rng", "connected.run", "connected.loops", "connected.replica", "connected.session",
     "base.network", "elastic.address", "bucket.cache_folder",
     "runs.log", "snapshots.draws", "trainers.order", "elastic.quorum", "base.system",
     "transport.work", "transport.groups", "transport.places", "transport.waits",
@@ -218,7 +220,8 @@ def test_the_follower_of_scripts_has_no_circle_and_no_arrow_up() -> None:
 
 
 ROOMS_OF_JOIN_MODE = {
-    "join_mode": ("machine", "plans", "state", "membership", "model", "rounds", "steps"),
+    "join_mode": ("machine", "plans", "state", "membership", "model", "rounds"),
+    "sync": ("peers", "reducer", "costs", "group", "state", "membership", "manager"),
     "script.joined": (
         "launcher", "watch", "split", "data", "process", "progress", "optimizers", "synchronous",
         "stepping", "world",

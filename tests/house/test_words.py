@@ -187,10 +187,12 @@ TOGETHER = {
 """For each example of several processes: the ranks that torchrun starts, and what it prints."""
 OF_TRAINERS = {"huggingface_trainer.py", "lightning_trainer.py", "lora.py", "finetune.py"}
 """tests/trainers and tests/docs run these."""
+WITH_CONNECT = {"gpt.py"}
+"""tests/connected runs these."""
 
 
 def test_every_example_is_run() -> None:
-    assert {path.name for path in EXAMPLES} == {*ALONE, *TOGETHER, *OF_TRAINERS}
+    assert {path.name for path in EXAMPLES} == {*ALONE, *TOGETHER, *OF_TRAINERS, *WITH_CONNECT}
 
 
 @pytest.mark.parametrize("name", ["ddp.py", "train.py", "finetune.py"])

@@ -178,7 +178,7 @@ def test_one_segment_needs_more_evidence_than_whole_updates(cosine, is_whole, fo
     assert state.found == found
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_second_update_lowers_the_loss_at_a_low_learning_rate(monkeypatch) -> None:
     corrected = Pair(N=6, lr=0.001).train(160)
     assert corrected.workers[0].worker.sends_gradients

@@ -21,7 +21,7 @@ def test_an_object_is_created_once_and_goes_with_its_folder() -> None:
 def test_an_object_without_room_is_refused_amid_its_upload(monkeypatch) -> None:
     monkeypatch.setattr(volatile, "MAX_BYTES", 10)
     pieces = iter([b"1234"] * 9)
-    with pytest.raises(ConfigError, match="give --sync updates"):
+    with pytest.raises(ConfigError, match="does not fit into the 10 B"):
         VolatileObjects().create_of("steps/a/0/1", pieces)
     assert len(list(pieces)) == 6
 

@@ -29,10 +29,10 @@ from thinwire.base.store import open_store
 from thinwire.bucket import layout
 from thinwire.bucket.driver import Driver
 from thinwire.bucket.reader import newest_model
-from thinwire.join_mode.steps.export import exported_state
-from thinwire.join_mode.steps.states import read_newest_state
+from thinwire.connected.export import exported_state
 from thinwire.runtime import state_dict
 from thinwire.snapshots import content
+from thinwire.sync.state.states import read_newest_state
 from thinwire_cli.overview import overview
 from thinwire_cli.status import open_run
 

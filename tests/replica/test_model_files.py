@@ -23,7 +23,7 @@ def base():
     return LlamaForCausalLM(LlamaConfig(vocab_size=32, num_hidden_layers=1, **sizes))
 
 
-@pytest.mark.in_ci("snapshots-*dora*", "bucket-{}", "hub-{}")
+@pytest.mark.in_ci("bucket-{}")
 @pytest.mark.parametrize("more", [{}, {"use_dora": True, "modules_to_save": ["lm_head"]}], ids=str)
 @pytest.mark.parametrize("kept_in", ["snapshots", "bucket", "hub"])
 def test_peft_loads_the_export(tmp_path: Path, kept_in: str, more: dict) -> None:

@@ -261,7 +261,7 @@ def test_a_damaged_hello_inside_a_site_ends_the_start_on_all_ranks(first: int, w
         assert "in one site, rank 0 cannot read the hello of rank 1" in str(error)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_no_fault_among_two_sites_of_two_tears_a_round() -> None:
     assert run_all("gather", each=9) > 100
 

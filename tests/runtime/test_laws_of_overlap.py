@@ -308,8 +308,7 @@ def run_all(name: str, N: int, each: int = 1) -> int:
     return count
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci("gather")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", OVERLAPPED)
 def test_no_fault_with_two_fragments_on_their_way_does_harm(name: str) -> None:
     assert run_all(name, 2, each=3) > 20

@@ -124,6 +124,7 @@ def test_checkpoints_of_different_runs_are_refused_before_a_step(steps: int, wor
     same_bits(vector(run.nets[0]), before)
 
 
+@pytest.mark.in_ci("qsparse_local_sgd-0-None", "qsparse_local_sgd-0-17", "qsparse_local_sgd-2-None")
 @pytest.mark.slow
 @pytest.mark.parametrize("older", [None, STEPS - 1, 4])
 @pytest.mark.parametrize("winner", [0, 2])

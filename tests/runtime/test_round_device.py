@@ -282,7 +282,7 @@ def test_masks_slices_and_tiles_of_the_default_end_in_the_bits_of_the_host(
     assert counts["_put"] > 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_counts_are_the_same_whether_kernels_are_interpreted_or_not() -> None:
     found = []
     for interpreted in (False, False, True):  # The first leaves the constants on the device.

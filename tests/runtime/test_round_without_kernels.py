@@ -8,13 +8,13 @@ import pytest
 import torch
 
 import thinwire as tw
+from tests.sync.in_memory import Exchange
 from thinwire.base import host
-from thinwire.join_mode.steps.frames import GradientInfo, StepFrame, StepHeader
-from thinwire.join_mode.steps.mean import GradientMean
 from thinwire.replica.miniature import isolated
 from thinwire.replica.writes.samples import Writes
 from thinwire.script.joined.synchronous.replica import checksum_of_tensors
 from thinwire.script.losses import MPS_STEPS, LossSum
+from thinwire.sync.reducer.mean import GradientMean
 from thinwire.trainers import rollouts
 
 pytest.importorskip("triton", minversion="3.6")  # The impostor imports it.
@@ -51,14 +51,10 @@ def mean_gradients(far: bool) -> list[torch.Tensor]:
     means = [GradientMean([put(torch.zeros(s)).requires_grad_() for s in SHAPES]) for put in places]
     for _ in range(3):
         Far.counts.clear()
-        frames = {}
-        for machine, (mean, put) in enumerate(zip(means, places, strict=True)):
+        for mean, put in zip(means, places, strict=True):
             for p in mean.params:
                 p.grad = put(torch.randn(p.shape, generator=draw))
-            info, body = mean.encode(GradientInfo(mean.layout, 1.0), 4, 1.0)
-            frames[machine] = StepFrame(StepHeader(info), b"", body)
-        for machine, mean in enumerate(means):
-            mean.write(mean.apply(frames, machine, 4), 1.0)
+        Exchange(means, 4).run()
     return [p.grad for p in means[1].params]
 
 

@@ -7,7 +7,6 @@ It pauses in each step while a file `held` exists, and MEET=2 lets two copies be
 
 import os
 import sys
-import threading
 import time
 from pathlib import Path
 
@@ -25,7 +24,11 @@ data = TensorDataset(x, (x @ torch.randn(16, 4)).argmax(1))
 middle = nn.BatchNorm1d(32) if style == "statistics" else nn.Identity()
 if style == "wide":  # Its gradient has two buckets.
     middle = nn.Sequential(nn.Linear(32, 8192), nn.Tanh(), nn.Linear(8192, 32))
-    threading.settrace(lambda *_: print(threading.current_thread().name) or sys.settrace(None))
+    from thinwire.internals.torch import in_backward
+    from thinwire.sync.reducer.reduction import Reduction
+
+    send = Reduction.send_bucket
+    Reduction.send_bucket = lambda *given: print("early:", in_backward()) or send(*given)
 model = nn.Sequential(nn.Linear(16, 32), middle, nn.Tanh(), nn.Linear(32, 4))
 first = {name: each.clone() for name, each in model.state_dict().items()}
 

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.network
 SCRIPT = """
 import os, sys, time, torch
 from thinwire.join_mode.rounds import protocol
-from thinwire.join_mode.steps import protocol as of_steps
+from thinwire.sync import manager as of_steps
 
 protocol.OFFLINE_AFTER = of_steps.OFFLINE_AFTER = 2.0
 batch, pause = int(sys.argv[1]), float(sys.argv[2])
@@ -79,6 +79,7 @@ def ended(*started):
     return outputs, logs
 
 
+@pytest.mark.exhaustive
 def test_steps_of_one_sample_need_only_the_number_of_machines(machines, monkeypatch) -> None:  # noqa: F811
     refused, _ = invited(machines, monkeypatch, "", (*PYTHON, "1", "0"))
     out, log = refused.communicate(timeout=200)
@@ -116,6 +117,7 @@ print(f"saved {model.state_dict()['weight'][0, 0]}.")
 """
 
 
+@pytest.mark.exhaustive
 def test_a_script_without_a_loader_takes_whole_steps_on_each_machine(machines, monkeypatch) -> None:  # noqa: F811
     Path("train.py").write_text(WITHOUT_LOADER)
     first, start = invited(machines, monkeypatch, "", PYTHON)
@@ -126,6 +128,7 @@ def test_a_script_without_a_loader_takes_whole_steps_on_each_machine(machines, m
     assert float(re.search(r"saved (\d\.\d+)", outputs[0])[1]) == pytest.approx(1, abs=0.05)
 
 
+@pytest.mark.in_ci("command0-gradients")
 @pytest.mark.parametrize("sync", ["gradients", "updates"])
 @pytest.mark.parametrize(
     "command", [PYTHON, pytest.param((*TWO_RANKS, "train.py"), marks=pytest.mark.exhaustive)]

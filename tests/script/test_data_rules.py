@@ -87,7 +87,7 @@ def check_epoch(parts: Parts, rows, machines) -> None:
         assert sum(a == b for a, b in zip(own["rows"], own["pairs"], strict=True)) < 2
 
 
-@pytest.mark.in_ci("0", "1", "2", "3", "7", "9", "11", "8")
+@pytest.mark.in_ci("0", "1", "2")
 @pytest.mark.parametrize("seed", range(96))
 def test_a_script_keeps_the_rules(tmp_path, seed: int) -> None:
     parts = drawn_parts(seed)

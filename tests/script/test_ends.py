@@ -61,6 +61,7 @@ def test_an_exit_code_is_a_failure(tmp_path: Path) -> None:
     assert all(rank["end"] != rank["saved"] for rank in found)  # Each has its own local steps.
 
 
+@pytest.mark.exhaustive
 def test_a_script_without_ddp_is_told_so_once_and_no_saving_is_claimed(tmp_path: Path) -> None:
     _, log = ended(tmp_path, "no wrapper")
     assert log.count("has found nothing to take over") == 1

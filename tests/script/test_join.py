@@ -129,6 +129,7 @@ def test_own_data_is_read_whole(machines) -> None:
     assert [len(end["seen"]) for end in ends] == [jobs.ROWS] * 2
 
 
+@pytest.mark.exhaustive
 def test_the_first_round_fits_the_slowest_link_on_all_ranks(machines) -> None:
     ends = machines((2, 1)).values(jobs.one_slow_link, sizes=(2, 1))
     assert ends[0] == ends[1] == ends[2]
@@ -136,6 +137,7 @@ def test_the_first_round_fits_the_slowest_link_on_all_ranks(machines) -> None:
     assert (4, 11, 0) in [stage[:3] for stage in ends[0]["stages"]]
 
 
+@pytest.mark.exhaustive
 def test_on_a_slow_line_all_machines_overlap_alike_and_name_the_slow_one(machines) -> None:
     ends = (run := machines((2, 1))).values(jobs.slow_line, sizes=(2, 1))
     one_model(run, ends)
@@ -165,10 +167,12 @@ def test_fsdp2_gets_rounds_if_an_evaluation_comes_before_a_step_with_a_closure(m
     assert ends[0]["rounds"] == 2
 
 
+@pytest.mark.exhaustive
 def test_fsdp2_on_one_rank_trains_with_fsdp2_on_two(machines) -> None:
     one_model(run := machines((2, 1)), run.values(jobs.shards_on_one_rank, sizes=(2, 1)))
 
 
+@pytest.mark.exhaustive
 def test_a_long_wait_is_neither_a_slow_line_nor_a_timeout_inside_a_machine(machines) -> None:
     ends = (run := machines((2, 1))).values(jobs.outlives, sizes=(2, 1))
     assert ends[0]["measured"] == [0, 2, 4]
@@ -245,7 +249,7 @@ def with_and_without(folder, job, flag: str, **given):
         assert "differ" not in "".join(run.logs)
 
 
-@pytest.mark.in_ci("4")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("H", [4, [[0, 4, 3, 0]]])
 def test_a_rank_without_inputs_trains_as_one_without_a_loss(tmp_path, H) -> None:
     joined, even = with_and_without(tmp_path, ddp_jobs.uneven, "joins", H=H)
@@ -264,10 +268,12 @@ def test_uneven_inputs_end_with_one_model(machines, how) -> None:
     assert "written to" not in "".join(run.logs)
 
 
+@pytest.mark.exhaustive
 def test_the_options_of_join_end_with_its_block(machines) -> None:
     assert machines((2,)).values(ddp_jobs.after_a_block) == [(1.0, 8)] * 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("wrappers", "batches", "words"), [(2, 1, "Wrap the models"), (1, 0, "at least one batch")]
 )
@@ -276,12 +282,14 @@ def test_a_rank_that_cannot_follow_says_why(machines, wrappers, batches, words) 
     assert words in machines((2,)).start(ddp_jobs.cannot_follow, enough=1, **given)[0].error
 
 
+@pytest.mark.exhaustive
 def test_one_rank_may_score_through_its_wrapper(tmp_path) -> None:
     looked, plain = with_and_without(tmp_path, ddp_jobs.scores_alone, "looks")
     assert looked[0]["same"] == [True] * 3
     assert all(end["end"] == plain[0]["end"] for end in looked)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("centred", [False, True])
 def test_the_ranks_of_a_machine_score_alike(machines, centred) -> None:
     first, second = (run := machines((2,))).values(ddp_jobs.all_score, centred=centred)
@@ -295,6 +303,7 @@ def test_ranks_that_drift_apart_are_named_once(machines) -> None:
     assert "--ranks-per-worker" not in run.logs[0]
 
 
+@pytest.mark.exhaustive
 def test_a_checkpoint_that_the_run_does_not_continue_is_refused_or_named(machines) -> None:
     run = machines((1, 1))
     run.values(ddp_jobs.resumes, place="a", files=["", ""], steps=5)
@@ -342,6 +351,7 @@ def test_fsdp1_is_refused_at_the_first_step(machines) -> None:
         assert "Use FSDP2" in ended.error
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("sizes", [(2, 2), pytest.param((1, 1), marks=rare)])
 @pytest.mark.parametrize("trainer", ["Trainer", "Lightning", "Accelerate"])
 def test_trainers_divide_an_epoch_and_end_with_one_model(machines, trainer, sizes) -> None:

@@ -16,6 +16,7 @@ SCRIPT = Path(__file__).with_name("late_script.py")
 exhaustive = pytest.mark.exhaustive
 
 
+@pytest.mark.in_ci("Trainer---sync gradients")
 @pytest.mark.network
 @pytest.mark.parametrize(
     ("kind", "options"),

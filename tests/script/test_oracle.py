@@ -74,6 +74,7 @@ def assert_one_training(script: Script, machines, monkeypatch, ranks=1) -> None:
         assert "[inexact-split]" not in log, said
 
 
+@pytest.mark.in_ci("1")
 @pytest.mark.parametrize(
     "seed", [pytest.param(n, marks=[pytest.mark.exhaustive] * (n >= IN_CI)) for n in range(51)]
 )
@@ -81,6 +82,7 @@ def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines,
     assert_one_training(script_of(seed), machines, monkeypatch)
 
 
+@pytest.mark.in_ci("script0", "script2", "script4")
 @pytest.mark.parametrize(
     "script",
     [
@@ -95,6 +97,7 @@ def test_a_chosen_script_ends_with_the_weights_of_one_machine(script, machines, 
     assert_one_training(script, machines, monkeypatch)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "script",
     [
@@ -106,6 +109,7 @@ def test_machines_with_two_ranks_end_with_the_weights_of_one(script, machines, m
     assert_one_training(script, machines, monkeypatch, ranks=2)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "script",
     [

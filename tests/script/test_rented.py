@@ -58,7 +58,7 @@ def saved_model(machine) -> str:
     return hashlib.sha256(b"".join(t.numpy().tobytes() for t in model.values())).hexdigest()[:16]
 
 
-@pytest.mark.in_ci("options1")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("options", [("--H", "8"), ("--H", "8", "--set", "late=4")])
 def test_a_machine_with_two_ranks_saves_while_it_waits_for_a_listener(tmp_path, options) -> None:
     with Run(tmp_path, 2, True, options) as run:
@@ -156,6 +156,7 @@ for epoch in range(2):
 """
 
 
+@pytest.mark.exhaustive
 def test_the_part_of_a_machine_that_stays_away_trains_in_the_next_epoch(tmp_path) -> None:
     with Run(tmp_path, 2, port=False) as run:
         command = [sys.executable, "-c", IN_ORDER]
@@ -177,6 +178,7 @@ def test_a_signal_ends_the_wait_for_the_other_machines_with_one_line(tmp_path) -
         assert "Traceback" not in machine.log
 
 
+@pytest.mark.exhaustive
 def test_only_a_changed_command_from_step_0_is_warned(tmp_path) -> None:
     with Run(tmp_path, 1, port=False) as run:
         for rate, resumes, warnings in ((1, 0, 0), (1, 0, 0), (2, 1, 0), (3, 0, 1)):

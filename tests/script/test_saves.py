@@ -52,7 +52,7 @@ def test_a_trainers_epoch_ends_with_one_complete_model(tmp_path, mode, trainer) 
     assert "eps is 1e-08 and 2e-08" in run.logs[0]
 
 
-@pytest.mark.in_ci("overlapped")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("H", [8, jobs.LATE], ids=["blocking", "overlapped"])
 def test_lightning_ends_with_one_average_of_any_kind(tmp_path, H) -> None:
     job = Job("tests.script.join_trainer_jobs", "averages")

@@ -141,8 +141,8 @@ def test_typed_speeds_divide_an_epoch_and_all_score_one_model(train, given, leng
         assert ends[0]["stage"].H % max(ends[0]["ratios"][0]) == 0
 
 
+@pytest.mark.in_ci("stream-0.3")
 @network
-@pytest.mark.in_ci("shuffled-0.3", "stream-0.0001")
 @pytest.mark.parametrize("wire", [1e-4, 0.3])
 @pytest.mark.parametrize("data", ["shuffled", "workers", "stream"])
 def test_without_a_length_the_data_is_divided_anew_amid_the_epoch(train, data, wire) -> None:
@@ -227,8 +227,8 @@ def test_a_machine_that_would_only_hold_up_the_run_gets_its_model(train, job, ty
         assert sorted(ends[0]["seen"][-1]) == list(range(ROWS))
 
 
+@pytest.mark.exhaustive
 @network
-@pytest.mark.in_ci("Trainer-None-lasts0")
 @pytest.mark.parametrize(
     ("name", "most", "lasts"),
     [

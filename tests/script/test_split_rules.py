@@ -12,9 +12,9 @@ import pytest
 from thinwire.errors import ConfigError
 from thinwire.join_mode.plans.deal import Cut, dealt
 from thinwire.join_mode.plans.shares import shares_for
+from thinwire.join_mode.plans.timer import StepTimes, TimedStep
 from thinwire.script.joined.split.cuts import Recipe, choose_cut
 from thinwire.script.joined.split.splitter import Loop
-from thinwire.script.joined.split.timer import StepTimes, TimedStep
 from thinwire.script.joined.watch import advice
 from thinwire.script.libraries.windows.accelerate import COUNTS_MICRO_BATCHES, loop_in
 from thinwire_cli.join.options import JoinOptions, check, parse_join_options

@@ -46,6 +46,7 @@ def test_a_plain_loop_trains_and_evaluates_as_alone(tmp_path, speeds, workers) -
     assert run.logs[0].count("the machines split the 15 samples of each batch") == 1
 
 
+@pytest.mark.in_ci("tokens-1-4-3")
 @pytest.mark.parametrize(
     ("kind", "ranks", "batch", "window"),
     [
@@ -76,6 +77,7 @@ def test_a_trainer_ends_with_the_weights_of_one_machine(
     assert not re.search(r"\[(loader-guess|machines-differ|whole-steps)\]", run.logs[0])
 
 
+@pytest.mark.exhaustive
 @slow
 def test_a_checkpoint_passes_between_any_numbers_of_machines(tmp_path) -> None:
     ends = []

@@ -50,6 +50,7 @@ def drawn_trainings(me, mode, H):
     return [trained(me, mode, seed) for seed in (None, *range(6))]
 
 
+@pytest.mark.in_ci("blocking-ddp", "overlapped-join")
 @both_modes
 @pytest.mark.parametrize("H", [8, LATE], ids=["blocking", "overlapped"])
 def test_closures_mode_switches_and_failed_attempts_change_no_bit(tmp_path, mode, H) -> None:

@@ -106,7 +106,7 @@ def test_buckets_are_sent_during_the_backward_pass(run) -> None:
     run.style = "wide"
     outputs, logs = run.together("--sync gradients --speed 1", "--speed 1")
     assert warnings_in(logs) == set(), logs
-    assert [each.count("thinwire-bucket-ahead") for each in outputs] == [39, 39]
+    assert [each.count("early: True") for each in outputs] == [2 * 39, 2 * 39]
     assert run.distance(0, 1) < 0.02
 
 
@@ -144,7 +144,7 @@ def test_a_run_takes_a_newcomer_and_continues_after_a_stop(run) -> None:
 
 
 SLOWS_DOWN = """
-from thinwire.join_mode.steps import admission, choice
+from thinwire.sync.costs import admission, choice
 
 choice.Choice.after_step = lambda self, *_: self._replace(steps=self.steps + 1)
 choice.Choice.is_too_slow = property(lambda self: self.steps > 9)

@@ -11,9 +11,10 @@ lies below and above it:
     scheduler.py    processes, threads and clocks
     network.py      links with a bandwidth and a latency
     stores.py       a bucket, and a listener with its clients
+    peers.py        the connections between scripts
     machine.py      a machine: its disk, its restart loop, its port
     script.py       a training script, whose small model stands for a large one
-    synchronous.py  the same with `SyncProtocol`, in place of rounds
+    synchronous.py  the same with a `Manager`, in place of rounds
     data.py         its loader, or its trainer's micro-batches
 
 scenario.py chooses sizes and faults from a seed, cluster.py plays them, and invariants.py judges.

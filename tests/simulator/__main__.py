@@ -10,6 +10,7 @@ from tests.simulator.invariants import violations
 from tests.simulator.scenario import (
     elastic_from_seed,
     from_seed,
+    many_from_seed,
     synchronous_from_seed,
     unlike_from_seed,
 )
@@ -24,6 +25,7 @@ def main() -> int:
     )
     parser.add_argument("--synchronous", action="store_true", help="the same without rounds")
     parser.add_argument("--unlike", action="store_true", help="the same with machines that differ")
+    parser.add_argument("--many", action="store_true", help="the same with up to 16 machines")
     given = parser.parse_args()
     torch.set_num_threads(1)
     failed = 0
@@ -32,6 +34,8 @@ def main() -> int:
         draw = synchronous_from_seed
     if given.unlike:
         draw = unlike_from_seed
+    if given.many:
+        draw = many_from_seed
     for seed in range(given.first, given.end or given.first + 1):
         cluster = play(draw(seed))
         if given.end is None:

@@ -29,9 +29,11 @@ from thinwire.bucket.layout import RoundManifest, frame_checksum
 from thinwire.bucket.metadata import metadata_in
 from thinwire.compress import staged
 from thinwire.join_mode.model import download, provider
-from thinwire.join_mode.steps import link, protocol, writer
 from thinwire.replica.model_files import Exported
 from thinwire.runtime import pacer
+from thinwire.sync.costs import link
+from thinwire.sync.membership import leader
+from thinwire.sync.state import writer
 
 _WARNING = re.compile(r"\[([a-z-]+)\]$")
 
@@ -104,8 +106,9 @@ class Cluster:
         self.healthy_since = max(each.starts_at for each in scenario.machines)
         self.decided: defaultdict[int, list[Decided]] = defaultdict(list)
         self.models: dict[object, Samples] = {}
-        self.exchanges: defaultdict[tuple[str, int], set[tuple[int, int]]] = defaultdict(set)
+        self.exchanges: defaultdict[tuple, set[tuple[int, int]]] = defaultdict(set)
         self.troubled_steps: set[int] = set()
+        self.callers: dict[str, object] = {}
         self._updates: dict[tuple[int, int], Samples] = {}
         self.is_closed = False
         self._random = random.Random(scenario.seed)
@@ -238,7 +241,7 @@ class Cluster:
         with (
             mock.patch.multiple(waits, **probe),
             mock.patch.multiple(pacer, CODING_ON_CPU=coding / PARAMETERS, MAX_CODING_THREADS=1),
-            mock.patch.object(protocol, "SMALL_GRADIENT", 0),
+            mock.patch.object(leader, "SMALL_GRADIENT", 0),
             mock.patch.object(link, "MIN_TIMED_BYTES", 0),
             mock.patch.multiple(writer, WRITE_RATE=writer.WRITE_RATE / scale, SPARE_BYTES=0),
             mock.patch.object(staged, "MIN_ENTRIES", 1),

@@ -12,8 +12,9 @@ from functools import partial
 from itertools import islice
 
 from tests.simulator.scenario import Scenario
+from thinwire.algorithm.step_report import StepReport
 from thinwire.bucket.layout import fingerprint
-from thinwire.bucket.metadata import RoundMetadata, StepReport, UpdateInfo
+from thinwire.bucket.metadata import RoundMetadata, UpdateInfo
 from thinwire.join_mode.machine.identity import MachineId
 from thinwire.join_mode.plans.deal import Cut
 from thinwire.join_mode.plans.dealer import Dealer, StepWeights

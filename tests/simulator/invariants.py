@@ -136,7 +136,7 @@ def _one_model(cluster: Cluster, history: History) -> Iterator[str]:
 
 
 def _members_agree(cluster: Cluster) -> Iterator[str]:
-    for (group, index), found in cluster.exchanges.items():
+    for (group, index, _), found in cluster.exchanges.items():
         if len(found) > 1:
             yield f"after exchange {index} of group {group}, steps and weights are {sorted(found)}"
     scripts = [script for machine in cluster.machines for script in machine.scripts]

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from tests.simulator.network import Link
+from tests.simulator.peers import PeerNetwork
 from tests.simulator.scenario import Fault
 from tests.simulator.scheduler import Node, Process, Thread
 from tests.simulator.script import Script, ScriptCheckpoint
@@ -182,6 +183,7 @@ class Machine:
         self._launcher: Thread | None = None
         self._successor: Process | None = None
         self._command: Command | None = None
+        self._network: PeerNetwork | None = None
         self._is_claimed = False
         self._away_seconds = RESTART_SECONDS
         self._spell_began = 0.0
@@ -219,6 +221,13 @@ class Machine:
         if self.scenario.listener is None:
             return BucketStore(client, cluster.bucket, cluster.bucket_link)
         return PortStore(client, lambda: cluster.machines[self.scenario.listener].listener, follow)
+
+    def open_network(self, process: Process) -> PeerNetwork:
+        self._network = PeerNetwork(self._cluster, self, process)
+        return self._network
+
+    def on_message(self, process: Process, name: str, is_after: bool) -> None:
+        self._on_call(process, "create", name, is_after)
 
     # The loop around `thinwire run`.
 
@@ -444,6 +453,8 @@ class Machine:
         self.node.paused_until = self._scheduler.now + seconds
         self._change_link(is_stalled=True)
         self._scheduler.after(seconds, lambda: self._change_link(is_stalled=self.node.is_paused))
+        if self._network is not None:
+            self._network.fall_silent(seconds)
         if self.listener is not None and seconds > SILENCE:
             self._scheduler.after(SILENCE, self.listener.end_sessions)
         self._scheduler.current.block(0.0, None)

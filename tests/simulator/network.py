@@ -45,6 +45,7 @@ class Transfer:
     on_done: Callable[[], None]
     moved: float = 0.0
     rate: float = 0.0
+    has_latency: bool = True
 
 
 def latency(source: Link, target: Link) -> float:
@@ -81,6 +82,18 @@ class Network:
             self.update()
         return transfer
 
+    def stream(
+        self, source: Link, target: Link, size: float, on_done: Callable[[], None]
+    ) -> Transfer:
+        """Like `send`, but it is done when the last byte has left."""
+        transfer = Transfer(source, target, OVERHEAD * size, on_done, has_latency=False)
+        self._transfers.append(transfer)
+        # Many begin at the same time, and one update serves them all.
+        self._version += 1
+        version = self._version
+        self._scheduler.after(0.0, lambda: version == self._version and self.update())
+        return transfer
+
     def cancel(self, transfer: Transfer) -> None:
         self.update()
         if transfer in self._transfers:
@@ -100,7 +113,8 @@ class Network:
             transfer.source.received += ACKS * moved
             if transfer.size - transfer.moved <= 1e-6 * transfer.rate:
                 self._transfers.remove(transfer)
-                self._scheduler.after(latency(transfer.source, transfer.target), transfer.on_done)
+                seconds = latency(transfer.source, transfer.target) if transfer.has_latency else 0.0
+                self._scheduler.after(seconds, transfer.on_done)
         sending = Counter(transfer.source for transfer in self._transfers)
         receiving = Counter(transfer.target for transfer in self._transfers)
         next_end = math.inf

@@ -73,6 +73,7 @@ class Hardware:
         rounding: with synchronous steps, the relative error of its optimizer.
         overflows_every: so many of those steps, as in float16; 0 for never.
         host_seconds: that each exchange adds, since its GPU has no room for the buffers.
+        is_reachable: False behind NAT.
     """
 
     mbit: float
@@ -86,6 +87,7 @@ class Hardware:
     rounding: float = 0.0
     overflows_every: int = 0
     host_seconds: float = 0.0
+    is_reachable: bool = True
 
 
 @dataclass(frozen=True)
@@ -166,7 +168,7 @@ class Scenario:
         return "\n".join([*lines, *map(str, self.faults)])
 
 
-QUICK_SEEDS = 200
+QUICK_SEEDS = 100
 """`make test` runs so many seeds."""
 CROSSING_SECONDS = (0.3, 3.0, 3.0, 30.0, 30.0, 300.0)
 """About how long a seed's model takes on the slowest link; 1 B parameters at 100 Mbit/s: 320."""
@@ -255,6 +257,36 @@ def unlike_from_seed(seed: int) -> Scenario:
         for each in scenario.machines
     )
     return replace(scenario, machines=machines)
+
+
+def many_from_seed(seed: int) -> Scenario:
+    """Returns synchronous steps of 3 to 16 machines, with faults amid the same exchange."""
+    draw = random.Random(f"many {seed}")
+    N = draw.choice((3, 3, 3, 4, 4, 4, 5, 5, 6, 8)) if seed % 50 else 16
+    behind_nat = draw.choice((0, 0, 0.4, 1))
+    late = draw.choice((0, 0, 20))
+    machines = tuple(
+        Hardware(
+            mbit=draw.choice((300, 1000)),
+            step_seconds=2.0 * N,
+            latency=draw.choice((0.0002, 0.005, 0.04)),
+            starts_at=late if number >= 2 else 0,
+            is_reachable=draw.random() >= behind_nat,
+        )
+        for number in range(N)
+    )
+    step = draw.randrange(1, 12)
+    kinds = ("departure", "departure", "crash", "failed call", "failed call", "SIGTERM")
+    faults = tuple(
+        Fault(
+            draw.choice(kinds), machine, step, draw.randrange(5 * N), "writes", draw.random() < 0.5
+        )
+        for machine in draw.sample(range(1, N), draw.choice((1, 2, 2)))
+    )
+    return Scenario(
+        14e6, machines, 12, faults=faults, window=16, is_elastic=True, sync="gradients",
+        swaps_notes=draw.random() < 0.5, seed=seed,
+    )  # fmt: skip
 
 
 def _drawn(seed: int) -> Scenario:

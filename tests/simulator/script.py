@@ -15,11 +15,12 @@ import thinwire as tw
 from tests.simulator.data import BATCH, Samples, ShardedData, SplitData
 from tests.simulator.network import Link
 from tests.simulator.scheduler import Process
+from thinwire.algorithm.step_report import StepReport
 from thinwire.base.schedules import H_at
 from thinwire.bucket.cache import DiskCache
 from thinwire.bucket.calls import Offline, unless_stopped
 from thinwire.bucket.driver import Driver, followed
-from thinwire.bucket.metadata import RoundMetadata, ScriptProgress, StepReport, UpdateInfo
+from thinwire.bucket.metadata import RoundMetadata, ScriptProgress, UpdateInfo
 from thinwire.bucket.rounds import DEFAULT_STORE_TIMEOUT
 from thinwire.join_mode.machine.channel import Channel
 from thinwire.join_mode.machine.identity import MachineId

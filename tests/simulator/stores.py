@@ -23,8 +23,7 @@ from thinwire.port.volatile import is_ephemeral, is_volatile
 from thinwire.wire.frame import HEADER
 
 UPDATE = re.compile(r"rounds/(\d+)/(\d+)")
-_OF_MODEL_SIZE = re.compile(r"(pieces|frozen)/.*/\d+|(step-)?probes/.*|(states|steps)/.*-\d+")
-_STEP_FRAME = re.compile(r"steps/[0-9a-f]{8}/\d+/\d+")
+_OF_MODEL_SIZE = re.compile(r"(pieces|frozen)/.*/\d+|(step-)?probes/.*|states/.*-\d+")
 _TEXT = bytes(range(32, 127))
 
 
@@ -45,9 +44,6 @@ class Weights:
             return len(data) + (self.scale - 1) * body
         if _OF_MODEL_SIZE.fullmatch(name):
             return self.scale * len(data)
-        if _STEP_FRAME.fullmatch(name):
-            text = int.from_bytes(data[HEADER : HEADER + 4], "little")
-            return len(data) + (self.scale - 1) * max(0, len(data) - HEADER - text - 8)
         if UPDATE.fullmatch(name):
             body = len(frames_in(data)[0]) - HEADER
             return len(data) + (self.scale - 1) * body
@@ -204,12 +200,15 @@ class Listener:
         self.node = process.node
         self.sessions: list[_Session] = []
         self.is_open = True
+        self.on_close: list[Callable[[], None]] = []
         process.on_exit.append(self.close)
 
     def close(self) -> None:
         self.is_open = False
         self.end_sessions()
         self.objects.remove(["steps/"])
+        for call in self.on_close:
+            call()
 
     def end_sessions(self) -> None:
         for session in list(self.sessions):

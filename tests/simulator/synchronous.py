@@ -10,25 +10,28 @@ import torch
 
 from tests.simulator.data import BATCH, SplitData
 from tests.simulator.script import GRADIENTS, LEARNING_RATE, PARAMETERS, Script
+from thinwire.algorithm.step_report import StepReport
 from thinwire.algorithm.waits import Wait
-from thinwire.bucket.calls import unless_stopped
 from thinwire.bucket.driver import Driver, followed_steps
-from thinwire.bucket.metadata import StepReport
 from thinwire.bucket.rounds import DEFAULT_STORE_TIMEOUT
-from thinwire.gradients.codec import encoded_bytes
 from thinwire.join_mode.membership.arrival import Arrival
 from thinwire.join_mode.membership.rendezvous import SpeedInfo, exchange_shapes
 from thinwire.join_mode.plans.dealer import MAX_READ_AHEAD
 from thinwire.join_mode.plans.plan import Plan
 from thinwire.join_mode.plans.shape import MachineShape
 from thinwire.join_mode.state.phases import has_rounds
-from thinwire.join_mode.steps.admission import Outlook
-from thinwire.join_mode.steps.choice import StepCosts
-from thinwire.join_mode.steps.drift import are_finite, check_of
-from thinwire.join_mode.steps.frames import GradientInfo, ReplicaCheck, StepFrame, StepHeader
-from thinwire.join_mode.steps.mean import GradientMean
-from thinwire.join_mode.steps.protocol import CatchUp, SyncProtocol, is_wanted
-from thinwire.join_mode.steps.repair import Occasion
+from thinwire.sync.costs.admission import Outlook
+from thinwire.sync.costs.choice import StepCosts
+from thinwire.sync.group.notes import Notes
+from thinwire.sync.manager import Manager, is_wanted
+from thinwire.sync.membership.candidate import CatchUp
+from thinwire.sync.membership.member import Setup
+from thinwire.sync.reducer.checksums import are_finite
+from thinwire.sync.reducer.frames import GradientInfo, ReplicaCheck, StepFrame, StepHeader
+from thinwire.sync.reducer.mean import GradientMean
+from thinwire.sync.reducer.reduction import Contribution
+from thinwire.sync.state.drift import check_of
+from thinwire.sync.state.repair import Occasion
 
 BUCKETS = 2
 """In every other step, the second is sent ahead."""
@@ -41,7 +44,7 @@ class SynchronousScript(Script):
         bits: of each of its exchanges with other machines.
         notes: how many it has swapped with others.
         repairs: how often it has got the leader's weights.
-        last_exchange: the group and the index of its last step; None if it was alone in that.
+        last_exchange: the group, index and view of its last step; None if it was alone in that.
     """
 
     def run(self) -> int:
@@ -60,8 +63,8 @@ class SynchronousScript(Script):
         self.notes = 0
         self.repairs = 0
         self._check = ReplicaCheck()
-        self.last_exchange: tuple[str, int] | None = None
-        self.sync: SyncProtocol | None = None
+        self.last_exchange: tuple[str, int, int] | None = None
+        self.sync: Manager | None = None
         self._mean: GradientMean | None = None
         self._sizes: torch.Tensor | None = None
         self._target = self.position = self.step
@@ -77,11 +80,11 @@ class SynchronousScript(Script):
         if self.got_sigterm:
             self._save_checkpoint()
         elif self.position == self.step:
-            self._drive(unless_stopped(self.sync.store_trained_model()))
+            self.sync.store_trained_model()
         if self.step == scenario.steps:
             self.saved = self._weights()
         self._tracker.has_trained("")
-        self._drive(unless_stopped(self.sync.leave()))
+        self.sync.close()
         return 0
 
     def _take_step(self) -> None:
@@ -115,7 +118,9 @@ class SynchronousScript(Script):
         count = {0: 1, 3: 2, 5: self.rank}.get(self.step % 8, 0)
         for number in range(count):
             topic = str(self.rank * number)
-            rows = self._drive(self.sync.swap_notes(topic, [self.step]))
+            if self.sync.is_newcomer:
+                return
+            rows = self._notes.swap(self.step, topic, [self.step], self.sync.all_gather)
             assert all(row == [self.step] for row in rows), rows
             self.notes += bool(rows)
 
@@ -137,17 +142,20 @@ class SynchronousScript(Script):
         if members and identity.is_elastic:
             takers = members[: dealer.cut.capacity]
             dealer.plans = [Plan.equal(dealer.cut.unit, takers, identity.machines)]
-        may_be_local = self._scenario.sync == "auto"
-        self.sync = SyncProtocol(identity, self._channel, driver, self, dealer.plans, may_be_local)
-        self.sync.transfers.on_change = self._tracker.set_transfer
+        local_steps = "allowed" if self._scenario.sync == "auto" else "forbidden"
+        network = self._machine.open_network(self.process)
+        setup = Setup(identity, self._channel, driver, network, self, local_steps)
+        self.sync = Manager(setup, dealer.plans)
+        self.sync.member.transfers.on_change = self._tracker.set_transfer
+        self._notes = Notes(self.rank)
         self._is_needed = True
 
-    def _call(self, coroutine):
+    def _call(self, method, *arguments):
         self._tracker.wait_begins()
-        result = self._drive(coroutine)
+        result = method(*arguments)
         self._tracker.wait_ends()
-        self.windows.dealer.follow(self.sync.assignment.plans)
-        self._is_needed = self.sync.is_needed(self._channel.view())
+        self.windows.dealer.follow(self.sync.member.assignment.plans)
+        self._is_needed = self.sync.is_needed()
         return result
 
     def _meet(self) -> bool:
@@ -157,7 +165,7 @@ class SynchronousScript(Script):
             is_stopping = self._channel.is_stopping()
             if not self._is_needed and (is_stopping or not is_wanted(self._channel.view())):
                 break
-            catch_up = self._call(self.sync.meet())
+            catch_up = self._call(self.sync.meet)
             if catch_up is None:
                 break
             self._catch_up(catch_up)
@@ -206,7 +214,7 @@ class SynchronousScript(Script):
         left = self._scenario.steps - self.step - 1
         occasion = Occasion(0, is_final=not left)
         if repairs.is_due(occasion):
-            for sent in self._call(self.sync.repair(occasion, {"": weight})).values():
+            for sent in self._call(self.sync.repair, occasion, {"": weight}).values():
                 weight.data.copy_(sent)
                 self.repairs += 1
         if repairs.step_ends(0) or was_skipped or left == 1:
@@ -219,27 +227,26 @@ class SynchronousScript(Script):
             self._mean = GradientMean(self._model.trained.detach().chunk(BUCKETS), least=1)
             if self._sizes is not None:
                 self._mean.codec.sizes.copy_(self._sizes)
-        exchange = sync.group.name, sync.group.index
+        exchange = sync.group.view.group, sync.group.index
         parts = self._machine.models
         parts[exchange, self.rank] = samples
-        bits = sync.choice.bits
+        bits = sync.bits
         info = GradientInfo(self._mean.layout, len(samples), is_whole=self._fraction == 1)
         for half, grad in zip(
             self._mean.params, self._model.trained.grad.chunk(BUCKETS), strict=True
         ):
             half.grad = grad
-        ahead = sync.begin_buckets() if samples and self.step % 2 else None
-        if ahead is not None and (body := self._mean.encode_bucket(1, bits, len(samples))):
-            ahead.send(1, body)
-        info, body = self._mean.encode(info, bits, 1.0, ahead.sent if ahead else ())
-        own = StepFrame(StepHeader(info, self._report(), self._check), b"", body)
-        size = encoded_bytes(PARAMETERS, bits)
-        frames = self._call(sync.exchange(own, size, self.windows.work))
-        if len(frames) == 1:
+        if samples and self.step % 2 and (ahead := sync.group.begin_early(self._mean, bits)):
+            # Now and then its gradients change afterwards.
+            changes = self._scenario.swaps_notes and (self.step + self.rank) % 5 == 0
+            ahead.send_bucket(1, Contribution(len(samples) + changes, info.is_whole))
+        own = StepFrame(StepHeader(info, self._report(), self._check))
+        exchanged = self._call(sync.all_reduce, self._mean, own, 1.0, self.windows.work)
+        if exchanged is None:
             return samples
-        self._mean.write(self._mean.apply(frames, self.rank, bits), 1.0)
+        frames = exchanged.frames
         self.bits.append(bits)
-        self.last_exchange = exchange
+        self.last_exchange = (*exchange, exchanged.view)
         infos = {machine: frame.header.gradient for machine, frame in frames.items()}
         whole = [parts[exchange, m] for m, info in infos.items() if info.is_whole and info.divisor]
         return whole[0] if whole else sum((parts[exchange, m] for m in frames), Counter())
@@ -260,10 +267,10 @@ class SynchronousScript(Script):
         sizes = b"" if self._mean is None else self._mean.codec.sizes.numpy()
         return crc32(sizes, crc32(self._model.trained.detach().float().numpy())) | 1
 
-    def has_plain_state(self) -> bool:
-        return True
+    def mismatch(self, signature, machine) -> str:
+        return ""
 
-    def frozen(self) -> dict[str, str]:
+    def signature(self) -> dict[str, str]:
         return {}
 
     def entries(self, content: str) -> dict:

@@ -63,8 +63,7 @@ def test_an_idle_machine_makes_at_most_30_billed_requests_a_minute(hours) -> Non
     assert all(0 < by_period[period] <= 300 for period in range(1, 6 * hours))
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci("3")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("hours", [3, 7 * 24])
 def test_nothing_that_a_machine_lists_or_writes_grows_with_the_runs_age(hours) -> None:
     hardware = Hardware(mbit=1000, step_seconds=hours)

@@ -87,7 +87,7 @@ def test_bytes_and_times_are_within_20_percent_of_a_real_run(name: str) -> None:
     assert simulated == {key: pytest.approx(value, rel=0.2) for key, value in real.items()}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_day_of_7_B_parameters_at_100_mbit_ends_with_one_model() -> None:
     scenario = two(7, 100, step_seconds=4, steps=86_400 // 4, H=128, status_interval=4.0)
     cluster = play(scenario)

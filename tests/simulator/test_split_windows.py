@@ -23,6 +23,7 @@ def assert_each_sample_is_taken_once(cluster: Cluster) -> None:
     assert cluster.machines[0].scripts[-1].windows.in_model == Counter(every)
 
 
+@pytest.mark.in_ci("seconds0-3-200-1.85", "seconds2-8-10-1.7")
 @pytest.mark.parametrize(
     ("seconds", "window", "mbit", "least"),
     [
@@ -80,6 +81,7 @@ def test_after_a_partition_both_say_which_model_is_kept_and_share_again() -> Non
     assert all(each.scripts[-1].windows.plans[-1].takers == [0, 1] for each in cluster.machines)
 
 
+@pytest.mark.in_ci("seeds0")
 @pytest.mark.parametrize(
     "seeds",
     [

@@ -13,11 +13,12 @@ from tests.simulator.scenario import (
     Fault,
     Hardware,
     Scenario,
+    many_from_seed,
     synchronous_from_seed,
     unlike_from_seed,
 )
 from tests.simulator.synchronous import SynchronousScript
-from thinwire.join_mode.steps import writer
+from thinwire.sync.state import writer
 
 QUICK_SEEDS = 24
 SEEDS = 2000
@@ -93,6 +94,42 @@ def test_a_dead_machine_holds_up_the_others_for_seconds() -> None:
     assert seconds_of(cluster) < seconds_of(run_of(*machines[:2], steps=40)) + 10
 
 
+# Three machines and more.
+
+
+@pytest.mark.parametrize("seed", range(1, 200))
+@pytest.mark.in_ci(*map(str, range(1, 9)))
+def test_the_survivors_of_faults_amid_an_exchange_take_the_same_steps(seed: int) -> None:
+    check(play(many_from_seed(seed)))
+
+
+@pytest.mark.parametrize("kind", ["departure", "failed call"])
+@pytest.mark.parametrize("step", [3, 5], ids=["amid", "last"])
+@pytest.mark.in_ci("last-departure", "amid-failed call")
+def test_a_fault_at_any_message_leaves_one_model_without_a_new_state(kind, step) -> None:
+    for message in range(10):
+        fault = Fault(kind, 2, step, message, "writes")
+        machines = [Hardware(1000, 4, latency) for latency in (0.0, 0.02, 0.0)]
+        cluster = run_of(*machines, steps=6, faults=(fault,))
+        check(cluster)
+        first, *others = scripts_of(cluster)[: 2 if kind == "departure" else 3]
+        assert cluster.struck
+        assert all(each.saved["trained"].equal(first.saved["trained"]) for each in others)
+        assert all(each.last_exchange == first.last_exchange for each in others)
+
+
+@pytest.mark.parametrize(("reachable", "gradients"), [(4, 1.5), (3, 1.5), (2, 2.0), (1, 3.0)])
+def test_machines_that_cannot_connect_own_no_shard(reachable, gradients) -> None:
+    machines = (Hardware(1000, 8, is_reachable=number < reachable) for number in range(4))
+    cluster = run_of(*machines, steps=12)
+    check(cluster)
+    first = scripts_of(cluster)[0]
+    sent = cluster.machines[0].link.sent - first.link_at_first_step.sent
+    assert set(first.bits) == {4}
+    assert sent / 11 / (14e6 * 4.25 / 8) == pytest.approx(gradients * 1.07, rel=0.05)
+    assert ("cannot all connect" in str(cluster.timeline)) == (reachable < 3)
+
+
 # Machines that differ.
 
 
@@ -158,7 +195,7 @@ def test_a_machine_that_was_slow_for_a_while_gets_a_share_again() -> None:
     )
     check(cluster)
     assert "machine 1 is slow" in str(cluster.timeline)
-    assert scripts_of(cluster)[0].sync.assignment.newest.shares[:2] == (1, 1)
+    assert scripts_of(cluster)[0].sync.member.assignment.newest.shares[:2] == (1, 1)
 
 
 @pytest.mark.exhaustive
@@ -166,7 +203,7 @@ def test_a_machine_that_was_slow_for_a_while_gets_a_share_again() -> None:
 def test_timing_a_machine_that_stays_slow_costs_the_other_little(epoch) -> None:
     cluster = run_of(Hardware(1000, 0.5), Hardware(1000, 6), steps=3000, epoch=epoch)
     first, second = scripts_of(cluster)
-    assert second.sync._tries > 1
+    assert second.sync._candidate.retry.tries > 1
     assert first.windows.in_model == Counter(product(range(3000), range(8)))
     assert seconds_of(cluster) < 1.07 * 3000 * 0.5
 

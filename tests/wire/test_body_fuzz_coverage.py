@@ -25,7 +25,7 @@ def fuzz(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_short_run_of_the_fuzzer_finds_nothing(tmp_path: Path) -> None:
     done = fuzz(tmp_path, "-runs=20000", "-max_total_time=20")
     assert done.returncode == 0, done.stderr[-3000:]
@@ -33,8 +33,7 @@ def test_a_short_run_of_the_fuzzer_finds_nothing(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.in_ci("disagree")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", ["disagree", "raise"])
 def test_the_fuzzer_finds_a_planted_fault(tmp_path: Path, fault: str) -> None:
     done = fuzz(tmp_path, "-runs=20000", "-max_total_time=20", f"--plant={fault}")

@@ -22,6 +22,8 @@ SETTINGS = (
 """The arguments of `LocalSGD` that `--set` takes, beside the preset's own."""
 ON_ROUNDS: list[Callable[[Any], None]] = []
 """What `thinwire run` calls with each `LocalSGD` of this process, however the script makes it."""
+ON_CONNECT: list[Callable[[], None]] = []
+"""What it calls when a script calls `connect`, and so needs none of its patches."""
 
 
 def command_options() -> dict[str, Any]:

@@ -101,6 +101,9 @@ class Store(ABC):
     def bind(self, run: str, but: tuple[str, ...]) -> None:  # noqa: B027
         """Makes encrypted objects valid in one run alone, unless their names begin like `but`."""
 
+    def close(self) -> None:  # noqa: B027
+        """Ends the connections that it keeps open."""
+
     def renew(self) -> None:  # noqa: B027
         """Makes the next call connect again, with the credentials that are found then."""
 
@@ -279,6 +282,9 @@ class EncryptedStore(Store):
 
     def free_bytes(self) -> int | None:
         return self._store.free_bytes()
+
+    def close(self) -> None:
+        self._store.close()
 
     def _place(self, name: str) -> bytes:
         bound = self._run and not name.startswith(self._unbound)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+import sys
 import threading
 from collections.abc import Callable, Iterable
 from threading import Lock
@@ -38,6 +39,12 @@ class Throttle:
         self._system = system
         self._busy_until = -math.inf
         self._lock = Lock()
+
+    def bytes_in(self, seconds: float) -> int:
+        """Returns how many it lets through in this time, but more than those of a small message."""
+        if self._limit is None:
+            return sys.maxsize
+        return max(2 * SMALL_MESSAGE, int(seconds * self._limit / 8))
 
     def wait(self, nbytes: int, began: float | None = None) -> None:
         """Returns when such a link would have carried these bytes; any thread may call this.

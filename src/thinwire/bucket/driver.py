@@ -166,6 +166,11 @@ class Driver:
         finally:
             coroutine.close()
 
+    def close(self) -> None:
+        """Ends its threads, and the store's connections."""
+        self.store.close()
+        self._pool.shutdown(wait=False, cancel_futures=True)
+
     def _answer_unless_stopped(
         self, launcher: Signals, deadline: _StopDeadline, request: StoreOp
     ) -> Any:

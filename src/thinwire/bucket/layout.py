@@ -26,8 +26,8 @@ The format of a new run depends on the features that it needs:
   If steps are split, each machine's shape names its cut, and `run.json` has the first step and
   the first shares. Each manifest has the latest plans, and the planner's state.
   A run with synchronous steps has none of these but `machines/`, and keeps its weights and its
-  optimizer state in `states/`; see join_mode/steps/states.py. `notes/` holds a few numbers of
-  the latest steps, which no later start reads; see join_mode/steps/rank_notes.py.
+  optimizer state in `states/`; see sync/state/states.py. `notes/` holds a few numbers of
+  the latest steps, which no later start reads; see sync/group/stored_notes.py.
 - Format 5 is used if the run's first worker has several ranks. From this format on, an update may
   consist of one part for each rank, and large objects may be stored in pieces.
 - Any other run uses format 3 if its model has running statistics, such as BatchNorm's, and

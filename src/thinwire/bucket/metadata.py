@@ -10,6 +10,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple, cast
 
+from thinwire.algorithm.step_report import StepReport
 from thinwire.errors import FrameError
 from thinwire.exchange.beside import largest_of
 from thinwire.wire.frame import WATCH_PART, Address, Kind, part_of, seal, unseal
@@ -91,28 +92,6 @@ class DataEvidence(NamedTuple):
     hashes: int = 0
     probe: Sequence[list[float] | None] = ()
     digests: Sequence[int] = ()
-
-
-class StepReport(NamedTuple):
-    """What a machine tells the planner.
-
-    Args:
-        plan: the number of the plan that has dealt its latest step.
-        seconds: of a quick step under that plan; 0 if that is not known yet.
-        fraction: of a whole step that it has computed in this time.
-        whole: the seconds that its script would need for a step alone; 0 if unknown.
-        is_measured: False if `whole` only assumes that time is proportional to samples.
-        speed: its `--speed`; 0 without one.
-        unread: the epoch and the position from which another plan could hold; empty if none can.
-    """
-
-    plan: int = 0
-    seconds: float = 0.0
-    fraction: float = 1.0
-    whole: float = 0.0
-    is_measured: bool = False
-    speed: float = 0.0
-    unread: Sequence[int] = ()
 
 
 class RoundMetadata(NamedTuple):

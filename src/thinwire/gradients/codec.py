@@ -155,6 +155,28 @@ class GradientCodec:
         flag = self._never if skip is None else skip.view(1)
         kernels.active(self.device).apply_gradients(vectors, bodies, bits, place, factor, flag)
 
+    def encode_sum(self, u: Tensor, bodies: Sequence[Tensor], bits: int) -> Tensor:
+        """Adds the bodies of other workers to u, and returns the marked body of that sum.
+
+        The codec does not change. With `keep_error`, this serves the owner of a shard.
+        """
+        total = torch.zeros_like(u)
+        if bodies:
+            self._with_own_sizes().apply(total, bodies, bits, None)
+        body = kernels.active(self.device).encode_gradient(total, u, self.sizes, bits, 1.0)
+        u.copy_(total)
+        return body
+
+    def keep_error(self, u: Tensor, body: Tensor, bits: int, skip: Tensor | None = None) -> None:
+        """Sets the residual to u - decode(body), and overwrites u. The sizes do not change."""
+        self._with_own_sizes().apply(u, [body], bits, 0, skip=skip)
+
+    def _with_own_sizes(self) -> GradientCodec:
+        """Returns a codec whose `apply` leaves the sizes alone: they follow the rounded mean."""
+        scratch = copy(self)
+        scratch.sizes = self.sizes.clone()
+        return scratch
+
     def state_dict(self) -> dict[str, Tensor]:
         """Returns the residual and the sizes; as in torch, they are not copied."""
         return {"residual": self.residual, "sizes": self.sizes}

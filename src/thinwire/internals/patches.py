@@ -97,7 +97,7 @@ PATCHES = {
             "`DataLoader`, its iterator and its fetcher; Accelerate's `prepare_data_loader`",
             "shard the data",
             "internals.torch:watch_loaders script.libraries.torch:_shard_loaders "
-            "script.libraries.accelerate:install",
+            "script.libraries.accelerate:install internals.torch:restorer_of_loaders",
         ),
         Patch(
             "`__init__` of `Optimizer` and DDP; `Module.eval`, `train`",

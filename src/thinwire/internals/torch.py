@@ -713,6 +713,30 @@ def around_new_workers(context: Callable[[], AbstractContextManager[None]]) -> N
     BaseProcess.start = start_in_context  # type: ignore[method-assign, assignment]
 
 
+def restorer_of_loaders() -> Callable[[], None]:
+    """Returns a function that undoes a later `watch_loaders`."""
+    loaders: Any = torch.utils.data.dataloader
+    classes = loaders.DataLoader, loaders._BaseDataLoaderIter, loaders._DatasetKind
+    before = [(owner, name, each) for owner in classes for name, each in vars(owner).items()]
+
+    def restore() -> None:
+        for owner, name, original in before:
+            if vars(owner)[name] is not original:
+                setattr(owner, name, original)
+
+    return restore
+
+
+def has_persistent_workers(loader: object) -> bool:
+    """Returns whether a loader keeps the workers of an earlier pass."""
+    return getattr(loader, "_iterator", None) is not None
+
+
+def end_persistent_workers(loader: Any) -> None:
+    """Lets a loader's next pass begin like its first."""
+    loader._iterator = None
+
+
 def cut_streams() -> None:
     """Lets each pass of `watch_loaders` over a stream select samples, by its `selection`."""
     loaders: Any = torch.utils.data.dataloader

@@ -8,7 +8,6 @@ Each room imports only those above it:
     membership/   who is there, and who begins together
     model/        how the global model gets to a machine that lacks it
     rounds/       local steps with rounds over a store; start with protocol.py
-    steps/        synchronous steps through a listener; start with protocol.py
 
 Nothing here touches a clock, a socket or a file of its own, so tests/simulator runs this very code.
 """

@@ -124,3 +124,50 @@ def dropped_datagrams(receiver: socket.socket) -> int:
             memory = receiver.getsockopt(socket.SOL_SOCKET, _SO_MEMINFO, 36)
             return int(struct.unpack("9I", memory)[8])
     return 0
+
+
+def limit_retransmissions(connected: socket.socket, seconds: float) -> None:
+    """Ends a TCP connection whose bytes stay unacknowledged for so long."""
+    if sys.platform == "linux":
+        with suppress(OSError):  # Sandboxes may lack the option.
+            connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(1e3 * seconds))
+
+
+# Sockets in the abstract namespace, which leave no file behind. Elsewhere these raise an OSError.
+
+
+def listen_locally(name: str) -> socket.socket:
+    """Returns a listening socket."""
+    with _local_socket() as local:
+        local.bind(f"\0{name}")
+        local.listen()
+        return local.dup()
+
+
+def connect_locally(name: str) -> socket.socket:
+    """Returns a connection to the socket of this name."""
+    with _local_socket() as local:
+        local.connect(f"\0{name}")
+        return local.dup()
+
+
+def send_socket(local: socket.socket, sent: socket.socket) -> None:
+    """Gives an open socket to the process at the other end of a local connection."""
+    if sys.platform == "linux":
+        socket.send_fds(local, [b"s"], [sent.fileno()])
+
+
+def receive_socket(local: socket.socket) -> socket.socket:
+    """Returns what the other end has given to `send_socket`."""
+    if sys.platform == "linux":
+        for handle in socket.recv_fds(local, 1, 1)[1]:
+            os.set_inheritable(handle, False)
+            return socket.socket(fileno=handle)
+    raise ConnectionError("no socket has arrived")
+
+
+def _local_socket() -> socket.socket:
+    if sys.platform == "linux":
+        return socket.socket(socket.AF_UNIX)
+    else:  # noqa: RET505 - mypy must see that each system has one branch
+        raise OSError("only Linux has an abstract namespace")

@@ -158,6 +158,15 @@ def wait_for_end_of_input() -> None:
         pass
 
 
+def allow_open_files(count: int) -> None:
+    """Raises this process's limit of open files to so many, as far as it may."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft < count:
+        with suppress(ValueError, OSError):
+            allowed = count if hard == resource.RLIM_INFINITY else min(count, hard)
+            resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
+
+
 def lower_priority() -> None:
     """Leaves this process about a quarter of a core that others need."""
     os.nice(5)

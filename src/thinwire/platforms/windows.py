@@ -206,6 +206,10 @@ def wait_for_end_of_input() -> None:
             time.sleep(0.1)
 
 
+def allow_open_files(count: int) -> None:
+    """Does nothing, since sockets have no such limit."""
+
+
 def lower_priority() -> None:
     """Does nothing: Windows would give a lower class almost no time while training runs."""
 

@@ -2,6 +2,9 @@
 
 messages.py defines what travels, and access.py who may connect. listener.py is one end. The other
 is store.py, with its connection.py and the view.py from which it answers most calls.
+
+switchboard.py shares that port with the connections between training processes, whose encryption
+is in stream.py.
 """
 
 from __future__ import annotations

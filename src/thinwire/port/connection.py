@@ -68,6 +68,7 @@ class Connection:
 
     Attributes:
         trip: seconds that its first request took.
+        receiver: its thread.
 
     Raises:
         ConnectionError: the listener cannot be reached.
@@ -116,7 +117,8 @@ class Connection:
             self._calls.append(left_to_parent(call(self._turns.of(lane), metadata=headers)))
         self._heard = began = time.monotonic()
         received = decrypted(in_turn(self._calls), key, b"down " + b"".join(proofs))
-        threading.Thread(target=self._receive, args=(received,), daemon=True).start()
+        self.receiver = threading.Thread(target=self._receive, args=(received,), daemon=True)
+        self.receiver.start()
         try:
             self.ask(Kind.FOLLOW, address.folder, json.dumps(follow).encode())
         except BaseException:

@@ -6,9 +6,10 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 from weakref import WeakValueDictionary
 
@@ -17,10 +18,11 @@ import grpc
 from thinwire.base.encryption import SharedKey
 from thinwire.base.files import NoLocks, lock, open_lock_of_machine
 from thinwire.base.forks import check_not_forked, left_to_parent
-from thinwire.base.network import family_of
 from thinwire.base.store import FolderStore
 from thinwire.base.traffic import Traffic
 from thinwire.errors import ConfigError, FrameError
+from thinwire.platforms import linux, native
+from thinwire.port.acceptor import Acceptor
 from thinwire.port.access import CHALLENGE, FINGERPRINT, PROOF, VALID, Gate
 from thinwire.port.address import Address
 from thinwire.port.lanes import IS_OWN, LANE, SESSION, Turns, in_turn
@@ -36,17 +38,18 @@ from thinwire.port.messages import (
     encrypted,
 )
 from thinwire.port.served import ServedFolder
+from thinwire.port.stream import prepare
+from thinwire.port.switchboard import Switchboard
 
 CONNECTIONS = 512
-"""The most at one time; half of the files that a process may usually open."""
+"""The most at one time."""
 SERVING = (
     ("grpc.max_allowed_incoming_connections", CONNECTIONS),
     ("grpc.max_concurrent_streams", 2),
     # A connection without a session does not keep its place.
     ("grpc.server_handshake_timeout_ms", 20_000),
     ("grpc.max_connection_idle_ms", 20_000),
-    # These detect a client that is gone without notice. The timeout is also TCP's, whose
-    # retransmissions take over half a minute on a congested link.
+    # These detect a client that is gone without notice.
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 120_000),
     ("grpc.http2.max_pings_without_data", 0),
@@ -90,15 +93,22 @@ class Listener:
                 options=(*OPTIONS, *SERVING),
                 maximum_concurrent_rpcs=CONNECTIONS,
             )
-            try:
-                self.port: int = left_to_parent(server).add_insecure_port(address.target)
-            except RuntimeError:
-                raise ConfigError(
-                    f"cannot listen on {address.target}: {_why_not(address)}. Give a free port, "
-                    "and an address of this machine or 0.0.0.0"
-                ) from None
+            connect_store = _bind_privately(left_to_parent(server))
             server.start()
             held.callback(lambda: server.stop(None).wait())
+            native.allow_open_files(4 * CONNECTIONS)  # A session has three sockets here.
+            switchboard = Switchboard(key, connect_store, self._traffic)
+            try:
+                acceptor = Acceptor(address.host, address.port, switchboard.serve, CONNECTIONS)
+            except (OSError, UnicodeError) as error:
+                why = str(getattr(error, "strerror", error)).partition(" (")[0]
+                raise ConfigError(
+                    f"cannot listen on {address.target}: {why}. Give a free port, and an address "
+                    "of this machine or 0.0.0.0"
+                ) from None
+            held.callback(acceptor.close)
+            held.callback(switchboard.close)
+            self.port = acceptor.port
             self._held = held.pop_all()
 
     def close(self) -> None:
@@ -187,11 +197,17 @@ def _take(store: FolderStore, held: ExitStack) -> None:
         raise ConfigError(f"another listener serves {store}: join it, or name another folder")
 
 
-def _why_not(address: Address) -> str:
-    """Returns the system's reason against an address, which gRPC does not pass on."""
-    try:
-        with socket.socket(family_of(address.host)) as trial:
-            trial.bind((address.host.strip("[]"), address.port))
-    except OSError as error:
-        return str(error.strerror)
-    return "gRPC refuses it"
+def _bind_privately(server: grpc.Server) -> Callable[[], socket.socket]:
+    """Lets gRPC listen where no other machine can call; returns what connects to it."""
+    if linux.IS_PRESENT:
+        name = f"thinwire-{os.urandom(16).hex()}"
+        server.add_insecure_port(f"unix-abstract:{name}")
+        return partial(linux.connect_locally, name)
+    port = server.add_insecure_port("127.0.0.1:0")
+
+    def connect() -> socket.socket:
+        connected = socket.create_connection(("127.0.0.1", port))
+        prepare(connected, None)
+        return connected
+
+    return connect

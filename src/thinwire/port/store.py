@@ -20,6 +20,7 @@ from thinwire.port.messages import PIECE, Follow, Kind
 
 FAR, LARGE = 0.01, PIECE
 """Seconds of a round trip and bytes of an object; above both, a client opens lanes."""
+CLOSE_TIMEOUT = 2.0
 NARROW = 1 << 17
 """Bytes a second. On a slower link, lanes would only drop each other's packets, and stall."""
 
@@ -56,6 +57,7 @@ class PortStore(Store):
         self._lock = threading.Lock()
         self._lanes = 1
         self._is_narrow = False
+        self._is_closed = False
         self._connections = 0
         self._unanswered: dict[str, set[bytes]] = {}
 
@@ -119,6 +121,12 @@ class PortStore(Store):
         is_known, number = self._connected().ask(Kind.FREE_BYTES, self._address.folder)
         return int(number) if is_known else None
 
+    def close(self) -> None:
+        self._is_closed = True
+        if self._connection is not None:
+            self._connection.close()
+            self._connection.receiver.join(CLOSE_TIMEOUT)
+
     def _at(self, name: str) -> str:
         return checked_name(self._address.folder + name)
 
@@ -127,6 +135,8 @@ class PortStore(Store):
 
     def _connected(self) -> Connection:
         check_not_forked()
+        if self._is_closed:
+            raise ConfigError(f"the connection to {self} was closed")
         with self._lock:
             if self._connection is not None and self._connection.is_open():
                 return self._connection

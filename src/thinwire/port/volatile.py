@@ -1,6 +1,6 @@
 """The objects that a listener keeps in its memory: those in `steps`, `notes` and `step-probes`.
 
-They are the frames and notes of single steps, which are read within a step, and then removed.
+They say who takes synchronous steps with whom, which no later start of the run needs to know.
 A probe of the link takes the same way as these, and so needs no room on the disk.
 """
 
@@ -14,8 +14,8 @@ from contextlib import contextmanager
 from thinwire.base.units import format_size
 from thinwire.errors import ConfigError
 
-MAX_BYTES = 1 << 34
-"""The most that a listener holds. A larger gradient has no link on which it would pay."""
+MAX_BYTES = 1 << 30
+"""The most that a listener holds."""
 _VOLATILE = re.compile(r"([^/]+/)?(steps|notes|step-probes)(/.*)?")
 
 
@@ -54,8 +54,8 @@ class VolatileObjects:
             room -= len(piece)
             if room < 0:
                 raise ConfigError(
-                    f"{name} does not fit into the {format_size(MAX_BYTES)} for the frames of "
-                    "synchronous steps: give --sync updates"
+                    f"{name} does not fit into the {format_size(MAX_BYTES)} that a listener "
+                    "keeps in its memory: start the listener again"
                 )
             held.append(piece)
         data = b"".join(held)

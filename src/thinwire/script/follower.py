@@ -112,11 +112,17 @@ class Deferred(ABC):
     def end(self) -> None:
         """Runs when its training ends without any rounds."""
 
-    def backward_ended(self, optimizer: Optimizer) -> None:  # noqa: B027
-        """Runs after each backward pass of the script."""
 
-    def gradient_is_needed(self, optimizer: Optimizer) -> None:  # noqa: B027
-        """Runs before the script clips or unscales its gradients."""
+class Synchronous(ABC):
+    """Follows an optimizer whose gradients are averaged between machines in every step."""
+
+    @abstractmethod
+    def step_begins(self, optimizer: Optimizer) -> None:
+        """Runs before each of its steps."""
+
+    @abstractmethod
+    def end(self) -> None:
+        """Runs when its training ends."""
 
 
 class ScriptFollower:
@@ -125,6 +131,7 @@ class ScriptFollower:
     Attributes:
         rounds: the rounds that are running, one entry for each optimizer.
         deferred: the optimizers that will get rounds when another machine comes.
+        synchronous: those that take synchronous steps.
         wrapped: the modules that the script has wrapped in DDP.
         evaluation: swaps in the global model while the script evaluates.
         saves: follows what the script saves.
@@ -142,6 +149,7 @@ class ScriptFollower:
         self._backward_at: Place = []
         self.rounds: list[ScriptRounds] = []
         self.deferred: WeakKeyDictionary[Optimizer, Deferred] = WeakKeyDictionary()
+        self.synchronous: WeakKeyDictionary[Optimizer, Synchronous] = WeakKeyDictionary()
         self.wrapped: list[WrappedModel] = []
         self.has_trained = False
         self.ignores_steps = False
@@ -162,12 +170,17 @@ class ScriptFollower:
 
     # Optimizers.
 
+    @property
+    def plain(self) -> list[Optimizer]:
+        """The optimizers that it follows, and whose steps are the plain script's."""
+        return [*self.deferred, *self.synchronous]
+
     def step_is_called(self, optimizer: Optimizer) -> None:
         """Runs in torch's hook, before each step of any optimizer."""
         call = StepCall.of_hook()
         for rounds in self.rounds:
             rounds.cycle.notice_exception(call)
-        is_counted = self.ignores_steps or bool(self.deferred)
+        is_counted = self.ignores_steps or bool(self.plain)
         if not is_counted and self._without_rounds.loses_steps(optimizer, self.rounds):
             self._recover(optimizer)
         elif self._without_rounds.trains_alone(optimizer, self.rounds):
@@ -180,7 +193,7 @@ class ScriptFollower:
         older = rounds_on(optimizer, self.rounds)
         if any(is_in_step(old.inner) for old in older):
             return  # It takes many steps in one of the other's, as a proximal method does.
-        self._give_rounds(optimizer, older)
+        self._attach(optimizer, older)
         if rounds_of(optimizer) is not None:
             log_warning(
                 "no-rounds",
@@ -194,10 +207,10 @@ class ScriptFollower:
         forget_exit()
         if (shared := self._sharing_rounds_with(optimizer)) is not None:
             if not shared.is_stepping:
-                self.ensure_rounds(optimizer)
+                self.follow(optimizer)
             shared.member_steps(optimizer)
             return
-        self.ensure_rounds(optimizer)
+        self.follow(optimizer)
         if optimizer in self._without_rounds:
             self._finder.other_optimizer_stepped = True
             # It trains without rounds, and must not save their state.
@@ -223,21 +236,24 @@ class ScriptFollower:
         self._shared |= dict.fromkeys(members, shared)
         return self._shared[optimizer]
 
-    def ensure_rounds(self, optimizer: Optimizer) -> None:
-        """Attaches rounds to an optimizer that needs them, and lets running rounds resume."""
+    def follow(self, optimizer: Optimizer) -> None:
+        """Gives a new optimizer its kind of steps, and lets running rounds resume."""
         optimizer = innermost(optimizer)
         is_forked_child = os.getpid() != self._pid
         if self.ignores_steps or isinstance(optimizer, LocalSGD):
             return
-        if is_forked_child and (self.rounds or self.wrapped or self.deferred):
+        if is_forked_child and (self.rounds or self.wrapped or self.plain):
             return  # The rounds and wrappers belong to the parent process.
         if (shared := self._sharing_rounds_with(optimizer)) is not None:
             shared.follow_members()
             optimizer = shared
         is_new = rounds_of(optimizer) is None and not self._without_rounds.is_decided(optimizer)
-        if (deferred := self.deferred.get(optimizer)) is not None:
+        if (synchronous := self.synchronous.get(optimizer)) is not None:
+            if not only_makes_state(optimizer):
+                synchronous.step_begins(optimizer)
+        elif (deferred := self.deferred.get(optimizer)) is not None:
             if not only_makes_state(optimizer) and deferred.needs_rounds(optimizer):
-                self._give_rounds(optimizer, [])
+                self.turn_to_rounds(optimizer)
         elif is_new and (optimizer in LOADED_STATES or not only_makes_state(optimizer)):
             self._first_step(optimizer)
         while isinstance(rounds := rounds_of(optimizer), ScriptRounds):
@@ -253,7 +269,7 @@ class ScriptFollower:
             p.requires_grad or p.grad is not None for p in params
         ):
             return  # Its layers are frozen, and may train later.
-        if any(map(is_in_step, self._deferred_on(set(map(id, params))))):
+        if any(map(is_in_step, self._plain_on(set(map(id, params))))):
             return
         older = rounds_on(optimizer, self.rounds)
         # One optimizer may step another, as ZeroRedundancyOptimizer does. And the optimizers inside
@@ -262,10 +278,10 @@ class ScriptFollower:
             self._without_rounds.add(optimizer, Reason.DELEGATED, self.rounds)
         else:
             with one_search():
-                self._give_rounds(optimizer, older)
+                self._attach(optimizer, older)
 
-    def _give_rounds(self, optimizer: Optimizer, older: list[ScriptRounds]) -> None:
-        """Starts an optimizer's rounds if it trains a model, and ends those that they replace."""
+    def _attach(self, optimizer: Optimizer, older: list[ScriptRounds]) -> None:
+        """Follows an optimizer if it trains a model, and ends those that it replaces."""
         self._without_rounds.discard(optimizer)
         models = self.world.models_of(optimizer)
         if not models:
@@ -282,38 +298,46 @@ class ScriptFollower:
                 raise _take_turns(optimizer, old.inner, "the rounds of each would undo the other's")
             self._replaced.add(old.inner)
             self.release(old, finish=True, leaves=self.world.has_run_for_each_optimizer)
-        if optimizer not in self.deferred:
-            self._replace_deferred(optimizer)
+        if optimizer not in self.plain:
+            self._replace_plain(optimizer)
         for wrapped in self.wrapped_of(optimizer)[:1]:
             if wrapped.peers.guard is not None:
                 wrapped.peers.guard.post(len(wrapped.rounds_history), FIRST_STEP)
         self.world.attach(optimizer, models)
 
-    def _replace_deferred(self, optimizer: Optimizer) -> None:
-        """Ends the deferred optimizers whose parameters another one is about to train."""
+    def _replace_plain(self, optimizer: Optimizer) -> None:
+        """Ends the optimizers without rounds whose parameters another one is about to train."""
         params = set(map(id, params_of(optimizer)))
-        for old in self._deferred_on(params):
+        for old in self._plain_on(params):
             # One return may be a last phase of training.
             if self._times_replaced.get(optimizer, 0) > 1:
                 raise _take_turns(optimizer, old, "a machine that joins could never catch up")
             self._times_replaced[old] = self._times_replaced.get(old, 0) + 1
-        self.end_deferred(params)
+        self.end_plain(params)
 
     def defer(self, optimizer: Optimizer, deferred: Deferred) -> None:
         """Lets an optimizer train without rounds, until `deferred` asks for them."""
         self.deferred[optimizer] = deferred
         self._training_begins(uses_store=True)
 
-    def _deferred_on(self, params: set[int] | None) -> list[Optimizer]:
-        deferred = list(self.deferred)
-        if params is None:
-            return deferred
-        return [each for each in deferred if not params.isdisjoint(map(id, params_of(each)))]
+    def synchronize(self, optimizer: Optimizer, synchronous: Synchronous) -> None:
+        """Lets an optimizer take synchronous steps."""
+        self.synchronous[optimizer] = synchronous
+        self._training_begins(uses_store=True)
 
-    def end_deferred(self, params: set[int] | None = None) -> None:
-        """Ends the deferred optimizers that hold a parameter of these ids; by default all."""
-        for optimizer in self._deferred_on(params):
-            self.deferred.pop(optimizer).end()
+    def turn_to_rounds(self, optimizer: Optimizer) -> None:
+        """Gives rounds to an optimizer that has taken plain steps."""
+        self._attach(optimizer, [])
+
+    def _plain_on(self, params: set[int] | None) -> list[Optimizer]:
+        if params is None:
+            return self.plain
+        return [each for each in self.plain if not params.isdisjoint(map(id, params_of(each)))]
+
+    def end_plain(self, params: set[int] | None = None) -> None:
+        """Ends the optimizers without rounds that hold a parameter of these ids; by default all."""
+        for optimizer in self._plain_on(params):
+            (self.deferred.pop(optimizer, None) or self.synchronous.pop(optimizer)).end()
 
     def start_rounds(
         self,
@@ -361,7 +385,7 @@ class ScriptFollower:
         with OWN_TIME:
             self._backward_at = current_place()
             self.world.backward_begins(losses)
-        if self.deferred:
+        if self.plain:
             return
         # Once rounds are running, search only if no step has followed the previous backward pass,
         # as happens when another model trains.
@@ -390,7 +414,7 @@ class ScriptFollower:
         self.end_manual_steps()
         for manual in list(self._manual):
             if manual.rounds is None or manual.rounds in self.rounds:
-                self.ensure_rounds(manual)
+                self.follow(manual)
             if isinstance(rounds := rounds_of(manual), ScriptRounds):
                 manual.backward_ended(rounds)
             else:
@@ -448,7 +472,7 @@ class ScriptFollower:
 
     def forward_begins(self, wrapped: WrappedModel) -> None:
         """Checks, at a wrapper's forward pass, that rounds synchronize the weights that change."""
-        if self.deferred:
+        if self.plain:
             return
         if wrapped.rounds:
             is_training = self.evaluation.trains(wrapped.module)
@@ -491,9 +515,9 @@ class ScriptFollower:
             return rounds is not None and rounds in self.rounds and rounds.take_part_in(round)
         # This rank has skipped the optimizer's very first step, which creates the rounds.
         new = [each for each in self.optimizers_of(wrapped) if rounds_of(each) is None]
-        if len(new) != 1 or round != FIRST_STEP or new[0] in self.deferred:
+        if len(new) != 1 or round != FIRST_STEP or new[0] in self.plain:
             return False
-        self.ensure_rounds(new[0])
+        self.follow(new[0])
         return rounds_of(new[0]) is not None
 
     # The end of training.
@@ -508,7 +532,7 @@ class ScriptFollower:
         """Runs each optimizer's final round and detaches from it. All ranks must call this."""
         for rounds in list(self.rounds):
             self.release(rounds, finish=True)
-        self.end_deferred()
+        self.end_plain()
 
     def release(
         self, rounds: ScriptRounds, finish: bool, written: bool = False, leaves: bool = True
@@ -551,7 +575,7 @@ class ScriptFollower:
         self.is_ending = True
         with self.world.ending():
             self._end_all(timeout)
-        self.end_deferred()
+        self.end_plain()
         self.wrapped.clear()
         self.is_ending = False
 

@@ -53,7 +53,8 @@ class Evaluation:
             self._early.append(BeforeCall(part, self.called))
             self._early[-1].start()
 
-    def _training_begins(self) -> None:
+    def stop_watching_early(self) -> None:
+        """Undoes `watch_early`."""
         while self._early:
             self._early.pop().stop()
 
@@ -64,7 +65,7 @@ class Evaluation:
         params = params or [p for _, p in rounds.worker.named]
         ours = {id(p) for p in params}
         trained = self._all[rounds] = _Trained(rounds, models, self.rollouts)
-        self._training_begins()
+        self.stop_watching_early()
         # All parts, since methods such as `generate` call them by themselves.
         for part in dict.fromkeys(m for model in models for m in model.modules()):
             if held := [p for p in part.parameters() if id(p) in ours]:
@@ -163,7 +164,7 @@ class Evaluation:
             self.catch_up()
         owners, with_grad = self._owners(module), torch.is_grad_enabled()
         if self.trains(module) or (with_grad and not owners):
-            self._training_begins()
+            self.stop_watching_early()
             with untraced():
                 self.rollouts.trains_on(inputs)
                 for trained in owners:

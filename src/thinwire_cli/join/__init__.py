@@ -22,6 +22,7 @@ These connect them to the operating system:
     machine.py      opens store and port, and gives the command its environment
     claims.py       remembers this machine's number on its disk
     child.py        runs the command, as a `ProcessTree` of thinwire/platforms/
+    sidecar.py      the launcher that `thinwire.connect` starts
     serving.py      opens the port, also in a process that outlives the launcher
     command.py      compares and hides command lines, which may hold tokens
     sources.py      finds the files that belong to a command

@@ -100,6 +100,11 @@ class Launcher:
                 self._replace_if_unused(old)
             raise
         old = self._stored_run()
+        if options.is_sidecar:
+            # Its command cannot start again later, and a cell that runs again should train again.
+            changed = (self._has_changed(each, old.seed) for each in self._own_heartbeats(old))
+            if old.seed and (any(changed) or old.call(old.finisher) is not None):
+                self._replace_if_unused(old)
         finished = (each for each in self._own_heartbeats(old) if each.state == "finished")
         has_changed = any(self._has_changed(each, old.seed) for each in finished)
         if has_changed and old.call(old.finisher) is not None:

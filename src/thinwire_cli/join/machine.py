@@ -57,6 +57,7 @@ def run_machine(
     variables: Variables,
     max_bandwidth: float | None = None,
     alternatives: Sequence[Address] = (),
+    new_host: Callable[..., RealHost] | None = None,
 ) -> int:
     """Runs the command as one machine of a run, and returns what `Launcher.run` does.
 
@@ -68,6 +69,7 @@ def run_machine(
         variables: returns the environment variables that carry the option "join" to the command.
         max_bandwidth: the user's cap on this machine's link, in bits a second.
         alternatives: further addresses of the listener that this machine joins.
+        new_host: takes the place of `RealHost`.
     """
     show_log()
     traffic = Traffic(max_bandwidth)
@@ -80,7 +82,7 @@ def run_machine(
     while True:
         # A listener reads its own disk.
         store = open_place(options.where, key=key, traffic=None if options.listen else traffic)
-        host = _RealHost(options, command, str(store), shared, variables, traffic)
+        host = (new_host or RealHost)(options, command, str(store), shared, variables, traffic)
         try:
             return _launch(options, registry_for(options, store), host, key)
         except NewExperiment as old:
@@ -88,10 +90,10 @@ def run_machine(
                 why = f"the name {Path(options.where).name}{OLD}{old.seed:08x} is taken"
                 raise cannot_move(options.where, why) from None
             moved = old.seed
-        _begin_experiment(Path(options.where), moved, key)
+        _begin_experiment(Path(options.where), moved, key, options.is_sidecar)
 
 
-def _launch(options: JoinOptions, registry: Registry, host: _RealHost, key: Path | None) -> int:
+def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path | None) -> int:
     launcher = Launcher(options, registry, host)
     if options.listen is None:
         if options.may_replace_run:
@@ -101,6 +103,7 @@ def _launch(options: JoinOptions, registry: Registry, host: _RealHost, key: Path
     server = Server(
         Path(options.where), options.listen, key.resolve(), options.machine, host.traffic
     )
+    server.has_successors = not options.is_sidecar
     with closing(server):
         try:
             launcher.check_stored_run()  # It refuses a wrong key before the port opens.
@@ -112,8 +115,11 @@ def _launch(options: JoinOptions, registry: Registry, host: _RealHost, key: Path
         return launcher.run(port)
 
 
-def _begin_experiment(folder: Path, seed: int, key: Path | None) -> None:
+def _begin_experiment(folder: Path, seed: int, key: Path | None, is_sidecar: bool) -> None:
     kept = set_aside(folder, seed, key)
+    if is_sidecar and kept is not None:
+        LOG.info("this is a new training. The earlier run is kept in %s", kept)
+        return
     if kept is None:
         LOG.info("the command has changed, so it joins a new experiment")
         return
@@ -124,7 +130,7 @@ def _begin_experiment(folder: Path, seed: int, key: Path | None) -> None:
     )  # fmt: skip
 
 
-class _RealHost:
+class RealHost:
     """The `Host` of this process; `place` is the run's store as the log shows it."""
 
     status_interval = 0.1
@@ -191,6 +197,7 @@ class _RealHost:
             "listens": options.listen is not None,
             "sync": options.sync,
             "speed": options.speed,
+            "peer_port": options.peer_port,
             "command": digest(self.words, options.machine).hex()[:16],
             "seed": admission.seed,
             "life": admission.incarnation,
@@ -259,7 +266,7 @@ class _RealHost:
 class _RealCommand:
     """The `Command` that runs as a child of this process."""
 
-    def __init__(self, host: _RealHost, channel: FolderChannel) -> None:
+    def __init__(self, host: RealHost, channel: FolderChannel) -> None:
         self.channel = channel
         self._host = host
         self._child = Child(channel)

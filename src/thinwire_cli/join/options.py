@@ -49,6 +49,8 @@ class JoinOptions:
         batch: "split" if the machines divide each step, or "keep" if they shard the data.
         sync: "gradients" or "updates" if the user has chosen what machines exchange.
         numbering: who gives the machines their numbers; see `Numbering`.
+        peer_port: whether its script may open a port for other machines.
+        is_sidecar: whether the launcher was started by a program that calls `thinwire.connect`.
     """
 
     where: str
@@ -62,6 +64,8 @@ class JoinOptions:
     batch: str = "keep"
     numbering: Numbering = "user"
     sync: str | None = None
+    peer_port: bool = True
+    is_sidecar: bool = False
 
     @property
     def is_elastic(self) -> bool:

@@ -67,7 +67,7 @@ STARTS = "machines/starts"
 TRAINED = "run.json"
 """Exists once some machine has begun to train; see `bucket/layout.py`, which imports torch."""
 STATES = "states"
-"""Holds the model of a run with synchronous steps; see `join_mode/steps/states.py`."""
+"""Holds the model of a run with synchronous steps; see `sync/state/states.py`."""
 _NAME = re.compile(r"(\d{1,5})\.(\d{1,9})\.(\d{1,12})(?:\.(\d{1,9}))?")
 
 

@@ -42,6 +42,9 @@ class Server:
         key: the run's key file.
         machine: the launcher's.
         traffic: counts what it exchanges with other machines.
+
+    Attributes:
+        has_successors: False if no process may stay behind.
     """
 
     def __init__(
@@ -52,6 +55,7 @@ class Server:
         machine: int,
         traffic: Traffic | None = None,
     ) -> None:
+        self.has_successors = True
         self._traffic = traffic
         self._folder = folder
         self._address = address
@@ -104,6 +108,8 @@ class Server:
         return self._claim.exists()
 
     def hand_over(self, machines: list[int]) -> None:
+        if not self.has_successors:
+            return
         with suppress(OSError):
             os.close(os.open(self._claim, os.O_CREAT | os.O_WRONLY | native.NO_FOLLOW, 0o600))
             arguments = (self._folder, self._address.target, self._key, self._machine)

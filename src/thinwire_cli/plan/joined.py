@@ -19,16 +19,23 @@ from thinwire.algorithm.forecast import (
     why_it_does_not_pay,
 )
 from thinwire.algorithm.routes import MeasuredLink, Route, RouteKind
-from thinwire.algorithm.waits import Timing, Wait, probe_is_done, probe_sizes
+from thinwire.algorithm.waits import Timing, probe_is_done, probe_sizes
 from thinwire.base.traffic import HEADERS
 from thinwire.base.units import format_seconds, format_size
 from thinwire.gradients.codec import encoded_bytes
 from thinwire.join_mode.model.provider import CHECKPOINT_INTERVAL, CHECKPOINT_MODELS
-from thinwire.join_mode.steps.choice import LOCAL, StepCosts, best_bits, why_local
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.runtime.pacer import round_seconds
 from thinwire.simulate.plan import DEFAULT, Job, cost, options
 from thinwire.simulate.plan_auto import joined_forecast, link_to_store
+from thinwire.sync.costs.choice import (
+    LOCAL,
+    StepCosts,
+    best_bits,
+    expected_wait,
+    gradients_on_link,
+    why_local,
+)
 from thinwire_cli.invitation import VARIABLE
 from thinwire_cli.shells import command_line
 
@@ -155,32 +162,30 @@ def _on_fastest(job: Job, speeds: tuple[float, ...]) -> tuple[Job, float]:
 
 
 def _step_costs(job: Job) -> StepCosts:
-    """Returns what a run through a listener would base its choice on, as `SyncProtocol` does."""
-    link = link_to_store(job)
-    per_byte = Route("listener", job.workers).wait([link]).per_byte
+    """Returns what a run through a listener would base its choice on, without any overlap."""
+    wait = expected_wait(link_to_store(job), job.workers)
     entries = BLOCK * blocks_of(job.params)
     device = torch.device("cpu" if job.coding else "cuda")
-    return StepCosts(job.step, Wait(link.trip, per_byte), entries, round_seconds(entries, device))
+    return StepCosts(job.step, wait, entries, round_seconds(entries, device))
 
 
 def _synchronous_plan(job: Job, costs: StepCosts, machines: float) -> SynchronousPlan:
     """Returns the plan with synchronous steps; `machines` is the speed-up without any wait."""
-    route = Route("listener", job.workers)
     bits = best_bits(costs)
     if bits == LOCAL:  # Then only `--sync gradients` gives such steps.
         bits = best_bits(costs, may_be_local=False)
     gradient_bytes = encoded_bytes(costs.entries, bits) + 8 * job.channels
     wait = costs.link.of(gradient_bytes)
-    gradients = (1 + HEADERS) * gradient_bytes * job.steps
+    on_link = round(gradients_on_link(job.workers) * (1 + HEADERS) * gradient_bytes * job.steps)
     return SynchronousPlan(
         bits=bits,
         speedup=machines * job.step / (job.step + wait),
         seconds=job.steps * (job.step + wait),
         wait_seconds=wait,
         gradient_bytes=gradient_bytes,
-        sent_bytes=round(route.sent * gradients),
-        received_bytes=round(route.received * gradients),
-        busiest_link=round(route.busiest * gradients),
+        sent_bytes=on_link,
+        received_bytes=on_link,
+        busiest_link=on_link,
         newcomer_seconds=STATE_BYTES * job.params * link_to_store(job).down,
     )
 

@@ -425,8 +425,8 @@ def test_synchronous_steps_wait_for_one_gradient_and_one_round_trip(tmp_path, ca
     assert two["sent_bytes"] == pytest.approx(100 * two["gradient_bytes"], rel=0.06)
     assert two["newcomer_seconds"] == pytest.approx(0.96, rel=0.06)
     four = joined(f"{job} 4", tmp_path, capsys)[0]["synchronous"]
-    assert four["received_bytes"] == pytest.approx(3 * four["sent_bytes"])
-    assert four["busiest_link"] == pytest.approx(9 * four["sent_bytes"])
+    assert four["received_bytes"] == four["sent_bytes"] == four["busiest_link"]
+    assert four["busiest_link"] == pytest.approx(150 * four["gradient_bytes"], rel=0.06)
     unequal = joined(f"{job} 2 --speeds 1,4", tmp_path, capsys)[0]["synchronous"]
     assert unequal["speedup"] == pytest.approx(1.25 * 0.25 / (0.25 + unequal["wait_seconds"]))
 

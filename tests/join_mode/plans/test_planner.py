@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from thinwire.bucket.metadata import StepReport
+from thinwire.algorithm.step_report import StepReport
 from thinwire.join_mode.plans.deal import Cut
 from thinwire.join_mode.plans.plan import Plan
 from thinwire.join_mode.plans.planner import Assignment, replan

@@ -107,8 +107,7 @@ def test_bodies_step_as_one_after_the_other_would(C: Compressor, how: str) -> No
     same(x, alone)
 
 
-@pytest.mark.in_ci("marked")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["plain", "marked", "touched"])
 def test_runs_of_any_length_are_read_side_by_side(how: str) -> None:
     spans, C = Spans(("w", "v"), ((40_000,), (30_000,))), tw.TopK(k=201) >> tw.Sign()

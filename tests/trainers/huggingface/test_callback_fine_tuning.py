@@ -25,6 +25,7 @@ def ranks(folder: Path, job: str, **given: Any) -> tuple[list[Any], str]:
         return run.values(Job(JOBS, job), **given), run.logs[0]
 
 
+@pytest.mark.in_ci("Trainer-True", "Lightning-False")
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts bytes as Linux does")
 @pytest.mark.parametrize("adapters", [True, False])
 @pytest.mark.parametrize("trainer", ["Trainer", "Lightning", "Accelerate"])

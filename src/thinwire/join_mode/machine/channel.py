@@ -326,6 +326,12 @@ class FolderChannel(Channel):
             text = json.dumps(vars(status)).encode()
             native.overwrite(self._status_file, text.ljust(STATUS_BYTES))
 
+    def close(self) -> None:
+        """Closes the file of the status."""
+        if self._status_file is not None:
+            os.close(self._status_file)
+        self._status_file = None
+
     def status(self) -> Status | None:
         with suppress(OSError, ValueError, TypeError):
             return Status(**json.loads((self.folder / "status").read_bytes()))

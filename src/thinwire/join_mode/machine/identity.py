@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
+from typing import Any
 
 
 @dataclass(frozen=True)
@@ -24,3 +26,15 @@ class MachineId:
     listens: bool = False
     is_elastic: bool = False
     awaits_all: bool = False
+
+    @staticmethod
+    def of(options: Mapping[str, Any]) -> MachineId:
+        """Reads the options that a launcher gives its command."""
+        return MachineId(
+            options["machine"],
+            options["machines"],
+            options.get("life", 0),
+            options.get("listens", False),
+            options.get("elastic", False),
+            options.get("awaits_all", False),
+        )

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from thinwire.base.log import LOG
 from thinwire.bucket.calls import Pause, StoreCoroutine, now
-from thinwire.errors import ConfigError
 from thinwire.join_mode.machine.channel import RUNNING, Channel
+from thinwire.join_mode.machine.ending import refuse_after_end
 from thinwire.join_mode.machine.identity import MachineId
 from thinwire.join_mode.membership.peers import Peers, optimizer_folder, partners, training_alone
 from thinwire.join_mode.membership.rendezvous import START_TIMEOUT
@@ -112,13 +112,3 @@ class Arrival:
             if waited > reminder:
                 reminder = math.inf
                 LOG.info("waiting up to %.0f s for machine %d, which %s", timeout, machines[0], why)
-
-
-def refuse_after_end(peers: Peers) -> None:
-    """Raises a ConfigError if a machine without the run's model would repeat a finished run."""
-    for machine, peer in peers.items():
-        if peer.state == "finished" and peer.first_step >= 0:
-            raise ConfigError(
-                f"this machine has come too late: machine {machine} has finished the training "
-                "meanwhile. Take the model that its script has saved"
-            )

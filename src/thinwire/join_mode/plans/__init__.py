@@ -21,6 +21,7 @@ on its shard of the data, and rounds count the steps of the fastest machine.
     deal.py       which items of a step a share stands for
     shards.py     which batches of an epoch it stands for
     dealer.py     one machine's side: its part of each step, and how far it has read
+    timer.py      times the steps that it reports
     log.py        what a new plan changes, in words
     stored.py     the plans that a machine reads before it has joined
 

@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from statistics import fmean
 from typing import Any, NamedTuple
 
-from thinwire.bucket.metadata import StepReport
+from thinwire.algorithm.step_report import StepReport
 from thinwire.join_mode.plans.deal import Cut
 from thinwire.join_mode.plans.plan import KEPT_PLANS, Plan, plans_in, stored_plans
 from thinwire.join_mode.plans.ratio import (

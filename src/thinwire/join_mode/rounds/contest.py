@@ -13,7 +13,7 @@ from thinwire.bucket.calls import (
 )
 from thinwire.bucket.layout import RoundManifest
 from thinwire.bucket.manifests import ModelLost
-from thinwire.join_mode.membership.arrival import refuse_after_end
+from thinwire.join_mode.machine.ending import refuse_after_end
 from thinwire.join_mode.membership.peers import holding, partners
 from thinwire.join_mode.rounds.stored_run import StoredRun
 from thinwire.join_mode.state.run_state import Metadata, MostAdvanced, RunState, most_advanced_of

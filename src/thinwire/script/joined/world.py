@@ -24,8 +24,8 @@ from thinwire.replica.site import is_sharded
 from thinwire.script.follower import World
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.launcher import launcher_channel
+from thinwire.script.joined.optimizers.counted_steps import CountedSteps
 from thinwire.script.joined.optimizers.ddp import DDPTracker
-from thinwire.script.joined.optimizers.plain_steps import PlainSteps
 from thinwire.script.joined.optimizers.roster import OptimizerRoster
 from thinwire.script.joined.process.experiment import confirm_run
 from thinwire.script.joined.process.fallback import fall_back
@@ -137,7 +137,8 @@ class JoinedWorld(World):
     def script_steps(self) -> int:
         """Returns the steps of the newest optimizer that trains; 0 if there is none."""
         steps = [rounds.script_steps for rounds in self.follower.rounds]
-        steps += [cast(PlainSteps, each).steps for each in self.follower.deferred.values()]
+        plain = (*self.follower.deferred.values(), *self.follower.synchronous.values())
+        steps += [cast(CountedSteps, each).steps for each in plain]
         return steps[-1] if steps else 0
 
     def scaler_steps(self, scaler: Any) -> None:
@@ -236,7 +237,7 @@ class JoinedWorld(World):
             return models
         # As under DDP, an unwrapped model is not shared: it may be a probe that one rank trains.
         wraps = any(each.wrapper() is not None for each in follower.wrapped)
-        is_further = follower.has_trained and optimizer not in follower.deferred
+        is_further = follower.has_trained and optimizer not in follower.plain
         if wraps or (is_further and own_ranks()[1] > 1):
             warn(
                 "per-rank-tensors",
@@ -259,8 +260,10 @@ class JoinedWorld(World):
 
     def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
         """Gives an optimizer the first kind of steps that it can take."""
-        if (plain := self.follower.deferred.pop(optimizer, None)) is not None:
-            self.local.take_over(cast(PlainSteps, plain), optimizer, models)
+        follower = self.follower
+        plain = follower.deferred.pop(optimizer, None) or follower.synchronous.pop(optimizer, None)
+        if plain is not None:
+            self.local.take_over(cast(CountedSteps, plain), optimizer, models)
             return
         confirm_run(self.roster.steps_of(optimizer))
         number = self.roster.number_of(optimizer)

@@ -278,7 +278,7 @@ def _run_last_rounds(written: bool = False) -> None:
 def _end_trials(module: Any) -> None:
     """Ends the rounds of a tuner's trials, which ran without callbacks, or of a failed fit."""
     params = set(map(id, module.parameters()))
-    follower().end_deferred(params)
+    follower().end_plain(params)
     for rounds in list(follower().rounds):
         if any(id(p) in params for _, p in rounds.worker.named):
             follower().release(rounds, finish=True)

@@ -15,7 +15,7 @@ from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.optim.optimizer import Optimizer, register_optimizer_step_pre_hook
 from torch.utils.data import DataLoader, IterableDataset
 
-from thinwire.base.command import command_options, starting_loader_worker
+from thinwire.base.command import ON_CONNECT, command_options, starting_loader_worker
 from thinwire.base.ending import watch_exit
 from thinwire.base.log import show_log
 from thinwire.internals.torch import (
@@ -28,6 +28,7 @@ from thinwire.internals.torch import (
     is_compiled_whole,
     never_compiled,
     own_parameters,
+    restorer_of_loaders,
     watch_loaders,
 )
 from thinwire.platforms import native
@@ -47,6 +48,16 @@ if TYPE_CHECKING:
 Call = Callable[..., Any]
 
 
+class _Patches:
+    """Once the script has called `connect`, all patches only call their originals."""
+
+    are_off = False
+
+    @classmethod
+    def turn_off(cls) -> None:
+        cls.are_off = True
+
+
 def patch(owner: Any, name: str) -> Callable[[Call], None]:
     """Returns a decorator that replaces the function `name` of a class or a module.
 
@@ -55,7 +66,12 @@ def patch(owner: Any, name: str) -> Callable[[Call], None]:
 
     def replace(new: Call) -> None:
         old = getattr(owner, name)
-        setattr(owner, name, functools.wraps(old)(lambda *a, **named: new(old, *a, **named)))
+
+        @functools.wraps(old)
+        def patched(*args: Any, **kwargs: Any) -> Any:
+            return old(*args, **kwargs) if _Patches.are_off else new(old, *args, **kwargs)
+
+        setattr(owner, name, patched)
 
     return replace
 
@@ -91,7 +107,8 @@ def follower() -> ScriptFollower:
     step_begins = never_compiled(instance.step_begins)
     scaler_steps = never_compiled(instance.world.scaler_steps)
     step_is_called = never_compiled(instance.step_is_called)
-    register_optimizer_step_pre_hook(lambda optimizer, *_: step_is_called(optimizer))
+    hook = register_optimizer_step_pre_hook(lambda optimizer, *_: step_is_called(optimizer))
+    ON_CONNECT.extend([hook.remove, instance.evaluation.stop_watching_early])
 
     # A scaler skips a first step that overflows, perhaps on one rank only. The hook misses that.
     @patch(torch.amp.GradScaler, "step")  # type: ignore[attr-defined, unused-ignore]
@@ -243,6 +260,7 @@ def install_join_mode() -> None:
 
     show_log()
     native.accept_stop()
+    ON_CONNECT.append(_Patches.turn_off)
     # The trainings of a sweep that sets no seed must not all be the same.
     earlier = last_finished(launcher_channel())
     trainings = earlier.number + 1 if earlier else 0
@@ -261,7 +279,7 @@ def install_join_mode() -> None:
     def patched_eval(original: Call, module: nn.Module) -> Any:
         result = original(module)
         if not torch.compiler.is_compiling() and follower.cache_info().currsize:
-            # Frame 1 is the lambda in `patch`, and frame 2 is the caller of `eval()`.
+            # Frame 1 is the wrapper in `patch`, and frame 2 is the caller of `eval()`.
             _uncompiled()(joined_world().mode_is_eval, module, sys._getframe(2))
         return result
 
@@ -314,6 +332,7 @@ def _shard_loaders(data: MachineData) -> None:
     from thinwire.script.joined.data.passes import begin_pass
     from thinwire.script.joined.data.subclasses import counted, length_of
 
+    ON_CONNECT.append(restorer_of_loaders())
     watch_loaders(data.length, functools.partial(begin_pass, data))
     if data.wants_split:
         cut_streams()
@@ -338,11 +357,12 @@ def _shard_loaders(data: MachineData) -> None:
     after_init(DataLoader, on_new_loader)
     # A new model's initial weights must be equal on all machines, even if another model has trained
     # before. So a new parameter switches back to the RNG state that the machines share.
-    register_module_parameter_registration_hook(
+    hook = register_module_parameter_registration_hook(
         lambda module, name, _: (
             data.activity.use_shared_rng() if name not in own_parameters(module) else None
         )
     )
+    ON_CONNECT.append(hook.remove)
 
 
 def joined_world() -> JoinedWorld:

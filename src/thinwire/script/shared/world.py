@@ -201,11 +201,11 @@ class SharedWorld(World):
         if is_training and (vote is None or vote.can_resume(bool(LOADED_STATES))):
             # Resume now rather than at the first step: the pass needs this rank's own weights.
             for optimizer in list(LOADED_STATES):
-                follower.ensure_rounds(optimizer)
+                follower.follow(optimizer)
             while self._missing_checkpoint:
                 # The others begin their rounds now, and a collective of the script may come next.
                 for optimizer in follower.optimizers_of(self._missing_checkpoint.pop(0)):
-                    follower.ensure_rounds(optimizer)
+                    follower.follow(optimizer)
         follower.evaluation.called(wrapped.module, inputs)
         if is_training:
             for rounds in wrapped.rounds:

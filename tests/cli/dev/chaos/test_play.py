@@ -32,9 +32,9 @@ def play() -> Iterator[Play]:
         yield play
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("player")
-@pytest.mark.in_ci("gather-stop")
 @pytest.mark.parametrize("what", ["exit", "kill", "stop"])
 @pytest.mark.parametrize("form", ["gather", "server", "ring"])
 def test_one_of_four_dies_in_a_round_and_the_others_go_on_within_the_deadline(

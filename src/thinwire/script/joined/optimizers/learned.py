@@ -14,6 +14,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from thinwire.base import tensor_file
 from thinwire.base.heap import objects_of
+from thinwire.connected.objects import OF_MACHINE
 from thinwire.replica.held import params_of
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.loads import ROUNDS_STATE_KEY
@@ -21,8 +22,6 @@ from thinwire.trainers.hooked import innermost
 
 OWN_KEYS = ("params", "param_names", "lr", "initial_lr")
 """Of a parameter group. A script that runs through missed steps computes its rate from its own."""
-OF_MACHINE = ("fused", "foreach", "capturable")
-"""These say how a machine computes a step, and so are not taken from another one."""
 Learned = dict[str, Any]
 """Plain data and tensors, as they are stored."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import TypeVar
 from weakref import WeakKeyDictionary
 
 from torch import Tensor
@@ -22,6 +23,7 @@ from thinwire.script.follower import ScriptFollower
 from thinwire.script.joined.data.loaders import MachineData
 from thinwire.script.joined.data.sample_counts import SampleCounts
 from thinwire.script.joined.launcher import launcher_channel
+from thinwire.script.joined.optimizers.counted_steps import CountedSteps
 from thinwire.script.joined.optimizers.plain_steps import PlainSteps
 from thinwire.script.joined.optimizers.state import (
     IN_DATA,
@@ -50,6 +52,8 @@ from thinwire.script.joined.process.store import (
 from thinwire.script.joined.progress.reporter import Reporter
 from thinwire.script.joined.watch.activity import SavedPosition
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY, WAS_LOADED
+
+Counted = TypeVar("Counted", bound=CountedSteps)
 
 
 class OptimizerRoster:
@@ -199,39 +203,47 @@ class OptimizerRoster:
         return members or ([data.machine] if self.follower.rounds else [])
 
     def defer(
+        self, optimizer: Optimizer, number: int, trained: list[int], was_cut_off: bool = False
+    ) -> PlainSteps:
+        """Lets an optimizer train alone until it needs rounds, and returns what follows it."""
+        data = self.data
+        channel = launcher_channel()
+        assert channel is not None
+        if not self.follower.rounds:
+            data.dealer.plans = [Plan.equal(data.plans[-1].unit, [data.machine], data.machines)]
+        kind = partial(PlainSteps, channel=channel, was_cut_off=was_cut_off)
+        plain = self.count_steps(optimizer, number, trained, kind, is_alone=True)
+        self.follower.defer(optimizer, plain)
+        return plain
+
+    def count_steps(
         self,
         optimizer: Optimizer,
         number: int,
         trained: list[int],
-        was_cut_off: bool = False,
-        kind: type[PlainSteps] = PlainSteps,
-    ) -> PlainSteps:
-        """Lets an optimizer step without rounds, and returns what follows it."""
+        kind: Callable[[Optimizer, Phase, str, MachineData, ScriptFollower], Counted],
+        is_alone: bool,
+    ) -> Counted:
+        """Returns what counts the steps of an optimizer without rounds, and reports them."""
         data = self.data
-        channel = launcher_channel()
-        assert channel is not None
         assert self.reporter is not None
         steps = self.steps_of(optimizer)
         origin = LOADED_STATES.get(optimizer, {}).get(RUN) or self.origin_of(number)
         LOADED_STATES.pop(optimizer, None)
         phase = Phase(number, 0, steps, data.machine, trained, own_training().number)
-        plain = kind(optimizer, phase, origin, data, self.follower, channel, was_cut_off)
+        plain = kind(optimizer, phase, origin, data, self.follower)
         plain.on_step = partial(self._stepped_alone, plain)
         plain.on_end = partial(self._ended_alone, phase)
         is_first = own_ranks()[0] == 0
         if is_first:
             self.training_begins(steps)
         self.numbers.append(number)
-        is_alone = kind is PlainSteps
-        if is_alone and not self.follower.rounds:
-            data.dealer.plans = [Plan.equal(data.plans[-1].unit, [data.machine], data.machines)]
         self.reporter.begins(number, steps, is_first)
         self.reporter.tracker.trains(phase.folder, is_alone)
-        self.follower.defer(optimizer, plain)
         self.follower.saves.follow_equal_weights(params_of(optimizer), lambda: plain.steps)
         return plain
 
-    def _stepped_alone(self, plain: PlainSteps) -> None:
+    def _stepped_alone(self, plain: CountedSteps) -> None:
         self.stepped()
         self.data.activity.on_step(plain.phase.optimizer, plain.steps)
         if self.reporter is not None:
@@ -256,7 +268,7 @@ class OptimizerRoster:
 
     def optimizer_ended(self) -> None:
         """Forgets the training, if no other optimizer takes part in it."""
-        if self.follower.rounds or self.follower.deferred:
+        if self.follower.rounds or self.follower.plain:
             return
         # A trainer's fit has ended.
         self.step_of_trainer = 0

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from thinwire.algorithm.step_report import StepReport
 from thinwire.base.units import format_seconds
-from thinwire.bucket.metadata import StepReport
 from thinwire.script.joined.watch.advice import option_for_shards
 
 MAY_BE_LESS = (

@@ -8,23 +8,24 @@ from statistics import fmean
 
 from torch import Tensor
 
+from thinwire.algorithm.step_report import StepReport
 from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning
-from thinwire.bucket.metadata import RoundMetadata, StepReport, UpdateInfo
+from thinwire.bucket.metadata import RoundMetadata, UpdateInfo
 from thinwire.join_mode.plans.plan import Plan
 from thinwire.join_mode.plans.planner import Assignment
-from thinwire.join_mode.rounds.protocol import JoinProtocol
-from thinwire.runtime.forecaster import Elapsed
-from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.optimizers.speed_up import SpeedUp
-from thinwire.script.joined.split.part import StepPart
-from thinwire.script.joined.split.timer import (
+from thinwire.join_mode.plans.timer import (
     KEPT_STEPS,
     MIN_STEPS,
     StepTimer,
     StepTimes,
     TimedStep,
 )
+from thinwire.join_mode.rounds.protocol import JoinProtocol
+from thinwire.runtime.forecaster import Elapsed
+from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.optimizers.speed_up import SpeedUp
+from thinwire.script.joined.split.part import StepPart
 from thinwire.script.joined.watch.advice import option_for_shards
 from thinwire.script.rounds import ScriptRounds
 

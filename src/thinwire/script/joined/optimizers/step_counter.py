@@ -8,12 +8,13 @@ from collections.abc import Sequence
 from fractions import Fraction
 from threading import current_thread, main_thread
 
+from thinwire.algorithm.step_report import StepReport
 from thinwire.base.command import command_options
 from thinwire.base.log import LOG
 from thinwire.base.schedules import H_at
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import unless_stopped
-from thinwire.bucket.metadata import RoundMetadata, StepReport, UpdateInfo
+from thinwire.bucket.metadata import RoundMetadata, UpdateInfo
 from thinwire.join_mode.plans.dealer import StepWeights
 from thinwire.join_mode.plans.log import log_wrong_ratio
 from thinwire.join_mode.plans.plan import Plan

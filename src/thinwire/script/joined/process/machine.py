@@ -41,15 +41,7 @@ SPANS_MACHINES = (
 
 def own_identity() -> MachineId:
     """Returns which machine this process belongs to."""
-    options = command_options()["join"]
-    return MachineId(
-        options["machine"],
-        options["machines"],
-        options.get("life", 0),
-        options.get("listens", False),
-        options.get("elastic", False),
-        options.get("awaits_all", False),
-    )
+    return MachineId.of(command_options()["join"])
 
 
 def protocol_for(phase: Phase, plans: Sequence[Plan]) -> JoinProtocol:

@@ -18,15 +18,14 @@ from thinwire.bucket.calls import Offline, unless_stopped
 from thinwire.bucket.metadata import RoundMetadata, ScriptProgress
 from thinwire.errors import ConfigError
 from thinwire.join_mode.state.phases import Phase, announce_phase
-from thinwire.join_mode.steps.meeting import declare_local, why_not_local
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import Part, unwrapped_module
 from thinwire.script.backward_steps import BackwardSteps
 from thinwire.script.checks.settings import post_checks
 from thinwire.script.in_step import Peers
 from thinwire.script.joined.launcher import launcher_channel
+from thinwire.script.joined.optimizers.counted_steps import CountedSteps
 from thinwire.script.joined.optimizers.ddp import DDPTracker, store_key
-from thinwire.script.joined.optimizers.plain_steps import PlainSteps
 from thinwire.script.joined.optimizers.roster import OptimizerRoster, arrival_of, indices_of
 from thinwire.script.joined.optimizers.state import (
     IN_DATA,
@@ -57,6 +56,7 @@ from thinwire.script.manual_steps import ManualSteps
 from thinwire.script.models import models_of
 from thinwire.script.rounds import ScriptRounds, requires_grad_inverted
 from thinwire.script.wrapped import ignored_by
+from thinwire.sync.membership.meeting import declare_local, why_not_local
 from thinwire.trainers.follow import Skipper, StepSkipper
 from thinwire.trainers.site_join import OPEN_BLOCKS
 
@@ -121,7 +121,7 @@ class LocalStepping(Stepping):
         if refusal := training_driver().drive(asking):
             raise ConfigError(f"this machine cannot join the run, since {refusal}")
 
-    def take_over(self, plain: PlainSteps, optimizer: Optimizer, models: list[Any]) -> None:
+    def take_over(self, plain: CountedSteps, optimizer: Optimizer, models: list[Any]) -> None:
         """Gives rounds to an optimizer that has stepped without any."""
         plain.remove_hooks()
         number = plain.phase.optimizer
@@ -148,7 +148,9 @@ class LocalStepping(Stepping):
             LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: plain.steps, RUN: plain.origin}
             self._roster.defer(optimizer, number, sorted(plain.trained), was_cut_off=True)
 
-    def _attach_newcomer(self, plain: PlainSteps, optimizer: Optimizer, models: list[Any]) -> None:
+    def _attach_newcomer(
+        self, plain: CountedSteps, optimizer: Optimizer, models: list[Any]
+    ) -> None:
         """Gives rounds to an optimizer that has found a run with local steps at its first ones."""
         number = plain.phase.optimizer
         if not plain.steps:

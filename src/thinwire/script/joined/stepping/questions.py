@@ -17,12 +17,12 @@ from thinwire.bucket.calls import unless_stopped
 from thinwire.bucket.driver import Driver
 from thinwire.join_mode.machine.channel import Channel
 from thinwire.join_mode.membership.waits import OFFLINE_AFTER
-from thinwire.join_mode.steps.rank_notes import NOTES, RankNotes, Turn
 from thinwire.port.messages import Follow
 from thinwire.script.joined.optimizers.roster import OptimizerRoster
 from thinwire.script.joined.process.machine import own_identity, own_ranks
 from thinwire.script.joined.process.store import open_driver
-from thinwire.script.joined.synchronous.steps import SynchronousSteps
+from thinwire.sync.group.notes import Notes
+from thinwire.sync.group.stored_notes import NOTES, NoteFolder, Turn
 
 MIN_TIMEOUT = 30.0
 """A rank waits so many seconds for a note, and twice the time since its previous part began."""
@@ -53,6 +53,7 @@ class RankQuestions:
         self._channel = channel
         self._script_steps = script_steps
         self._takers: list[int] = []
+        self._notes = Notes(roster.data.machine)
         self._parts_at = deque([REAL.monotonic()], maxlen=2)
         self._has_logged = False
 
@@ -62,11 +63,10 @@ class RankQuestions:
         follower = self._roster.follower
         splitter = self._data.splitter
         rank, size = own_ranks()
-        deferred = follower.deferred.values()
-        is_synchronous = any(isinstance(each, SynchronousSteps) for each in deferred)
+        is_synchronous = bool(follower.synchronous)
         if is_synchronous and size == 1:
             return
-        if not (is_synchronous or (splitter.decision and (deferred or follower.rounds))):
+        if not (is_synchronous or (splitter.decision and (follower.deferred or follower.rounds))):
             splitter.others.close()
             return
         plan = self._data.dealer.valid_plan(splitter.parts[-1].plan)
@@ -79,8 +79,8 @@ class RankQuestions:
             LOG.info(DECIDES, splitter.decision)
 
     @cached_property
-    def _notes(self) -> RankNotes:
-        return RankNotes(own_identity(), own_ranks()[0], self._channel.view)
+    def _folder(self) -> NoteFolder:
+        return NoteFolder(own_identity(), own_ranks()[0], self._channel.view)
 
     @cached_property
     def _driver(self) -> Driver:
@@ -94,8 +94,12 @@ class RankQuestions:
         step = Turn(max(self._roster.numbers, default=0), self._script_steps())
         # A slower machine also evaluates and saves for longer.
         timeout = MIN_TIMEOUT + 2 * (REAL.monotonic() - self._parts_at[0])
-        swapping = self._notes.swap(step, self._takers, topic, numbers, timeout)
-        rows = self._driver.drive(unless_stopped(swapping))
-        if self._notes.missed and own_ranks()[0] == 0:
-            warn_once("machines-differ", MISSED % min(self._notes.missed))
-        return rows or []
+
+        def carrier(note: bytes) -> dict[int, bytes]:
+            gathering = self._folder.all_gather(step, self._takers, note, timeout)
+            return self._driver.drive(unless_stopped(gathering)) or {}
+
+        rows = self._notes.swap(step, topic, numbers, carrier)
+        if self._folder.missed and own_ranks()[0] == 0:
+            warn_once("machines-differ", MISSED % min(self._folder.missed))
+        return rows

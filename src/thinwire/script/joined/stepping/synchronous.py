@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, MutableMapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, cast
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from thinwire.connected.memory import compile_kernels
 from thinwire.join_mode.state.phases import has_rounds
-from thinwire.join_mode.steps.meeting import read_why_local
-from thinwire.join_mode.steps.protocol import HAS_ROUNDS
-from thinwire.join_mode.steps.states import stored_states
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import unwrapped_module
 from thinwire.script.joined.launcher import launcher_channel
@@ -32,15 +30,18 @@ from thinwire.script.joined.process.store import (
 from thinwire.script.joined.stepping.kind import Stepping
 from thinwire.script.joined.stepping.local import LocalStepping
 from thinwire.script.joined.synchronous.gradients import marks_of
-from thinwire.script.joined.synchronous.memory import compile_kernels
 from thinwire.script.joined.synchronous.session import SyncSession
 from thinwire.script.joined.synchronous.steps import CatchUpSkipper, SynchronousSteps
 from thinwire.script.joined.synchronous.support import (
     has_listener,
     refuse_if_asked,
+    setting,
     why_command_is_local,
     why_unsupported,
 )
+from thinwire.sync.membership.candidate import HAS_ROUNDS
+from thinwire.sync.membership.meeting import read_why_local
+from thinwire.sync.state.states import stored_states
 from thinwire.trainers.follow import Skipper
 from thinwire.trainers.hooked import innermost
 
@@ -58,6 +59,7 @@ class SynchronousStepping(Stepping):
         self._data = roster.data
         self._follower = roster.follower
         self._local = local
+        self._steps = cast(MutableMapping[Optimizer, SynchronousSteps], roster.follower.synchronous)
         self._session: SyncSession | None = None
         self._scaler: Callable[[], Any] = lambda: None
         # Of the gradients of each new optimizer, after the last backward pass.
@@ -91,7 +93,7 @@ class SynchronousStepping(Stepping):
             return False
         if session is None:  # Otherwise the machines have met for an earlier optimizer.
             if own_ranks()[0] == 0:
-                compile_kernels(params_of(optimizer))
+                compile_kernels(params_of(optimizer), setting("outer_on"))
             self._roster.arrive(optimizer, number, is_synchronous=True)
             assert self._roster.reporter is not None
             channel = launcher_channel()
@@ -101,12 +103,14 @@ class SynchronousStepping(Stepping):
         passes = self._roster.new.get(optimizer, self._follower.passes - 1)
         data.activity.models.update(map(unwrapped_module, models))
         trained = indices_of(training_in(optimizer), params_of(optimizer))
-        steps = self._roster.defer(optimizer, number, trained, kind=SynchronousSteps)
-        assert isinstance(steps, SynchronousSteps)
+        steps = self._roster.count_steps(
+            optimizer, number, trained, SynchronousSteps, is_alone=False
+        )
+        self._follower.synchronize(optimizer, steps)
         marks = self._marks.pop(optimizer, [])
         steps.synchronize(optimizer, session, models, passes, marks, optimizer in self._unscaled)
         if session.why_local and not steps.steps_behind:
-            del self._follower.deferred[optimizer]
+            del self._steps[optimizer]
             self._local.take_over(steps, optimizer, models)
         return True
 
@@ -117,13 +121,13 @@ class SynchronousStepping(Stepping):
             return
         ids = set(map(id, params))
         follower = self._follower
-        for optimizer in dict.fromkeys([*self._roster.new, *follower.deferred]):
+        for optimizer in dict.fromkeys([*self._roster.new, *self._steps]):
             if ids.isdisjoint(map(id, params_of(optimizer))):
                 continue
             if self._may_begin_early(optimizer):
-                follower.ensure_rounds(optimizer)
-            if (deferred := follower.deferred.get(optimizer)) is not None:
-                deferred.gradient_is_needed(optimizer)
+                follower.follow(optimizer)
+            if (steps := self._steps.get(optimizer)) is not None:
+                steps.gradient_is_needed(optimizer)
 
     def scaler_has_unscaled(self, optimizer: Optimizer) -> None:
         """Notes that, since a new optimizer may meet the other machines only at its step."""
@@ -131,8 +135,7 @@ class SynchronousStepping(Stepping):
 
     def scaler_has_stepped(self, optimizer: Optimizer) -> None:
         """Runs after a scaler has stepped an optimizer, or has skipped that."""
-        steps = self._follower.deferred.get(innermost(optimizer))
-        if isinstance(steps, SynchronousSteps):
+        if (steps := self._steps.get(innermost(optimizer))) is not None:
             steps.scaler_has_stepped(innermost(optimizer))
 
     def _may_begin_early(self, optimizer: Optimizer) -> bool:
@@ -140,7 +143,7 @@ class SynchronousStepping(Stepping):
         params = set(map(id, params_of(optimizer)))
         others = (each for each in self._roster.new if each is not optimizer)
         is_only_one = all(params.isdisjoint(map(id, params_of(each))) for each in others)
-        is_new = optimizer not in self._follower.deferred and not self._follower.rounds
+        is_new = optimizer not in self._follower.plain and not self._follower.rounds
         is_plain = not (why_command_is_local() or why_unsupported(optimizer, [], True))
         return is_new and is_only_one and is_plain and innermost(optimizer) is optimizer
 
@@ -152,26 +155,23 @@ class SynchronousStepping(Stepping):
 
     def backward_begins(self) -> None:
         self._unscaled.clear()
-        for deferred in self._follower.deferred.values():
-            if isinstance(deferred, SynchronousSteps):
-                deferred.backward_begins()
+        for steps in self._steps.values():
+            steps.backward_begins()
 
     def backward_ended(self) -> None:
         if not (self._data.splits_steps and has_listener()):
             return
         for optimizer in self._roster.new:
             self._marks[optimizer] = marks_of(optimizer)
-        for optimizer, deferred in list(self._follower.deferred.items()):
-            deferred.backward_ended(optimizer)
+        for optimizer, steps in list(self._steps.items()):
+            steps.backward_ended(optimizer)
 
     def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
-        deferred = [*self._follower.deferred.values()]
-        if self._follower.rounds or not (deferred and steps_of_epoch):
+        if self._follower.rounds or not (self._steps and steps_of_epoch):
             return None
-        if not isinstance(deferred[-1], SynchronousSteps):
-            return None
-        is_same = isinstance(last, CatchUpSkipper) and last.steps is deferred[-1]
-        return last if is_same else CatchUpSkipper(deferred[-1], steps_of_epoch)
+        *_, newest = self._steps.values()
+        is_same = isinstance(last, CatchUpSkipper) and last.steps is newest
+        return last if is_same else CatchUpSkipper(newest, steps_of_epoch)
 
     def script_has_ended(self) -> None:
         if self._session is not None:

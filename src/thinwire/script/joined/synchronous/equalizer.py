@@ -1,6 +1,6 @@
 """Keeps one optimizer's weights near the leader's, and makes them equal where they are saved.
 
-It finds the occasions for join_mode/steps/repair.py, on a machine's first rank: after a check,
+It finds the occasions for sync/state/repair.py, on a machine's first rank: after a check,
 after the step that is expected to be the last, and at a `state_dict()` or a pickle of the model.
 Machines whose bits have never differed have no such occasion, and no hook.
 """
@@ -17,16 +17,16 @@ from isal.isal_zlib import crc32
 from torch import Tensor
 
 from thinwire.internals.torch import after_state_dict, is_capturing, untraced
-from thinwire.join_mode.steps.drift import check_of
-from thinwire.join_mode.steps.frames import ReplicaCheck
-from thinwire.join_mode.steps.repair import Occasion, Repairs, Weights
 from thinwire.runtime.state_hooks import HookOfOneModel
 from thinwire.script.joined.synchronous.replica import ScriptReplica, Trained
 from thinwire.script.joined.synchronous.support import setting
 from thinwire.script.loops import Place, current_place, loops_at
+from thinwire.sync.reducer.frames import ReplicaCheck
+from thinwire.sync.state.drift import check_of
+from thinwire.sync.state.repair import Occasion, Repairs, Weights
 
 Repair = Callable[[Occasion, Weights], Weights]
-"""Runs `SyncProtocol.repair`."""
+"""Runs `Manager.repair`."""
 
 
 class Equalizer:
@@ -35,7 +35,7 @@ class Equalizer:
     Args:
         trained: that optimizer.
         replica: this process's.
-        repairs: the protocol's.
+        repairs: the manager's.
         repair: returns the leader's weights, if it sends them.
 
     Attributes:

@@ -13,7 +13,7 @@ The entries of a state, for the optimizer with the number 0:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from copy import deepcopy
 from typing import Any
 from weakref import ref
@@ -27,14 +27,7 @@ from thinwire.base import tensor_file
 from thinwire.base.flat import unwrapped_name
 from thinwire.errors import ConfigError
 from thinwire.internals.torch import persistent_buffers
-from thinwire.join_mode.steps.admission import Outlook
-from thinwire.join_mode.steps.choice import StepCosts
-from thinwire.join_mode.steps.drift import are_finite, checksum_of_tensors
-from thinwire.join_mode.steps.mean import GradientMean
-from thinwire.join_mode.steps.protocol import CatchUp
-from thinwire.join_mode.steps.replica import Content
-from thinwire.join_mode.steps.states import Steps, TrainingState
-from thinwire.replica.fingerprints import fingerprints_of
+from thinwire.replica.fingerprints import fingerprints_of, may_be_same
 from thinwire.replica.held import params_of
 from thinwire.replica.model_files import files_beside
 from thinwire.replica.parameters import unwrapped_module
@@ -48,6 +41,13 @@ from thinwire.script.joined.optimizers.learned import (
 )
 from thinwire.script.joined.optimizers.state import training_in
 from thinwire.script.joined.synchronous.support import setting
+from thinwire.sync.costs.admission import Outlook
+from thinwire.sync.costs.choice import StepCosts
+from thinwire.sync.membership.candidate import CatchUp
+from thinwire.sync.reducer.checksums import are_finite, checksum_of_tensors
+from thinwire.sync.reducer.mean import GradientMean
+from thinwire.sync.state.replica import Content
+from thinwire.sync.state.states import Steps, TrainingState
 from thinwire.trainers.rollouts import tensors_in
 
 
@@ -162,7 +162,7 @@ class ScriptReplica:
         if (optimizer := trained.optimizer()) is not None:
             self._has_trained.update(dict.fromkeys(training_in(optimizer), True))
 
-    # What the protocol asks for.
+    # What the manager asks for.
 
     @property
     def steps(self) -> Steps:
@@ -191,11 +191,17 @@ class ScriptReplica:
         sizes = [each.mean.codec.sizes for each in self.trained.values() if each.mean is not None]
         return checksum_of_tensors([*weights, *tensors_in(states), *sizes])
 
-    def has_plain_state(self) -> bool:
+    def mismatch(self, signature: Mapping[str, str], machine: int) -> str:
         optimizers = (each.optimizer() for each in self.trained.values())
-        return all(tensor_file.is_plain(state_of(o)) for o in optimizers if o is not None)
+        if not all(tensor_file.is_plain(state_of(o)) for o in optimizers if o is not None):
+            return "the optimizer's state has classes that only a pickle could send"
+        own = self.signature()
+        for name in sorted(own.keys() & signature.keys()):
+            if not may_be_same(own[name], signature[name]):
+                return f"machine {machine} has another frozen tensor {name!r}"
+        return ""
 
-    def frozen(self) -> dict[str, str]:
+    def signature(self) -> dict[str, str]:
         found: dict[str, str] = {}
         for each in self.trained.values():
             trained = {id(p) for p in self._weights(each).values()}

@@ -1,12 +1,13 @@
 """One process's synchronous steps, for all its optimizers.
 
-A machine's first rank runs the protocol. DDP has averaged the gradients inside the machine by then,
+A machine's first rank has the manager. DDP has averaged the gradients inside the machine by then,
 so the other ranks only receive the result.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from statistics import fmean
@@ -17,59 +18,63 @@ from isal.isal_zlib import crc32
 from torch import Tensor
 from torch.optim import Optimizer
 
+from thinwire.algorithm.step_report import StepReport
 from thinwire.algorithm.waits import Wait
 from thinwire.base import host
 from thinwire.base.command import command_options
 from thinwire.base.ending import has_failed
-from thinwire.base.host import Bytes
 from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning, warn_once
-from thinwire.bucket.calls import StoreCoroutine, unless_stopped
 from thinwire.bucket.driver import followed_steps
-from thinwire.bucket.metadata import StepReport
-from thinwire.errors import ConfigError, FrameError
-from thinwire.gradients.codec import encoded_bytes
-from thinwire.internals.torch import copy_each, default_store, is_capturing
+from thinwire.connected.memory import MeanPlacement
+from thinwire.connected.options import MachineOptions
+from thinwire.connected.step_log import LoggedStep, StepLog
+from thinwire.errors import ConfigError
+from thinwire.internals.torch import default_store, is_capturing
 from thinwire.join_mode.machine.channel import Channel
 from thinwire.join_mode.plans.dealer import MAX_READ_AHEAD
 from thinwire.join_mode.plans.plan import Plan, plans_in, stored_plans
+from thinwire.join_mode.plans.timer import MIN_STEPS, StepTimer, StepTimes, TimedStep
 from thinwire.join_mode.rounds.status import StatusTracker
 from thinwire.join_mode.state.phases import Phase
-from thinwire.join_mode.steps.admission import Outlook
-from thinwire.join_mode.steps.choice import StepCosts
-from thinwire.join_mode.steps.frames import GradientInfo, StepFrame, StepHeader
-from thinwire.join_mode.steps.mean import (
-    GradientMean,
-    mean_of_losses,
-    mean_of_statistics,
-    prepare_gradients,
-)
-from thinwire.join_mode.steps.protocol import CatchUp, SyncProtocol, is_wanted
-from thinwire.join_mode.steps.repair import Occasion, Weights
-from thinwire.join_mode.steps.states import TrainingState, steps_in
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.replica.held import params_of
 from thinwire.runtime.pacer import round_seconds
 from thinwire.script.ending import all_agree
 from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.optimizers.counted_steps import TRAINED_INTERVAL
 from thinwire.script.joined.optimizers.ddp import store_key
 from thinwire.script.joined.optimizers.learned import set_rates
-from thinwire.script.joined.optimizers.plain_steps import RANKS_TIMEOUT, TRAINED_INTERVAL
+from thinwire.script.joined.optimizers.plain_steps import RANKS_TIMEOUT
 from thinwire.script.joined.optimizers.state import training_in
 from thinwire.script.joined.process.broadcast import broadcast_tensors, broadcast_value
 from thinwire.script.joined.process.machine import bytes_on_link, own_identity, own_ranks
-from thinwire.script.joined.process.store import of_first_rank, open_driver, own_training
+from thinwire.script.joined.process.store import TRAFFIC, of_first_rank, open_driver, own_training
 from thinwire.script.joined.split.part import StepPart
-from thinwire.script.joined.split.timer import MIN_STEPS, StepTimer, StepTimes, TimedStep
 from thinwire.script.joined.synchronous.equalizer import Equalizer
 from thinwire.script.joined.synchronous.gradients import have_changed
-from thinwire.script.joined.synchronous.memory import MeanPlacement
-from thinwire.script.joined.synchronous.overlap import BackwardOverlap
 from thinwire.script.joined.synchronous.replica import ScriptReplica, Trained
-from thinwire.script.joined.synchronous.skips import SkipWatch
-from thinwire.script.joined.synchronous.step_log import LoggedStep, StepLog
 from thinwire.script.joined.synchronous.summary import StepSummary
 from thinwire.script.joined.synchronous.support import asked_for, setting
+from thinwire.sync.costs.admission import Outlook
+from thinwire.sync.costs.choice import StepCosts, expected_overlap
+from thinwire.sync.group.notes import Notes
+from thinwire.sync.manager import Manager, is_wanted
+from thinwire.sync.membership.candidate import CatchUp
+from thinwire.sync.membership.member import Setup
+from thinwire.sync.reducer.frames import (
+    GradientInfo,
+    StepFrame,
+    StepHeader,
+    mean_of_losses,
+    missing_in,
+)
+from thinwire.sync.reducer.mean import GradientMean, prepare_gradients
+from thinwire.sync.reducer.reduction import Contribution
+from thinwire.sync.reducer.skips import SkipWatch
+from thinwire.sync.reducer.statistics import read_statistics, write_statistics
+from thinwire.sync.state.repair import Occasion, Weights
+from thinwire.sync.state.states import TrainingState, steps_in
 
 R = TypeVar("R")
 MAX_EXCHANGES_OF_STEP = 16
@@ -90,13 +95,13 @@ LOST_STEPS = (
 
 
 class Told(NamedTuple):
-    """What a machine's first rank tells the others after a call of the protocol.
+    """What a machine's first rank tells the others after a call of the manager.
 
     Args:
         plans: the run's latest, as `stored_plans` gives them.
         in_group: whether the next exchange is with other machines.
-        is_needed: whether the protocol must be called in the next step, too.
-        why_local: see `SyncProtocol`.
+        is_needed: whether the manager must be called in the next step, too.
+        why_local: see `Manager`.
         repaired: the optimizers whose weights the first rank has replaced.
         result: of that call.
     """
@@ -155,8 +160,8 @@ class SyncSession:
         self._tracker = tracker
         self._rank, self._size = own_ranks()
         self._summary = StepSummary()
-        self._overlap = BackwardOverlap()
-        self._placement = MeanPlacement()
+        self._notes = Notes(data.machine)
+        self._placement = MeanPlacement(setting("outer_on"))
         self._averages_statistics = setting("buffers") != "local"
         # On the first rank, by the optimizer's number.
         self._equalizers: dict[int, Equalizer] = {}
@@ -182,17 +187,19 @@ class SyncSession:
         self._has_gradient = True
         self._stored_at = -1
         self._has_warned_of_change = False
-        self._protocol: SyncProtocol | None = None
+        self._manager: Manager | None = None
         if self._rank == 0:
             driver = open_driver(follow=followed_steps(data.machines))
             driver.on_transfer = tracker.set_moving
-            may_be_local = asked_for() != "gradients"
-            self._drive = driver.drive
-            self._protocol = SyncProtocol(
-                own_identity(), channel, driver, self.replica, data.plans, may_be_local
-            )
-            self._protocol.why_local = why_local
-            self._protocol.transfers.on_change = tracker.set_transfer
+            options = MachineOptions.of(command_options())
+            self._speed = options.speed
+            setup = Setup(
+                own_identity(), channel, driver, options.network(TRAFFIC), self.replica,
+                "forbidden" if asked_for() == "gradients" else "allowed",
+            )  # fmt: skip
+            self._manager = Manager(setup, data.plans)
+            self._manager.member.fall_back(why_local)
+            self._manager.member.transfers.on_change = tracker.set_transfer
 
     @property
     def in_group(self) -> bool:
@@ -205,8 +212,8 @@ class SyncSession:
             self._on_first_rank(lambda _: None)  # A repair must reach models that may now be freed.
         self.replica.add(trained)
         self._device = device
-        if self._protocol is not None:
-            repairs = self._protocol.repairs
+        if self._manager is not None:
+            repairs = self._manager.repairs
             self._equalizers[trained.number] = Equalizer(
                 trained, self.replica, repairs, self._repair
             )
@@ -241,8 +248,8 @@ class SyncSession:
         self.replica.can_skip = self._data.splitter.can_skip
         found: list[CatchUp] = []
 
-        def meet(protocol: SyncProtocol) -> Any:
-            catch_up = self._drive(protocol.meet())
+        def meet(manager: Manager) -> Any:
+            catch_up = manager.meet()
             if catch_up is None:
                 return None
             found.append(catch_up)
@@ -275,24 +282,24 @@ class SyncSession:
         for equalizer in self._equalizers.values():
             equalizer.take_check()
 
-    def _on_first_rank(self, call: Callable[[SyncProtocol], Any]) -> Any:
-        """Calls the protocol, and lets all ranks follow what it has learned."""
+    def _on_first_rank(self, call: Callable[[Manager], Any]) -> Any:
+        """Calls the manager, and lets all ranks follow what it has learned."""
 
         def act() -> Told:
-            protocol = self._protocol
-            assert protocol is not None
+            manager = self._manager
+            assert manager is not None
             self._tracker.wait_begins()
             try:
-                result = call(protocol)
+                result = call(manager)
             finally:
                 self._tracker.wait_ends()
-            plans = stored_plans(protocol.assignment.plans)
-            is_needed = protocol.is_needed(self._channel.view()) and not protocol.why_local
+            plans = stored_plans(manager.member.assignment.plans)
+            is_needed = manager.is_needed() and not manager.why_local
             repaired = [number for number, each in self._equalizers.items() if each.has_written]
             for number in repaired:
                 self._equalizers[number].has_written = False
-            in_group = protocol.group is not None
-            return Told(plans, in_group, is_needed, protocol.why_local, repaired, result)
+            in_group = manager.group is not None
+            return Told(plans, in_group, is_needed, manager.why_local, repaired, result)
 
         told = Told(*of_first_rank(act, self._rank, self._size))
         dealer = self._data.dealer
@@ -316,30 +323,33 @@ class SyncSession:
     # Amid a step.
 
     def _swap_notes(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
-        protocol = self._protocol
-        assert protocol is not None
-        return self._wait_for(protocol.swap_notes(topic, numbers))
+        manager = self._manager
+        assert manager is not None
+        if manager.group is None or manager.is_newcomer:
+            return []
+        step = manager.group.view.group, manager.group.index
+        return self._wait_for(partial(self._notes.swap, step, topic, numbers, manager.all_gather))
 
-    def _wait_for(self, coroutine: StoreCoroutine[R]) -> R:
+    def _wait_for(self, call: Callable[[], R]) -> R:
         self._tracker.wait_begins()
         try:
-            return self._drive(coroutine)
+            return call()
         finally:
             self._tracker.wait_ends()
 
     def last_pass_begins(self, trained: Trained) -> None:
         """Lets a backward pass send its buckets, since it should complete a step's gradient."""
-        protocol = self._protocol
+        manager = self._manager
         mean = trained.mean
         # Among several ranks, a gradient is complete only when DDP has averaged it.
-        if protocol is None or self._size > 1 or mean is None or not self._overlap.serves(mean):
+        if manager is None or self._size > 1 or mean is None or len(mean.buckets) < 2:
             return
         parts = self._new_parts()
         if self._data.dealer.is_idle(parts[0].plan):
             return
         factor = float(self._data.splitter.weight_of(parts)) / self._loss_scale()
-        if factor and (ahead := protocol.begin_buckets()) is not None:
-            self._overlap.pass_begins(mean, protocol.choice.bits, factor, ahead)
+        is_whole = all(part.fraction == 1 for part in parts)
+        manager.backward_begins(mean, Contribution(factor, is_whole))
 
     def _loss_scale(self) -> float:
         scaler = self.replica.scaler()
@@ -361,6 +371,7 @@ class SyncSession:
         self._placement.part_ends(part.fraction if self._data.dealer.cut.unit == "sample" else 1.0)
         self._stop_timer(self._timer, trained, part)
         trained.is_skipped = False
+        was_in_group = self._in_group
         self.meet(trained)
         self._is_met = False
         if self.replica.steps_behind(trained):
@@ -379,11 +390,11 @@ class SyncSession:
                 trained, optimizer, GradientInfo(divisor=divisor, is_whole=part.fraction == 1)
             )
         else:
+            self._data.splitter.lacks_other_parts |= was_in_group and not self.why_local
             self._train_alone(trained)
         self.has_trained = self.has_trained or not self.why_local
         self._has_gradient = True
         self._losses.clear()
-        self._overlap.cancel()
         self._tell_splitter()
         self.replica.training_continues()
         self._tell_launcher(trained)
@@ -409,11 +420,11 @@ class SyncSession:
     def _tell_splitter(self) -> None:
         """Tells it with whom the next step is taken."""
         splitter = self._data.splitter
-        group = self._protocol.group if self._protocol else None
+        group = self._manager.group if self._manager else None
         if self.why_local:
             splitter.others.close()
         elif self._size == 1:  # Several ranks ask each by itself: see stepping/questions.py.
-            members = (group.name, *sorted(group.members.items())) if group else ()
+            members = (group.view.group, group.view.number, *group.members) if group else ()
             splitter.others.follow(members, self._swap_notes)
 
     def _new_parts(self) -> list[StepPart]:
@@ -485,40 +496,33 @@ class SyncSession:
             broadcast_tensors([*grads, *statistics], self._device)
 
     def _exchange_frames(
-        self, protocol: SyncProtocol, trained: Trained, optimizer: Optimizer, info: GradientInfo
+        self, manager: Manager, trained: Trained, optimizer: Optimizer, info: GradientInfo
     ) -> _Exchanged | None:
         """Gives the first rank the mean; returns None if the other machines are gone."""
-        assert protocol.group is not None
-        mean = self._mean_of(trained, optimizer, len(protocol.group.members))
+        mean = self._mean_of(trained, optimizer)
         loss_scale = self._loss_scale()
         info = info._replace(is_scaled=loss_scale > 1)
         if trained.is_unscaled:
             loss_scale = 1.0
-        bits = protocol.choice.bits
+        bits = manager.bits
         self._summary.exchange_begins(bits)
-        own = self._frame(protocol, trained, mean, info, loss_scale)
-        size = encoded_bytes(len(mean.flat), bits)
-        frames = self._drive(protocol.exchange(own, size, self._data.work()))
-        if len(frames) == 1:
+        own = self._frame(trained, optimizer, info)
+        exchanged = manager.all_reduce(mean, own, loss_scale, self._data.work())
+        if exchanged is None:
             return None
-        try:
-            missing = mean.apply(frames, self._data.machine, bits)
-        except FrameError as error:
-            self._drive(unless_stopped(protocol.refuse_frames(error)))
-            return None
-        mean.write({*missing}, loss_scale)
-        statistics = mean_of_statistics(frames) if self._averages_statistics else None
-        if statistics is not None:
-            _write_statistics(trained.statistics(), statistics)
+        frames = exchanged.frames
+        has_statistics = self._averages_statistics and write_statistics(
+            trained.statistics(), frames
+        )
         self._losses.write(mean_of_losses(frames))
-        self._summarize(frames, protocol.assignment.newest.number)
+        self._summarize(frames, manager.member.assignment.newest.number)
         skips = self._skips[trained.number]
         infos = {machine: frame.header.gradient for machine, frame in frames.items()}
         is_skipped = skips.is_skipped(infos, trained.steps() + 1)
         if skips.why_leave:
             raise ConfigError(skips.why_leave)
         self._logged[trained.number] = LoggedStep(trained.number, len(frames), bits, is_skipped)
-        return _Exchanged(missing, _rates_of_step(frames), statistics is not None, is_skipped)
+        return _Exchanged(missing_in(frames), _rates_of_step(frames), has_statistics, is_skipped)
 
     def _summarize(self, frames: Mapping[int, StepFrame], plan: int) -> None:
         if why := self._summary.why_no_gain(frames, REAL.monotonic()):
@@ -527,7 +531,7 @@ class SyncSession:
         if len(self._exchanges) == 1:
             self._summary.step_ends(frames, plan, REAL.monotonic())
 
-    def _mean_of(self, trained: Trained, optimizer: Optimizer, machines: int) -> GradientMean:
+    def _mean_of(self, trained: Trained, optimizer: Optimizer) -> GradientMean:
         """Returns the optimizer's; a new one if other tensors train than in its last step."""
         params = training_in(optimizer)
         if trained.mean is not None and [*map(id, trained.mean.params)] == [*map(id, params)]:
@@ -535,43 +539,21 @@ class SyncSession:
         self.replica.note_trained(trained)
         trained.mean = None
         has_stepped = self.has_trained and trained.steps() > trained.first_step + 1
-        mean = self._placement.new_mean(params, trained.number, machines, has_stepped)
+        mean = self._placement.new_mean(params, trained.number, has_stepped)
         sizes = self.replica.sizes_of(trained)
         if sizes is not None and sizes.shape == mean.flat.shape:
             mean.codec.sizes.copy_(sizes)
         trained.mean = mean
         return mean
 
-    def _frame(
-        self,
-        protocol: SyncProtocol,
-        trained: Trained,
-        mean: GradientMean,
-        info: GradientInfo,
-        loss_scale: float,
-    ) -> StepFrame:
-        optimizer = trained.optimizer()
-        assert optimizer is not None
+    def _frame(self, trained: Trained, optimizer: Optimizer, info: GradientInfo) -> StepFrame:
         rates = [None if g.get("lr") is None else float(g["lr"]) for g in optimizer.param_groups]
-        info = info._replace(
-            layout=mean.layout,
-            rates=rates,
-            losses=(*self._losses.means().items(),),
-        )
-        assert protocol.group is not None
-        sent = self._overlap.take_sent(mean, protocol.group.folder)
-        info, body = mean.encode(info, protocol.choice.bits, loss_scale, sent)
-        self._overlap.judge(sent, info)
+        info = info._replace(rates=rates, losses=(*self._losses.means().items(),))
         check = self._equalizers[trained.number].take_check()
         if check.step:
             check = check._replace(data=self._checksum_of_data())
-        statistics: Bytes = b""
-        if tensors := trained.statistics():
-            together = torch.cat(
-                [each.detach().flatten().float().to(mean.flat.device) for each in tensors]
-            )
-            statistics = host.bytes_of(host.to_cpu(together))
-        return StepFrame(StepHeader(info, self._report(), check), statistics, body)
+        statistics = read_statistics(trained.statistics())
+        return StepFrame(StepHeader(info, self._report(), check), statistics)
 
     def _checksum_of_data(self) -> int:
         latest = self._data.latest_training_pass()
@@ -583,7 +565,7 @@ class SyncSession:
         steps = self._times.steps
         report = StepReport(
             plan=steps[-1].plan if steps else 0,
-            speed=command_options()["join"].get("speed") or 0.0,
+            speed=self._speed,
             unread=self._data.dealer.take_unread(late=0, slots_per_step=1),
         )
         if len(steps) < MIN_STEPS:
@@ -615,13 +597,16 @@ class SyncSession:
         if self._times.steps:
             part, fraction = self._times.quick()
             seconds = part / fraction / machines
-        return StepCosts(seconds, Wait(), entries, round_seconds(entries, self._device))
+        cut = self._data.dealer.cut
+        passes = max(1.0, cut.items / machines) if cut.unit == "micro-batch" else 1.0
+        overlap = expected_overlap(seconds / passes if self._size == 1 else 0.0, entries)
+        return StepCosts(seconds, Wait(), entries, round_seconds(entries, self._device), overlap)
 
     # Between two steps.
 
     def step_ends(self, trained: Trained) -> None:
         """Runs after each step that trains, also one that is skipped."""
-        if self._protocol is None:
+        if self._manager is None:
             return
         if self._in_group and not is_capturing():
             equalizer = self._equalizers[trained.number]
@@ -631,13 +616,13 @@ class SyncSession:
             self._log.step_ends(logged, self._tracker.status)
 
     def _repair(self, occasion: Occasion, weights: Weights) -> Weights:
-        assert self._protocol is not None
+        assert self._manager is not None
         assert self._timer is not None
         # A signal's handler may save amid an exchange.
         if self._tracker.status.waits_since or self._channel.was_signalled():
             return {}
         began = REAL.monotonic()
-        received = self._wait_for(self._protocol.repair(occasion, weights))
+        received = self._wait_for(partial(self._manager.repair, occasion, weights))
         self._timer.leave_out(REAL.monotonic() - began)
         return received
 
@@ -650,8 +635,8 @@ class SyncSession:
 
     def training_ends(self) -> None:
         """Stores the trained model, if this machine leads, and logs what the steps have gained."""
-        protocol = self._protocol
-        if protocol is None or self.why_local:
+        manager = self._manager
+        if manager is None or self.why_local:
             return
         is_complete = not (has_failed() or self._channel.was_signalled())
         is_caught_up = not any(map(self.replica.steps_behind, self.replica.trained.values()))
@@ -664,15 +649,15 @@ class SyncSession:
             and self._stored_at != self.replica.position
         ):
             self._stored_at = self.replica.position
-            self._drive(unless_stopped(protocol.store_trained_model()))
+            manager.store_trained_model()
         self._summary.log_end(*bytes_on_link(), self._times.paused)
 
     def script_ends(self) -> None:
         """Leaves the group."""
         self._data.splitter.others.close()
         self.training_ends()
-        if self._protocol is not None:
-            self._drive(unless_stopped(self._protocol.leave()))
+        if self._manager is not None:
+            self._manager.close()
         if self._log is not None:
             self._log.close()
 
@@ -691,14 +676,6 @@ def _rates_of_step(frames: Mapping[int, StepFrame]) -> Sequence[float | None]:
     """Returns the rates of the first machine that has had a share, and so is no newcomer."""
     infos = [frame.header.gradient for _, frame in sorted(frames.items())]
     return next((info for info in infos if info.divisor), infos[0]).rates
-
-
-def _write_statistics(tensors: Sequence[Tensor], averaged: Tensor) -> None:
-    parts = torch.split(averaged.to(tensors[0].device), [each.numel() for each in tensors])
-    # A later backward pass of the step may have saved them, and does not use them.
-    copy_each(
-        [t.data for t in tensors], [p.view_as(t) for p, t in zip(parts, tensors, strict=True)]
-    )
 
 
 def _clear_gradients(optimizer: Optimizer) -> None:

@@ -11,19 +11,20 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from thinwire.connected.skips import without_effect
 from thinwire.internals.torch import is_capturing, never_compiled
-from thinwire.join_mode.steps.drift import are_finite
 from thinwire.replica.held import params_of
-from thinwire.script.joined.optimizers.plain_steps import PlainSteps
+from thinwire.script.follower import Synchronous
+from thinwire.script.joined.optimizers.counted_steps import CountedSteps
 from thinwire.script.joined.optimizers.state import training_in
 from thinwire.script.joined.synchronous.gradients import PassCounter, marks_of
 from thinwire.script.joined.synchronous.replica import Trained
 from thinwire.script.joined.synchronous.session import SyncSession
-from thinwire.script.joined.synchronous.skips import without_effect
+from thinwire.sync.reducer.checksums import are_finite
 
 
-class SynchronousSteps(PlainSteps):
-    """An optimizer without rounds, whose gradients are the mean of all machines that are there."""
+class SynchronousSteps(CountedSteps, Synchronous):
+    """An optimizer whose gradients are the mean of all machines that are there."""
 
     _is_in_closure = False
     _is_skipping = False
@@ -71,10 +72,13 @@ class SynchronousSteps(PlainSteps):
     def has_trained(self) -> bool:
         return self._session.has_trained
 
-    def _is_wanted(self, optimizer: Optimizer) -> bool:
+    def step_begins(self, optimizer: Optimizer) -> None:
+        if not (self._is_new_step(optimizer) and self.why_local):
+            return
         # Rounds would take the hooks that skip this step.
-        is_free = not (self.steps_behind or self._trained.is_skipped)
-        return bool(self._session.why_local) and is_free
+        if not (self.steps_behind or self._trained.is_skipped):
+            self._look_at_tensors(optimizer)
+            self._follower.turn_to_rounds(optimizer)
 
     # The gradient.
 
@@ -90,6 +94,7 @@ class SynchronousSteps(PlainSteps):
             self._session.last_pass_begins(self._trained)
 
     def backward_ended(self, optimizer: Optimizer) -> None:
+        """Runs after each backward pass of the script."""
         self._marks = ()
         if self._is_last_pass():
             self.gradient_is_needed(optimizer)
@@ -97,6 +102,7 @@ class SynchronousSteps(PlainSteps):
             self._marks = marks_of(optimizer)
 
     def gradient_is_needed(self, optimizer: Optimizer) -> None:
+        """Runs before the script clips or unscales its gradients."""
         # A scaler may have skipped the last step, which counts, too.
         if (
             self._begun_at is not None
@@ -172,7 +178,7 @@ class SynchronousSteps(PlainSteps):
             group, rate = self._own_rates.pop()
             group["lr"] = rate
         self._counter.step_ends()
-        self._data.splitter.plain_steps = self.steps - self.phase.step
+        super()._step_is_counted()
         self.was_idle = self._is_idle
         if self._is_idle:
             self._is_idle = False

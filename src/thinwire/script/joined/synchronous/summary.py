@@ -10,9 +10,9 @@ from thinwire.base.log import LOG
 from thinwire.base.units import format_seconds, format_size
 from thinwire.base.warning import log_warning
 from thinwire.join_mode.plans.streak import MIN_SPEEDUP
-from thinwire.join_mode.steps.frames import StepFrame
 from thinwire.script.joined.optimizers.speed_up import SpeedUp
 from thinwire.script.joined.synchronous.support import warn_of_unused_settings
+from thinwire.sync.reducer.frames import StepFrame
 
 FORECAST_STEPS = 8
 """A forecast is made once so many steps in a row have had the same plan and bits."""

@@ -1,0 +1,57 @@
+"""The global generators of torch, NumPy and Python.
+
+All machines must draw the same batches, but other dropout masks, and unequally many. So a machine
+computes its share with a seed of its own, and the shared state returns afterwards.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import numpy as np
+import torch
+from isal.isal_zlib import crc32
+
+RngState = dict[str, Any]
+"""Plain data and tensors, by library or kind of device."""
+
+
+def rng_state(device: torch.device) -> RngState:
+    """Returns that of the host, and of this device."""
+    state = {
+        "cpu": torch.get_rng_state(),
+        "numpy": np.random.get_state(),
+        "python": random.getstate(),
+    }
+    if device.type != "cpu":
+        state[device.type] = getattr(torch, device.type).get_rng_state(device)
+    return state
+
+
+def set_rng_state(state: RngState, device: torch.device) -> None:
+    """Continues from what `rng_state` has returned, perhaps for another device."""
+    torch.set_rng_state(state["cpu"])
+    np.random.set_state(state["numpy"])
+    random.setstate(state["python"])
+    if device.type != "cpu" and device.type in state:
+        getattr(torch, device.type).set_rng_state(state[device.type], device)
+
+
+@contextmanager
+def own_rng(device: torch.device, *name: int) -> Iterator[None]:
+    """Seeds all generators during a block, by their state and by these numbers."""
+    shared = rng_state(device)
+    seed = crc32(repr(name).encode(), crc32(shared["cpu"].numpy()))
+    torch.default_generator.manual_seed(seed)
+    np.random.seed(seed + 1 & 0xFFFFFFFF)  # With torch's seed it would draw the same.
+    random.seed(seed)
+    if device.type != "cpu":
+        own = torch.Generator(device).manual_seed(seed).get_state()
+        getattr(torch, device.type).set_rng_state(own, device)
+    try:
+        yield
+    finally:
+        set_rng_state(shared, device)

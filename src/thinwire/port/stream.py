@@ -1,0 +1,122 @@
+"""Encrypted records on a TCP connection, between two holders of the run's key.
+
+    each side first    `MAGIC` 8 | random 32
+    then records       length 4 | its complement 4 | AES-GCM of at most `MAX_RECORD` bytes
+
+Each direction has its own key, derived from the run's key, from the random bytes of both sides, and
+from the connection's purpose. A record's nonce is its number. So nobody without the key can make,
+repeat, drop or reorder a record, and a length is checked before its bytes are read.
+
+Nothing is read ahead, so another process can take over the socket between two records.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from contextlib import suppress
+
+from thinwire.base.encryption import PIECE_TAG, SECRET, SharedKey
+
+MAGIC = b"twPeers1"
+MAX_RECORD = 1 << 18
+MAX_WORD = 256
+"""Bytes of a record by which a connection is set up."""
+HANDSHAKE_TIMEOUT = 20.0
+_LENGTH = struct.Struct("<ii")
+OVERHEAD = _LENGTH.size + PIECE_TAG
+
+
+class Stream:
+    """One thread may send while another receives. Every failure is an OSError.
+
+    Args:
+        connected: the socket, with a timeout.
+        key: the run's.
+        purpose: the same on both sides.
+        is_first: True on exactly one side.
+    """
+
+    def __init__(
+        self, connected: socket.socket, key: SharedKey, purpose: str, is_first: bool
+    ) -> None:
+        self.socket = connected
+        # New memory for each record would cost more in page faults than its encryption.
+        self._leaving = bytearray()
+        self._arriving = bytearray()
+        own = key.random(SECRET)
+        self._write(memoryview(MAGIC + own))
+        if self._read(len(MAGIC)) != MAGIC:
+            raise ConnectionError("the other side is no machine of this release of thinwire")
+        other = bytes(self._read(SECRET))
+        name = purpose.encode()
+        self._sending = key.cipher(own + other, b"thinwire stream %d %b" % (is_first, name))
+        self._receiving = key.cipher(other + own, b"thinwire stream %d %b" % (not is_first, name))
+        self._sent = 0
+        self._received = 0
+
+    def send(self, data: bytes | memoryview) -> int:
+        """Sends a record, and returns its size on the connection."""
+        if len(self._leaving) < len(data) + OVERHEAD:
+            self._leaving = bytearray(len(data) + OVERHEAD)
+        record = memoryview(self._leaving)[: len(data) + OVERHEAD]
+        _LENGTH.pack_into(record, 0, len(data), ~len(data))
+        nonce = self._sent.to_bytes(12, "little")
+        self._sent += 1
+        self._sending.encrypt_into(nonce, data, None, record[_LENGTH.size :])
+        self._write(record)
+        return len(record)
+
+    def receive(self, room: memoryview) -> memoryview:
+        """Decrypts the next record into the start of some memory, and returns that part."""
+        from cryptography.exceptions import InvalidTag
+
+        limit = min(len(room), MAX_RECORD)
+        length, complement = _LENGTH.unpack(self._read(_LENGTH.size))
+        if length != ~complement or not 0 <= length <= limit:
+            raise ConnectionError(f"a record has a damaged length, or over {limit:,} bytes")
+        nonce = self._received.to_bytes(12, "little")
+        self._received += 1
+        try:
+            self._receiving.decrypt_into(nonce, self._read(length + PIECE_TAG), None, room[:length])
+        except InvalidTag:
+            raise ConnectionError("a record was altered or repeated, or has another key") from None
+        return room[:length]
+
+    def say(self, word: str) -> None:
+        """Sends a short text."""
+        self.send(word.encode())
+
+    def hear(self) -> str:
+        """Returns what the other side has given to `say`."""
+        return str(self.receive(memoryview(bytearray(MAX_WORD))), errors="replace")
+
+    def _write(self, data: memoryview) -> None:
+        while data:
+            # Only the receiving thread can tell a slow link from a dead one, and then shuts down.
+            with suppress(TimeoutError):
+                data = data[self.socket.send(data) :]
+
+    def _read(self, count: int) -> memoryview:
+        """Returns bytes that the next call overwrites."""
+        if len(self._arriving) < count:
+            self._arriving = bytearray(count)
+        data = rest = memoryview(self._arriving)[:count]
+        while rest:
+            received = self.socket.recv_into(rest)
+            if not received:
+                raise ConnectionError("the other side has closed the connection")
+            rest = rest[received:]
+        return data
+
+
+def prepare(connected: socket.socket, timeout: float | None) -> None:
+    """Sets a TCP socket's timeout, and lets small records leave at once."""
+    connected.settimeout(timeout)
+    connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+
+def shut_down(connected: socket.socket) -> None:
+    """Ends a connection, also for threads that wait on it, and for forked children."""
+    with suppress(OSError):
+        connected.shutdown(socket.SHUT_RDWR)

@@ -1,0 +1,1 @@
+"""What a step costs on the members' links, and what follows from that. Read choice.py first."""

@@ -1,0 +1,133 @@
+"""Says what a machine on a slow link is worth to a run, and when it is asked again."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from thinwire.algorithm.waits import Wait
+from thinwire.base.warning import log_warning
+from thinwire.sync.costs.choice import LOCAL, MIN_GAIN, HiddenTransfer, StepCosts, best_bits
+from thinwire.sync.reducer.frames import LinkReport, StepHeader
+
+PROBE_ERROR = 2.0
+"""A link may be so many times as fast as its probe, which TCP's start slows down."""
+MIN_SLOW_PROBES = 3
+"""So many probes of a newcomer in a row, which span 90 seconds, tell a slow link from a spell."""
+FIRST_STEP_ERROR = 2.0
+"""A machine may be so many times as fast as its first step suggests."""
+FIRST_RETRY = 30.0
+MAX_RETRY = 3600.0
+"""A machine that stands by asks again after so many seconds, and doubles that up to the second."""
+RETRY_SHARE = 0.05
+"""Its tries may hold up the others for this share of their time."""
+WEIGHT_BYTES = 4
+STATE_BYTES = 16
+"""What a newcomer receives for each parameter: with local steps, and with synchronous ones."""
+NO_GAIN = (
+    "with local steps the run would end no sooner than without this machine. To take them anyway, "
+    "start it with --sync updates"
+)
+
+
+class Outlook(NamedTuple):
+    """What a machine knows of its training.
+
+    Args:
+        first_step: the seconds of its first backward pass, from the batch on; 0 if unknown.
+        steps_left: None if the script does not show its end.
+        exchanges: in each step.
+    """
+
+    first_step: float = 0.0
+    steps_left: int | None = None
+    exchanges: int = 1
+
+
+def is_too_slow(probed: StepCosts) -> bool:
+    """Returns whether a probe rules out synchronous steps. In doubt, real steps decide."""
+    link = Wait(probed.link.latency, probed.link.per_byte / PROBE_ERROR)
+    return best_bits(probed._replace(link=link)) == LOCAL
+
+
+def relative_speed(first_step: float, leader: Outlook) -> float:
+    """Returns a newcomer's speed over the leader's, up to 1, by their first steps."""
+    if not (first_step and leader.first_step):
+        return 1.0
+    return min(1.0, FIRST_STEP_ERROR * leader.first_step / first_step)
+
+
+def local_steps_gain(costs: StepCosts, without: StepCosts, steps_left: int | None = None) -> bool:
+    """Returns whether local steps with a machine clearly beat synchronous ones without it.
+
+    Args:
+        costs: with it.
+        without: without it.
+        steps_left: in which they must make up for the model's transfer; None for no limit.
+
+    Example:
+        >>> two = StepCosts(0.5, Wait(0.05, 8 / 10e6), 50_000_000)
+        >>> one = StepCosts(1.0, Wait(), 50_000_000)
+        >>> local_steps_gain(two, one, steps_left=5000), local_steps_gain(two, one, steps_left=200)
+        (True, False)
+    """
+    bits = best_bits(without)
+    if bits == LOCAL:
+        return True  # The other links are too slow as well.
+    seconds = costs.seconds(LOCAL)
+    if steps_left is not None:
+        seconds += WEIGHT_BYTES * costs.entries * costs.link.per_byte / max(1, steps_left)
+    return without.seconds(bits) > MIN_GAIN * seconds
+
+
+def seconds_to_retry(tries: int, cost: float = 0.0) -> float:
+    """Returns how long a machine stands by after so many tries, each of which costs these seconds.
+
+    Example:
+        >>> seconds_to_retry(1), seconds_to_retry(3), seconds_to_retry(1, cost=10)
+        (30.0, 120.0, 200.0)
+    """
+    return max(min(FIRST_RETRY * 2.0 ** min(tries - 1, 16), MAX_RETRY), cost / RETRY_SHARE)
+
+
+def log_slow_link(machine: int, why: str, slow_probes: int = MIN_SLOW_PROBES) -> None:
+    """Says that a machine stands by after so many slow probes."""
+    if slow_probes in (1, MIN_SLOW_PROBES):  # The others bring no news.
+        log_warning(
+            "slow-machine",
+            "machine %d stands by, and measures its link again later, since %s",
+            machine, why, mild=slow_probes == 1,
+        )  # fmt: skip
+
+
+def costs_in(headers: Mapping[int, StepHeader]) -> StepCosts:
+    """Returns the costs of a step of these members, of which one at least has had a share."""
+    step = max(each.report.seconds for each in headers.values() if each.gradient.divisor)
+    links = [each.link for each in headers.values()]
+    link = LinkReport(*map(max, zip(*links, strict=True)))
+    slowest = max(links, key=lambda each: each.per_byte)
+    overlap = HiddenTransfer(slowest.overlap_seconds, min(1.0, slowest.overlap_share))
+    wait = Wait(link.latency, link.per_byte) if len(links) > 1 else Wait()
+    return StepCosts(step, wait, link.entries, link.round_seconds, overlap)
+
+
+def dispensable_member(headers: Mapping[int, StepHeader]) -> int | None:
+    """Returns the member on the slowest link, if local steps would gain nothing by keeping it."""
+    costs = costs_in(headers)
+    named = Counter(each.link.slowest for each in headers.values() if each.link.slowest in headers)
+    if not named:
+        return None
+    slowest = max(named, key=lambda machine: (named[machine], machine))
+    others = {m: _without(slowest, each) for m, each in headers.items() if m != slowest}
+    fraction = sum(each.report.fraction for each in others.values() if each.gradient.divisor)
+    without = costs_in(others)
+    without = without._replace(step=without.step / min(1.0, fraction))
+    return None if local_steps_gain(costs, without) else slowest
+
+
+def _without(machine: int, header: StepHeader) -> StepHeader:
+    link = header.link
+    if link.slowest == machine:
+        link = link._replace(latency=link.latency_without, per_byte=link.per_byte_without)
+    return header._replace(link=link)

@@ -1,0 +1,165 @@
+"""Measures a machine's links: first by a probe to the listener, and then by its exchanges.
+
+A busy host can only lengthen a transfer. So a link is as fast as the quickest recent one.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from thinwire.algorithm.routes import MeasuredLink
+from thinwire.bucket.calls import Create, Names, Pause, Remove, StoreCoroutine, now
+from thinwire.bucket.layout import numbers
+from thinwire.bucket.link_probe import probe_link
+from thinwire.sync.costs.admission import PROBE_ERROR
+from thinwire.sync.costs.choice import HiddenTransfer, sizes_of_probe
+from thinwire.sync.peers.messages import Connection, Kind, Message
+from thinwire.sync.reducer.frames import LinkReport
+
+PROBES = "step-probes"
+TURNS = "steps/probing"
+TURN_TIMEOUT = 10.0
+"""Machines probe in turn, since they share the listener's link. A turn lasts so many seconds."""
+KEPT_TIMES = 5
+KEPT_SECONDS = 5.0
+"""The recent transfers are at least so many, and cover at least so many seconds."""
+MIN_TIMED_BYTES = 1 << 16
+MIN_TIMED_SECONDS = 0.1
+"""The time of a smaller body shows how busy the hosts are, unless it is longer than this."""
+
+
+class TimedTransfer(NamedTuple):
+    """One exchange, and when it has ended; see `LinkReport` for the rest."""
+
+    per_byte: float
+    time: float = 0.0
+    overlap: HiddenTransfer = HiddenTransfer()
+    slowest: int = -1
+    per_byte_without: float = 0.0
+
+
+class LinkTimer:
+    """The links of one machine.
+
+    Args:
+        is_listener: if so, there is nothing to probe.
+        random_bytes: returns so many.
+        connections: returns how often the store has connected.
+
+    Attributes:
+        probed: the result of the last probe.
+        has_failed_steps: whether real steps have shown it to be too slow.
+    """
+
+    def __init__(
+        self,
+        is_listener: bool,
+        random_bytes: Callable[[int], bytes],
+        connections: Callable[[], int],
+    ) -> None:
+        self.probed = MeasuredLink(0.0, 0.0, 0.0)
+        self.has_failed_steps = False
+        self._is_listener = is_listener
+        self._random_bytes = random_bytes
+        self._connections = connections
+        self._exchanges = 0
+        # With the count of exchanges at each; a transfer goes once a later one was quicker.
+        self._quickest: deque[tuple[int, TimedTransfer]] = deque()
+
+    @property
+    def promised(self) -> MeasuredLink:
+        """What a leader is told. A link that has failed loses the benefit of the doubt."""
+        factor = PROBE_ERROR if self.has_failed_steps else 1.0
+        return self.probed._replace(up=factor * self.probed.up, down=factor * self.probed.down)
+
+    def report(self, connections: Mapping[int, Connection], trips: int) -> LinkReport:
+        """Returns the measured part of a report, for a step with so many round trips."""
+        quickest = self._quickest[0][1] if self._quickest else TimedTransfer(self.probed.up)
+        others = [each for machine, each in connections.items() if machine != quickest.slowest]
+        return LinkReport(
+            latency=trips * max((each.trip for each in connections.values()), default=0.0),
+            per_byte=quickest.per_byte,
+            overlap_seconds=quickest.overlap.seconds,
+            overlap_share=quickest.overlap.share,
+            slowest=quickest.slowest,
+            latency_without=trips * max((each.trip for each in others), default=0.0),
+            per_byte_without=quickest.per_byte_without,
+        )
+
+    def probe(self, entries: int) -> StoreCoroutine[None]:
+        """Measures the link to the listener anew, for a gradient of so many entries."""
+        self._quickest.clear()
+        if self._is_listener:
+            return
+        prefix = f"{PROBES}/{self._random_bytes(4).hex()}"
+        sizes = sizes_of_probe(entries)
+        turn = yield from _await_turn()
+        self.probed = yield from probe_link(prefix, sizes, self._random_bytes, self._connections)
+        yield Remove((turn,))
+
+    def exchange_ends(
+        self,
+        received: Sequence[Message],
+        connections: Mapping[int, Connection],
+        began: float,
+        body_bytes: int,
+    ) -> None:
+        """Takes the messages of an exchange, and when this machine's gradient was complete."""
+        if not any(each.tag.kind != Kind.FRAME and len(each.data) > 1 for each in received):
+            return
+        seconds = _busy_seconds(received)
+        all_began = max(began, *(each.due for each in received if each.tag.kind == Kind.FRAME))
+        window = max(0.0, all_began - min(each.due for each in received))
+        share = _busy_seconds(received, until=all_began) / seconds if seconds else 0.0
+
+        def wait_for(machine: int) -> float:
+            of_machine = (each for each in received if each.author == machine)
+            return connections[machine].trip + _busy_seconds(of_machine)
+
+        others = (m for m, each in connections.items() if not each.leads_to_listener)
+        slowest = max(others, key=wait_for, default=-1)
+        without = _busy_seconds(each for each in received if each.author != slowest)
+        per_byte = seconds / body_bytes
+        if body_bytes < MIN_TIMED_BYTES and seconds < MIN_TIMED_SECONDS:
+            per_byte = min(per_byte, self.probed.up)
+        overlap = HiddenTransfer(window, share)
+        self._add(TimedTransfer(per_byte, began, overlap, slowest, without / body_bytes))
+
+    def _add(self, transfer: TimedTransfer) -> None:
+        self._exchanges += 1
+        quickest = self._quickest
+        while quickest and quickest[-1][1].per_byte >= transfer.per_byte:
+            quickest.pop()
+        quickest.append((self._exchanges, transfer))
+        while (
+            quickest[0][0] <= self._exchanges - KEPT_TIMES
+            and quickest[0][1].time < transfer.time - KEPT_SECONDS
+        ):
+            quickest.popleft()
+
+
+def _busy_seconds(messages: Iterable[Message], until: float = math.inf) -> float:
+    """Returns for how long any of these was on a link; a wait for its author does not count."""
+    seconds = 0.0
+    free_at = -math.inf
+    for due, arrived in sorted((each.due, min(until, each.arrived)) for each in messages):
+        seconds += max(0.0, arrived - max(due, free_at))
+        free_at = max(free_at, arrived)
+    return seconds
+
+
+def _await_turn() -> StoreCoroutine[str]:
+    """Takes a ticket, and returns its name once those before it are gone."""
+    while True:
+        own = 1 + max(numbers((yield Names(TURNS))), default=0)
+        if (yield Create(f"{TURNS}/{own}", b"")):
+            break
+    since: dict[int, float] = {}
+    while (first := min(numbers((yield Names(TURNS))), default=own)) < own:
+        since.setdefault(first, (yield from now()))
+        if (yield Pause(TURN_TIMEOUT / 100)) - since[first] > TURN_TIMEOUT:
+            yield Remove((f"{TURNS}/{first}",))
+    return f"{TURNS}/{own}"

@@ -1,0 +1,41 @@
+"""Chooses the members that own shards, by which pairs have a direct connection."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from thinwire.sync.costs.choice import gradients_on_link
+
+
+class Routes(NamedTuple):
+    """The owners, and the gradients that the busiest link then carries each way in a step."""
+
+    owners: Sequence[int] = ()
+    load: float = 1.0
+
+
+def best_routes(members: Sequence[int], relayed: Collection[tuple[int, int]]) -> Routes:
+    """Takes shards away from members that others cannot reach, while that helps.
+
+    Args:
+        members: three or more.
+        relayed: the pairs whose messages cross the listener's link twice.
+
+    Example:
+        >>> best_routes(range(4), [(1, 2), (1, 3), (2, 3)])
+        Routes(owners=[0], load=3.0)
+        >>> best_routes(range(8), [(machine, 7) for machine in range(1, 7)]).owners
+        [0, 1, 2, 3, 4, 5, 6]
+    """
+    pairs = Counter(machine for pair in relayed for machine in pair)
+    order = sorted(members, key=lambda machine: (pairs[machine], machine))
+
+    def routes_of(owners: Sequence[int]) -> Routes:
+        through_listener = 2 * sum(pairs[owner] for owner in owners) / len(owners)
+        load = gradients_on_link(len(members), len(owners)) + through_listener
+        return Routes(sorted(owners), load)
+
+    every = (routes_of(order[:count]) for count in range(1, len(order) + 1))
+    return min(every, key=lambda each: each.load)

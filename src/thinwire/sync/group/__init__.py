@@ -1,0 +1,1 @@
+"""The machines that train together. Read group.py first."""

@@ -1,0 +1,297 @@
+"""One member's exchanges with the others, and its waits for them.
+
+While nothing fails, a member only sends messages and waits for messages. It turns to the listener
+when a connection has ended, when a heartbeat gives up a member, or when another member has voted.
+All then agree on a new view, as view.py describes, and continue in that.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import NamedTuple
+
+from thinwire.base.host import Bytes
+from thinwire.bucket.calls import Pause, StoreCoroutine, now
+from thinwire.bucket.driver import Driver
+from thinwire.sync.costs.routes import Routes, best_routes
+from thinwire.sync.group.mailbox import Mailbox, MailOfAttempt
+from thinwire.sync.group.quorum import MAX_POLL, RECONNECT_SECONDS, Quorum
+from thinwire.sync.group.view import Members, View, Vote
+from thinwire.sync.peers.messages import Kind, Message, Network, Tag
+from thinwire.sync.reducer.frames import Frames, Mismatch, StepFrame
+from thinwire.sync.reducer.mean import GradientMean
+from thinwire.sync.reducer.reduction import Contribution, Reduction, Roles
+
+LOOK_INTERVAL = 0.1
+"""Seconds between two looks at the listener and the heartbeats, while messages keep arriving."""
+MAX_FAILED_CALLS = 5
+"""In so many views in a row, a member that answers may be out of reach."""
+
+
+class Exchanged(NamedTuple):
+    """A complete exchange: all frames, the view that has made it, and the messages received."""
+
+    frames: Frames
+    view: int
+    received: Sequence[Message]
+
+
+class StepGroup:
+    """One machine's side of a group. Any coroutine may raise `Dropped`.
+
+    Args:
+        machine: its number.
+        view: its first one.
+        quorum: agrees on later ones.
+        network: connects it to the other members.
+        driver: has the clock, and the listener's store.
+
+    Attributes:
+        view: the present one.
+        members: those of the view that its exchanges have left, in order.
+        newcomers: those that have had no exchange yet.
+        routes: None until the members have compared their connections.
+        notes: how many it has swapped since the last exchange.
+        mailbox: has the connections.
+    """
+
+    def __init__(
+        self, machine: int, view: View, quorum: Quorum, network: Network, driver: Driver
+    ) -> None:
+        assert driver.store.changes is not None
+        self._machine = machine
+        self._quorum = quorum
+        self._system = driver.system
+        self._wake = driver.store.changes  # So a pause of the driver ends at a message, too.
+        self._failed_calls = 0
+        self._ahead: Reduction | None = None
+        self.routes: Routes | None = None
+        self.notes = 0
+        self._next_note = Tag(Kind.NOTE, view.exchange)
+        self.mailbox = Mailbox(machine, network, view.exchange, self._wake)
+        self._adopt(view)
+
+    @property
+    def index(self) -> int:
+        """That of its next exchange."""
+        return self.mailbox.exchange
+
+    @property
+    def leader(self) -> int:
+        """The member that admits newcomers, and stores the state."""
+        return min(self.members, key=lambda machine: (machine in self.newcomers, machine))
+
+    # An exchange.
+
+    def begin_early(self, mean: GradientMean, bits: int) -> Reduction | None:
+        """Returns the next exchange's reduction, for a backward pass; at most once."""
+        if self._ahead is not None or self.routes is None or len(self.members) < 2:
+            return None
+        self._ahead = self._new_reduction(mean, bits)
+        return self._ahead
+
+    def exchange(
+        self, mean: GradientMean, bits: int, frame: StepFrame, own: Contribution
+    ) -> StoreCoroutine[Exchanged | None]:
+        """Writes the mean of all members into `mean.flat`; returns None if no other is left.
+
+        Raises:
+            FrameError: a member has other tensors, or cannot be reached.
+        """
+        while len(self.members) > 1:
+            if self.routes is None:
+                yield from self._compare_routes()
+                continue
+            reduction = self._ahead
+            self._ahead = None
+            if reduction is None or reduction.mean.layout != mean.layout:
+                reduction = self._new_reduction(mean, bits)
+            reduction.mean = mean
+            view = self.view.number
+            needed = Kind.FRAME, Kind.SUM if self.routes.owners else Kind.SHARD
+            if frames := (yield from self._attempt(reduction, frame, own)):
+                self.notes = 0
+                self.newcomers -= frames.keys()
+                return Exchanged(frames, view, self.mailbox.exchange_ends(view, needed))
+        return None
+
+    def dismiss(self, machines: Collection[int]) -> None:
+        """Removes the members that all have found unfit in the last exchange."""
+        for machine in {*machines} & {*self.members}:
+            self.members.remove(machine)
+            self.mailbox.dismiss(machine)
+            self._forget_routes()
+
+    def _new_reduction(self, mean: GradientMean, bits: int) -> Reduction:
+        assert self.routes is not None
+        roles = Roles(self._machine, tuple(self.members), self.routes.owners)
+        mail = MailOfAttempt(self.mailbox, self.index, self.view.number)
+        return Reduction(mean, bits, roles, mail)
+
+    def _attempt(
+        self, reduction: Reduction, frame: StepFrame, own: Contribution
+    ) -> StoreCoroutine[Frames]:
+        """Returns no frames if the members of a new view must reduce again."""
+        running = reduction.run(frame, own)
+        frames: dict[int, StepFrame] = {}
+
+        def awaited() -> set[int]:
+            try:
+                missing = next(running)
+            except StopIteration as stop:
+                frames.update(stop.value)
+                return set()
+            return {self.view.donor} if self.view.exchange > self.index else missing
+
+        while not (yield from self._wait(awaited)) and self.view.exchange > self.index:
+            pass
+        return frames
+
+    def _compare_routes(self) -> StoreCoroutine[None]:
+        connections = self.mailbox.connections
+        tag = Tag(Kind.ROUTES, self.index, self.view.number)
+        if not (yield from self._wait(self._unconnected)):
+            return
+        relayed = [machine for machine, each in connections.items() if each.is_relayed]
+        self.mailbox.send(tag, json.dumps(relayed).encode(), self.members)
+        if (yield from self._wait(lambda: {*self.members} - self.mailbox.received(tag).keys())):
+            said = self.mailbox.received(tag)
+            pairs = [(a, b) for a in self.members for b in json.loads(bytes(said[a])) if a < b]
+            self.routes = best_routes(self.members, pairs)
+
+    def _unconnected(self) -> set[int]:
+        return {m for m, each in self.mailbox.connections.items() if each.state != "open"}
+
+    def _forget_routes(self) -> None:
+        self.routes = None if len(self.members) > 2 else Routes()
+
+    # Between two exchanges.
+
+    def swap_note(
+        self, data: Bytes, authors: Collection[int], period: int
+    ) -> StoreCoroutine[dict[int, Bytes]]:
+        """Sends a note; returns it, with the equally numbered ones of these members."""
+        tag = max(self._next_note, Tag(Kind.NOTE, self.index, key=period))
+        self._next_note = tag._replace(number=tag.number + 1)
+        self.notes += 1
+        self.mailbox.announce(tag, data)
+        return {self._machine: data, **(yield from self.collect(tag, authors))}
+
+    def collect(
+        self, tag: Tag, authors: Collection[int], timeout: float = math.inf
+    ) -> StoreCoroutine[Mapping[int, Bytes]]:
+        """Returns what these members announce, unless they go on without that or are gone.
+
+        So scripts that differ in their calls cannot wait for each other for ever.
+        """
+        deadline = (yield from now()) + timeout
+
+        def awaited() -> set[int]:
+            if self._system.monotonic() > deadline:
+                return set()
+            missing = {*authors}.intersection(self.members) - self._have_gone_on()
+            return missing - self.mailbox.received(tag).keys()
+
+        while not (yield from self._wait(awaited)):
+            pass
+        return {m: data for m, data in self.mailbox.received(tag).items() if m in authors}
+
+    def _have_gone_on(self) -> set[int]:
+        later = (
+            *(tag for tag in self.mailbox.tags(Kind.NOTE) if tag >= self._next_note),
+            Tag(Kind.ROUTES, self.index, self.view.number),
+            Tag(Kind.FRAME, self.index, self.view.number),
+        )
+        return {*self.mailbox.leaving}.union(*map(self.mailbox.received, later))
+
+    # Views.
+
+    def admit(self, newcomers: Members) -> StoreCoroutine[None]:
+        """Adds machines from the next exchange on. Only the leader calls this."""
+        yield from self._change_view(0.0, newcomers)
+
+    def expel(self, machines: Collection[int]) -> StoreCoroutine[None]:
+        """Continues in a view without these members."""
+        self.dismiss(machines)
+        yield from self._change_view(0.0)
+
+    def leave(self) -> StoreCoroutine[None]:
+        """Returns once no member can need this one's messages."""
+        mailbox = self.mailbox
+        mailbox.announce(Tag(Kind.LEAVING, self.index), b"")
+        began = yield from now()
+        try:
+            while True:
+                released = mailbox.received(Tag(Kind.RELEASE, self.index))
+                awaited = {*self.members} - {self._machine, *released, *mailbox.leaving}
+                waited = (yield from now()) - began
+                awaited -= self._quorum.gone(self.view, awaited, waited)
+                if waited > RECONNECT_SECONDS:
+                    awaited = set(filter(mailbox.is_connected, awaited))
+                if not awaited:
+                    break
+                if (yield from self._quorum.is_called_for(self.view, self.index - 1, ())):
+                    yield from self._change_view(waited)
+                else:
+                    yield Pause(MAX_POLL)
+            yield from self._quorum.leave(self.view)
+        finally:
+            mailbox.close(flushes=True)
+
+    def _wait(self, awaited: Callable[[], set[int]]) -> StoreCoroutine[bool]:
+        """Waits until a function names no member; returns False if the view has changed first."""
+        mailbox = self.mailbox
+        began = looked_at = yield from now()
+        while True:
+            # Before the messages: a connection delivers all of those before it ends.
+            lost = {m for m in mailbox.connections if not mailbox.is_connected(m)}
+            lost |= {m for m, at in list(mailbox.leaving.items()) if at <= self.index}
+            if not (missing := awaited()):
+                return True
+            time = yield from now()
+            if missing & lost:
+                break
+            if time - looked_at < LOOK_INTERVAL:
+                self._system.wait(self._wake, LOOK_INTERVAL)
+                self._wake.clear()
+                continue
+            looked_at = time
+            if self._quorum.gone(self.view, missing, time - began):
+                break
+            if (yield from self._quorum.is_called_for(self.view, self.index, missing)):
+                break
+            yield Pause(MAX_POLL)
+        yield from self._change_view(time - began)
+        return False
+
+    def _change_view(self, waited: float, admitted: Members = ()) -> StoreCoroutine[None]:
+        mailbox = self.mailbox
+        if not admitted and all(mailbox.leaving.get(m) == self.index for m in mailbox.connections):
+            # Nobody is left to agree with, and the listener may have left, too.
+            self.dismiss(list(mailbox.connections))
+            if self.view.exchange <= self.index:
+                return
+        connected = list(filter(mailbox.is_connected, mailbox.connections))
+        failed = {m for m, each in mailbox.connections.items() if each.state == "failed"}
+        vote = Vote(self.index, self.members, connected, sorted(self.newcomers), admitted)
+        self._adopt((yield from self._quorum.agree(self.view, vote, mailbox.is_connected, waited)))
+        failed &= {*self.members}
+        self._failed_calls = self._failed_calls + 1 if failed else 0
+        if self._failed_calls >= MAX_FAILED_CALLS:
+            raise Mismatch(
+                f"machine {min(failed)} cannot be reached through the listener's port, as behind a "
+                "proxy that passes only gRPC",
+                failed,
+            )
+
+    def _adopt(self, view: View) -> None:
+        self.view = view
+        self.members = sorted(machine for machine, _ in view.members)
+        self.newcomers = {*view.newcomers}
+        self._ahead = None
+        self._forget_routes()
+        self.mailbox.connect(view)
+        if view.donor == self._machine:
+            self.mailbox.pass_on(view.behind)

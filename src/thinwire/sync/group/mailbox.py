@@ -1,0 +1,164 @@
+"""A member's connections to the others, and the messages of its latest two exchanges."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Mapping
+from threading import Event
+from typing import NamedTuple
+
+from thinwire.base.host import Bytes
+from thinwire.sync.group.view import View
+from thinwire.sync.peers.messages import Call, Connection, Kind, Message, Network, Tag
+
+
+class Mailbox:
+    """One thread at a time may call it.
+
+    Args:
+        machine: this one's number.
+        network: makes the connections.
+        exchange: the index of its first one.
+        wake: is set at each message, and when a connection changes its state.
+
+    Attributes:
+        exchange: the index of the next one.
+        connections: to the other members.
+        leaving: the exchange before which each member leaves that has said so.
+    """
+
+    def __init__(self, machine: int, network: Network, exchange: int, wake: Event) -> None:
+        self.exchange = exchange
+        self.connections: dict[int, Connection] = {}
+        self.leaving: dict[int, int] = {}
+        self._machine = machine
+        self._network = network
+        self._wake = wake
+        self._arrived: deque[Message] = deque()
+        self._held: dict[Tag, dict[int, Bytes]] = {}
+        self._timed: list[Message] = []
+        # What it has told all members since the last exchange; a new connection gets that again.
+        self._announced: list[Message] = []
+
+    def connect(self, view: View) -> None:
+        """Makes the connections that a view lacks, and ends the others."""
+        kept = {m for pair in view.connected if self._machine in pair for m in pair}
+        for machine in self.connections.keys() - kept:
+            self.connections.pop(machine).close()
+            self.leaving.pop(machine, None)
+        for machine, _ in view.members:
+            if machine == self._machine or machine in self.connections:
+                continue
+            first, second = sorted((machine, self._machine))
+            call = Call(
+                name=f"{view.group}.{view.number}.{first}.{second}",
+                is_first=first == self._machine,
+                may_listen=len(view.members) > 2,
+                on_message=self._take,
+                on_change=self._wake.set,
+            )
+            connection = self.connections[machine] = self._network.connect(call)
+            for message in self._announced:
+                connection.send(message)
+        self._release_leaving()
+
+    def is_connected(self, machine: int) -> bool:
+        """Returns False once the connection to a member has ended."""
+        connection = self.connections.get(machine)
+        return connection is not None and connection.state in ("connecting", "open")
+
+    def send(self, tag: Tag, data: Bytes, to: Collection[int]) -> None:
+        """Sends a message to these members, of which this one may be one."""
+        message = Message(tag, self._machine, data)
+        # Each begins with its right neighbour, so that not all send to the same member first.
+        for machine in sorted(to, key=lambda each: (each < self._machine, each)):
+            if machine == self._machine:
+                self._held.setdefault(tag, {})[machine] = data
+            elif machine in self.connections:
+                self.connections[machine].send(message)
+
+    def announce(self, tag: Tag, data: Bytes) -> None:
+        """Sends a message to all members, also to those of later views before the next exchange."""
+        self._announced.append(Message(tag, self._machine, data))
+        self.send(tag, data, [self._machine, *self.connections])
+
+    def received(self, tag: Tag) -> Mapping[int, Bytes]:
+        """Returns the messages with a tag, by author."""
+        self._sort()
+        return self._held.get(tag, {})
+
+    def tags(self, kind: Kind) -> list[Tag]:
+        """Returns those of the messages of one kind."""
+        self._sort()
+        return [tag for tag in self._held if tag.kind == kind]
+
+    def _sort(self) -> None:
+        while self._arrived:
+            message = self._arrived.popleft()
+            if message.tag.exchange >= self.exchange:
+                self._held.setdefault(message.tag, {})[message.author] = message.data
+                if message.tag.kind in (Kind.SHARD, Kind.SUM, Kind.FRAME):
+                    self._timed.append(message)
+
+    def pass_on(self, to: Collection[int]) -> None:
+        """Gives these members what they need to complete the last exchange."""
+        last = {tag: each for tag, each in self._held.items() if tag.exchange < self.exchange}
+        for machine in to:
+            for tag, by_author in last.items():
+                for author in sorted(by_author.keys() - {machine}):
+                    self.connections[machine].send(Message(tag, author, by_author[author]))
+
+    def exchange_ends(self, view: int, kept: Collection[Kind]) -> list[Message]:
+        """Keeps these kinds of an exchange's messages; returns those that it has received."""
+        ended = self.exchange
+        self.exchange += 1
+        self._held = {
+            tag: each
+            for tag, each in self._held.items()
+            if tag.exchange > ended
+            or ((tag.exchange, tag.view) == (ended, view) and tag.kind in kept)
+        }
+        received = [m for m in self._timed if (m.tag.exchange, m.tag.view) == (ended, view)]
+        self._timed = [each for each in self._timed if each.tag.exchange > ended]
+        self._announced = []
+        self._release_leaving()
+        return received
+
+    def dismiss(self, machine: int) -> None:
+        """Forgets a member that leaves. It ends the connection itself, once it has read all."""
+        if (connection := self.connections.pop(machine, None)) is not None:
+            connection.send(Message(Tag(Kind.RELEASE, self.exchange), self._machine))
+        self.leaving.pop(machine, None)
+
+    def close(self, flushes: bool) -> None:
+        """Ends all connections."""
+        for connection in self.connections.values():
+            connection.close(flushes)
+
+    def _take(self, message: Message) -> None:
+        """Runs in a connection's thread, so that nobody who leaves waits for this script."""
+        self._arrived.append(message)
+        if message.tag.kind == Kind.LEAVING and message.author in self.connections:
+            self.leaving[message.author] = message.tag.exchange
+            self._release_leaving()
+        self._wake.set()
+
+    def _release_leaving(self) -> None:
+        for machine, exchange in list(self.leaving.items()):
+            connection = self.connections.get(machine)
+            if connection is not None and exchange <= self.exchange:
+                connection.send(Message(Tag(Kind.RELEASE, exchange), self._machine))
+
+
+class MailOfAttempt(NamedTuple):
+    """The `Mail` of one exchange in one view."""
+
+    mailbox: Mailbox
+    exchange: int
+    view: int
+
+    def send(self, kind: Kind, key: int, number: int, data: Bytes, to: Collection[int]) -> None:
+        self.mailbox.send(Tag(kind, self.exchange, self.view, key, number), data, to)
+
+    def received(self, kind: Kind, key: int, number: int) -> Mapping[int, Bytes]:
+        return self.mailbox.received(Tag(kind, self.exchange, self.view, key, number))

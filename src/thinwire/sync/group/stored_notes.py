@@ -1,0 +1,122 @@
+"""Carries notes through the store, for ranks that have no connection to other machines.
+
+    notes/0/2.81723.0.120.1    of rank 0 of an incarnation of machine 2: its second note after
+                               step 120 of optimizer 0
+
+They serve local steps, and machines with several ranks. No frame ends a step here, so a wait is
+bounded: a machine whose note has not come is left out until it is at the same step again.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
+from typing import NamedTuple
+
+from thinwire.bucket.calls import MIN_POLL, Create, Get, Names, Pause, Remove, StoreCoroutine, now
+from thinwire.join_mode.machine.channel import RUNNING, ClusterView, Peer
+from thinwire.join_mode.machine.identity import MachineId
+from thinwire.sync.group.quorum import MAX_POLL
+
+NOTES = "notes"
+KEPT_NOTES = 16
+"""A rank keeps at least so many of its notes, and at most twice as many."""
+_NAME = re.compile(r"(\d{1,5})\.(\d{1,12})\.(\d{1,9})\.(\d{1,18})\.(\d{1,9})")
+
+
+class Turn(NamedTuple):
+    """Names a note in the same way on all machines. Later turns are greater."""
+
+    optimizer: int
+    step: int
+    number: int = 0
+
+
+class NoteFolder:
+    """That of the equally numbered ranks of all machines.
+
+    Args:
+        identity: of its machine.
+        rank: its number there.
+        view: returns what the launcher knows of the other machines.
+
+    Attributes:
+        missed: the machines that have not come in time, and are not waited for.
+    """
+
+    def __init__(self, identity: MachineId, rank: int, view: Callable[[], ClusterView]) -> None:
+        self.missed: set[int] = set()
+        self._identity = identity
+        self._folder = f"{NOTES}/{rank}"
+        self._view = view
+        self._turn = Turn(-1, 0)
+        self._posted: deque[str] = deque()
+
+    def all_gather(
+        self, step: Turn, takers: Collection[int], note: bytes, timeout: float
+    ) -> StoreCoroutine[dict[int, bytes]]:
+        """Returns the note of each machine that has one.
+
+        Args:
+            step: the first turn of the step under way.
+            takers: the machines that have a share in it.
+            note: this rank's.
+            timeout: the seconds for which it waits.
+        """
+        previous = self._turn
+        is_new_step = step != previous._replace(number=0)
+        self._turn = step if is_new_step else previous._replace(number=previous.number + 1)
+        if not self._view().is_connected:
+            return {}
+        machine = self._identity.machine
+        own = {}
+        if machine in takers:
+            own[machine] = note
+            yield from self._post(note)
+        return own | (yield from self._collect({*takers} - {machine}, previous, timeout))
+
+    def _name(self, machine: int, incarnation: int) -> str:
+        return f"{self._folder}/" + ".".join(map(str, (machine, incarnation, *self._turn)))
+
+    def _post(self, note: bytes) -> StoreCoroutine[None]:
+        name = self._name(self._identity.machine, self._identity.incarnation)
+        yield Create(name, note)
+        self._posted.append(name)
+        if len(self._posted) >= 2 * KEPT_NOTES:
+            yield Remove(tuple(self._posted.popleft() for _ in range(KEPT_NOTES)))
+
+    def _collect(
+        self, machines: set[int], previous: Turn, timeout: float
+    ) -> StoreCoroutine[dict[int, bytes]]:
+        began = yield from now()
+        found: dict[int, bytes] = {}
+        while True:
+            view = self._view()
+            peers = {m: view.peers[m] for m in sorted(machines) if m in view.peers}
+            newest = _newest_turns((yield Names(self._folder)), peers)
+            self.missed -= {m for m, turn in newest.items() if turn >= previous}
+            arrived = [m for m, turn in newest.items() if turn >= self._turn]
+            notes = yield Get(tuple(self._name(m, peers[m].incarnation) for m in arrived))
+            found |= {m: note for m, note in zip(arrived, notes, strict=True) if note}
+            machines = {m for m, peer in peers.items() if _trains(peer)} - {*arrived} - self.missed
+            waited = (yield from now()) - began
+            if waited >= timeout:
+                self.missed |= machines
+            if not (machines - self.missed and view.is_connected):
+                return found
+            yield Pause(min(MAX_POLL, MIN_POLL / 4 + waited / 4))
+
+
+def _newest_turns(names: Iterable[str], peers: dict[int, Peer]) -> dict[int, Turn]:
+    newest: dict[int, Turn] = {}
+    for match in filter(None, map(_NAME.fullmatch, names)):
+        machine, incarnation, *numbers = map(int, match.groups())
+        if machine in peers and peers[machine].incarnation == incarnation:
+            turn = Turn(*numbers)
+            newest[machine] = max(turn, newest.get(machine, turn))
+    return newest
+
+
+def _trains(peer: Peer) -> bool:
+    return peer.state in (*RUNNING, "stopping") and not peer.is_hung

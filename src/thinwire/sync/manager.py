@@ -1,0 +1,333 @@
+"""One machine's synchronous steps.
+
+A caller takes each step like this:
+
+    catch_up = manager.meet()                  finds the group; a newcomer gets a state to load
+    manager.backward_begins(mean, own)         optional: buckets leave during the backward pass
+    frames = manager.all_reduce(mean, ...)     if it has a group: the gradients become the mean
+    optimizer.step()
+    manager.repair(occasion, weights)          if `repairs` says that one is due
+
+No fault of another machine or of the listener raises an error here. This machine then continues
+with the members that are left, or alone, and meets the others again before a later step.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from typing import TypeVar
+
+from thinwire.base.host import Bytes
+from thinwire.base.warning import log_warning
+from thinwire.bucket.calls import Offline, Stopped, StoreCoroutine, now, unless_stopped
+from thinwire.errors import ConfigError, FrameError
+from thinwire.gradients.codec import encoded_bytes
+from thinwire.join_mode.machine.channel import RUNNING, ClusterView
+from thinwire.join_mode.plans.plan import Plan
+from thinwire.join_mode.plans.ratio import Workload
+from thinwire.sync.costs.choice import SAFE_BITS, gradients_on_link
+from thinwire.sync.costs.routes import Routes
+from thinwire.sync.group.group import Exchanged, StepGroup
+from thinwire.sync.group.quorum import Dropped
+from thinwire.sync.membership.candidate import Candidate, CatchUp, Freshness
+from thinwire.sync.membership.leader import Leader
+from thinwire.sync.membership.meeting import declare_local
+from thinwire.sync.membership.member import Member, Setup
+from thinwire.sync.membership.verdict import Verdicts
+from thinwire.sync.reducer.frames import LinkReport, Mismatch, Orders, StepFrame, missing_in
+from thinwire.sync.reducer.mean import GradientMean
+from thinwire.sync.reducer.overlap import BackwardOverlap
+from thinwire.sync.reducer.reduction import Contribution
+from thinwire.sync.state.repair import Occasion, Repairs, Weights
+
+R = TypeVar("R")
+OFFLINE_AFTER = 120.0
+"""Seconds without the listener after which a machine continues alone."""
+MEETING_INTERVAL = 0.05
+"""A group with shorter steps looks for newcomers and requests only after so many seconds."""
+
+
+class Manager:
+    """Serves all optimizers of one training process.
+
+    Args:
+        setup: its surroundings.
+        plans: those that it has followed so far.
+
+    Attributes:
+        member: its group, the shares, and whether the run has turned to local steps.
+        repairs: knows when weights are to be compared, and to be repaired.
+    """
+
+    def __init__(self, setup: Setup, plans: Sequence[Plan]) -> None:
+        self.member = Member(setup, plans)
+        self.repairs = Repairs(self.member.machine, self.member.transfers)
+        self._setup = setup
+        self._candidate = Candidate(self.member)
+        self._leader = Leader(self.member)
+        self._verdicts = Verdicts(self.member, self._candidate, self.repairs)
+        self._overlap = BackwardOverlap()
+        self._orders = Orders()
+        self._met_at = -math.inf
+        self._is_offline = False
+        self._logged = Routes()
+        setup.driver.offline_after = OFFLINE_AFTER
+        setup.driver.has_joined = True
+
+    @property
+    def group(self) -> StepGroup | None:
+        """None while it is alone."""
+        return self.member.group
+
+    @property
+    def is_newcomer(self) -> bool:
+        """Whether it has been admitted, and has yet to come to its first exchange."""
+        return self.group is not None and self.member.machine in self.group.newcomers
+
+    @property
+    def bits(self) -> int:
+        """Those of the next exchange."""
+        return self.member.choice.bits if self.member.choice else SAFE_BITS
+
+    @property
+    def why_local(self) -> str:
+        """Why the run takes local steps from now on; "" if it does not."""
+        return self.member.fallback.why if self.member.fallback else ""
+
+    def is_needed(self) -> bool:
+        """Returns whether `meet` has anything to do."""
+        is_waiting = self.member.expected or self._candidate.freshness is not Freshness.CURRENT
+        if self.group is not None or is_waiting:
+            return True
+        channel = self._setup.channel
+        return is_wanted(channel.view()) and not channel.is_stopping()
+
+    def meet(self) -> CatchUp | None:
+        """Finds this machine's group for the step under way, and admits newcomers to it.
+
+        Raises:
+            ConfigError: this machine is new, and the run cannot take it.
+        """
+        member = self.member
+        # One step must not wait for the same outage twice.
+        is_offline = self._is_offline and not self._setup.channel.view().is_connected
+        catch_up = None if is_offline else self._run(self._meet())
+        self._is_offline = False
+        member.has_trained |= catch_up is None
+        member.expected = set()
+        if self.group is None and catch_up is None:
+            member.take_whole_steps()
+        return catch_up
+
+    def all_gather(
+        self, data: Bytes, authors: Collection[int] | None = None, period: int = 0
+    ) -> Mapping[int, Bytes]:
+        """Returns the data of this member, and of these others if they make the same call.
+
+        Calls are matched by their order since the last exchange, or since `period` has last grown.
+        """
+        group = self.group
+        if group is None:
+            return {}
+        if authors is None:
+            authors = {*group.members} - group.newcomers
+        return self._run(group.swap_note(data, authors, period)) or {}
+
+    def backward_begins(self, mean: GradientMean, own: Contribution) -> None:
+        """Lets a backward pass send its buckets, since it should complete a step's gradient."""
+        if self.group is None or self.is_newcomer or len(mean.buckets) < 2 or not own.factor:
+            return
+        if (reduction := self.group.begin_early(mean, self.bits)) is not None:
+            self._overlap.pass_begins(reduction, own)
+
+    def all_reduce(
+        self,
+        mean: GradientMean,
+        frame: StepFrame,
+        loss_scale: float,
+        work: Workload,
+        is_sum: bool = False,
+    ) -> Exchanged | None:
+        """Gives some tensors the mean of all members' gradients, or NaN after an overflow.
+
+        Args:
+            mean: has the tensors.
+            frame: this machine's, with the divisor of its loss.
+            loss_scale: the factor in its gradients, which the mean gets, too.
+            work: what the next shares must fit.
+            is_sum: whether the gradients have not been divided by the divisor.
+
+        Returns:
+            None if the others are gone; the gradients are then unchanged.
+
+        Raises:
+            ConfigError: this machine keeps needing a new state.
+        """
+        self._overlap.pass_ends()
+        info = frame.header.gradient
+        factor = 1.0 if is_sum and info.divisor else info.divisor
+        own = Contribution(factor / loss_scale, info.is_whole)
+        exchanged = self._run(self._exchange(mean, frame, own))
+        if exchanged is None:
+            self.member.take_whole_steps()
+            return None
+        mean.write({*missing_in(exchanged.frames)}, loss_scale)
+        self._run(self._verdicts.exchange_ends(exchanged.frames, work))
+        return exchanged
+
+    def repair(self, occasion: Occasion, weights: Weights) -> Weights:
+        """Returns the leader's tensors, if they are to replace these; see state/repair.py."""
+        if self.group is None or self.is_newcomer:
+            return {}
+        per_byte = self.member.costs.link.per_byte
+        return self._run(self.repairs.repair(self.group, occasion, weights, per_byte)) or {}
+
+    def store_trained_model(self, always: bool = False) -> None:
+        """Stores the weights after a training: for machines that are behind, and for an export."""
+        member = self.member
+        view = self._setup.channel.view()
+        if member.leads and view.is_connected and (always or member.has_met or is_wanted(view)):
+            self._setup.driver.drive(unless_stopped(member.writer.store("weights", is_last=True)))
+
+    def close(self) -> None:
+        """Leaves the run, and ends all connections to other members."""
+        drive = self._setup.driver.drive
+        self._overlap.close()
+        try:
+            drive(unless_stopped(self.member.leave_group()))
+            drive(unless_stopped(self.member.bidder.withdraw()))
+        finally:
+            self._setup.network.close()
+
+    def _meet(self) -> StoreCoroutine[CatchUp | None]:
+        member = self.member
+        time = yield from now()
+        if member.group is not None:
+            if time - self._met_at < MEETING_INTERVAL and not member.expected:
+                return None
+            yield from member.quorum.show_presence()
+        self._met_at = time
+        while True:
+            if member.group is None and (catch_up := (yield from self._candidate.find_group())):
+                return catch_up
+            if not member.leads or self.is_newcomer:
+                return None
+            try:
+                orders = yield from self._leader.lead(not self._candidate.retry.trains_meanwhile)
+            except Dropped:
+                member.drop_group()
+                continue
+            if orders is None:
+                continue
+            if member.group is None:
+                self._verdicts.follow(orders)
+            else:
+                self._orders = orders
+            return None
+
+    def _exchange(
+        self, mean: GradientMean, frame: StepFrame, own: Contribution
+    ) -> StoreCoroutine[Exchanged | None]:
+        member = self.member
+        group = member.group
+        if group is None:
+            return None
+        header = frame.header._replace(
+            link=self._link_report(group), orders=self._orders, is_newcomer=self.is_newcomer
+        )
+        self._orders = Orders()
+        began = yield from now()
+        exchanged = yield from self._reduce(group, mean, frame._replace(header=header), own)
+        if exchanged is None:
+            member.drop_group()
+            self._verdicts.follow(header.orders)
+            return None
+        size = encoded_bytes(len(mean.flat), self.bits)
+        member.link.exchange_ends(exchanged.received, group.mailbox.connections, began, size)
+        self._log_routes(group)
+        return exchanged
+
+    def _reduce(
+        self, group: StepGroup, mean: GradientMean, frame: StepFrame, own: Contribution
+    ) -> StoreCoroutine[Exchanged | None]:
+        """Where local steps are no way out, the members that agree with the leader train on."""
+        while True:
+            try:
+                return (yield from group.exchange(mean, self.bits, frame, own))
+            except Mismatch as error:
+                if self._setup.local_steps != "impossible" or group.leader in error.machines:
+                    raise
+                log_warning("refused", "training continues without a machine, since %s", error)
+                yield from group.expel(error.machines)
+
+    def _link_report(self, group: StepGroup) -> LinkReport:
+        replica = self._setup.replica
+        exchanges = replica.outlook().exchanges
+        costs = replica.costs(2)
+        report = self.member.link.report(group.mailbox.connections, exchanges + group.notes)
+        return report._replace(
+            round_seconds=costs.round,
+            entries=costs.entries,
+            is_fixed=self._setup.local_steps != "allowed",
+            exchanges=exchanges,
+        )
+
+    def _log_routes(self, group: StepGroup) -> None:
+        routes = group.routes
+        machines = len(group.members)
+        if routes is None or routes.load <= gradients_on_link(machines) or routes == self._logged:
+            return
+        self._logged = routes
+        log_warning(
+            "unreachable",
+            "the machines cannot all connect to each other, so machines %s sum the gradients. The "
+            "busiest link carries %.1f of them in a step, instead of %.1f. To avoid that, allow "
+            "TCP between the machines",
+            routes.owners, routes.load, gradients_on_link(machines), mild=True,
+        )  # fmt: skip
+
+    def _run(self, coroutine: StoreCoroutine[R]) -> R | None:
+        """Returns a coroutine's result; None if this machine has lost its group meanwhile."""
+        member = self.member
+        drive = self._setup.driver.drive
+        try:
+            return drive(coroutine)
+        except Dropped:
+            log_warning(
+                "machine-away",
+                "this machine has lost the others amid a step. It meets them again before the next",
+            )
+        except FrameError as error:
+            if self._setup.local_steps == "impossible":
+                raise ConfigError(f"{error}. All machines must run the same program") from None
+            member.fall_back(str(error))  # Local steps compare the machines anew.
+            drive(unless_stopped(declare_local(str(error))))
+            drive(unless_stopped(member.leave_group()))
+        except Stopped as error:
+            self._lose_listener(error)
+        except KeyboardInterrupt:
+            member.drop_group()  # A caller that goes on must not repeat half an exchange.
+            raise
+        finally:
+            member.transfers.end()
+        self._overlap.pass_ends()
+        self._orders = Orders()
+        member.drop_group()
+        return None
+
+    def _lose_listener(self, error: Stopped) -> None:
+        self.member.bidder.own = None
+        self._candidate.listener_is_lost()
+        if isinstance(error, Offline):
+            self._is_offline = True
+            log_warning(
+                "unreachable",
+                "%s, so this machine continues alone, and finishes the training if need be", error,
+            )  # fmt: skip
+
+
+def is_wanted(view: ClusterView) -> bool:
+    """Returns whether anybody may want the state of a machine that trains alone."""
+    has_partners = any(peer.state in RUNNING and peer.trains for peer in view.peers.values())
+    return view.is_connected and (has_partners or view.stop or view.wants_model)

@@ -1,0 +1,286 @@
+"""A machine without a group: it trains on if it has the best bid, and else asks to be admitted.
+
+One that is too slow for a share stands by, with its state. It asks again from time to time, and
+takes over if the others are gone.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import partial
+from typing import NamedTuple
+
+from thinwire.base.log import LOG
+from thinwire.base.units import format_seconds
+from thinwire.base.warning import log_warning
+from thinwire.bucket.calls import Create, Names, Pause, Remove, StoreCoroutine, now
+from thinwire.bucket.layout import SETTINGS
+from thinwire.errors import ConfigError
+from thinwire.join_mode.machine.channel import RUNNING
+from thinwire.join_mode.machine.ending import refuse_after_end
+from thinwire.sync.costs import admission
+from thinwire.sync.costs.choice import Choice
+from thinwire.sync.group.quorum import MAX_POLL
+from thinwire.sync.group.view import View
+from thinwire.sync.membership.meeting import (
+    OFFERS,
+    WANTS,
+    WITHDRAWN,
+    Bid,
+    Offer,
+    Standing,
+    Want,
+    insist,
+    read_offer,
+    read_why_local,
+)
+from thinwire.sync.membership.member import Member
+from thinwire.sync.state.states import Steps, TrainingState, read_newest_state, read_state
+
+BID_TIMEOUT = 60.0
+FIRST_BID_TIMEOUT = 600.0
+"""Seconds for which it waits for the bid of a machine that runs: later, and before any step."""
+HAS_ROUNDS = "the run has taken local steps before"
+
+
+class CatchUp(NamedTuple):
+    """What a machine must do before it trains on.
+
+    Args:
+        steps: its script must run through its steps up to these, without training.
+        state: that it loads; None if it keeps its own.
+    """
+
+    steps: Steps
+    state: TrainingState | None
+
+
+class Freshness(Enum):
+    """How a machine's weights compare with the run's."""
+
+    UNKNOWN = auto()
+    """It has just started."""
+    CURRENT = auto()
+    OUTDATED = auto()
+    """Another machine's are better, whatever their steps."""
+    RECEIVED = auto()
+    """It has been given a state, and its script is on the way there."""
+
+
+@dataclass
+class Retry:
+    """When a machine that was turned away asks again.
+
+    Args:
+        tries: so far.
+        at: the time of the next.
+        stands_by_for: while all of these machines train, it waits until then.
+        trains_meanwhile: whether it has been refused, and keeps a model of its own.
+        slow_probes: the tries in a row that its link has failed.
+        gap: the steps by which its script was behind at the last offer.
+    """
+
+    tries: int = 0
+    at: float = -math.inf
+    stands_by_for: set[int] = field(default_factory=set)
+    trains_meanwhile: bool = False
+    slow_probes: int = 0
+    gap: int = 0
+
+
+class Candidate:
+    """The asking side of one machine."""
+
+    def __init__(self, member: Member) -> None:
+        self.freshness = Freshness.UNKNOWN
+        self.retry = Retry()
+        self._member = member
+        self._setup = member.setup
+        self._channel = member.setup.channel
+        self._replica = member.setup.replica
+        self._needs_probe = True
+
+    def find_group(self) -> StoreCoroutine[CatchUp | None]:
+        """Returns when this machine has the best bid, or has got an answer to its want.
+
+        Raises:
+            ConfigError: this machine is new, and the run cannot take it.
+        """
+        member = self._member
+        retry = self.retry
+        began = yield from now()
+        if retry.trains_meanwhile and began < retry.at:
+            return None
+        retry.trains_meanwhile = False
+        is_new = self.freshness is Freshness.UNKNOWN
+        if is_new and self._setup.local_steps != "allowed":
+            yield from insist(self._setup.identity)
+        want = ""
+        has_waited = self.freshness is not Freshness.CURRENT
+        while member.fallback is None:
+            yield from self._probe()  # Before its bid, from which on a leader waits for its want.
+            bids = yield from member.read_bids()
+            if not retry.stands_by_for <= bids.keys() or (yield from now()) >= retry.at:
+                retry.stands_by_for = set()
+            is_outbid = yield from self._is_outbid(bids)
+            if want and (offer := (yield from read_offer(want))) is not None:
+                catch_up = yield from self._accept(want, offer)
+                if catch_up or retry.trains_meanwhile:
+                    return catch_up
+                want = ""
+                continue
+            member.fall_back((yield from read_why_local()))
+            if member.fallback is None and (is_outbid or is_new) and SETTINGS in (yield Names("")):
+                member.fall_back(HAS_ROUNDS)
+            if not (is_outbid or self._awaits_bids(bids, (yield from now()) - began, is_new)):
+                if not want or (yield Create(f"{OFFERS}/{want}", WITHDRAWN)):
+                    break
+                continue  # It has just been admitted.
+            has_waited = True
+            if self._channel.view().stop:
+                self._channel.halt()
+            if is_outbid and not retry.stands_by_for and want not in (yield Names(WANTS)):
+                want = yield from self._ask()
+            elif member.fallback is None:
+                yield Pause(MAX_POLL)
+        if not has_waited or (member.fallback and SETTINGS in (yield Names(""))):
+            return None
+        return (yield from self._resume(is_new))
+
+    def stand_by(self, others: set[int], cost: float = 0.0) -> StoreCoroutine[None]:
+        """Leaves the training to others for a while; a further try costs them so many seconds."""
+        self.freshness = Freshness.OUTDATED
+        self._needs_probe = True
+        self.retry.stands_by_for = others
+        self.retry.tries += 1
+        self.retry.at = (yield from now()) + admission.seconds_to_retry(self.retry.tries, cost)
+
+    def listener_is_lost(self) -> None:
+        """Lets it train on with the weights that it has."""
+        self.retry.stands_by_for = set()
+        if self.freshness is not Freshness.RECEIVED:
+            self.freshness = Freshness.CURRENT
+
+    def _resume(self, is_new: bool) -> StoreCoroutine[CatchUp | None]:
+        """The machines that it has waited for may have finished, or the run starts again."""
+        progress = partial(self._member.transfers.update, "model")
+        state = yield from read_newest_state(self._replica.position, progress)
+        self.freshness = Freshness.CURRENT
+        self.retry.stands_by_for = set()
+        if state is None:
+            if is_new and not self._replica.position:
+                refuse_after_end(self._channel.view().peers)
+            return None
+        self._member.take_whole_steps()
+        self._member.has_resumed = True
+        LOG.info("the run's stored state is at step %d, and continues", max(state.steps.values()))
+        return CatchUp(state.steps, state)
+
+    @property
+    def _has_own_model(self) -> bool:
+        return self.freshness in (Freshness.UNKNOWN, Freshness.CURRENT)
+
+    def _is_outbid(self, bids: Mapping[int, Bid]) -> StoreCoroutine[bool]:
+        bidder = self._member.bidder
+        # One that has only been given a state must not take over from the giver.
+        standing = Standing.ALONE if self._has_own_model else Standing.STANDS_BY
+        # A machine that trains alone renews its bid only when that would lose.
+        if bidder.own is None or bidder.own.standing != standing or bidder.is_outbid(bids):
+            yield from self._member.bid(standing)
+        return bidder.is_outbid(bids)
+
+    def _awaits_bids(self, bids: Mapping[int, Bid], waited: float, is_new: bool) -> bool:
+        """Returns whether a machine is yet to say how far it is."""
+        peers = self._channel.view().peers
+        running = {m for m, peer in peers.items() if peer.state in RUNNING}
+        awaited = self._member.expected & running
+        if is_new:
+            awaited |= {m for m in running if peers[m].trains}
+        timeout = BID_TIMEOUT if self._replica.position else FIRST_BID_TIMEOUT
+        return bool(awaited - bids.keys()) and waited < timeout
+
+    def _probe(self) -> StoreCoroutine[None]:
+        if self._needs_probe and not self.retry.stands_by_for:
+            self._needs_probe = False
+            yield from self._member.link.probe(self._replica.costs(2).entries)
+
+    def _ask(self) -> StoreCoroutine[str]:
+        """Posts a want, and returns its name."""
+        replica = self._replica
+        yield from self._probe()
+        want = Want(
+            machine=self._member.machine,
+            incarnation=self._setup.identity.incarnation,
+            position=sum(replica.steps.values()),
+            digest=replica.digest(),
+            signature=replica.signature(),
+            can_skip=replica.can_skip,
+            has_state=self.freshness is Freshness.RECEIVED,
+            link=self._member.link.promised,
+            first_step=replica.outlook().first_step,
+            slow_probes=self.retry.slow_probes,
+            has_local_steps=self._setup.local_steps != "impossible",
+        )
+        name = f"{want.machine}.{self._setup.driver.system.random_bytes(4).hex()}"
+        yield Create(f"{WANTS}/{name}", json.dumps(want).encode())
+        return name
+
+    def _accept(self, want: str, offer: Offer) -> StoreCoroutine[CatchUp | None]:
+        """Follows an offer; returns None if it must ask again, or if its state cannot be read."""
+        member = self._member
+        yield Remove((f"{WANTS}/{want}",))
+        yield Remove((f"{OFFERS}/{want}",))
+        if offer.why_refused:
+            yield from self._be_refused(offer)
+            return None
+        self.retry.slow_probes = self.retry.slow_probes + 1 if offer.why_later else 0
+        if offer.why_later:
+            admission.log_slow_link(member.machine, offer.why_later, self.retry.slow_probes)
+        if offer.why_later or self._falls_behind(offer):
+            yield from self.stand_by({offer.leader})
+            return None
+        if offer.view:  # Before the download, since the members are calling.
+            yield from member.enter(View(*offer.view))
+        state = None
+        if offer.state:
+            state = yield from read_state(offer.state, partial(member.transfers.update, "model"))
+            if state is None:
+                yield from member.leave_group()
+                return None
+        member.assignment = member.assignment.with_stored(offer.plans, offer.planner)
+        if offer.view:
+            member.choice = Choice(*offer.choice)
+        self.freshness = Freshness.CURRENT if offer.view else Freshness.RECEIVED
+        yield from member.bid(Standing.IN_GROUP if offer.view else Standing.STANDS_BY)
+        return CatchUp(offer.steps, state)
+
+    def _falls_behind(self, offer: Offer) -> bool:
+        """Returns whether a machine that has stood by is still too slow to catch up."""
+        retry = self.retry
+        before = retry.gap
+        retry.gap = sum(offer.steps.values()) - sum(self._replica.steps.values())
+        return retry.tries > 0 and not (offer.view or offer.state) and retry.gap >= before
+
+    def _be_refused(self, offer: Offer) -> StoreCoroutine[None]:
+        """Ends a newcomer. A machine that has trained keeps its model, which may be the better."""
+        why = offer.why_refused
+        if self._member.has_trained and not self._has_own_model:
+            log_warning("refused", "this machine stands by, and asks again later, since %s", why)
+            yield from self.stand_by({offer.leader})
+            return
+        yield from self._member.bidder.withdraw()
+        if not self._member.has_trained:
+            raise ConfigError(f"this machine cannot join the run, since {why}")
+        self.retry.tries += 1
+        seconds = admission.seconds_to_retry(self.retry.tries)
+        self.retry.at = (yield from now()) + seconds
+        self.retry.trains_meanwhile = True
+        log_warning(
+            "refused",
+            "this machine trains on alone, and asks the others again in %s. They cannot take it, "
+            "since %s", format_seconds(seconds), why,
+        )  # fmt: skip

@@ -1,0 +1,227 @@
+"""The leader of a group, or a machine alone: admits newcomers, and stores the state."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+
+from thinwire.algorithm.routes import MeasuredLink
+from thinwire.base.warning import log_warning
+from thinwire.bucket.calls import Create, Names, Pause, Remove, StoreCoroutine, now
+from thinwire.gradients.codec import BITS
+from thinwire.join_mode.machine.channel import HALTED
+from thinwire.sync.costs import admission
+from thinwire.sync.costs.choice import (
+    SAFE_BITS,
+    Choice,
+    StepCosts,
+    best_bits,
+    expected_wait,
+    why_local,
+)
+from thinwire.sync.group.group import StepGroup
+from thinwire.sync.group.quorum import MAX_POLL, Dropped
+from thinwire.sync.group.view import LEFT, VIEW, View
+from thinwire.sync.membership.meeting import (
+    Bid,
+    Offer,
+    Standing,
+    Want,
+    declare_local,
+    post_offer,
+    read_wants,
+    read_why_local,
+    refusal_of_local,
+    why_not_local,
+)
+from thinwire.sync.membership.member import Member
+from thinwire.sync.reducer.frames import Orders
+from thinwire.sync.state.writer import StoredState
+
+ASK_TIMEOUT = 30.0
+"""Seconds for which the machine with the best bid waits for another one to ask."""
+MIN_GAP = 4
+MAX_GAP_SECONDS = 10.0
+"""A group waits for a script that must run through so many steps, or steps of so many seconds."""
+SMALL_GRADIENT = 1 << 16
+"""Entries."""
+OTHER_CALLER = "only one of the two programs calls thinwire.connect. Run the same on all machines"
+_GROUP_NAME = re.compile("[0-9a-f]{8}")
+Wants = dict[str, Want]
+"""By the name of their object."""
+
+
+class Leader:
+    """The answering side of one machine."""
+
+    def __init__(self, member: Member) -> None:
+        self._member = member
+        self._setup = member.setup
+        self._channel = member.setup.channel
+        self._replica = member.setup.replica
+        # The bids that it has waited for in vain.
+        self._ignored: set[Bid] = set()
+        self._has_served_export = False
+
+    def lead(self, admits: bool) -> StoreCoroutine[Orders | None]:
+        """Returns what the members must know in this step; None if a better bid has come."""
+        member = self._member
+        view = self._channel.view()
+        why = member.fallback.why if member.fallback else (yield from read_why_local())
+        wants = (yield from self._await_wants()) if admits and not why else {}
+        if wants is None:
+            return None
+        if wants:
+            why = yield from self._answer(wants)
+        is_asked = view.wants_model and not self._has_served_export
+        self._has_served_export = view.wants_model
+        stop = view.stop and not self._channel.has(HALTED)
+        is_due = member.group is not None and (yield from now()) > member.writer.due_at
+        if (is_asked or stop or is_due) and not why:
+            yield from member.writer.store("export" if is_asked else "state", is_last=stop)
+        return Orders(stop, why)
+
+    def _await_wants(self) -> StoreCoroutine[Wants | None]:
+        """Returns the wants to answer, once all that will come are there; None if it is outbid."""
+        member = self._member
+        began = yield from now()
+        while True:
+            bids = yield from member.read_bids()
+            wants = yield from read_wants(bids)
+            awaited = member.expected & bids.keys()
+            if member.group is None:
+                if member.bidder.is_outbid(bids):
+                    return None
+                # Two machines that train alone must not take turns in being ahead.
+                alone = (bid for bid in bids.values() if bid.standing == Standing.ALONE)
+                awaited |= {bid.machine for bid in alone if bid not in self._ignored}
+            elif member.bidder.own is None:
+                raise Dropped  # The listener has lost its memory.
+            if awaited <= {want.machine for want in wants.values()}:
+                break
+            if (yield Pause(MAX_POLL)) - began > ASK_TIMEOUT:
+                self._ignored = set(bids.values())
+                break
+        position = sum(self._replica.steps.values())
+        members = member.group.members if member.group else []
+        # A script cannot go back, so one that is ahead waits until the group has come to its step.
+        return {
+            name: want
+            for name, want in wants.items()
+            if want.position <= position and want.machine not in members
+        }
+
+    def _answer(self, wants: Wants) -> StoreCoroutine[str]:
+        """Returns why the run takes local steps with these machines; else answers each of them."""
+        for name, want in list(wants.items()):
+            if want.has_local_steps == (self._setup.local_steps == "impossible"):
+                yield from self._refuse(name, wants.pop(name), OTHER_CALLER)
+            elif why := self._replica.mismatch(want.signature, want.machine):
+                if not (refusal := (yield from self._why_not_local(why))):
+                    yield from declare_local(why)
+                    return why
+                yield from self._refuse(name, wants.pop(name), refusal)
+        while wants and admission.is_too_slow(costs := self._costs_with([*wants.values()])):
+            why = why_local(costs)
+            if (yield from self._why_not_local(why)):
+                break
+            if not (why_later := self._why_later([*wants.values()], costs)):
+                yield from declare_local(why)
+                return why
+            name = max(wants, key=lambda each: self._costs_with([wants[each]]).load)
+            want = wants.pop(name)
+            yield from self._turn_away(name, want, Offer({}, why_later=why_later))
+            admission.log_slow_link(want.machine, why_later, want.slow_probes + 1)
+        if wants:
+            yield from self._admit(wants)
+        return ""
+
+    def _costs_with(self, wants: Sequence[Want]) -> StepCosts:
+        machines = len(wants) + self._member.machines
+        links = [MeasuredLink(*want.link) for want in wants] + [self._member.link.probed]
+        slowest = MeasuredLink(*map(max, zip(*links, strict=True)))
+        return self._replica.costs(machines)._replace(link=expected_wait(slowest, machines))
+
+    def _why_not_local(self, why: str) -> StoreCoroutine[str]:
+        if self._setup.local_steps == "impossible":
+            return why
+        if self._setup.local_steps == "forbidden":
+            return refusal_of_local(why, self._member.machine)
+        return (yield from why_not_local(why, self._channel.view().peers))
+
+    def _why_later(self, wants: Sequence[Want], costs: StepCosts) -> str:
+        """Returns why the run does not turn to local steps for machines on slow links; or ""."""
+        member = self._member
+        if not (member.has_trained or member.has_resumed):
+            return ""  # They begin together. Later they would need the model, over that link.
+        if any(want.slow_probes + 1 < admission.MIN_SLOW_PROBES for want in wants):
+            return why_local(costs)  # It may be a bad moment.
+        outlook = self._replica.outlook()
+        machines = member.machines
+        is_measured = member.group is not None and member.costs.step > 0
+        without = member.costs if is_measured else self._replica.costs(machines)
+        added = sum(admission.relative_speed(want.first_step, outlook) for want in wants)
+        together = costs._replace(step=without.step * machines / (machines + added))
+        if admission.local_steps_gain(together, without, outlook.steps_left):
+            return ""
+        return f"{why_local(costs)}, and {admission.NO_GAIN}"
+
+    def _refuse(self, name: str, want: Want, why: str) -> StoreCoroutine[None]:
+        log_warning("refused", "training continues without machine %d, since %s", want.machine, why)
+        yield from self._turn_away(name, want, Offer({}, why_refused=why))
+
+    def _turn_away(self, name: str, want: Want, offer: Offer) -> StoreCoroutine[None]:
+        bids = yield from self._member.read_bids()
+        # Its bid may outlast the next step, which must not wait for a further want.
+        self._ignored = {
+            bid for m, bid in bids.items() if m == want.machine or bid in self._ignored
+        }
+        yield from post_offer(name, offer._replace(leader=self._member.machine))
+
+    def _admit(self, wants: Mapping[str, Want]) -> StoreCoroutine[None]:
+        member = self._member
+        replica = self._replica
+        costs = self._costs_with([*wants.values()])
+        position = sum(replica.steps.values())
+        gap = max(MIN_GAP, MAX_GAP_SECONDS / max(costs.step, 1e-3))
+        near = {n: w for n, w in wants.items() if w.can_skip or position - w.position <= gap}
+        # Machines that begin together are equal, and need nothing.
+        digest = replica.digest() if member.group is None else None
+        equal = {n for n, w in near.items() if (w.position, w.digest) == (position, digest)}
+        waiting = {n for n, w in wants.items() if w.has_state and n not in near}
+        stored = StoredState()
+        if wants.keys() - equal - waiting:
+            stored = yield from member.writer.store("state")
+        if stored.why_not:
+            for name in sorted(wants.keys() - equal):
+                yield from self._refuse(name, wants[name], stored.why_not)
+            wants = near = {name: wants[name] for name in sorted(equal)}
+        member.has_met = True
+        offer = Offer(replica.steps, stored.path, *member.assignment.to_json(), member.machine)
+        for name in sorted(wants.keys() - near.keys()):
+            yield from post_offer(name, offer._replace(state="") if name in waiting else offer)
+        if not near:
+            return
+        group = member.group or (yield from self._found_group(costs))
+        yield from group.admit(sorted({(w.machine, w.incarnation) for w in near.values()}))
+        offer = offer._replace(view=group.view, choice=member.choice or ())
+        for name, want in near.items():
+            own = offer._replace(state="") if name in equal else offer
+            if not (yield from post_offer(name, own)):  # It has withdrawn.
+                yield Create(f"{group.view.folder()}/{want.machine}.{LEFT}", b"")
+
+    def _found_group(self, costs: StepCosts) -> StoreCoroutine[StepGroup]:
+        member = self._member
+        earlier = sorted(filter(_GROUP_NAME.fullmatch, (yield Names("steps"))))
+        yield Remove(tuple(f"steps/{name}/" for name in earlier))
+        bits = max(best_bits(costs, self._setup.local_steps == "allowed"), min(BITS))
+        # A probe is short, so a large gradient gets more bits only once steps have shown the link.
+        if costs.entries > SMALL_GRADIENT:
+            bits = min(bits, SAFE_BITS)
+        # A machine that comes back finds the bits that steps have chosen.
+        member.choice = member.choice.afresh() if member.choice else Choice(bits)
+        name = self._setup.driver.system.random_bytes(4).hex()
+        view = View(name, 1, [[member.machine, self._setup.identity.incarnation]])
+        yield Create(f"{view.folder()}/{VIEW}", view.to_bytes())
+        yield from member.bid(Standing.IN_GROUP)
+        return (yield from member.enter(view))

@@ -1,0 +1,238 @@
+"""How machines find each other for synchronous steps.
+
+    steps/bids/2.81723.1.120    the `Bid` of machine 2; it holds only `PROTOCOL`
+    steps/wants/2.5e0c1d2f      a `Want`: machine 2 waits to be admitted
+    steps/offers/2.5e0c1d2f     the leader's `Offer` in answer, unless the machine has withdrawn
+    steps/local                 why the run takes local steps
+    steps/insisting/2.81723     exists if that incarnation of machine 2 has --sync gradients
+
+The machine with the best bid trains on, and all others ask it for its state. An answer is created
+once, so a machine is admitted once at most, and never after it has withdrawn.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from enum import IntEnum
+from typing import Any, NamedTuple
+
+from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine, get
+from thinwire.join_mode.machine.channel import RUNNING, Channel, Peer
+from thinwire.join_mode.machine.identity import MachineId
+from thinwire.sync.state.states import Steps, steps_in
+
+BIDS = "steps/bids"
+WANTS = "steps/wants"
+OFFERS = "steps/offers"
+LOCAL_STEPS = "steps/local"
+INSISTING = "steps/insisting"
+PROTOCOL = b"2"
+"""The content of a bid. Raise it when members of two releases would not understand each other."""
+WITHDRAWN = b"withdrawn"
+_BID_NAME = re.compile(r"(\d{1,5})\.(\d{1,12})\.([0-2])\.(\d{1,18})")
+
+
+class Standing(IntEnum):
+    """What a machine is doing; a later one is the better bid."""
+
+    STANDS_BY = 0
+    ALONE = 1
+    IN_GROUP = 2
+
+
+class Bid(NamedTuple):
+    """A machine's claim to have the run's state.
+
+    Args:
+        machine, incarnation: who makes it.
+        standing: see `Standing`.
+        position: the steps in its state, when it made the bid.
+    """
+
+    machine: int
+    incarnation: int
+    standing: int
+    position: int
+
+    @property
+    def name(self) -> str:
+        """That of its object."""
+        return f"{BIDS}/{self.machine}.{self.incarnation}.{self.standing:d}.{self.position}"
+
+    @property
+    def strength(self) -> tuple[int, int, int]:
+        """The largest wins."""
+        return self.standing, self.position, -self.machine
+
+
+class Bidder:
+    """Keeps one machine's bid at the listener; `own` is None while that has none."""
+
+    def __init__(self, identity: MachineId, channel: Channel) -> None:
+        self.own: Bid | None = None
+        self._identity = identity
+        self._channel = channel
+        self._protocols: dict[tuple[int, int], bytes] = {}
+
+    def read(self) -> StoreCoroutine[dict[int, Bid]]:
+        """Returns the best bid of each other machine that runs."""
+        matches = map(_BID_NAME.fullmatch, (yield Names(BIDS)))
+        bids = [Bid(*map(int, found.groups())) for found in matches if found]
+        if self.own not in bids:
+            self.own = None
+        # An outage may have kept it from removing an earlier one.
+        machine = self._identity.machine
+        if stale := [bid.name for bid in bids if bid.machine == machine and bid != self.own]:
+            yield Remove(tuple(stale))
+        peers = self._channel.view().peers
+        running = {m: peer.incarnation for m, peer in peers.items() if peer.state in RUNNING}
+        valid = (bid for bid in bids if running.get(bid.machine) == bid.incarnation)
+        return {bid.machine: bid for bid in sorted(valid, key=lambda each: each.strength)}
+
+    def of_other_releases(self, bids: Mapping[int, Bid]) -> StoreCoroutine[list[int]]:
+        """Returns the machines whose synchronous steps have another protocol."""
+        for bid in bids.values():
+            if bid[:2] not in self._protocols and (data := (yield from get(bid.name))) is not None:
+                self._protocols[bid[:2]] = data
+        return [m for m, bid in bids.items() if self._protocols.get(bid[:2], PROTOCOL) != PROTOCOL]
+
+    def post(self, standing: Standing, position: int) -> StoreCoroutine[None]:
+        """Replaces this machine's bid."""
+        old = self.own
+        bid = Bid(self._identity.machine, self._identity.incarnation, standing, position)
+        if bid != old:
+            yield Create(bid.name, PROTOCOL)
+            self.own = bid
+            if old is not None:
+                yield Remove((old.name,))
+
+    def is_outbid(self, bids: Mapping[int, Bid]) -> bool:
+        """Returns whether one of these is better than this machine's."""
+        own = self.own
+        return own is not None and any(bid.strength > own.strength for bid in bids.values())
+
+    def withdraw(self) -> StoreCoroutine[None]:
+        """Removes this machine's bid."""
+        if self.own is not None and self._channel.view().is_connected:
+            yield Remove((self.own.name,))
+        self.own = None
+
+
+class Want(NamedTuple):
+    """What a machine that waits to be admitted tells the leader.
+
+    Args:
+        machine, incarnation: who it is.
+        position: the steps that its script has taken.
+        digest: a checksum of its weights and its optimizers' state.
+        signature: see `Replica`.
+        can_skip: whether its script can skip steps; else it must run through them.
+        has_state: whether it has been given a state before.
+        link: a `MeasuredLink` to the listener.
+        first_step: see `Outlook`.
+        slow_probes: how often in a row it has had to stand by for its link.
+        has_local_steps: False for a program that calls `thinwire.connect`.
+    """
+
+    machine: int
+    incarnation: int
+    position: int
+    digest: int
+    signature: Mapping[str, str]
+    can_skip: bool
+    has_state: bool
+    link: Sequence[float]
+    first_step: float = 0.0
+    slow_probes: int = 0
+    has_local_steps: bool = True
+
+
+class Offer(NamedTuple):
+    """The leader's answer.
+
+    Args:
+        steps: those that the leader has; the machine's script must catch up with them.
+        state: the path of the state to load; "" if it needs none.
+        plans, planner: the group's `Assignment`.
+        leader: its number.
+        view: the `View` in which the machine takes part; empty if its script is too far behind,
+            and must ask again.
+        choice: the group's `Choice`.
+        why_refused: why it cannot be given the state; else "".
+        why_later: why it must stand by, and ask again; else "".
+    """
+
+    steps: Steps
+    state: str = ""
+    plans: Sequence[Any] = ()
+    planner: Sequence[Any] = ()
+    leader: int = 0
+    view: Sequence[Any] = ()
+    choice: Sequence[Any] = ()
+    why_refused: str = ""
+    why_later: str = ""
+
+
+def read_wants(bids: Mapping[int, Bid]) -> StoreCoroutine[dict[str, Want]]:
+    """Returns the wants without an answer, by name, of the machines that have these bids."""
+    names = yield Names(WANTS)
+    answered = (yield Names(OFFERS)) if names else []
+    wants = {}
+    for name in sorted({*names} - {*answered}):
+        data = yield from get(f"{WANTS}/{name}")
+        with suppress(ValueError, TypeError):
+            want = Want(*json.loads(data or b""))
+            if want.machine in bids and bids[want.machine].incarnation == want.incarnation:
+                wants[name] = want
+    return wants
+
+
+def read_offer(name: str) -> StoreCoroutine[Offer | None]:
+    """Returns the answer to a want; None if there is none yet."""
+    data = yield from get(f"{OFFERS}/{name}")
+    if data is None or data == WITHDRAWN:
+        return None
+    steps, *rest = json.loads(data)
+    return Offer(steps_in(steps), *rest)
+
+
+def post_offer(name: str, offer: Offer) -> StoreCoroutine[bool]:
+    """Answers a want; returns False if its machine has withdrawn it."""
+    return bool((yield Create(f"{OFFERS}/{name}", json.dumps(offer).encode())))
+
+
+def insist(identity: MachineId) -> StoreCoroutine[None]:
+    """Tells later machines that local steps would end this one."""
+    yield Create(f"{INSISTING}/{identity.machine}.{identity.incarnation}", b"")
+
+
+def why_not_local(why: str, peers: Mapping[int, Peer]) -> StoreCoroutine[str]:
+    """Returns a refusal for a newcomer that needs local steps, if another machine insists."""
+    names = yield Names(INSISTING)
+    for machine, peer in sorted(peers.items()):
+        if peer.state in RUNNING and f"{machine}.{peer.incarnation}" in names:
+            return refusal_of_local(why, machine)
+    return ""
+
+
+def refusal_of_local(why: str, machine: int) -> str:
+    """Returns why a newcomer that needs local steps cannot join a machine that insists."""
+    return (
+        f"it needs local steps ({why}), and machine {machine} has --sync gradients. Remove that "
+        "cause, or start the run again without this option"
+    )
+
+
+def declare_local(why: str) -> StoreCoroutine[None]:
+    """Tells all machines that the run takes local steps."""
+    yield Create(LOCAL_STEPS, why.encode())
+
+
+def read_why_local() -> StoreCoroutine[str]:
+    """Returns why the run takes local steps; "" if it does not."""
+    if "local" not in (yield Names("steps")):  # A listing of a followed folder costs no request.
+        return ""
+    return ((yield from get(LOCAL_STEPS)) or b"").decode(errors="replace")

@@ -1,0 +1,53 @@
+"""Says when all machines skip a step, and when one of them causes too many skips."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+
+from thinwire.base.warning import log_warning
+from thinwire.sync.reducer.frames import GradientInfo
+
+MAX_OWN_OVERFLOWS = 8
+"""A machine leaves if it alone overflows so often in a row, and no loss scale is the cause."""
+MAX_SKIPS = 32
+"""A scaler needs fewer steps in a row to find its scale."""
+
+
+class SkipWatch:
+    """Follows the skipped steps of one optimizer, on the machine with this number."""
+
+    def __init__(self, machine: int) -> None:
+        self._machine = machine
+        self._in_a_row = 0
+        self._own_in_a_row = 0
+        self._unexpected = 0
+
+    def is_skipped(self, infos: Mapping[int, GradientInfo], step: int) -> bool:
+        """Returns whether an exchange skips its step; warns unless a scaler explains that."""
+        culprits = sorted(machine for machine, info in infos.items() if info.overflows)
+        unscaled = [machine for machine in culprits if not infos[machine].is_scaled]
+        is_own_fault = self._machine in unscaled and any(info.is_sent for info in infos.values())
+        self._own_in_a_row = self._own_in_a_row + 1 if is_own_fault else 0
+        self._in_a_row = self._in_a_row + 1 if culprits else 0
+        if unscaled or self._in_a_row > MAX_SKIPS:
+            self._unexpected += 1
+            if math.log10(self._unexpected).is_integer():
+                log_warning(
+                    "non-finite",
+                    "all machines skip step %d, since the gradient of machines %s is not finite "
+                    "(%d such steps so far). If that repeats, check the data and the precision, "
+                    "or lower the learning rate", step, culprits, self._unexpected,
+                )  # fmt: skip
+        return bool(culprits)
+
+    @property
+    def why_leave(self) -> str:
+        """Why this machine keeps the others from training; "" if it does not."""
+        if self._own_in_a_row < MAX_OWN_OVERFLOWS:
+            return ""
+        return (
+            "this machine leaves the run, since its gradient was not finite in "
+            f"{self._own_in_a_row} steps in a row, while that of another machine was. Give it the "
+            "precision of the others, or float32"
+        )

@@ -1,0 +1,50 @@
+"""Averages the running statistics of normalization layers, which travel in the frames."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from thinwire.base import host
+from thinwire.base.host import Bytes
+from thinwire.internals.torch import copy_each
+from thinwire.sync.reducer.frames import Frames, counted_in
+
+
+def read_statistics(tensors: Sequence[Tensor]) -> Bytes:
+    """Returns their entries in float32."""
+    if not tensors:
+        return b""
+    flat = [each.detach().flatten().float().to(tensors[0].device) for each in tensors]
+    return host.bytes_of(torch.cat(flat))
+
+
+def write_statistics(tensors: Sequence[Tensor], frames: Frames) -> bool:
+    """Gives them the mean of the frames; returns False if there is none."""
+    mean = _mean_in(frames)
+    if mean is None:
+        return False
+    parts = torch.split(mean.to(tensors[0].device), [each.numel() for each in tensors])
+    # A later backward pass of the step may have saved them, and does not use them.
+    copy_each(
+        [t.data for t in tensors], [p.view_as(t) for p, t in zip(parts, tensors, strict=True)]
+    )
+    return True
+
+
+def _mean_in(frames: Frames) -> Tensor | None:
+    """Returns the machines' running statistics, weighted by their samples; None without any."""
+    counted = [frames[machine] for machine in counted_in(frames)]
+    # A forward pass that overflows on one machine must not spoil the statistics of all.
+    counted = [f for f in counted if np.isfinite(np.frombuffer(f.statistics, np.float32)).all()]
+    if not (counted and counted[0].statistics):
+        return None
+    total = sum(frame.header.gradient.divisor for frame in counted)
+    mean = np.zeros(len(counted[0].statistics) // 4, np.float32)
+    for frame in counted:
+        share = np.float32(frame.header.gradient.divisor / total)
+        mean += share * np.frombuffer(frame.statistics, np.float32)
+    return torch.from_numpy(mean)

@@ -1,0 +1,1 @@
+"""Weights and optimizer state: what a caller gives, and how it is stored, compared and repaired."""

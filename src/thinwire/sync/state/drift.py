@@ -1,0 +1,124 @@
+"""Takes a `ReplicaCheck`, and says what the checks of a group show.
+
+All members apply the same gradient, but their optimizers may round differently. So weights are
+compared by distance. Only the codec's sizes need equal bits, since a body is decoded with them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+
+from thinwire.sync.reducer.checksums import (
+    are_finite,
+    checksum_of_tensors,
+    entries_of,
+    is_dense,
+    small_pieces,
+)
+from thinwire.sync.reducer.frames import ReplicaCheck
+
+SAMPLE_ENTRIES = 256
+MAX_BUFFERS = 256
+SKETCH_ENTRIES = 8
+"""A check has about so many weights, and of up to so many buffers a sketch of this size."""
+LARGEST_ENTRY = 1e30
+"""A larger one belongs to a mask, and counts as 0."""
+
+
+class Drift(NamedTuple):
+    """How the members differ from the first of them that is sound.
+
+    Args:
+        reference: that one's check.
+        broken: the members that need a whole new state, each with the reason.
+        differing: the others whose bits differ.
+        weights: the largest distance between their samples and the reference's.
+        buffers: the same for any one buffer, as a share of its norm.
+    """
+
+    reference: ReplicaCheck
+    broken: Mapping[int, str]
+    differing: Sequence[int]
+    weights: float
+    buffers: float
+
+
+def check_of(
+    step: int, optimizer: int, weights: Sequence[Tensor], buffers: Sequence[Tensor], sizes: Tensor
+) -> ReplicaCheck:
+    """Returns the check of an optimizer's tensors, and of the sizes of its codec."""
+    chosen = _spread(weights, SAMPLE_ENTRIES)
+    sketches = entries_of([_sketch(each) for each in _spread(buffers, MAX_BUFFERS)])
+    return ReplicaCheck(
+        step=step,
+        optimizer=optimizer,
+        is_finite=are_finite(weights),
+        codec=checksum_of_tensors([sizes]),
+        model=checksum_of_tensors([*weights, *buffers]),
+        weights=entries_of([_sample(each, SAMPLE_ENTRIES // len(chosen)) for each in chosen]),
+        buffers=[sketches[n : n + SKETCH_ENTRIES] for n in range(0, len(sketches), SKETCH_ENTRIES)],
+    )
+
+
+def drift_in(checks: Mapping[int, ReplicaCheck]) -> Drift | None:
+    """Returns what one exchange shows; None unless two checks can be compared."""
+    taken = {machine: check for machine, check in sorted(checks.items()) if check.step}
+    reference = next((check for check in taken.values() if check.is_finite), None)
+    if reference is None or len(taken) < 2:
+        return None
+    broken = {}
+    differing = []
+    weights = 0.0
+    buffers = 0.0
+    for machine, check in taken.items():
+        if not check.is_finite:
+            broken[machine] = "its weights are not finite"
+        elif check.codec != reference.codec:
+            broken[machine] = "its codec's state differs, so that it decodes other gradients"
+        elif check.model != reference.model:
+            differing.append(machine)
+            weights = max(weights, distance(check.weights, reference.weights))
+            buffers = max([buffers, *map(_relative_distance, check.buffers, reference.buffers)])
+    return Drift(reference, broken, differing, weights, buffers)
+
+
+def distance(first: Sequence[float], second: Sequence[float]) -> float:
+    """Returns the Euclidean distance of two samples."""
+    return math.hypot(*(a - b for a, b in zip(first, second, strict=False)))
+
+
+def _relative_distance(first: Sequence[float], second: Sequence[float]) -> float:
+    norm = max(math.hypot(*first), math.hypot(*second))
+    return distance(first, second) / norm if norm else 0.0
+
+
+def _spread(tensors: Sequence[Tensor], most: int) -> list[Tensor]:
+    real = [t for t in tensors if is_dense(t) and not (t.is_complex() or t.is_quantized)]
+    return real[:: max(1, math.ceil(len(real) / most))]
+
+
+def _without_masks(tensor: Tensor) -> Tensor:
+    values = tensor.float()
+    return values.where(values.abs() < LARGEST_ENTRY, 0.0)
+
+
+def _sample(tensor: Tensor, entries: int) -> Tensor:
+    # An odd stride does not stay in one column.
+    return _without_masks(tensor.detach().reshape(-1)[:: tensor.numel() // entries | 1][:entries])
+
+
+def _sketch(tensor: Tensor) -> Tensor:
+    """Returns sums of all entries with fixed signs: a step may write only a few rows."""
+    sums = torch.zeros(SKETCH_ENTRIES, dtype=torch.float32, device=tensor.device)
+    for piece in small_pieces([tensor]):
+        values = _without_masks(piece.reshape(-1))
+        values = nn.functional.pad(values, (0, -len(values) % SKETCH_ENTRIES))
+        places = torch.arange(len(values), device=tensor.device)
+        is_negative = places.mul_(places).mul_(40_503).bitwise_and_(1 << 19).bool()
+        sums += torch.where(is_negative, -values, values).view(-1, SKETCH_ENTRIES).sum(0)
+    return sums

@@ -1,0 +1,253 @@
+"""Gives the members of a group the leader's weights, between two steps.
+
+The optimizer state is not sent: it averages the same gradients on all machines, and forgets its
+rounding errors. The leader alone decides, and waits for nobody. The others wait for its word only
+until it has gone on, so scripts that save at different moments do not hold each other up.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import math
+from collections import Counter, defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from isal.isal_zlib import crc32
+from torch import Tensor
+
+from thinwire.base import tensor_file
+from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
+from thinwire.bucket.calls import StoreCoroutine, now
+from thinwire.join_mode.machine.transfers import TransferMeter
+from thinwire.sync.group.group import StepGroup
+from thinwire.sync.peers.messages import Kind, Tag
+from thinwire.sync.reducer.checksums import are_finite, checksum_of_tensors
+from thinwire.sync.state.drift import Drift, distance
+from thinwire.sync.state.states import bytes_in, pieces_of
+
+FIRST_CHECKS = (1, 2, 3, 4, 8, 16, 32)
+CHECK_INTERVAL = 64
+"""The steps since a machine has joined after which the members compare, and then the interval."""
+TOLERANCE = 0.01
+"""Weights may differ by this share of their move, and a buffer by this share of its norm."""
+FLOAT32_ROUNDING = 1e-6
+"""Weights that have hardly moved may differ by this share of their norm."""
+BEYOND_ROUNDING = 0.1
+"""No rounding explains a distance of this share of the norm."""
+SUSPICIOUS = 0.03
+"""Of a buffer's norm: more than bfloat16 explains, as when a few rows of a memory bank differ."""
+TIME_SHARE = 0.02
+SECONDS_FOR_SAVES = 5.0
+"""Transfers take at most this share of the time; those for a save may borrow so many seconds."""
+TIMEOUT = 60.0
+"""Seconds for which a member waits for the leader's script to come to the same point."""
+MAX_BYTES = 1 << 33
+"""So much is sent between two exchanges at most, since all members hold it in host memory."""
+AFTER_STEP = "step"
+Weights = Mapping[str, Tensor]
+
+
+class Occasion(NamedTuple):
+    """A point of the script at which weights may be repaired.
+
+    Args:
+        optimizer: the number of the one whose weights are meant.
+        name: `AFTER_STEP`, or one for the place at which the script saves.
+        is_final: whether no training follows, so that a repair is worth any time.
+    """
+
+    optimizer: int
+    name: str = AFTER_STEP
+    is_final: bool = False
+
+
+class _Sent(NamedTuple):
+    """The key of the messages with the leader's weights, how many they are, and a checksum."""
+
+    key: int = 0
+    pieces: int = 0
+    checksum: int = 0
+
+
+@dataclass
+class _Watch:
+    """What is known of one optimizer's weights.
+
+    Args:
+        steps: since a machine has last joined.
+        first: their earliest sample.
+        have_differed: whether any check has found other bits in that time.
+        drift: what a check has found in the step under way.
+        sent: what this machine has last sent since the last exchange.
+        paid_until: by then, its transfers so far have taken only their share of the time.
+    """
+
+    steps: int = 0
+    first: Sequence[float] = ()
+    have_differed: bool = False
+    drift: Drift | None = None
+    sent: _Sent | None = None
+    paid_until: float = -math.inf
+
+    @property
+    def is_far(self) -> bool:
+        """Whether the last check calls for a repair."""
+        if self.drift is None:
+            return False
+        sample = self.drift.reference.weights
+        move = distance(sample, self.first)
+        allowed = max(TOLERANCE * move, FLOAT32_ROUNDING * math.hypot(*sample))
+        return self.drift.weights > allowed or self.drift.buffers > TOLERANCE
+
+
+class Repairs:
+    """One machine's part in them.
+
+    Args:
+        machine: its number.
+        transfers: is told the progress.
+    """
+
+    def __init__(self, machine: int, transfers: TransferMeter) -> None:
+        self._machine = machine
+        self._transfers = transfers
+        self._watches: defaultdict[int, _Watch] = defaultdict(_Watch)
+        # Both count from the last exchange.
+        self._occasions: Counter[str] = Counter()
+        self._sent_bytes = 0
+        self._has_logged = False
+        self._has_warned = False
+
+    def exchange_ends(self, drift: Drift | None, has_newcomers: bool) -> None:
+        """Takes what an exchange has shown."""
+        self._occasions.clear()
+        self._sent_bytes = 0
+        if drift is not None:
+            watch = self._watches[drift.reference.optimizer]
+            if len(watch.first) != len(drift.reference.weights):
+                watch.first = drift.reference.weights
+            if drift.differing:
+                watch.have_differed = True
+                watch.drift = drift
+        for watch in self._watches.values():
+            watch.sent = None
+            if has_newcomers:  # All members must know the same.
+                watch.steps = 0
+                watch.have_differed = False
+                watch.drift = None
+
+    def writes_buffers(self, drift: Drift) -> bool:
+        """Returns whether buffers differ so much and so soon that they must follow the samples."""
+        is_early = self._watches[drift.reference.optimizer].steps <= 4
+        return is_early and drift.buffers > BEYOND_ROUNDING
+
+    def have_differed(self, optimizer: int) -> bool:
+        """Returns whether the members are known to round this optimizer's steps differently."""
+        return self._watches[optimizer].have_differed
+
+    def is_due(self, occasion: Occasion) -> bool:
+        """Returns whether `repair` has anything to do."""
+        watch = self._watches[occasion.optimizer]
+        if occasion.name == AFTER_STEP and not occasion.is_final:
+            return watch.drift is not None
+        return watch.have_differed
+
+    def step_ends(self, optimizer: int) -> bool:
+        """Counts a step, after any repair, and returns whether a check is due."""
+        watch = self._watches[optimizer]
+        watch.steps += 1
+        watch.drift = None
+        return watch.steps in FIRST_CHECKS or watch.steps % CHECK_INTERVAL == 0
+
+    def repair(
+        self,
+        group: StepGroup,
+        occasion: Occasion,
+        weights: Weights,
+        per_byte: float,
+    ) -> StoreCoroutine[Weights]:
+        """Returns the tensors that are to replace this machine's `weights`; often none.
+
+        `per_byte` is the time of the slowest link.
+        """
+        name = f"{occasion.optimizer}.{occasion.name}"
+        self._occasions[name] += 1
+        tag = Tag(Kind.WEIGHTS, group.index, key=crc32(f"{name}.{self._occasions[name]}".encode()))
+        if group.leader != self._machine:
+            return (yield from self._receive(group, tag, weights))
+        yield from self._send(group, tag, occasion, weights, per_byte)
+        return {}
+
+    def _receive(self, group: StepGroup, tag: Tag, own: Weights) -> StoreCoroutine[Weights]:
+        leader = group.leader
+        said = yield from group.collect(tag, [leader], TIMEOUT)
+        sent = _Sent(*json.loads(bytes(said.get(leader, b"[]"))))
+        if not sent.pieces or sent.checksum == checksum_of_tensors(own.values()):
+            return {}
+        weights: dict[str, Tensor] = {}
+        for number in range(1, 1 + sent.pieces):
+            self._transfers.update("model", bytes_in(weights), bytes_in(own))
+            found = yield from group.collect(tag._replace(key=sent.key, number=number), [leader])
+            if not found:
+                return {}
+            weights |= tensor_file.load(io.BytesIO(found[leader]))
+        return weights
+
+    def _send(
+        self, group: StepGroup, tag: Tag, occasion: Occasion, weights: Weights, per_byte: float
+    ) -> StoreCoroutine[None]:
+        watch = self._watches[occasion.optimizer]
+        began = yield from now()
+        size = bytes_in(weights)
+        if occasion.name == AFTER_STEP:
+            is_wanted = watch.is_far and began >= watch.paid_until
+        else:
+            is_wanted = began + SECONDS_FOR_SAVES / TIME_SHARE >= watch.paid_until
+        # A buffer may be a mask of infinities.
+        trained = (each for each in weights.values() if each.requires_grad)
+        sent = _Sent()
+        pieces = list(pieces_of({name: each.detach() for name, each in weights.items()}))
+        if (is_wanted or occasion.is_final) and are_finite(trained):
+            checksum = checksum_of_tensors(weights.values())
+            if watch.sent is not None and watch.sent.checksum == checksum:
+                sent = watch.sent
+            elif self._sent_bytes + size < MAX_BYTES:
+                sent = _Sent(tag.key, len(pieces), checksum)
+        group.mailbox.announce(tag, json.dumps(sent).encode())
+        if not sent.pieces or sent == watch.sent:
+            return
+        watch.sent = sent
+        self._sent_bytes += size
+        for number, piece in enumerate(pieces, 1):
+            file = io.BytesIO()
+            tensor_file.save(piece, file)
+            group.mailbox.announce(tag._replace(number=number), file.getvalue())
+        time = yield from now()
+        # The others need as long to unpack them, beside the time on their links.
+        seconds = 2 * (time - began) + size * per_byte * len(group.members) / 2
+        watch.paid_until = max(watch.paid_until, time) + seconds / TIME_SHARE
+        if watch.drift is not None and watch.is_far:
+            self._log(watch.drift)
+
+    def _log(self, drift: Drift) -> None:
+        text = (
+            f"the weights of machines {drift.differing} differ from those of machine "
+            f"{self._machine}"
+        )
+        norm = math.hypot(*drift.reference.weights)
+        is_rounding = drift.weights <= BEYOND_ROUNDING * norm and drift.buffers <= SUSPICIOUS
+        if is_rounding and not self._has_logged:
+            self._has_logged = True
+            LOG.info("%s, and are replaced from time to time", text)
+        if not (is_rounding or self._has_warned):
+            self._has_warned = True
+            log_warning(
+                "machines-differ",
+                "%s by more than rounding, and are replaced from time to time. If the script "
+                "writes weights or buffers by its own samples, the model lacks those writes of "
+                "the other machines", text,
+            )  # fmt: skip

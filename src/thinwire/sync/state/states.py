@@ -1,0 +1,152 @@
+"""A machine's training state in the run's folder: weights and optimizer state, as raw tensors.
+
+    states/120.5e0c1d2f      a `StateIndex`; it is written last
+    states/120.5e0c1d2f-0    a tensor file (base/tensor_file.py) with some of the state's entries
+
+The number is the state's position: the steps of all the script's optimizers. The two newest are
+kept. A state serves a newcomer, a run that starts again, and `thinwire export`.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from thinwire.base import tensor_file
+from thinwire.base.warning import log_warning
+from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine, get
+from thinwire.errors import FrameError
+
+STATES = "states"
+PIECE_BYTES = 1 << 25
+"""A piece is closed once it has so many bytes."""
+_INDEX_NAME = re.compile(r"(\d{1,18})\.[0-9a-f]+")
+Progress = Callable[[int, int], None]
+"""Is told the bytes that are done, and all."""
+Steps = Mapping[int, int]
+"""The steps of each of a script's optimizers, by its number."""
+
+
+class StateIndex(NamedTuple):
+    """What a state consists of: the steps in it, and the bytes of each piece."""
+
+    steps: Steps
+    pieces: Sequence[int]
+
+
+class TrainingState(NamedTuple):
+    """A state that was read: the steps in it, and its entries by name."""
+
+    steps: Steps
+    entries: dict[str, Any]
+
+
+def steps_in(stored: Mapping[str, int]) -> Steps:
+    """Returns `Steps` after a trip through JSON."""
+    return {int(optimizer): int(steps) for optimizer, steps in stored.items()}
+
+
+def position_of(name: str) -> int:
+    """Returns the position of the state with this name."""
+    return int(name.partition(".")[0])
+
+
+def stored_states() -> StoreCoroutine[list[str]]:
+    """Returns the names of the complete states, the newest last."""
+    return sorted(filter(_INDEX_NAME.fullmatch, (yield Names(STATES))), key=position_of)
+
+
+def write_state(path: str, state: TrainingState, progress: Progress) -> StoreCoroutine[bool]:
+    """Writes a state under a new path. Returns False, and leaves nothing, if there is no room."""
+    total = bytes_in(state.entries)
+    sizes: list[int] = []
+    for piece in pieces_of(state.entries):
+        progress(sum(sizes), total)
+        file = io.BytesIO()
+        tensor_file.save(piece, file)
+        if not (yield Create(f"{path}-{len(sizes)}", file.getvalue(), waits_for_room=False)):
+            break
+        sizes.append(file.tell())
+    else:
+        index = json.dumps(StateIndex(state.steps, sizes)).encode()
+        if (yield Create(path, index, waits_for_room=False)):
+            return True
+    yield Remove(tuple(f"{path}-{number}" for number in range(len(sizes))))
+    return False
+
+
+def store_state(state: TrainingState, token: str, progress: Progress) -> StoreCoroutine[str]:
+    """Stores a state, and removes older ones; `token` is a new random one.
+
+    Returns:
+        Its path; "" if the disk is full.
+    """
+    name = f"{sum(state.steps.values())}.{token}"
+    if not (yield from write_state(f"{STATES}/{name}", state, progress)):
+        return ""
+    earlier = [
+        each for each in (yield from stored_states()) if position_of(each) <= position_of(name)
+    ]
+    kept = {name, *[each for each in earlier if each != name][-1:]}
+    names = sorted((yield Names(STATES)), key=len)  # Each index goes before its pieces.
+    older = (each for each in names if position_of(each) <= position_of(name))
+    yield Remove(tuple(f"{STATES}/{n}" for n in older if n.partition("-")[0] not in kept))
+    return f"{STATES}/{name}"
+
+
+def remove_all_but_newest() -> StoreCoroutine[None]:
+    """Makes room for a further state."""
+    older = (yield from stored_states())[:-1]
+    names = sorted((yield Names(STATES)), key=len)  # Each index goes before its pieces.
+    yield Remove(tuple(f"{STATES}/{name}" for name in names if name.partition("-")[0] in older))
+
+
+def read_state(path: str, progress: Progress) -> StoreCoroutine[TrainingState | None]:
+    """Returns a state; None if it is damaged, or has just been removed."""
+    entries: dict[str, Any] = {}
+    try:
+        steps, sizes = json.loads((yield from get(path)) or b"")
+        for number in range(len(sizes)):
+            progress(sum(sizes[:number]), sum(sizes))
+            data = yield from get(f"{path}-{number}")
+            entries |= tensor_file.load(io.BytesIO(data or b""))
+        return TrainingState(steps_in(steps), entries)
+    except (ValueError, TypeError, AttributeError, FrameError):
+        return None
+
+
+def read_newest_state(after: int, progress: Progress) -> StoreCoroutine[TrainingState | None]:
+    """Returns the newest intact state whose position is later than this one; None without any."""
+    for name in reversed((yield from stored_states())):
+        if position_of(name) <= after:
+            break
+        if (state := (yield from read_state(f"{STATES}/{name}", progress))) is not None:
+            return state
+        log_warning("damaged-file", "%s/%s is damaged, and is not used", STATES, name)
+    return None
+
+
+def pieces_of(entries: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
+    """Yields the entries in groups of about `PIECE_BYTES`."""
+    piece: dict[str, Any] = {}
+    size = 0
+    for name, value in entries.items():
+        piece[name] = value
+        size += bytes_in(value)
+        if size >= PIECE_BYTES:
+            yield piece
+            piece = {}
+            size = 0
+    yield piece
+
+
+def bytes_in(value: Any) -> int:
+    """Returns the size of the tensors among a state's entries."""
+    if isinstance(value, Mapping):
+        return sum(map(bytes_in, value.values()))
+    return value.nbytes if isinstance(value, Tensor) else 0

@@ -1,0 +1,110 @@
+"""Decides when a state is stored, and keeps one that would do harm off the disk."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from thinwire.base.units import format_size
+from thinwire.base.warning import WarningName, log_warning
+from thinwire.bucket.calls import FreeBytes, StoreCoroutine, now
+from thinwire.join_mode.machine.transfers import TransferMeter
+from thinwire.sync.state.replica import Content, Replica
+from thinwire.sync.state.states import (
+    TrainingState,
+    bytes_in,
+    remove_all_but_newest,
+    store_state,
+)
+
+MIN_INTERVAL = 120.0
+TIME_SHARE = 0.02
+"""A group stores its state after so many seconds, but for no more than this share of its time."""
+WRITE_RATE = 50e9 / 86_400
+MAX_WEAR_INTERVAL = 3600.0
+"""To spare an SSD, states average so many bytes a second, unless that is less than one an hour."""
+SPARE_BYTES = 1 << 20
+"""So much of the disk always stays free, for the heartbeats."""
+
+
+class StoredState(NamedTuple):
+    """The path of a state; or "", and why it was not stored."""
+
+    path: str = ""
+    why_not: str = ""
+
+
+class StateWriter:
+    """Stores the states of one machine.
+
+    Args:
+        replica: its training.
+        transfers: is told the progress.
+        random_bytes: returns so many.
+
+    Attributes:
+        due_at: when a group should store the next one.
+    """
+
+    def __init__(
+        self, replica: Replica, transfers: TransferMeter, random_bytes: Callable[[int], bytes]
+    ) -> None:
+        self.due_at = math.inf
+        self._replica = replica
+        self._transfers = transfers
+        self._random_bytes = random_bytes
+        # By then, all states so far have averaged `WRITE_RATE`.
+        self._written_until = -math.inf
+        self._has_warned = False
+
+    def group_begins(self, time: float) -> None:
+        """Starts the first interval."""
+        if self.due_at == math.inf:
+            self.due_at = time + MIN_INTERVAL
+
+    def store(self, content: Content, is_last: bool = False) -> StoreCoroutine[StoredState]:
+        """Stores the present state, or warns why not. No training follows one that `is_last`."""
+        began = yield from now()
+        self.due_at = max(self._written_until, began + MIN_INTERVAL)
+        if not self._replica.is_finite():
+            why = "the model's weights are not finite. Resume the run from an earlier checkpoint"
+            return self._refuse("non-finite", why, is_last)
+        state = TrainingState(self._replica.steps, self._replica.entries(content))
+        size = bytes_in(state.entries)
+        # The script's next checkpoint is about as large, and must still fit.
+        needed = SPARE_BYTES + (size if is_last else 2 * size)
+        free = yield FreeBytes()
+        if free is not None and free < needed:
+            yield from remove_all_but_newest()
+            free = yield FreeBytes()
+        path = ""
+        if free is None or free >= needed:
+            progress = partial(self._transfers.update, "state")
+            path = yield from store_state(state, self._random_bytes(4).hex(), progress)
+            self._transfers.end()
+        time = yield from now()
+        self.due_at = max(self.due_at, time + (time - began) / TIME_SHARE)
+        if not path:
+            why = (
+                f"the listener's disk has no room for a state of {format_size(size)}. Keep "
+                f"{format_size(needed)} free on the disk of the run's folder"
+            )
+            return self._refuse("cannot-write", why, is_last)
+        written_until = max(time, self._written_until) + size / WRITE_RATE
+        self._written_until = min(written_until, time + MAX_WEAR_INTERVAL)
+        self.due_at = max(self.due_at, self._written_until)
+        self._has_warned = False
+        return StoredState(path)
+
+    def _refuse(self, name: WarningName, why: str, is_last: bool) -> StoredState:
+        if is_last:
+            log_warning(
+                name, "the run's folder lacks the latest steps, so a resume or an export will, "
+                "too: %s", why,
+            )  # fmt: skip
+        elif not self._has_warned:
+            log_warning(name, "no state is stored, and no machine can join, since %s", why)
+        self._has_warned = True
+        return StoredState(why_not=why)

@@ -1,0 +1,141 @@
+"""A reduction gives all members one mean, and refuses a wrong message before it applies any."""
+
+import math
+
+import pytest
+import torch
+
+from tests.sync.in_memory import Exchange
+from thinwire.errors import FrameError
+from thinwire.gradients.codec import encoded_bytes
+from thinwire.sync.costs.choice import gradients_on_link
+from thinwire.sync.peers.messages import Kind
+from thinwire.sync.reducer.frames import GradientInfo, StepFrame, StepHeader, read_frame
+from thinwire.sync.reducer.mean import GradientMean
+from thinwire.sync.reducer.overlap import BackwardOverlap
+from thinwire.sync.reducer.reduction import Contribution
+
+ROUTES = pytest.mark.parametrize("owners", [(), (0,), (1, 2), (0, 1, 2)], ids=str)
+
+
+def part(value: float, entries: int = 200) -> GradientMean:
+    """Its second tensor has no gradient."""
+    params = [torch.zeros(entries, requires_grad=True), torch.zeros(3, requires_grad=True)]
+    params[0].grad = torch.full((entries,), value)
+    return GradientMean(params)
+
+
+def averaged(means, owners, divisors=(1, 1, 1), whole=-1) -> float:
+    infos = [GradientInfo(divisor=n, is_whole=m == whole) for m, n in enumerate(divisors)]
+    Exchange(means, 16, owners).run(infos)
+    grads = [mean.params[0].grad for mean in means]
+    assert all(each.nan_to_num().equal(grads[0].nan_to_num()) for each in grads)
+    return grads[0].mean().item()
+
+
+def is_untouched(means) -> bool:
+    return not any(mean.codec.residual.any() or mean.codec.sizes.any() for mean in means)
+
+
+@ROUTES
+def test_parts_count_by_their_divisors(owners) -> None:
+    means = [part(1.0), part(9.0), part(5.0)]
+    assert averaged(means, owners, (3, 0, 1)) == pytest.approx(2.0, rel=1e-3)
+    assert [mean.params[1].grad for mean in means] == [None] * 3
+
+
+@ROUTES
+def test_a_whole_step_counts_without_the_parts_that_it_holds(owners) -> None:
+    means = [part(1.0), part(5.0), part(2.0)]
+    assert averaged(means, owners, (4, 8, 4), whole=1) == pytest.approx(5.0, rel=1e-3)
+
+
+@ROUTES
+def test_an_overflow_reaches_all_machines_and_no_residual(owners) -> None:
+    means = [part(1 / 3), part(math.inf), part(1.0)]
+    assert math.isnan(averaged(means, owners))
+    assert is_untouched(means)
+
+
+def test_a_sum_that_overflows_skips_the_step() -> None:
+    means = [part(2.0**99) for _ in range(3)]
+    assert math.isnan(averaged(means, (0, 1, 2)))
+    assert is_untouched(means)
+
+
+@pytest.mark.parametrize("bits", [2, 4])
+def test_the_residuals_hold_both_roundings_while_owners_and_shares_change(bits) -> None:
+    draw = torch.Generator().manual_seed(0)
+    means = [part(0.0, 2000) for _ in range(4)]
+    lacking = torch.zeros(2000)
+    for step in range(12):
+        divisors = [float(machine != step % 5) for machine in range(4)]
+        for mean, divisor in zip(means, divisors, strict=True):
+            mean.params[0].grad = torch.randn(2000, generator=draw)
+            lacking += divisor * mean.params[0].grad
+        Exchange(means, bits, range(step % 3, 4)).run([GradientInfo(divisor=n) for n in divisors])
+        lacking -= sum(divisors) * means[0].params[0].grad
+        assert all(each.flat.equal(means[0].flat) for each in means)
+        assert all(each.codec.sizes.equal(means[0].codec.sizes) for each in means)
+    assert lacking.abs().max() > 0.1
+    assert (sum(each.codec.residual[:2000] for each in means) - lacking).abs().max() < 1e-4
+
+
+@pytest.mark.parametrize(("N", "owners"), [(2, 0), (4, 1), (4, 3), (8, 8), (16, 16)])
+def test_the_busiest_link_carries_what_the_choice_of_bits_expects(N, owners) -> None:
+    exchange = Exchange([part(1.0, 1 << 18) for _ in range(N)], 4, range(owners))
+    exchange.run()
+    gradients = max(exchange.sent.values()) / encoded_bytes(1 << 18, 4)
+    assert gradients == pytest.approx(gradients_on_link(N, owners), rel=0.02)
+
+
+def test_an_invalid_or_foreign_frame_is_refused() -> None:
+    own = StepFrame(StepHeader(GradientInfo(divisor=5)))
+    assert read_frame(own.to_bytes(), 1, own).header.gradient.divisor == 5
+    changes = {"divisor": math.inf}, {"divisor": "many"}, {"layout": 1}, {"changed": 7}
+    wrong = [own.with_info(GradientInfo(**each)).to_bytes() for each in changes]
+    for data in (*wrong, own.to_bytes()[:-1], own.to_bytes() + b"x", b"\2\0\0\0[]", b""):
+        with pytest.raises(FrameError):
+            read_frame(data, 1, own)
+
+
+@pytest.mark.parametrize(
+    ("owners", "kind"), [((), Kind.SHARD), ((0,), Kind.SHARD), ((0, 1, 2), Kind.SUM)]
+)
+@pytest.mark.parametrize(
+    "damage",
+    [lambda d: d[:3], lambda d: d[:-1], lambda d: d + b"x", lambda d: d[:1] + b"\xff" * 3 + d[4:]],
+)
+def test_a_body_that_is_short_long_or_invalid_changes_nothing(owners, kind, damage) -> None:
+    means = [part(1 / 3) for _ in range(3)]
+    exchange = Exchange(means, 16, owners)
+    exchange.on_link = lambda its, data: damage(data) if its == kind else data
+    with pytest.raises(FrameError, match="damaged"):
+        exchange.run()
+    assert is_untouched(means)
+
+
+def test_blocks_of_zeros_cost_only_their_scales() -> None:
+    assert len(part(1.0).encode(0, 16, 1.0).packed()) == encoded_bytes(200, 16) + 4
+
+
+@ROUTES
+@pytest.mark.parametrize("changed", [[], [2]])
+def test_buckets_that_are_sent_during_the_pass_change_no_bit(owners, changed) -> None:
+    def reduced(overlaps):
+        torch.manual_seed(0)
+        models = [torch.nn.Sequential(*(torch.nn.Linear(20, 20) for _ in "abcd")) for _ in "abc"]
+        means = [GradientMean(list(model.parameters()), least=420) for model in models]
+        exchange = Exchange(means, 4, owners)
+        for model, reduction in zip(models, exchange.reductions, strict=True):
+            if overlaps:
+                BackwardOverlap().pass_begins(reduction, Contribution(1.0))
+            model(torch.randn(5, 20)).square().sum().backward()
+        early = {kind for (_, kind, _, _), held in exchange.held.items() if held}
+        assert (Kind.SHARD in early, Kind.SUM in early) == (overlaps, overlaps and 2 in owners)
+        for layer in changed:
+            models[1][layer].weight.grad.data.mul_(2)
+        assert exchange.run()[1].header.gradient.changed == (changed if overlaps else [])
+        return torch.cat([t for mean in means for t in (mean.flat, mean.codec.residual)])
+
+    assert reduced(True).equal(reduced(False))
