@@ -51,8 +51,11 @@ def test_an_incompatible_release_is_refused_with_both_versions(way, tmp_path) ->
 @pytest.fixture(scope="module")
 def oldest(tmp_path_factory) -> Path:
     """Returns the source of the oldest commit that must train with this one."""
-    folder = tmp_path_factory.mktemp("oldest")
-    command = ["git", "archive", "-o", folder / "src.zip", OLDEST[COMPATIBILITY], "src"]
+    return source_of(OLDEST[COMPATIBILITY], tmp_path_factory.mktemp("oldest"))
+
+
+def source_of(commit: str, folder: Path) -> Path:
+    command = ["git", "archive", "-o", folder / "src.zip", commit, "src"]
     if not shutil.which("git") or subprocess.run(command, cwd=SRC.parent, check=False).returncode:
         pytest.skip("this copy has no history")
     shutil.unpack_archive(folder / "src.zip", folder)
