@@ -48,7 +48,8 @@ def select(batch: Any, rows: Sequence[int]) -> Any:
     if isinstance(batch, list | tuple):
         if _has_samples(batch):
             return type(batch)(batch[row] for row in rows)
-        return getattr(batch, "_make", type(batch))(select(field, rows) for field in batch)
+        fields = [select(field, rows) for field in batch]
+        return type(batch)(*fields) if hasattr(batch, "_fields") else type(batch)(fields)
     return batch[list(rows)] if _has_samples(batch) else batch
 
 
