@@ -62,7 +62,7 @@ def test_synchronous_steps_keep_their_buffers_off_a_full_card(host: Host, ranks:
     run.check(places=[], expected=["slow-rounds"])
 
 
-@pytest.mark.in_ci("fsdp2")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["ddp", "fsdp2"])
 def test_a_machine_of_two_ranks_receives_the_tensors_that_differ(host: Host, way: str) -> None:
     """Its model is wide enough for a probe of its link, and H is "auto"."""

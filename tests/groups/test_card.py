@@ -34,7 +34,7 @@ def test_ranks_that_divide_a_round_resume_to_the_bits_of_a_simulation(tmp_path, 
     assert same
 
 
-@pytest.mark.in_ci("2-0.2-13.5-bucket")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["process group", "bucket"])
 @pytest.mark.parametrize(("late", "copied", "held"), [(0, 0.2, 13), (2, 0.2, 13.5)])
 def test_the_model_stays_on_the_cards_and_no_local_step_waits(tmp_path, way, late, copied, held):

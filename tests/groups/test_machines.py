@@ -95,6 +95,7 @@ def test_one_rank_alone_reads_the_agreed_model_and_changes_nothing(run, settings
         assert [values(map(piece, model)) for model in last["read"]] == rank["rows"]
 
 
+@pytest.mark.in_ci("nodes0-*", "nodes1-*")
 @network
 @pytest.mark.parametrize(
     ("nodes", "sizes", "given", "N", "sites", "told"),

@@ -51,6 +51,7 @@ def test_a_full_card_trains_beside_an_empty_one(tmp_path, way) -> None:
         assert chosen(found) == [HOST, CARD]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("free", "places"),
     [

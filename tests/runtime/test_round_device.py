@@ -230,6 +230,7 @@ def test_only_what_is_said_leaves_the_device_and_never_the_vector() -> None:
     assert sum(sizes) < 2 * 2 * 4 * D / 4
 
 
+@pytest.mark.in_ci("TopK(density=0.1) >> QSGD(bits=4)-*")
 @pytest.mark.quick("*QSGD*")
 @pytest.mark.parametrize(
     ("C", "most"),

@@ -149,6 +149,7 @@ def test_a_late_machine_finishes_alone(machines, monkeypatch, command, sync) -> 
     assert float(re.search(r"saved (\d\.\d+)", out)[1]) == pytest.approx(1, abs=0.05)
 
 
+@pytest.mark.in_ci("")
 @pytest.mark.parametrize("options", ["", "--sync updates"])
 def test_a_machine_alone_is_stopped_and_leaves_its_model(machines, monkeypatch, options) -> None:  # noqa: F811
     pytest.importorskip("grpc")

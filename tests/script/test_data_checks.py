@@ -242,6 +242,7 @@ def test_a_mismatch_is_named_once_with_the_way_out(tmp_path, script, words: str)
     assert ("--own-data" in line) == (script not in advice)
 
 
+@pytest.mark.in_ci("sound", "augments_in_its_own_way")
 @pytest.mark.parametrize(
     "script",
     [

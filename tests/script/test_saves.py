@@ -26,7 +26,7 @@ def run_in(mode: str, folder) -> Run:
     return Run("bucket", sum(jobs.SIZES[mode]), folder)
 
 
-@pytest.mark.in_ci("join-overlapped-some", "ddp-blocking-some", "join, two ranks-blocking-few")
+@pytest.mark.in_ci("join-overlapped-some", "ddp-blocking-some")
 @pytest.mark.parametrize("pairs", ["few", "some", "all"])
 @pytest.mark.parametrize("H", [8, jobs.LATE], ids=["blocking", "overlapped"])
 @pytest.mark.parametrize("mode", jobs.SIZES)

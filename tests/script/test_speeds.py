@@ -117,8 +117,8 @@ def test_the_probe_names_this_hardware_and_its_speed() -> None:
 # Scripts that count epochs.
 
 
+@pytest.mark.exhaustive
 @network
-@pytest.mark.in_ci("{'seconds': (0.1, 0.2*")
 @pytest.mark.parametrize(
     ("given", "lengths"),
     [

@@ -67,6 +67,7 @@ def counted_step(me, mode, layers):
     return counts.calls, counts.operations
 
 
+@pytest.mark.in_ci("join")
 @pytest.mark.parametrize("mode", ["join", "ddp"])
 def test_64_layers_cost_no_more_calls_than_2(tmp_path_factory, mode) -> None:
     (calls, operations), (deep_calls, deep_operations) = (

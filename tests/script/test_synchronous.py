@@ -91,6 +91,7 @@ def run(machines, monkeypatch):  # noqa: F811
     return Run(machines, monkeypatch)
 
 
+@pytest.mark.in_ci("by_hand", "ranks", "accelerate")
 @pytest.mark.parametrize("style", ["by_hand", "ranks", "accelerate", "lightning"])
 def test_two_machines_take_the_steps_of_one(run, style) -> None:
     if style in ("accelerate", "lightning"):
@@ -200,6 +201,7 @@ def test_a_run_changes_to_local_steps_amid_its_training(run) -> None:
     assert run.distance(0, 1) < 1
 
 
+@pytest.mark.exhaustive
 def test_one_machine_that_asks_for_local_steps_gets_them_for_all(run) -> None:
     _, logs = run.together(second="--sync updates")
     for log in logs:
