@@ -13,7 +13,7 @@ from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import StoreCoroutine, now
 from thinwire.errors import ConfigError
 from thinwire.join_mode.plans.plan import KEPT_PLANS
-from thinwire.join_mode.plans.planner import replan
+from thinwire.join_mode.plans.planner import Assignment, replan
 from thinwire.join_mode.plans.ratio import Workload
 from thinwire.sync.costs import admission
 from thinwire.sync.costs.choice import MIN_STEPS, why_local
@@ -59,7 +59,7 @@ class Verdicts:
         member.assignment = assignment._replace(plans=assignment.plans[-KEPT_PLANS:])
         for header in headers.values():
             self.follow(header.orders)
-        too_slow |= headers.keys() & {*assignment.newest.members} - {*assignment.awaited}
+        too_slow |= _without_share(assignment, headers, work)
         broken = self._compare(headers, has_newcomers=bool(newcomers))
         staying = headers.keys() - too_slow - broken.keys()
         if member.machine in too_slow:
@@ -136,6 +136,16 @@ class Verdicts:
                 f"this machine leaves the run, since it has needed a new state {MAX_BREAKS} times: "
                 f"{why}. Give it the precision of the others, and try it with `thinwire doctor`"
             )
+
+
+def _without_share(assignment: Assignment, headers: Headers, work: Workload) -> set[int]:
+    """Returns the members that no further step needs."""
+    idle = headers.keys() & {*assignment.newest.members} - {*assignment.awaited}
+    if not assignment.newest.splits_steps or work.cut.capacity < 2:
+        return idle
+    # A whole step was read before any plan was known, so an earlier plan's steps may still follow.
+    takers = {machine for plan in assignment.plans for machine in plan.takers}
+    return {m for m in idle if not (headers[m].gradient.is_whole and m in takers)}
 
 
 def _may_be_local(headers: Headers) -> bool:
