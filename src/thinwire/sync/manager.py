@@ -100,6 +100,8 @@ class Manager:
         is_waiting = self.member.expected or self._candidate.freshness is not Freshness.CURRENT
         if self.group is not None or is_waiting:
             return True
+        if self.member.shares_steps:  # It has lost its group, and must take all samples.
+            return True
         channel = self._setup.channel
         return is_wanted(channel.view()) and not channel.is_stopping()
 

@@ -151,7 +151,12 @@ class Member:
         if why and self.fallback is None:
             self.fallback = Fallback(why)
 
+    @property
+    def shares_steps(self) -> bool:
+        """Whether its plan leaves samples of synchronous steps to other machines."""
+        return self.fallback is None and self.assignment.newest.takers != [self.machine]
+
     def take_whole_steps(self) -> None:
         """Gives this machine all samples from now on, unless the run takes local steps."""
-        if self.fallback is None and self.assignment.newest.takers != [self.machine]:
+        if self.shares_steps:
             self.assignment = Assignment.of([self.assignment.newest.only_for(self.machine)])
