@@ -197,6 +197,10 @@ class Leader:
                 yield from self._refuse(name, wants[name], stored.why_not)
             wants = near = {name: wants[name] for name in sorted(equal)}
         member.has_met = True
+        if member.group is None:
+            bids = yield from member.read_bids()
+            if any(bid.standing == Standing.IN_GROUP for bid in bids.values()):
+                return  # Another machine has founded a group meanwhile, which a second would end.
         offer = Offer(replica.steps, stored.path, *member.assignment.to_json(), member.machine)
         for name in sorted(wants.keys() - near.keys()):
             yield from post_offer(name, offer._replace(state="") if name in waiting else offer)
