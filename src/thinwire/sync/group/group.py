@@ -227,9 +227,10 @@ class StepGroup:
                 released = mailbox.received(Tag(Kind.RELEASE, self.index))
                 awaited = {*self.members} - {self._machine, *released, *mailbox.leaving}
                 waited = (yield from now()) - began
-                awaited -= self._quorum.gone(self.view, awaited, waited)
                 if waited > RECONNECT_SECONDS:
                     awaited = set(filter(mailbox.is_connected, awaited))
+                awaited |= mailbox.still_reading()
+                awaited -= self._quorum.gone(self.view, awaited, waited)
                 if not awaited:
                     break
                 if (yield from self._quorum.is_called_for(self.view, self.index - 1, ())):

@@ -37,11 +37,13 @@ class Mailbox:
         self._arrived: deque[Message] = deque()
         self._held: dict[Tag, dict[int, Bytes]] = {}
         self._timed: list[Message] = []
+        self._dismissed: dict[int, Connection] = {}
         # What it has told all members since the last exchange; a new connection gets that again.
         self._announced: list[Message] = []
 
     def connect(self, view: View) -> None:
         """Makes the connections that a view lacks, and ends the others."""
+        self._dismissed = {}
         kept = {m for pair in view.connected if self._machine in pair for m in pair}
         for machine in self.connections.keys() - kept:
             self.connections.pop(machine).close()
@@ -128,7 +130,12 @@ class Mailbox:
         """Forgets a member that leaves. It ends the connection itself, once it has read all."""
         if (connection := self.connections.pop(machine, None)) is not None:
             connection.send(Message(Tag(Kind.RELEASE, self.exchange), self._machine))
+            self._dismissed[machine] = connection
         self.leaving.pop(machine, None)
+
+    def still_reading(self) -> set[int]:
+        """Returns the members dismissed from this view that may yet lack its messages."""
+        return {machine for machine, each in self._dismissed.items() if each.state == "open"}
 
     def close(self, flushes: bool) -> None:
         """Ends all connections."""
