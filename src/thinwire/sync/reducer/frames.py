@@ -125,6 +125,28 @@ class LinkReport(NamedTuple):
     per_byte_without: float = 0.0
 
 
+class BatchLabel(NamedTuple):
+    """Names the batch of a frame, since a script may skip one on some machines only.
+
+    Args:
+        place: the epoch and the index of its last batch; empty if that is not known.
+        batches: how many are in its gradient.
+        step: the steps that its optimizer has taken.
+        may_drop: False if dropping batches would not bring the machines together.
+        is_empty: whether it has no gradient, and only says that all before `place` is skipped.
+        schedule: in such a frame, the steps of the script's schedulers.
+        terms: those in its loss, unless the machines have told each other theirs; else 0.
+    """
+
+    place: tuple[int, ...] = ()
+    batches: int = 0
+    step: int = 0
+    may_drop: bool = False
+    is_empty: bool = False
+    schedule: int = 0
+    terms: int = 0
+
+
 class StepHeader(NamedTuple):
     """All but the tensors of a frame."""
 
@@ -134,6 +156,7 @@ class StepHeader(NamedTuple):
     link: LinkReport = LinkReport()
     orders: Orders = Orders()
     is_newcomer: bool = False
+    batch: BatchLabel = BatchLabel()
 
 
 class StepFrame(NamedTuple):
@@ -166,7 +189,7 @@ def read_frame(data: Bytes, machine: int, own: StepFrame) -> StepFrame:
     length = int.from_bytes(data[:4], "little")
     try:
         parts = json.loads(bytes(data[4 : 4 + min(length, MAX_HEADER)]))
-        gradient, report, check, link, orders, is_newcomer = parts
+        gradient, report, check, link, orders, is_newcomer, (place, *batch) = parts
         header = StepHeader(
             GradientInfo(*gradient),
             StepReport(*report),
@@ -174,6 +197,7 @@ def read_frame(data: Bytes, machine: int, own: StepFrame) -> StepFrame:
             LinkReport(*link),
             Orders(*orders),
             bool(is_newcomer),
+            BatchLabel(tuple(map(int, place)), *batch),
         )
         losses = [(int(place), float(value)) for place, value in header.gradient.losses]
         header = header._replace(gradient=header.gradient._replace(losses=tuple(losses)))
@@ -181,10 +205,13 @@ def read_frame(data: Bytes, machine: int, own: StepFrame) -> StepFrame:
         is_valid = all(0 <= number < math.inf for number in numbers)
         indices = (*header.gradient.changed, *header.gradient.missing, header.link.slowest)
         is_valid &= all(type(index) is int for index in indices)
+        is_valid &= all(isinstance(number, int) for number in batch)
     except (ValueError, TypeError, RecursionError, OverflowError):
         is_valid = False
     if not is_valid:
         raise FrameError(f"{where} has a damaged header")
+    if _are_apart([header, own.header]):
+        return StepFrame(header, data[4 + length :])  # It may be of another optimizer.
     if header.gradient.layout != own.header.gradient.layout:
         raise Mismatch(f"{where} is of another optimizer, or of other tensors", [machine])
     if header.gradient.position != own.header.gradient.position:
@@ -212,6 +239,27 @@ def _check_in(parsed: ReplicaCheck) -> ReplicaCheck:
         buffers=tuple(tuple(map(float, each)) for each in parsed.buffers),
         data=int(parsed.data),
     )
+
+
+def is_void(frames: Frames) -> bool:
+    """Returns whether an exchange changes no gradient, since some machine has skipped a batch."""
+    return _are_apart([frame.header for frame in frames.values()])
+
+
+def _are_apart(headers: Sequence[StepHeader]) -> bool:
+    if any(header.batch.is_empty for header in headers):
+        return True
+    furthest = furthest_batch(headers)
+    return any(header.batch.place < furthest.place for header in headers)
+
+
+def furthest_batch(headers: Sequence[StepHeader]) -> BatchLabel:
+    """Returns the label before which all batches are dropped; one without a place if none are."""
+    if not all(header.batch.may_drop for header in headers):
+        return BatchLabel()
+    # A running training gives up no data for a machine that joins it.
+    labels = (each.batch for each in headers if not (each.is_newcomer and each.batch.step))
+    return max(labels, default=BatchLabel())
 
 
 def counted_in(frames: Frames) -> list[int]:
