@@ -19,6 +19,8 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 import thinwire as tw
+from tests.sync.in_memory import Exchange
+from thinwire.sync.reducer.mean import GradientMean
 
 CASES: dict[str, Callable[[torch.device], None]] = {}
 
@@ -102,6 +104,22 @@ def ranks_stay_identical_and_near_plain_ddp(device) -> None:
         weights = of_all_ranks(Job(device, bits).train(range(12)), device)
         assert (weights == weights[0]).all()
         assert 0 < apart(weights[0] - first, moved) < limit, bits
+
+
+@case
+def the_mean_has_the_bits_of_synchronous_steps(device) -> None:
+    N = dist.get_world_size()
+    model = nn.Linear(128 * N, 1, bias=False).to(device)  # Each rank owns one block.
+    ddp = DistributedDataParallel(model)
+    ddp.register_comm_hook(tw.GradientHookState(ddp), tw.gradient_hook)
+    means = [GradientMean([torch.zeros(128 * N, requires_grad=True)]) for _ in range(N)]
+    for rows in torch.randn(4, N, 128 * N, generator=torch.Generator().manual_seed(0)):
+        model.zero_grad()
+        ddp(rows[dist.get_rank()].to(device)).backward()
+        for mean, row in zip(means, rows, strict=True):
+            mean.params[0].grad = row.clone()
+        Exchange(means, 4, range(N) if N > 2 else ()).run()
+        assert torch.equal(flat([model.weight.grad]), means[0].flat)
 
 
 @case

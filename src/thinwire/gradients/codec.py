@@ -81,6 +81,14 @@ class GradientCodec:
         part.entries = len(part.sizes)
         return part
 
+    def copy_of_blocks(self, blocks: Tensor) -> GradientCodec:
+        """Returns the codec of the blocks with these indices, which has a copy of their state."""
+        part = copy(self)
+        part.residual = self.residual.view(-1, form.BLOCK).index_select(0, blocks).view(-1)
+        part.sizes = self.sizes.view(-1, form.BLOCK).index_select(0, blocks).view(-1)
+        part.entries = len(part.sizes)
+        return part
+
     def encode(self, gradient: Tensor, bits: int, factor: float = 1.0) -> Tensor | None:
         """Returns the body of u = factor * gradient + residual. The codec does not change.
 

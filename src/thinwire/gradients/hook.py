@@ -1,16 +1,17 @@
 """A communication hook for torch's DDP that sends gradients in few bits, with error feedback.
 
-Each bucket is encoded and its all-gather started as soon as DDP has filled it, so it travels during
-the rest of the backward pass. The bodies are applied after the last bucket, since an overflow in
-any bucket must leave the state of all as it was.
+Each bucket is encoded and sent as soon as DDP has filled it, and its shards are summed when the
+next one is. So both phases run during the backward pass; see collectives.py. The means are applied
+after the last bucket, since an overflow in any bucket must leave the state of all as it was.
 
-Cost: each rank sends and receives (N - 1) (bits + 1/4) bits for each parameter, in one all-gather
-for each bucket. Memory: 12 bytes for each parameter, and the bodies of all ranks during a step.
+Cost: each rank sends and receives 2 (N - 1) / N (bits + 1/4) bits for each parameter.
+Memory: 12 bytes for each parameter, and up to four bodies during a step.
 """
 
 # No `from __future__ import annotations`: DDP compares a hook's annotations with the classes.
 
 from collections.abc import Mapping, Sequence
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 import torch
@@ -23,8 +24,10 @@ from torch.nn.parallel import DistributedDataParallel
 from thinwire.base import host
 from thinwire.errors import ConfigError
 from thinwire.gradients.codec import check_bits, check_state
+from thinwire.gradients.collectives import BlockOwners, BucketReduction
 from thinwire.gradients.padded import PaddedGradients, TensorFeedback
 from thinwire.internals.torch import is_compiled_whole
+from thinwire.kernels.gradient_format import blocks_of
 
 STATE_FORMAT = 1
 """The format of `GradientHookState.state_dict`."""
@@ -35,20 +38,20 @@ _HAS_NO_BUCKETS = (
 
 
 class _BucketLayout(NamedTuple):
-    """The parameters of one of DDP's buckets, by name, and their codec."""
+    """The parameters of one of DDP's buckets, by name, their codec, and who sums them."""
 
     names: list[str]
     padded: PaddedGradients
+    owners: BlockOwners | None
 
 
 class _SentBucket(NamedTuple):
-    """A bucket whose all-gather has begun."""
+    """A bucket whose reduction has begun."""
 
     padded: PaddedGradients
     buffer: Tensor
     gradients: list[Tensor]
-    bodies: list[Tensor]
-    work: dist.Work
+    reduction: BucketReduction
     result: Future[Tensor]
 
 
@@ -142,15 +145,17 @@ class GradientHookState:
         buffer = bucket.buffer()
         if bucket.index() == 0:
             self._begin_step(buffer.device)
-        padded = self._layout_of(bucket).padded
+        _, padded, owners = self._layout_of(bucket)
         gradients = bucket.gradients()
         padded.read(gradients)
         body = padded.codec.encode_marked(padded.vector, self._bits, 1 / self._loss_scale)
-        bodies = [torch.empty_like(body) for _ in range(dist.get_world_size(self._group))]
-        work = dist.all_gather(bodies, body, self._group, async_op=True)
+        reduction = BucketReduction(padded, body, self._bits, owners, self._group)
+        if self._sent:
+            # Not when its shards arrive: all ranks must begin their collectives in the same order.
+            self._sent[-1].reduction.sum_shard()
         # With its device, a future makes DDP's stream wait for the stream that completes it.
         result: Future[Tensor] = Future(devices=None if buffer.is_cpu else [buffer.device])
-        self._sent.append(_SentBucket(padded, buffer, gradients, bodies, work, result))
+        self._sent.append(_SentBucket(padded, buffer, gradients, reduction, result))
         if bucket.is_last():
             self._finish_step()
         return result
@@ -165,17 +170,11 @@ class GradientHookState:
     def _finish_step(self) -> None:
         sent = self._sent
         self._sent = []
-        overflows = []
-        for bucket in sent:
-            # With NCCL only the stream waits. With Gloo this thread does, as DDP's would next.
-            bucket.work.wait()
-            overflows += [bucket.padded.codec.has_overflow(body) for body in bucket.bodies]
-        skip = torch.stack(overflows).any()
-        rank = dist.get_rank(self._group)
+        sent[-1].reduction.sum_shard()
+        skip = torch.stack([each for bucket in sent for each in bucket.reduction.wait()]).any()
         for bucket in sent:
             padded = bucket.padded
-            factor = 1 / len(bucket.bodies)
-            padded.codec.apply(padded.vector, bucket.bodies, self._bits, rank, factor, skip=skip)
+            bucket.reduction.apply(skip)
             if self._loss_scale != 1:
                 # Not a part of the factor: the sizes must agree even if the ranks' scalers do not.
                 padded.vector.mul_(self._loss_scale)
@@ -196,9 +195,18 @@ class GradientHookState:
                     new.sizes.copy_(old.sizes)
                 self._feedback[name] = new
             self._forget_layouts_with(names)
-            layout = _BucketLayout(names, padded)
+            layout = _BucketLayout(names, padded, self._owners_of(names, padded.vector.device))
             self._layouts[bucket.index()] = layout
         return layout
+
+    def _owners_of(self, names: Sequence[str], device: torch.device) -> BlockOwners | None:
+        N = dist.get_world_size(self._group)
+        blocks = {name: blocks_of(param.numel()) for name, param in self._params.items()}
+        if N < 3 or not any(blocks[name] for name in names):
+            return None
+        ends = dict(zip(blocks, accumulate(blocks.values()), strict=True))
+        numbers = [torch.arange(ends[n] - blocks[n], ends[n], device=host.CPU) for n in names]
+        return BlockOwners(torch.cat(numbers), N, device)
 
     def _forget_layouts_with(self, names: Sequence[str]) -> None:
         moved = set(names)
