@@ -11,10 +11,10 @@ from thinwire.algorithm import forecast, pacing, waits
 from thinwire.compress import THINNING
 from thinwire.join_mode.plans import planner, ratio, streak
 from thinwire.method import damping, matrices, missing_steps, non_iid, orthogonalize
+from thinwire.peers import dialer
 from thinwire.sync.costs import admission, choice, link
 from thinwire.sync.group import quorum
 from thinwire.sync.membership import verdict
-from thinwire.sync.peers import dialer
 from thinwire.sync.reducer import skips
 from thinwire.sync.state import repair, writer
 

@@ -17,7 +17,7 @@ ROOMS = (
     ("internals", "platforms"),
     ("base",),
     ("kernels", "topology", "transport", "port"),
-    ("method",),
+    ("peers", "method"),
     ("outer",),
     ("compress",),
     ("wire",),

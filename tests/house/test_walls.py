@@ -28,7 +28,7 @@ IDS = [str(path.relative_to(SRC)) for path in files()]
 LIVE = (
     "hub.service", "hub.server", "hub.executor", "hub.endpoint", "hub.group",
     "hub", "port", "port.connection", "port.listener",
-    "port.acceptor", "port.stream", "port.switchboard", "sync.peers.dialer", "sync.peers.tcp",
+    "port.acceptor", "port.stream", "port.switchboard", "peers.dialer", "peers.tcp",
     "connected.rng", "connected.run", "connected.loops", "connected.replica", "connected.session",
     "base.network", "elastic.address", "bucket.cache_folder",
     "runs.log", "snapshots.draws", "trainers.order", "elastic.quorum", "base.system",
@@ -221,7 +221,7 @@ def test_the_follower_of_scripts_has_no_circle_and_no_arrow_up() -> None:
 
 ROOMS_OF_JOIN_MODE = {
     "join_mode": ("machine", "plans", "state", "membership", "model", "rounds"),
-    "sync": ("peers", "reducer", "costs", "group", "state", "membership", "manager"),
+    "sync": ("reducer", "costs", "group", "state", "membership", "manager"),
     "script.joined": (
         "launcher", "watch", "split", "data", "process", "progress", "optimizers", "synchronous",
         "stepping", "world",

@@ -1,4 +1,4 @@
-"""Connections between simulated scripts; see thinwire/sync/peers/."""
+"""Connections between simulated scripts; see thinwire/peers/."""
 
 from __future__ import annotations
 
@@ -7,10 +7,10 @@ from functools import partial
 from itertools import pairwise
 
 from tests.simulator.network import latency
+from thinwire.peers.dialer import DIRECT_TIMEOUT
+from thinwire.peers.messages import Call, Kind, Message
+from thinwire.peers.tcp import SILENCE_TIMEOUT
 from thinwire.port.switchboard import PAIRING_TIMEOUT
-from thinwire.sync.peers.dialer import DIRECT_TIMEOUT
-from thinwire.sync.peers.messages import Call, Kind, Message
-from thinwire.sync.peers.tcp import SILENCE_TIMEOUT
 
 
 class PeerNetwork:
@@ -30,7 +30,8 @@ class PeerNetwork:
     def close(self) -> None:
         for connection in self.connections:
             connection.close(flushes=True)
-        self.process.wait_until(lambda: not any(c.is_alive for c in self.connections), 1.0)
+        if any(c.is_alive for c in self.connections):
+            self.process.wait_until(lambda: not any(c.is_alive for c in self.connections), 1.0)
         self.cut()
 
     def cut(self) -> None:
@@ -138,6 +139,8 @@ class PeerConnection:
                 tag.kind == Kind.WEIGHTS and tag.number
             )
             size = (len(message.data) - 1) * self._cluster.weights.scale if is_large else 0
+            if tag.kind == Kind.UPDATE and message.data:
+                size = self._cluster.weights.of("rounds/0/0", message.data)
             deliver = partial(self._deliver, message, departed)
             self._under_way += 1
             if size <= 0:

@@ -256,6 +256,9 @@ class Script:
             channel=self._channel,
             open_cache=self._open_cache,
             route_kind="bucket" if self._scenario.listener is None else "listener",
+            network=None
+            if self._scenario.listener is None
+            else self._machine.open_network(self.process),
         )
         protocol = self.protocol = JoinProtocol(self._identity, Phase(), environment, self._plans())
         protocol.skip_first_checksum()

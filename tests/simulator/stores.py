@@ -18,7 +18,7 @@ from thinwire.base.store import Store
 from thinwire.bucket.large import INDEX_PREFIX
 from thinwire.bucket.metadata import frames_in
 from thinwire.port.connection import SILENCE
-from thinwire.port.messages import Follow, is_piece
+from thinwire.port.messages import Follow, Muted, is_piece
 from thinwire.port.volatile import is_ephemeral, is_volatile
 from thinwire.wire.frame import HEADER
 
@@ -233,6 +233,7 @@ class _Session:
     ) -> None:
         self.listener = listener
         self.follow = follow
+        self.muted = Muted()
         self.credit = 0
         self.ephemeral: list[str] = []
         self.is_open = True
@@ -257,7 +258,7 @@ class _Session:
         top = name.partition("/")[0]
         if top not in self.follow.names:
             return
-        if pushes and self.credit and top in self.follow.objects:
+        if pushes and self.credit and top in self.follow.objects and not self.muted.has(name):
             self.credit -= not is_piece(name)
             self.unread[name] = (data, self.download(self._client.weights.of(name, data)))
             while sum(not is_piece(each) for each in self.unread) > self.follow.ahead:
@@ -355,6 +356,10 @@ class PortStore(_Remote):
     def _check(self, session: _Session) -> None:
         if not session.is_open:
             raise ConnectionError("the listener has ended the session")
+
+    def mute(self, folder: str, stems) -> None:
+        if self._session is not None:
+            self._session.muted = Muted(folder, tuple(stems))
 
     def _is_followed(self, name: str) -> bool:
         return name.partition("/")[0] in self._follow.names

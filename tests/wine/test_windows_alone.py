@@ -8,9 +8,7 @@ from tests.waiting import until
 from tests.wine.computers import ROOT, Computer
 
 
-@pytest.mark.parametrize(
-    ("folder", "skipped"), [("golden", 1), ("platforms", 0), ("sync/peers", 0)]
-)
+@pytest.mark.parametrize(("folder", "skipped"), [("golden", 1), ("platforms", 0), ("peers", 0)])
 def test_the_tests_pass_on_windows(windows: Computer, folder: str, skipped: int) -> None:
     tests = windows.path(ROOT / "tests" / folder)
     pytest_run = windows.python("-m", "pytest", "-p", "no:cacheprovider", "-rs", "-v", tests)

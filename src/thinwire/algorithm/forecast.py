@@ -115,10 +115,7 @@ def traffic_in_words(route: Route, update_bytes: float, seconds: float) -> str:
     sent = format_size(route.sent * hourly)
     if route.sent == route.busiest:
         return f"Each link carries {sent} an hour each way"
-    text = f"Each machine sends {sent} an hour, and receives {format_size(route.received * hourly)}"
-    if route.kind == "listener":
-        text += f"; the listener sends {format_size(route.busiest * hourly)}"
-    return text
+    return f"Each machine sends {sent} an hour, and receives {format_size(route.received * hourly)}"
 
 
 def caution(rest: Forecast) -> str:
@@ -136,8 +133,6 @@ def why_it_does_not_pay(rest: Forecast, route: Route) -> str:
     if rest.waited > rest.coding:
         cause = "waiting for the link"
         ways.append("use a faster link")
-        if route.kind == "listener" and route.N > 2:
-            ways.append("let the machine with the fastest link listen, or meet in a bucket")
     else:
         cause = "compressing updates"
     share = max(rest.waited, rest.coding) / rest.time

@@ -1,7 +1,8 @@
 """The way that a round's updates take, and what that puts on each link.
 
 Between peers each worker sends to the others. Through a store each uploads one update, and
-downloads N - 1. A listener serves those downloads, so its link carries (N - 1)^2 updates.
+downloads N - 1. The machines of a listener are peers, but it relays between those that cannot reach
+each other. So its link carries N - 1 updates at best, and (N - 1)^2 at worst.
 """
 
 from __future__ import annotations
@@ -44,11 +45,13 @@ class Route(NamedTuple):
         kind: directly, or through which kind of store.
         N: the number of workers.
         is_sharded: whether each peer averages a part of the model.
+        relayed: the pairs between which the listener relays.
     """
 
     kind: RouteKind
     N: int
     is_sharded: bool = False
+    relayed: int = 0
 
     @property
     def is_billed(self) -> bool:
@@ -63,12 +66,12 @@ class Route(NamedTuple):
     @property
     def sent(self) -> float:
         """The updates that it sends, unless it is the listener."""
-        return self.received if self.kind == "peers" else 1
+        return self.received if self.kind in ("peers", "listener") else 1
 
     @property
     def busiest(self) -> float:
         """The updates on the busiest link, in one direction."""
-        return (self.N - 1) ** 2 if self.kind == "listener" else self.received
+        return self.received + 2 * self.relayed
 
     def wait(self, links: Sequence[MeasuredLink]) -> Wait:
         """Returns the wait of a round through a store, for each byte of one update.
@@ -78,8 +81,10 @@ class Route(NamedTuple):
 
         Example:
             >>> link = MeasuredLink(trip=0.25, up=1.0, down=1.0)
-            >>> [Route("listener", N).wait([link]).per_byte for N in (2, 4)]
-            [1.1, 9.0]
+            >>> [round(Route("listener", N).wait([link]).per_byte, 1) for N in (2, 4)]
+            [1.1, 3.3]
+            >>> Route("listener", 4, relayed=3).wait([link]).per_byte
+            9.0
             >>> [Route("bucket", N).wait([link]).per_byte for N in (2, 4)]
             [2.25, 4.5]
         """
@@ -91,6 +96,6 @@ class Route(NamedTuple):
             return Wait(STORE_TRIPS * trip, POLLING * (up + others * down))
         # The listener's link is at least as fast as the quickest download from it.
         at_listener = self.busiest * min(link.down for link in links)
-        # Its own update arrives while the others upload theirs.
-        at_others = max(up, down) + TWO_WAY * min(up, down) + (others - 1) * down
+        sending = (others - 2 * self.relayed / max(1, others)) * up
+        at_others = max(sending, others * down) + TWO_WAY * min(sending, others * down)
         return Wait(LISTENER_TRIPS * trip, max(at_listener, at_others))

@@ -20,7 +20,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from thinwire.base.streams import in_own_thread
+from thinwire.base.streams import has_streams, in_own_thread, mark
 from thinwire.base.units import LINE
 
 T = TypeVar("T")
@@ -143,13 +143,21 @@ def _in_pinned(tensor: Tensor) -> Tensor:
 
 
 def to_cpu(tensor: Tensor) -> Tensor:
-    """Returns a tensor of any device on the host: the only function that copies from a device.
+    """Returns a tensor of any device on the host, after a wait for that device.
 
     Of long vectors only what is sent is copied: indices, codes, kept values.
     """
     if tensor.device.type == "cuda" and PINNED <= tensor.nbytes <= MOST_PINNED:
         return _in_pinned(tensor)
     return tensor.to(CPU)
+
+
+def begin_to_cpu(data: Tensor) -> tuple[Tensor, Callable[[], bool]]:
+    """Begins to copy (n,) uint8 to the host; returns the copy, and what says if it is complete."""
+    if not has_streams(data.device):
+        return data.to(CPU), lambda: True
+    copy = pinned(len(data)).copy_(data, non_blocking=True)
+    return copy, mark(data.device).query
 
 
 def together_to_cpu(*tensors: Tensor) -> list[Tensor]:

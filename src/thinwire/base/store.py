@@ -11,7 +11,7 @@ import os
 import re
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from glob import has_magic
 from pathlib import Path
@@ -97,6 +97,9 @@ class Store(ABC):
     def names_at_hand(self, folder: str) -> list[str] | None:
         """Returns a folder's `names` if that needs no wait; else None."""
         return None
+
+    def mute(self, folder: str, stems: Sequence[str]) -> None:  # noqa: B027
+        """Tells a listener not to push the objects with these stems in a folder. It never waits."""
 
     def bind(self, run: str, but: tuple[str, ...]) -> None:  # noqa: B027
         """Makes encrypted objects valid in one run alone, unless their names begin like `but`."""
@@ -270,6 +273,9 @@ class EncryptedStore(Store):
 
     def bind(self, run: str, but: tuple[str, ...]) -> None:
         self._run, self._unbound = run, but
+
+    def mute(self, folder: str, stems: Sequence[str]) -> None:
+        self._store.mute(folder, stems)
 
     def renew(self) -> None:
         self._store.renew()

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, NamedTuple
 
 import torch
@@ -64,6 +64,22 @@ def in_own_thread(stream: Any) -> AbstractContextManager[Any]:
     _cuda.set_device(stream.device)
     context: AbstractContextManager[Any] = _cuda.stream(stream)
     return context
+
+
+class SideStream:
+    """Runs short kernels ahead of all that a script has queued; on a CPU, it does nothing."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._stream = _cuda.Stream(device, priority=-1) if has_streams(device) else None
+
+    def __call__(self) -> AbstractContextManager[Any]:
+        """Returns a context for work whose inputs the device has already computed."""
+        return nullcontext() if self._stream is None else _cuda.stream(self._stream)
+
+    def join(self) -> None:
+        """Lets the current stream continue only after that work."""
+        if self._stream is not None:
+            _cuda.current_stream(self._stream.device).wait_stream(self._stream)
 
 
 class StreamLock:

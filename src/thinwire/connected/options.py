@@ -11,9 +11,9 @@ from thinwire.base.encryption import read_key_file
 from thinwire.base.traffic import Traffic
 from thinwire.errors import ConfigError
 from thinwire.join_mode.machine.identity import MachineId
+from thinwire.peers.dialer import Dialer
+from thinwire.peers.tcp import TcpNetwork
 from thinwire.port.address import SCHEME, Address
-from thinwire.sync.peers.dialer import Dialer
-from thinwire.sync.peers.tcp import TcpNetwork
 
 
 @dataclass(frozen=True)

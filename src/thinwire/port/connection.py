@@ -29,6 +29,7 @@ from thinwire.port.messages import (
     Follow,
     Kind,
     Message,
+    Muted,
     Outbox,
     counted,
     decrypted,
@@ -88,6 +89,7 @@ class Connection:
         self._outbox, self._view, self._numbers = Outbox(), View(), count(1)
         self._awaited: dict[int, _Answer] = {}
         self._unread: dict[str, _Answer] = {}
+        self._muted = Muted()
         self._ended: str | None = None
         self._lock, self._process = threading.RLock(), os.getpid()
         near = _is_this_machine(address.host.strip("[]"))
@@ -120,7 +122,9 @@ class Connection:
         self.receiver = threading.Thread(target=self._receive, args=(received,), daemon=True)
         self.receiver.start()
         try:
-            self.ask(Kind.FOLLOW, address.folder, json.dumps(follow).encode())
+            _, self._known_kinds = self.ask(
+                Kind.FOLLOW, address.folder, json.dumps(follow).encode()
+            )
         except BaseException:
             self.close()
             raise
@@ -176,6 +180,14 @@ class Connection:
             answer = self._awaited[number] = _Answer()
         self._outbox.transfer(pieces(Message(kind, number, name, data)))
         return self._wait(answer)
+
+    def mute(self, muted: Muted) -> None:
+        """Tells the listener what not to push in this session."""
+        if muted != self._muted and Kind.MUTE in self._known_kinds:
+            self._muted = muted
+            # As a transfer, since it must not come between the pieces of another request.
+            stems = " ".join(muted.stems).encode()
+            self._outbox.transfer(pieces(Message(Kind.MUTE, 0, muted.folder, stems)))
 
     def followed_names(self, folder: str) -> list[str]:
         """Returns the names in a followed folder, without a request."""

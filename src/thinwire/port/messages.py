@@ -50,6 +50,8 @@ class Kind(IntEnum):
     REMOVE = 5
     FOLLOW = 6
     FREE_BYTES = 13
+    MUTE = 14
+    """Has no answer. A listener that knows it says so in its answer to FOLLOW."""
     # Answers.
     YES = 7
     NO = 8
@@ -89,6 +91,23 @@ class Follow(NamedTuple):
     names: tuple[str, ...] = ()
     objects: tuple[str, ...] = ()
     ahead: int = 0
+
+
+class Muted(NamedTuple):
+    """The followed objects that a client gets in another way.
+
+    Example:
+        >>> [Muted("rounds", ("2",)).has(name) for name in ("rounds/7/2.a1-0", "rounds/2/7")]
+        [True, False]
+    """
+
+    folder: str = ""
+    stems: tuple[str, ...] = ()
+
+    def has(self, name: str) -> bool:
+        """Returns whether an object is one of them."""
+        stem = name.rpartition("/")[2].partition(".")[0]
+        return stem in self.stems and name.startswith(f"{self.folder}/")
 
 
 def is_piece(name: str) -> bool:

@@ -26,6 +26,7 @@ from thinwire.port.messages import (
     Follow,
     Kind,
     Message,
+    Muted,
     Outbox,
     is_piece,
     pieces,
@@ -44,6 +45,7 @@ class _Client:
 
     def __init__(self, outbox: Outbox, traffic: Traffic) -> None:
         self.traffic = traffic
+        self.muted = Muted()
         self.ephemeral: set[str] = set()
         self.outbox, self.follow, self.credit, self.numbers = outbox, Follow(), 0, count(-1, -1)
 
@@ -88,7 +90,9 @@ class ServedFolder:
             client.outbox.transfer(pieces(yes._replace(data=names)))
         elif request.kind == Kind.FOLLOW:
             self._follow(client, name, Follow(*json.loads(bytes(request.data))))
-            client.outbox.send(yes)
+            client.outbox.send(yes._replace(data=bytes([Kind.MUTE])))
+        elif request.kind == Kind.MUTE:
+            client.muted = Muted(name, tuple(str(request.data, "ascii", "replace").split()))
         elif request.kind == Kind.FREE_BYTES:
             client.outbox.send(self._free_bytes(request.number))
         elif not name:
@@ -168,7 +172,12 @@ class ServedFolder:
                 wanted = client.credit > 0 and name.startswith(client.follow.objects)
                 if len(client.outbox) > BACKLOG:
                     client.outbox.close()
-                elif there and wanted and creator not in (None, client):
+                elif (
+                    there
+                    and wanted
+                    and creator not in (None, client)
+                    and not client.muted.has(name)
+                ):
                     if not is_piece(name):
                         client.credit -= 1
                     number = next(client.numbers)

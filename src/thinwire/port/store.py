@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import threading
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from thinwire.base.encryption import START, SharedKey
 from thinwire.base.forks import check_not_forked
@@ -16,7 +16,7 @@ from thinwire.errors import ConfigError
 from thinwire.port.address import Address, checked_name
 from thinwire.port.connection import Connection
 from thinwire.port.lanes import LANES
-from thinwire.port.messages import PIECE, Follow, Kind
+from thinwire.port.messages import PIECE, Follow, Kind, Muted
 
 FAR, LARGE = 0.01, PIECE
 """Seconds of a round trip and bytes of an object; above both, a client opens lanes."""
@@ -103,6 +103,10 @@ class PortStore(Store):
             return None
         check_not_forked()
         return connection.followed_names(self._at(folder))
+
+    def mute(self, folder: str, stems: Sequence[str]) -> None:
+        if self._connection is not None:
+            self._connection.mute(Muted(self._at(folder), tuple(stems)) if stems else Muted())
 
     def remove(self, names: Iterable[str]) -> None:
         for name in names:

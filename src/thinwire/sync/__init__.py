@@ -3,7 +3,6 @@
 Start with manager.py. Its callers are `thinwire.connect`, the patches of `thinwire run`, and the
 simulator. Each part imports only those above it:
 
-    peers/        connections between training processes, and their messages
     reducer/      from each machine's gradient to the mean
     costs/        how fast the links are, and how many bits they afford
     group/        the members' exchanges, and how they agree on a new view after a fault
@@ -12,5 +11,5 @@ simulator. Each part imports only those above it:
     manager.py    composes these for one machine
 
 Gradients are messages between the members. The listener's store serves only their rendezvous, under
-steps/, and the stored states. Only peers/ touches a socket or a clock.
+steps/, and the stored states. Only thinwire.peers touches a socket or a clock.
 """

@@ -4,6 +4,7 @@ A caller takes each step like this:
 
     catch_up = manager.meet()                  finds the group; a newcomer gets a state to load
     manager.backward_begins(mean, own)         optional: buckets leave during the backward pass
+    manager.backward_ends()
     frames = manager.all_reduce(mean, ...)     if it has a group: the gradients become the mean
     optimizer.step()
     manager.repair(occasion, weights)          if `repairs` says that one is due
@@ -35,7 +36,14 @@ from thinwire.sync.membership.leader import Leader
 from thinwire.sync.membership.meeting import declare_local
 from thinwire.sync.membership.member import Member, Setup
 from thinwire.sync.membership.verdict import Verdicts
-from thinwire.sync.reducer.frames import LinkReport, Mismatch, Orders, StepFrame, missing_in
+from thinwire.sync.reducer.frames import (
+    LinkReport,
+    Mismatch,
+    Orders,
+    StepFrame,
+    is_void,
+    missing_in,
+)
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.overlap import BackwardOverlap
 from thinwire.sync.reducer.reduction import Contribution
@@ -143,6 +151,10 @@ class Manager:
         if (reduction := self.group.begin_early(mean, self.bits)) is not None:
             self._overlap.pass_begins(reduction, own)
 
+    def backward_ends(self) -> None:
+        """Sends those buckets while a GPU computes the pass. Call it before any wait for that."""
+        self._overlap.drain_device()
+
     def all_reduce(
         self,
         mean: GradientMean,
@@ -174,7 +186,8 @@ class Manager:
         if exchanged is None:
             self.member.take_whole_steps()
             return None
-        mean.write({*missing_in(exchanged.frames)}, loss_scale)
+        if not is_void(exchanged.frames):
+            mean.write({*missing_in(exchanged.frames)}, loss_scale)
         self._run(self._verdicts.exchange_ends(exchanged.frames, work))
         return exchanged
 

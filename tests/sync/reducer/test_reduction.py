@@ -8,8 +8,8 @@ import torch
 from tests.sync.in_memory import Exchange
 from thinwire.errors import FrameError
 from thinwire.gradients.codec import encoded_bytes
+from thinwire.peers.messages import Kind
 from thinwire.sync.costs.choice import gradients_on_link
-from thinwire.sync.peers.messages import Kind
 from thinwire.sync.reducer.frames import GradientInfo, StepFrame, StepHeader, read_frame
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.overlap import BackwardOverlap

@@ -12,6 +12,7 @@ from thinwire.bucket.membership import Incarnation
 from thinwire.bucket.opening import Run
 from thinwire.join_mode.machine.channel import Channel
 from thinwire.join_mode.state.phases import Phase
+from thinwire.peers.messages import Network
 
 
 @dataclass(frozen=True)
@@ -25,6 +26,7 @@ class Environment:
         open_cache: returns the cache on its disk, given the run's fingerprint and a model's bytes.
         find_next_phase: returns the phase after this one, if a machine has announced it.
         route_kind: what kind of store it is.
+        network: connects it to the other machines, if that store is a listener.
     """
 
     driver: Driver
@@ -33,6 +35,7 @@ class Environment:
     open_cache: Callable[[int, int], DiskCache | None] = lambda run, model_bytes: None
     find_next_phase: Callable[[], Phase | None] = lambda: None
     route_kind: RouteKind = "folder"
+    network: Network | None = None
 
 
 class MachineIncarnation(Incarnation):

@@ -35,6 +35,7 @@ from thinwire.bucket.link_probe import probe_link
 from thinwire.bucket.manifests import DEFAULT_WAIT
 from thinwire.errors import ConfigError
 from thinwire.join_mode.machine.identity import MachineId
+from thinwire.join_mode.rounds.mesh import RELAYED, UpdateMesh
 
 STAGES = "links/stages"
 TIMEOUT = 30.0
@@ -48,6 +49,7 @@ def measure_links(
     route: Route,
     sizes: Sequence[int],
     driver: Driver,
+    mesh: UpdateMesh,
     is_running: Callable[[int], bool],
 ) -> StoreCoroutine[Wait | None]:
     """Probes this machine's link unless that is known, and waits a while for the other machines.
@@ -57,6 +59,7 @@ def measure_links(
         route: how the run's updates travel.
         sizes: of the probe's objects.
         driver: has the store and the random bytes.
+        mesh: finds out meanwhile which machines reach each other.
         is_running: returns False for a machine that has ended.
 
     Returns:
@@ -64,6 +67,7 @@ def measure_links(
     """
     if (yield from get("lists/0")) is not None:
         # The run is under way, and a probe would share the link with its rounds.
+        route = yield from _with_relayed(route)
         return _wait_of(route, (yield Get(tuple(f"links/{m}" for m in range(identity.machines)))))
     name = f"links/{identity.machine}"
     deadline = (yield from now()) + TIMEOUT
@@ -79,6 +83,7 @@ def measure_links(
                 elif (yield from now()) > deadline:
                     break
                 else:
+                    yield from mesh.connect()
                     yield Pause(next(pauses))
         return (yield from now()) <= deadline
 
@@ -92,9 +97,17 @@ def measure_links(
             noise = driver.system.random_bytes
             prefix = f"probes/{noise(4).hex()}"
             link = yield from probe_link(prefix, sizes, noise, driver.store.connections)
+            yield from mesh.await_connections()
             yield Create(name, json.dumps(link).encode())
     yield from await_links(range(identity.machines))
-    return _wait_of(route, stored.values())
+    yield from mesh.connect()
+    return _wait_of((yield from _with_relayed(route)), stored.values())
+
+
+def _with_relayed(route: Route) -> StoreCoroutine[Route]:
+    if route.kind != "listener" or route.N < 3:
+        return route
+    return route._replace(relayed=min(len((yield Names(RELAYED))), math.comb(route.N - 1, 2)))
 
 
 def say_weights_differ(machine: int) -> Create:

@@ -21,6 +21,7 @@ from thinwire.bucket.opening import (
 from thinwire.join_mode.membership.members import MachineMembership
 from thinwire.join_mode.membership.peers import holding
 from thinwire.join_mode.rounds.links import measure_links
+from thinwire.join_mode.rounds.mesh import UpdateMesh
 from thinwire.join_mode.rounds.seeding import choose_seed_machine, remove_remains, wait_for_lost_run
 from thinwire.join_mode.state.phases import Phase
 from thinwire.replica.worker import Worker
@@ -67,7 +68,7 @@ def find_or_seed(
 
 
 def probe_links(
-    membership: MachineMembership, worker: Worker, kind: RouteKind, driver: Driver
+    membership: MachineMembership, worker: Worker, kind: RouteKind, driver: Driver, mesh: UpdateMesh
 ) -> StoreCoroutine[Wait | None]:
     """Probes the links of a new run before any model is on them, or reads the run's probes."""
     identity = membership.identity
@@ -75,4 +76,4 @@ def probe_links(
     if identity.machines == 1 or not (sizes and worker.settings.auto_stages):
         return None
     route = route_of(worker, kind, identity.machines - membership.size)
-    return (yield from measure_links(identity, route, sizes, driver, membership.is_at_start))
+    return (yield from measure_links(identity, route, sizes, driver, mesh, membership.is_at_start))

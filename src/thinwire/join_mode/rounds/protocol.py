@@ -69,6 +69,7 @@ from thinwire.join_mode.plans.planner import Assignment, Reports
 from thinwire.join_mode.rounds.contest import ModelContest
 from thinwire.join_mode.rounds.environment import Environment, MachineIncarnation
 from thinwire.join_mode.rounds.links import agree_on_stages, say_weights_differ, some_weights_differ
+from thinwire.join_mode.rounds.mesh import UpdateMesh
 from thinwire.join_mode.rounds.opening import find_or_seed, probe_links, seed_timeout
 from thinwire.join_mode.rounds.stages import next_stages, read_all_stages
 from thinwire.join_mode.rounds.stored_run import StoredRun
@@ -169,7 +170,8 @@ class JoinProtocol(StoreRounds):
         self._room = Room()
         self._total_with_others: int | None = None
         self._waits = TransferWaits(self.name, self.system)
-        self._updates = UpdateTransfers(self.transfers, self.system)
+        self._mesh = UpdateMesh(self.membership, driver, environment.network)
+        self._updates = UpdateTransfers(self.transfers, self._mesh, self.system)
         # These exist once the machine has joined.
         self._model: ModelSync
         self._stored: StoredRun
@@ -192,7 +194,10 @@ class JoinProtocol(StoreRounds):
         state.origin = opened.settings.get("origin", "")
         if opened.has_other_weights:
             yield say_weights_differ(self.rank)
-        state.probed = yield from probe_links(self.membership, worker, self.route_kind, self.driver)
+        yield from self._mesh.connect()
+        state.probed = yield from probe_links(
+            self.membership, worker, self.route_kind, self.driver, self._mesh
+        )
         has_other_frozen = yield from self._make_parts(worker, own, opened.settings)
         yield from self._get_model(opened)
         was_alone, state.is_alone = state.is_alone, False
@@ -712,6 +717,7 @@ class JoinProtocol(StoreRounds):
 
     def stop_threads(self) -> None:
         """Gives up what runs in the background."""
+        self._mesh.close()
         if hasattr(self, "_model"):
             self._model.provider.stop()
 

@@ -10,8 +10,9 @@ from thinwire.base.system import System
 from thinwire.bucket.calls import (
     StoreCoroutine,
 )
-from thinwire.bucket.large import create_update, get_updates
+from thinwire.bucket.large import Progress, create_update, get_updates
 from thinwire.join_mode.machine.transfers import TransferMeter
+from thinwire.join_mode.rounds.mesh import UpdateMesh
 
 
 class UpdateTransfers:
@@ -21,7 +22,8 @@ class UpdateTransfers:
         is_held: whether the present round has left room on another machine's link.
     """
 
-    def __init__(self, meter: TransferMeter, system: System) -> None:
+    def __init__(self, meter: TransferMeter, mesh: UpdateMesh, system: System) -> None:
+        self._mesh = mesh
         self._meter = meter
         self._system = system
         self.round_begins()
@@ -37,6 +39,7 @@ class UpdateTransfers:
         link_is_free.clear()
         began = self._system.monotonic()
         try:
+            yield from self._mesh.send(name, frame)
             return (yield from create_update(name, frame, partial(self._meter.update, "send")))
         finally:
             self._sending += self._system.monotonic() - began
@@ -50,12 +53,24 @@ class UpdateTransfers:
             return (yield from get_updates(names))
         began = self._system.monotonic()
         try:
-            objects = yield from get_updates(names, partial(self._meter.update, "receive"))
+            objects = yield from self._get(names, partial(self._meter.update, "receive"))
         finally:
             self._meter.end()
         if any(objects):
             self._receiving += self._system.monotonic() - began
         return objects
+
+    def _get(self, names: Sequence[str], progress: Progress) -> StoreCoroutine[list[bytes | None]]:
+        found: dict[str, bytes | None] = {}
+
+        def read(wanted: Sequence[str]) -> StoreCoroutine[None]:
+            if wanted:
+                found.update(zip(wanted, (yield from get_updates(wanted, progress)), strict=True))
+
+        yield from read([name for name in names if not self._mesh.carries(name)])
+        found |= yield from self._mesh.receive([name for name in names if name not in found])
+        yield from read([name for name in names if name not in found])
+        return [found[name] for name in names]
 
     def seconds(self, is_direct: bool) -> float:
         """Returns for how long the last round has needed the link, without waits for machines."""

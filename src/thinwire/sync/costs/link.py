@@ -14,9 +14,9 @@ from thinwire.algorithm.routes import MeasuredLink
 from thinwire.bucket.calls import Create, Names, Pause, Remove, StoreCoroutine, now
 from thinwire.bucket.layout import numbers
 from thinwire.bucket.link_probe import probe_link
+from thinwire.peers.messages import Connection, Kind, Message
 from thinwire.sync.costs.admission import PROBE_ERROR
 from thinwire.sync.costs.choice import HiddenTransfer, sizes_of_probe
-from thinwire.sync.peers.messages import Connection, Kind, Message
 from thinwire.sync.reducer.frames import LinkReport
 
 PROBES = "step-probes"

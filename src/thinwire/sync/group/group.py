@@ -15,17 +15,19 @@ from typing import NamedTuple
 from thinwire.base.host import Bytes
 from thinwire.bucket.calls import Pause, StoreCoroutine, now
 from thinwire.bucket.driver import Driver
+from thinwire.peers.messages import Kind, Message, Network, Tag
 from thinwire.sync.costs.routes import Routes, best_routes
 from thinwire.sync.group.mailbox import Mailbox, MailOfAttempt
 from thinwire.sync.group.quorum import MAX_POLL, RECONNECT_SECONDS, Quorum
 from thinwire.sync.group.view import Members, View, Vote
-from thinwire.sync.peers.messages import Kind, Message, Network, Tag
 from thinwire.sync.reducer.frames import Frames, Mismatch, StepFrame
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.reduction import Contribution, Reduction, Roles
 
 LOOK_INTERVAL = 0.1
 """Seconds between two looks at the listener and the heartbeats, while messages keep arriving."""
+DEVICE_POLL = 1e-4
+"""Seconds between two looks at a GPU. To wait for it would leave arriving shards unsummed."""
 MAX_FAILED_CALLS = 5
 """In so many views in a row, a member that answers may be out of reach."""
 
@@ -128,7 +130,7 @@ class StepGroup:
         assert self.routes is not None
         roles = Roles(self._machine, tuple(self.members), self.routes.owners)
         mail = MailOfAttempt(self.mailbox, self.index, self.view.number)
-        return Reduction(mean, bits, roles, mail)
+        return Reduction(mean, bits, roles, mail, lambda: self._system.sleep(DEVICE_POLL))
 
     def _attempt(
         self, reduction: Reduction, frame: StepFrame, own: Contribution
@@ -275,6 +277,8 @@ class StepGroup:
             if self.view.exchange <= self.index:
                 return
         connected = list(filter(mailbox.is_connected, mailbox.connections))
+        if admitted and len(self.view.members) == 2:  # A pair has opened no port, but now may.
+            connected = [m for m in connected if not mailbox.connections[m].is_relayed]
         failed = {m for m, each in mailbox.connections.items() if each.state == "failed"}
         vote = Vote(self.index, self.members, connected, sorted(self.newcomers), admitted)
         self._adopt((yield from self._quorum.agree(self.view, vote, mailbox.is_connected, waited)))

@@ -17,13 +17,13 @@ from thinwire.join_mode.machine.identity import MachineId
 from thinwire.join_mode.machine.transfers import TransferMeter
 from thinwire.join_mode.plans.plan import Plan
 from thinwire.join_mode.plans.planner import Assignment
+from thinwire.peers.messages import Network
 from thinwire.sync.costs.choice import Choice, StepCosts
 from thinwire.sync.costs.link import LinkTimer
 from thinwire.sync.group.group import StepGroup
 from thinwire.sync.group.quorum import Dropped, Quorum
 from thinwire.sync.group.view import View
 from thinwire.sync.membership.meeting import Bid, Bidder, Standing, declare_local
-from thinwire.sync.peers.messages import Network
 from thinwire.sync.state.replica import Replica
 from thinwire.sync.state.writer import StateWriter
 

@@ -63,10 +63,13 @@ def shards_of(entries: int, owners: Sequence[int]) -> dict[int, range]:
 
 
 class Body:
-    """A codec's body on the host, as a row of codes and a pair of scales for each block."""
+    """A codec's body on the host, as a row of codes and a pair of scales for each block.
+
+    One from a GPU must not be read before `is_ready()`.
+    """
 
     def __init__(self, tensor: Tensor, bits: int) -> None:
-        self.tensor = host.to_cpu(tensor)
+        self.tensor, self.is_ready = host.begin_to_cpu(tensor)
         self.bits = bits
         data = self.tensor.numpy()
         end = len(data) - SCALE_BYTES * (len(data) // body_bytes(1, bits))

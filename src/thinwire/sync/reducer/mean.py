@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import nullcontext
 
 import torch
 from isal.isal_zlib import crc32
@@ -17,6 +18,7 @@ from torch import Tensor
 from thinwire import kernels
 from thinwire.base import host
 from thinwire.base.flat import common_device
+from thinwire.base.streams import SideStream
 from thinwire.gradients.codec import GradientCodec
 from thinwire.gradients.padded import PaddedGradients
 from thinwire.internals.torch import version_of
@@ -70,6 +72,7 @@ class GradientMean:
         self.accumulations = [0] * len(self.buckets)
         self.codec = self._padded.codec
         self._codecs = [self.codec.part(span) for span in self._spans]
+        self._side = SideStream(self.flat.device)
 
     def _grads(self, bucket: int) -> list[Tensor | None]:
         return [self.params[index].grad for index in self.buckets[bucket]]
@@ -98,6 +101,7 @@ class GradientMean:
     @torch.no_grad()
     def encode(self, bucket: int, bits: int, factor: float) -> Body:
         """Returns the body of u = factor * gradients + residual, and keeps u in `flat`."""
+        self._side.join()  # An attempt that was given up may still be summing.
         self._padded.read(self._grads(bucket), self.buckets[bucket].start)
         u = self.flat[self._spans[bucket]]
         return Body(self._codecs[bucket].encode_marked(u, bits, factor), bits)
@@ -107,13 +111,16 @@ class GradientMean:
     ) -> Body:
         """Returns the body of a shard's sum, and keeps that sum in the place of u.
 
-        Unless this machine's gradient `counts`, it adds only its residual.
+        If this machine's gradient `counts`, its body must be ready. Else it adds only its residual.
         """
         codec, u = self._shard(bucket, blocks)
-        bodies = [self._on_device(each) for each in others]
-        if not counts:
-            u.copy_(codec.residual)
-        return Body(codec.encode_sum(u, bodies, bits), bits)
+        # On the script's stream, the sum would wait for the rest of the backward pass.
+        with self._side() if counts else nullcontext():
+            bodies = [self._on_device(each) for each in others]
+            if not counts:
+                self._side.join()
+                u.copy_(codec.residual)
+            return Body(codec.encode_sum(u, bodies, bits), bits)
 
     def apply(self, bucket: int, bodies: Sequence[Body], own: int | None, factor: float) -> None:
         """Writes factor * the sum of some bodies into `flat`; `own` is the place of u's."""
@@ -146,6 +153,7 @@ class GradientMean:
 
     def skip(self) -> None:
         """Makes the mean NaN, after an overflow on any machine. No residual changes."""
+        self._side.join()
         self.flat.fill_(math.nan)
 
     @torch.no_grad()

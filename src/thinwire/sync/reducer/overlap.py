@@ -16,6 +16,9 @@ from thinwire.internals.torch import never_compiled
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.reduction import Contribution, Reduction
 
+LOOKS = 4
+"""How often a pass looks for arrived messages while it fills one bucket."""
+
 
 @dataclass
 class _Pass:
@@ -41,6 +44,12 @@ class BackwardOverlap:
             self._hook(mean)
         lacking = [sum(mean.params[i].requires_grad for i in each) for each in mean.buckets]
         self._pass = _Pass(reduction, own, lacking)
+
+    def drain_device(self) -> None:
+        """Sends each bucket of a pass that has returned, as soon as its GPU gets there."""
+        if self._pass is not None:
+            with suppress(FrameError):
+                self._pass.reduction.drain_device()
 
     def pass_ends(self) -> None:
         """Sends nothing more."""
@@ -68,10 +77,12 @@ class BackwardOverlap:
         # The exchange meets the same error, outside the script's backward pass.
         with self._lock, suppress(FrameError):
             reduction.mean.accumulations[bucket] += 1
-            reduction.sum_shards()
             under_way.lacking[bucket] -= 1
             if not under_way.lacking[bucket] and reduction.mean.is_final_after_pass(bucket):
                 reduction.send_bucket(bucket, under_way.own)
+            # A look at all buckets costs more than the backward pass of a small tensor.
+            if under_way.lacking[bucket] % (1 + len(reduction.mean.buckets[bucket]) // LOOKS) == 0:
+                reduction.advance()
 
 
 def _remove(handles: list[RemovableHandle]) -> None:

@@ -15,21 +15,22 @@ Cost: if all N members own shards, each sends and receives 2 (N - 1) / N gradien
 sends and receives N - 1.
 
 A bucket may leave during the backward pass. If its gradients change afterwards, that member's frame
-says so, and all reduce the bucket again.
+says so, and all reduce the bucket again. That pass only queues work on a GPU: `advance` sends what
+has reached the host, and unpacks what has arrived.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Generator, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import NamedTuple, Protocol
 
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError
-from thinwire.sync.peers.messages import Kind
+from thinwire.peers.messages import Kind
 from thinwire.sync.reducer.buckets import Body, shards_of
-from thinwire.sync.reducer.frames import Frames, StepFrame, counted_in, read_frame
+from thinwire.sync.reducer.frames import Frames, StepFrame, counted_in, is_void, read_frame
 from thinwire.sync.reducer.mean import GradientMean
 
 
@@ -72,21 +73,40 @@ class Roles(NamedTuple):
     owners: Sequence[int] = ()
 
 
+class _Stage(IntEnum):
+    """What a bucket waits for: the device, the members, the device, the owners, and nothing."""
+
+    ENCODING = 0
+    SCATTERING = 1
+    SUMMING = 2
+    GATHERING = 3
+    COMPLETE = 4
+    OVERFLOWN = 5
+
+
 @dataclass
 class _Sent:
-    """A bucket that has left.
+    """A bucket that is encoded.
 
     Args:
         number: of its messages: twice its index, and one more if it is reduced again.
         made_of: changes whenever it would be encoded differently.
+        coverage: of its gradient.
         body: its rounded gradient; None without one.
-        is_summed: whether this member has done its part as an owner.
+        stage: how far it is.
+        shard_sum: the body of the shard that this member owns.
+        total: the sums of all owners.
+        swapped: without owners, the bodies of the members that have one.
     """
 
     number: int
     made_of: object
+    coverage: Coverage
     body: Body | None
-    is_summed: bool
+    stage: _Stage = _Stage.ENCODING
+    shard_sum: Body | None = None
+    total: Body | None = None
+    swapped: dict[int, Body] = field(default_factory=dict)
 
 
 class Reduction:
@@ -97,9 +117,18 @@ class Reduction:
         bits: of each entry.
         roles: who does what.
         mail: carries the messages.
+        pause: is called between two looks at a busy device.
     """
 
-    def __init__(self, mean: GradientMean, bits: int, roles: Roles, mail: Mail) -> None:
+    def __init__(
+        self,
+        mean: GradientMean,
+        bits: int,
+        roles: Roles,
+        mail: Mail,
+        pause: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._pause = pause
         self.mean = mean
         self._bits = bits
         self._machine, self._members, self._owners = roles
@@ -107,30 +136,34 @@ class Reduction:
         self._shards = [shards_of(entries, roles.owners) for entries in mean.entries]
         self._sent: dict[int, _Sent] = {}
 
-    def send_bucket(self, bucket: int, own: Contribution) -> bool:
-        """Encodes a bucket and sends it; returns False instead if its gradients overflow."""
+    def send_bucket(self, bucket: int, own: Contribution) -> None:
+        """Encodes a bucket, which leaves once it is on the host, unless its gradients overflow."""
         body = self.mean.encode(bucket, self._bits, own.factor) if own.factor else None
-        if body is not None and body.has_overflow:
-            return False
         number = 2 * bucket + (bucket in self._sent)
-        shards = self._shards[bucket]
-        self._sent[bucket] = _Sent(
-            number, self._made_of(bucket, own), body, self._machine not in shards
-        )
-        head = bytes([own.coverage])
-        if not self._owners:
-            self._send(Kind.SHARD, number, body.packed(head=head) if body else head, self._members)
-        for owner, blocks in shards.items():
-            data = body.packed(blocks, head) if body and owner != self._machine else head
-            self._send(Kind.SHARD, number, data, [owner])
-        return True
+        sent = self._sent[bucket] = _Sent(number, self._made_of(bucket, own), own.coverage, body)
+        self._scatter(bucket, sent)
 
-    def sum_shards(self) -> None:
-        """Sums and sends each shard of this owner whose gradients have all arrived."""
+    def advance(self) -> set[int]:
+        """Does all that needs no wait; returns the members whose messages are still missing."""
+        missing: set[int] = set()
         for bucket, sent in self._sent.items():
-            if not (sent.is_summed or self._missing(Kind.SHARD, sent.number, self._members)):
-                self._send(Kind.SUM, sent.number, self._sum(bucket, sent), self._members)
-                sent.is_summed = True
+            if sent.stage is _Stage.ENCODING:
+                self._scatter(bucket, sent)
+            if sent.stage is _Stage.SCATTERING:
+                missing |= self._take_shards(bucket, sent)
+            if sent.stage is _Stage.SUMMING:
+                self._send_sum(sent)
+            if sent.stage is _Stage.GATHERING:
+                missing |= self._take_sums(bucket, sent)
+        return missing
+
+    def drain_device(self) -> set[int]:
+        """Like `advance`, but goes on until no bucket waits for the device."""
+        while True:
+            missing = self.advance()
+            if not any(s.stage in (_Stage.ENCODING, _Stage.SUMMING) for s in self._sent.values()):
+                return missing
+            self._pause()
 
     def run(self, frame: StepFrame, own: Contribution) -> Generator[set[int], None, Frames]:
         """Yields the members that it waits for, applies the mean, and returns all frames.
@@ -142,19 +175,18 @@ class Reduction:
         # Without the layout, so that a member with other tensors is found, and not waited for.
         self._mail.send(Kind.FRAME, 0, 0, frame.to_bytes(), self._members)
         while missing := {*self._members} - self._mail.received(Kind.FRAME, 0, 0).keys():
-            if not frame.header.gradient.overflows:
-                self.sum_shards()
+            self.drain_device()
             yield missing
         received = sorted(self._mail.received(Kind.FRAME, 0, 0).items())
         frames = {m: frame if m == self._machine else read_frame(d, m, frame) for m, d in received}
         infos = [each.header.gradient for each in frames.values()]
-        if any(info.overflows for info in infos):
+        if is_void(frames) or any(info.overflows for info in infos):
             self.mean.skip()
             return frames
         changed = {bucket for info in infos for bucket in info.changed} & self._sent.keys()
         for bucket in sorted(changed - {*frame.header.gradient.changed}):
             self.send_bucket(bucket, own)
-        while missing := self._awaited():
+        while missing := self.drain_device():
             yield missing
         return self._apply(frames)
 
@@ -162,10 +194,11 @@ class Reduction:
         """Returns the frame with what the gradients have shown."""
         changed = [b for b, sent in self._sent.items() if sent.made_of != self._made_of(b, own)]
         self.mean.note_changes(self._sent.keys(), changed)
-        overflows = False
         for bucket in reversed(range(len(self._shards))):
-            if not overflows and (bucket in changed or bucket not in self._sent):
-                overflows = not self.send_bucket(bucket, own)
+            if bucket in changed or bucket not in self._sent:
+                self.send_bucket(bucket, own)
+        self.drain_device()
+        overflows = any(sent.stage is _Stage.OVERFLOWN for sent in self._sent.values())
         missing = [index for index, p in enumerate(self.mean.params) if p.grad is None]
         info = frame.header.gradient._replace(
             layout=self.mean.layout, overflows=overflows, missing=missing, changed=changed
@@ -184,18 +217,59 @@ class Reduction:
     def _missing(self, kind: Kind, number: int, authors: Collection[int]) -> set[int]:
         return {*authors} - self._received(kind, number).keys()
 
-    def _awaited(self) -> set[int]:
-        """Sums what it can, and returns the members whose messages are still missing."""
-        missing: set[int] = set()
-        for bucket, sent in self._sent.items():
-            if not (self._owners and sent.is_summed):
-                missing |= self._missing(Kind.SHARD, sent.number, self._members)
-            missing |= self._missing(Kind.SUM, sent.number, self._shards[bucket])
-        self.sum_shards()  # Afterwards, since a last message may have arrived meanwhile.
-        return missing - {self._machine}
+    def _scatter(self, bucket: int, sent: _Sent) -> None:
+        body = sent.body
+        if body is not None and not body.is_ready():
+            return
+        if body is not None and body.has_overflow:
+            sent.stage = _Stage.OVERFLOWN
+            return
+        shards = self._shards[bucket]
+        head = bytes([sent.coverage])
+        if not self._owners:
+            data = body.packed(head=head) if body else head
+            self._send(Kind.SHARD, sent.number, data, self._members)
+        for owner, blocks in shards.items():
+            data = body.packed(blocks, head) if body and owner != self._machine else head
+            self._send(Kind.SHARD, sent.number, data, [owner])
+        gets_shards = self._machine in shards or not self._owners
+        sent.stage = _Stage.SCATTERING if gets_shards else _Stage.GATHERING
 
-    def _sum(self, bucket: int, sent: _Sent) -> bytes:
-        """Returns the message of this owner's sum; an empty one if that overflows."""
+    def _take_shards(self, bucket: int, sent: _Sent) -> set[int]:
+        if missing := self._missing(Kind.SHARD, sent.number, self._members):
+            return missing
+        if self._owners:
+            sent.shard_sum = self._sum(bucket, sent)
+            sent.stage = _Stage.SUMMING
+            return missing
+        for machine, data in self._received(Kind.SHARD, sent.number).items():
+            if machine != self._machine and len(data) > 1:
+                sent.swapped[machine] = self._swapped(bucket, machine)
+        sent.stage = _Stage.COMPLETE
+        return missing
+
+    def _send_sum(self, sent: _Sent) -> None:
+        body = sent.shard_sum
+        assert body is not None
+        if body.is_ready():
+            data = b"" if body.has_overflow else body.packed()
+            self._send(Kind.SUM, sent.number, data, self._members)
+            sent.shard_sum = None
+            sent.stage = _Stage.GATHERING
+
+    def _take_sums(self, bucket: int, sent: _Sent) -> set[int]:
+        if missing := self._missing(Kind.SUM, sent.number, self._shards[bucket]):
+            return missing
+        sums = self._received(Kind.SUM, sent.number)
+        sent.total = Body.zeros(self.mean.blocks(bucket), self._bits)
+        for owner, blocks in self._shards[bucket].items():
+            if sums[owner]:
+                sent.total.unpack(blocks, sums[owner])
+        sent.total.check()
+        sent.stage = _Stage.COMPLETE
+        return missing
+
+    def _sum(self, bucket: int, sent: _Sent) -> Body:
         blocks = self._shards[bucket][self._machine]
         received = self._received(Kind.SHARD, sent.number)
         if not all(received.values()):
@@ -204,8 +278,7 @@ class Reduction:
         counted = [m for m in self._members if received[m][0] == highest]
         others = (received[m][1:] for m in counted if m != self._machine)
         bodies = (Body.unpacked(data, len(blocks), self._bits) for data in others)
-        total = self.mean.sum_shard(bucket, blocks, bodies, self._bits, self._machine in counted)
-        return b"" if total.has_overflow else total.packed()
+        return self.mean.sum_shard(bucket, blocks, bodies, self._bits, self._machine in counted)
 
     def _apply(self, frames: Frames) -> Frames:
         counted = counted_in(frames)
@@ -225,22 +298,22 @@ class Reduction:
         sent = self._sent[bucket]
         if machine == self._machine and sent.body is not None:
             return sent.body
+        if machine in sent.swapped:
+            return sent.swapped[machine]
         data = self._received(Kind.SHARD, sent.number)[machine]
         return Body.unpacked(data[1:], self.mean.blocks(bucket), self._bits)
 
     def _apply_sums(self, frames: Frames, counts: bool, factor: float) -> Frames:
-        totals = {bucket: Body.zeros(self.mean.blocks(bucket), self._bits) for bucket in self._sent}
         for bucket, sent in sorted(self._sent.items()):
             sums = self._received(Kind.SUM, sent.number)
-            for owner, blocks in self._shards[bucket].items():
+            for owner in self._shards[bucket]:
                 if not sums[owner]:
                     self.mean.skip()
                     info = frames[owner].header.gradient._replace(overflows=True)
                     return {**frames, owner: frames[owner].with_info(info)}
-                totals[bucket].unpack(blocks, sums[owner])
-            totals[bucket].check()
         for bucket, sent in self._sent.items():
             owned = self._shards[bucket].get(self._machine, range(0))
             own = sent.body if counts else None
-            self.mean.apply_sum(bucket, totals[bucket], own, owned, factor)
+            assert sent.total is not None
+            self.mean.apply_sum(bucket, sent.total, own, owned, factor)
         return frames

@@ -23,8 +23,8 @@ from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import StoreCoroutine, now
 from thinwire.join_mode.machine.transfers import TransferMeter
+from thinwire.peers.messages import Kind, Tag
 from thinwire.sync.group.group import StepGroup
-from thinwire.sync.peers.messages import Kind, Tag
 from thinwire.sync.reducer.checksums import are_finite, checksum_of_tensors
 from thinwire.sync.state.drift import Drift, distance
 from thinwire.sync.state.states import bytes_in, pieces_of

@@ -16,6 +16,7 @@ from thinwire.base.traffic import LinkMeter
 from thinwire.bucket.cache import DiskCache
 from thinwire.bucket.cache_folder import open_cache
 from thinwire.bucket.driver import followed
+from thinwire.connected.options import MachineOptions
 from thinwire.errors import ConfigError
 from thinwire.join_mode.machine.identity import MachineId
 from thinwire.join_mode.membership.rendezvous import exchange_shapes
@@ -48,13 +49,16 @@ def protocol_for(phase: Phase, plans: Sequence[Plan]) -> JoinProtocol:
     """Returns this machine's protocol for the run of a phase."""
     identity = own_identity()
     phase = phase._replace(training=own_training().number)
+    route_kind = _route_kind(command_options()["join"]["where"])
+    has_peers = route_kind == "listener" and launcher_channel() is not None
     environment = Environment(
         driver=open_driver(phase.folder, followed(identity.machines)),
         connect=partial(open_driver, phase.folder, timeout=0.0),
         channel=launcher_channel(),
         open_cache=partial(_open_cache, identity),
         find_next_phase=partial(next_phase, phase),
-        route_kind=_route_kind(command_options()["join"]["where"]),
+        route_kind=route_kind,
+        network=MachineOptions.of(command_options()).network(TRAFFIC) if has_peers else None,
     )
     protocol = JoinProtocol(identity, phase, environment, plans)
     protocol.link_meter = _LINK.for_training()

@@ -12,15 +12,15 @@ import pytest
 from tests.waiting import until
 from thinwire.base.encryption import SharedKey
 from thinwire.base.traffic import Traffic
+from thinwire.peers import tcp
+from thinwire.peers.dialer import Dialer
+from thinwire.peers.messages import Call, Kind, Message, Tag
 from thinwire.platforms import linux
 from thinwire.port import stream
 from thinwire.port.acceptor import Acceptor
 from thinwire.port.address import Address
 from thinwire.port.stream import MAGIC, MAX_RECORD, Stream
 from thinwire.port.switchboard import Switchboard
-from thinwire.sync.peers import tcp
-from thinwire.sync.peers.dialer import Dialer
-from thinwire.sync.peers.messages import Call, Kind, Message, Tag
 
 KEY = SharedKey(bytes(32))
 TAG = Tag(Kind.SHARD, 1 << 40, 3, 0xFFFFFFFF, 5)

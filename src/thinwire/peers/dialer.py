@@ -21,11 +21,11 @@ from urllib.request import getproxies
 
 from thinwire.base.encryption import SharedKey
 from thinwire.base.system import REAL
+from thinwire.peers.messages import Call
 from thinwire.port import switchboard
 from thinwire.port.acceptor import Acceptor
 from thinwire.port.address import Address
 from thinwire.port.stream import HANDSHAKE_TIMEOUT, Stream, prepare
-from thinwire.sync.peers.messages import Call
 
 DIRECT_TIMEOUT = 3.0
 RECALL_AFTER = 3600.0

@@ -24,9 +24,9 @@ from thinwire.base.host import Bytes
 from thinwire.base.log import LOG
 from thinwire.base.system import REAL
 from thinwire.base.traffic import Traffic
+from thinwire.peers.dialer import Dialer
+from thinwire.peers.messages import Call, Connection, ConnectionState, Kind, Message, Tag
 from thinwire.port.stream import MAX_RECORD, OVERHEAD, Stream, shut_down
-from thinwire.sync.peers.dialer import Dialer
-from thinwire.sync.peers.messages import Call, Connection, ConnectionState, Kind, Message, Tag
 
 MAX_MESSAGE = 1 << 34
 PING_INTERVAL = 2.0

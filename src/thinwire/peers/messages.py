@@ -26,6 +26,11 @@ class Kind(IntEnum):
     LEAVING = 7
     RELEASE = 8
     """The answer to LEAVING: the sender needs nothing more."""
+    UPDATE = 9
+    """The sender's update in a round of local steps."""
+    FLUSH = 10
+    FLUSHED = 11
+    """The answer to FLUSH, which arrives after all that was sent before it."""
 
 
 class Tag(NamedTuple):
