@@ -11,6 +11,7 @@ from functools import partial
 from bench import optimizers, overhead, stored, stored_tables
 from bench.gradients import gradients_page
 from bench.headline import headline_page, synchronous_page
+from bench.lan import lan_page
 from bench.papers import papers_page
 from bench.peers import peers_page
 from bench.suite import budgets_page, fine_tunings_page, jobs_page, suite_page
@@ -18,6 +19,7 @@ from bench.suite import budgets_page, fine_tunings_page, jobs_page, suite_page
 OF_RUNS: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "headline": headline_page.page,
     "synchronous": synchronous_page.page,
+    "lan": lan_page.page,
     "peers": peers_page.page,
     "papers": papers_page.page,
     "suite": suite_page.page,
@@ -51,6 +53,7 @@ def main() -> None:
         stored.write_page(name, page(stored.rows_of(name)))
     headline_picture.draw(stored.rows_of("synchronous"), stored.FOLDER / "headline.png")
     synchronous_page.draw(stored.rows_of("synchronous"), stored.FOLDER / "synchronous.png")
+    lan_page.draw(stored.rows_of("lan"), stored.FOLDER / "lan.png")
     papers_pictures.draw(stored.rows_of("papers"), stored.FOLDER)
 
 

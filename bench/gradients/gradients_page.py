@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import product
 from statistics import fmean, median
 
 from bench.peers.peers_page import PARAMETERS, STEPS
@@ -24,9 +25,10 @@ and no added delay. All methods have DDP's learning rate, and one bucket. A cell
 three seeds, with the lowest and the highest. The loss is in bits a byte of held-out text, and MB is
 what an interface counted in its busier direction."""
 QUALITY = """\
-Two workers in one process train [these recipes](fine_tunings.md), and take half of each batch. They
+Workers in one process train [these recipes](fine_tunings.md), and share each batch equally. They
 average their gradients before clipping, exactly or through the codec, with the same batches and
-random numbers. A cell has the mean of the seeds, with the lowest and the highest."""
+random numbers. Eight workers round twice: each its gradient, and each owner its sum.
+A cell has the mean of the seeds, with the lowest and the highest."""
 CODING = """\
 One thread works on normal numbers, and each figure is the median of its processor time in 21 calls.
 A *copy* is the time of `Tensor.copy_` for the same vector; the processor's cache holds the shorter
@@ -65,6 +67,7 @@ def _quality_line(rows: Sequence[Row], job: str, bits: int) -> list[str]:
     points = [a["accuracy"] - b["accuracy"] for a, b in pairs if "accuracy" in a]
     return [
         JOBS[job].removesuffix(r"\*"),
+        str(coded[0]["workers"]),
         str(bits),
         str(len(pairs)),
         spread(fmean(losses), losses, ".3f"),
@@ -75,9 +78,14 @@ def _quality_line(rows: Sequence[Row], job: str, bits: int) -> list[str]:
 
 def _quality_table(rows: Sequence[Row]) -> str:
     widths = sorted({row["bits"] for row in rows} - {EXACT}, reverse=True)
-    runs = [(job, bits) for job in JOBS for bits in widths if find(rows, job=job, bits=bits)]
-    head = "job", "bits", "seeds", "exact loss", "loss over exact", "accuracy, in points"
-    return table(head, [_quality_line(rows, job, bits) for job, bits in runs])
+    groups = [find(rows, workers=N) for N in sorted({row["workers"] for row in rows})]
+    lines = [
+        _quality_line(own, job, bits)
+        for own, job, bits in product(groups, JOBS, widths)
+        if find(own, job=job, bits=bits)
+    ]
+    head = "job", "workers", "bits", "seeds", "exact loss", "loss over exact", "accuracy, in points"
+    return table(head, lines)
 
 
 def _coding_table(rows: Sequence[Row]) -> str:

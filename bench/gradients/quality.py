@@ -22,7 +22,10 @@ from bench.suite import run
 from bench.suite.fine_tuning_jobs import Recipe, recipes, trained
 from bench.suite.fine_tunings import WARM_UP, batches_of
 from bench.suite.fine_tunings_page import JOBS
-from thinwire.gradients.codec import BITS, GradientCodec
+from tests.sync.in_memory import Exchange
+from thinwire.gradients.codec import BITS
+from thinwire.sync.reducer.frames import GradientInfo
+from thinwire.sync.reducer.mean import GradientMean
 
 COMMAND = "python -m bench.gradients.quality"
 
@@ -32,24 +35,26 @@ def flat_gradient(params: Sequence[Tensor]) -> Tensor:
     return torch.cat([part.flatten() for part in parts])
 
 
-def mean_of(gradients: list[Tensor], codecs: list[GradientCodec], bits: int) -> Tensor:
+def mean_of(gradients: list[Tensor], means: list[GradientMean], bits: int) -> Tensor:
+    """Returns what the workers' reducers make of the gradients; a small batch leaves some idle."""
     if bits == EXACT:
         return torch.stack(gradients).mean(0)
-    pairs = list(zip(codecs, gradients, strict=True))
-    bodies = [codec.encode(gradient, bits) for codec, gradient in pairs]
-    for rank, (codec, gradient) in enumerate(pairs):
-        codec.apply(gradient, bodies, bits, rank, 1 / len(bodies))
+    for mean, gradient in zip(means, gradients, strict=False):
+        mean.params[0].grad = gradient
+    workers = range(len(means))
+    infos = [GradientInfo(divisor=float(worker < len(gradients))) for worker in workers]
+    Exchange(means, bits, workers if len(workers) > 2 else ()).run(infos)
     return gradients[0]
 
 
-def train(recipe: Recipe, seed: int, bits: int) -> dict[str, float]:
+def train(recipe: Recipe, seed: int, bits: int, workers: int) -> dict[str, float]:
     """Returns a run's scores. All machines take the same steps, so one model stands for all."""
     torch.manual_seed(seed)
     model = recipe.model().train()
-    batches = list(batches_of(recipe, MACHINES, seed))
+    batches = list(batches_of(recipe, workers, seed))
     params = trained(model)
     lengths = [p.numel() for p in params]
-    codecs = [GradientCodec(sum(lengths), params[0].device) for _ in range(MACHINES)]
+    means = [GradientMean([torch.empty(sum(lengths))]) for _ in range(workers)]
     optimizer = recipe.optimizer(model)
 
     def rate(step: int) -> float:
@@ -58,11 +63,11 @@ def train(recipe: Recipe, seed: int, bits: int) -> dict[str, float]:
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
     for batch in batches:
         gradients = []
-        for part in batch.chunk(MACHINES):
+        for part in batch.chunk(workers):
             model.zero_grad()
             recipe.loss(model, [recipe.rows[n] for n in part.tolist()]).backward()
             gradients.append(flat_gradient(params))
-        for p, mean in zip(params, mean_of(gradients, codecs, bits).split(lengths), strict=True):
+        for p, mean in zip(params, mean_of(gradients, means, bits).split(lengths), strict=True):
             p.grad = mean.view_as(p)
         if recipe.clip is not None:
             nn.utils.clip_grad_norm_(params, recipe.clip, foreach=True)
@@ -78,12 +83,13 @@ def main() -> None:
     p.add_argument("--cifar", type=Path, default=Path("cifar10"), help="see recipes/cifar10")
     p.add_argument("--jobs", nargs="*", choices=JOBS, default=JOBS)
     p.add_argument("--bits", nargs="*", type=int, choices=BITS, default=[4])
+    p.add_argument("--workers", nargs="*", type=int, choices=(2, 4, 8), default=[MACHINES])
     asked = run.begin_measuring(p)
     known = {name: cache(make) for name, make in recipes(asked.text, asked.cifar).items()}
-    for seed, job, bits in product(asked.seeds, asked.jobs, (EXACT, *asked.bits)):
-        key = {"kind": "quality", "job": job, "bits": bits, "seed": seed}
+    for seed, N, job, bits in product(asked.seeds, asked.workers, asked.jobs, (EXACT, *asked.bits)):
+        key = {"kind": "quality", "job": job, "workers": N, "bits": bits, "seed": seed}
         if not stored.find(stored.reusable(NAME, asked.out), **key):
-            stored.store(NAME, COMMAND, key, train(known[job](), seed, bits), asked.out)
+            stored.store(NAME, COMMAND, key, train(known[job](), seed, bits, N), asked.out)
     print("`python -m bench.pages` writes the page")
 
 

@@ -281,11 +281,11 @@ class Lab:
         if self.rate is not None:
             self.set_rate(self.rate)
 
-    def set_rate(self, rate: float) -> None:
+    def set_rate(self, rate: float, queue_seconds: float = 0.1) -> None:
         """Gives all links of a lab without delay or loss this rate, also while a job runs."""
         burst = self.burst or (0.0005 if rate <= 2e8 else 0.004)
         burst = max(6_000, int(rate / 8 * burst))
-        bucket = ["rate", f"{rate:.0f}bit", "burst", f"{burst}b", "latency", "100ms"]
+        bucket = ["rate", f"{rate:.0f}bit", "burst", f"{burst}b", "latency", f"{queue_seconds:g}s"]
         for host, name in enumerate(self.names):
             for where, device in ((name, "eth0"), (self.switch, f"port{host}")):
                 _tc("-n", where, "qdisc", "replace", "dev", device, "root", "tbf", *bucket)

@@ -103,7 +103,13 @@ QPRSGD_CODE = (
 QPRSGD_NOTES = f"""\
 Without `form=ring`, the preset [sends each segment straight to its
 owner]({SRC}/exchange/two_phase.py): the same bytes, with fewer quantizations.
-[An example](../../examples/qprsgd.py) runs ring and gossip in Python."""
+[An example](../../examples/qprsgd.py) runs ring and gossip in Python.
+
+[Synchronous steps](../../docs/synchronous.md#three-or-more-machines) and the DDP hook take this
+paper's idea: a quantized all-reduce without a server, with the bytes of its ring. They differ in
+three ways. They exchange gradients in every step, instead of updates after local steps. They round
+twice, instead of at each hop. And their quantizer is biased, with error feedback for both
+roundings. [A scale model](lan.md) measures them on up to 16 machines."""
 MODES = """\
 | preset | [DDP mode](../../docs/settings.md), and `tw.LocalSGD` on a process group | join mode |
 |---|---|---|

@@ -1,0 +1,1 @@
+"""A scale model of many GPU machines on a LAN."""

@@ -1,0 +1,103 @@
+"""The page and the picture of the speed-up over the number of machines."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import median
+from typing import NamedTuple
+
+from bench.stored import Row, find, source, table
+
+NAME = "lan"
+PARAMETERS = 40e6
+STEP_SECONDS = 4.0
+RATE = 1e9
+SLOWDOWNS = {2: 1, 4: 1, 8: 3, 16: 8}
+"""For each number of machines: steps are so many times as long, and links as slow."""
+
+
+class Way(NamedTuple):
+    """How the machines train.
+
+    Args:
+        label: on the page.
+        steps: of a run; enough to be steady in the second half.
+        options: of `thinwire run`; None under DDP.
+        color: in the picture; "" if it is not drawn.
+    """
+
+    label: str
+    steps: int
+    options: Sequence[str] | None = None
+    color: str = ""
+
+
+WAYS = {
+    "default": Way("thinwire run", 16, (), "#0072b2"),
+    "listener": Way("thinwire run --no-peer-port", 16, ("--no-peer-port",)),
+    "updates": Way("thinwire run --sync updates", 48, ("--sync", "updates")),
+    "hook": Way("DDP with thinwire's hook", 8, color="#56b4e9"),
+    "powersgd": Way("DDP with PowerSGD", 8, color="#009e73"),
+    "float16": Way("DDP with the float16 hook", 5, color="#e69f00"),
+    "ddp": Way("DDP", 5, color="#d55e00"),
+}
+ABOUT = f"""\
+**This is a scale model, and no GPU has run it.** It stands for LoRA with {PARAMETERS / 1e6:g} M
+trained parameters and a step of {STEP_SECONDS:g} s on one GPU, over {RATE / 1e9:g} Gbit/s. A small
+model sleeps in proportion to its samples, layer by layer. Each machine is a network namespace,
+whose link carries as many bits per parameter and step as the real one would. A real GPU gains less
+if a machine's share of the batch does not fill it.
+
+All machines share two cores. So with 8 machines, steps are {SLOWDOWNS[8]} times as long and links
+{SLOWDOWNS[8]} times as slow, and with 16 machines {SLOWDOWNS[16]} times, for every method."""
+COLUMNS = """\
+A cell has the median of the runs. Time and traffic are those of the second half of a run, so they
+leave out the start. *Link* is what the busiest interface sent, in bits per parameter and step.
+*Learned* is the reduction of the held-out loss, as a share of one machine's after the same steps.
+PowerSGD has rank 8, and one bucket, so it does not overlap the backward pass."""
+
+
+def _line(rows: Sequence[Row]) -> list[str]:
+    way = WAYS[rows[0]["way"]]
+    label = way.label
+    if way.options is not None:
+        bits = " and ".join(map(str, sorted({each for row in rows for each in row["bits"]})))
+        label = f"`{label}`: {f'{bits} bits' if bits else 'local steps'}"
+    forms = {"speedup": ".2f", "link_bits": ".1f", "learned": ".1%"}
+    cells = [f"{median(row[key] for row in rows):{form}}" for key, form in forms.items()]
+    return [str(rows[0]["machines"]), label, *cells, str(way.steps), str(len(rows))]
+
+
+def page(rows: Sequence[Row]) -> list[str]:
+    """Returns the paragraphs and tables of the page."""
+    groups = (find(rows, machines=N, way=way) for N in SLOWDOWNS for way in WAYS)
+    head = "machines", "method", "speed-up", "link", "learned", "steps", "runs"
+    return [
+        "# Many machines on a LAN",
+        ABOUT,
+        f"![The speed-up of each method over the number of machines]({NAME}.png)",
+        COLUMNS,
+        table(head, [_line(each) for each in groups if each]),
+        source(rows),
+    ]
+
+
+def draw(rows: Sequence[Row], file: Path) -> None:
+    """Draws the speed-up over the number of machines."""
+    from matplotlib.figure import Figure
+
+    figure = Figure(figsize=(8, 4.6), dpi=110, layout="constrained")
+    axes = figure.subplots()
+    every = [1, *SLOWDOWNS]
+    axes.plot(every, every, ":", color="#909090", label="ideal")
+    for name, way in WAYS.items():
+        found = {N: own for N in SLOWDOWNS if (own := find(rows, machines=N, way=name))}
+        gains = [median(row["speedup"] for row in own) for own in found.values()]
+        if way.color:
+            axes.plot([1, *found], [1, *gains], "o-", color=way.color, label=way.label)
+    axes.set(xlabel="machines", ylabel="speed-up over one machine", xticks=every, ylim=(0, None))
+    axes.legend(frameon=False)
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.suptitle("LoRA over 1 Gbit/s Ethernet: a scale model", weight="bold")
+    figure.savefig(file, metadata={"Software": None})
