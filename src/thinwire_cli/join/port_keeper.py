@@ -114,11 +114,7 @@ class PortKeeper:
         others = self._others()
         if not self._registry.stop and self._registry.finisher() is None:
             return []
-        return [
-            m
-            for m, each in others.items()
-            if each.state != "finished" and each.reason != BY_REQUEST
-        ]
+        return [machine for machine, each in others.items() if _may_return(each)]
 
     def _serve_while(self, is_needed: Callable[[], object], timeout: float = math.inf) -> None:
         """Returns when a function says no, when the folder is gone, or after the timeout."""
@@ -126,3 +122,9 @@ class PortKeeper:
         with suppress(OSError):
             while self._port.has_folder() and self._system.monotonic() < deadline and is_needed():
                 self._system.sleep(timing.HEARTBEAT_INTERVAL / 10)
+
+
+def _may_return(last: Heartbeat) -> bool:
+    # One that has failed before any step, as when it was refused, would only fail again.
+    was_refused = last.state == "failed" and not last.reached
+    return not (was_refused or last.state == "finished" or last.reason == BY_REQUEST)

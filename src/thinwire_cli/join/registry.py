@@ -33,6 +33,7 @@ from thinwire.base.store import EncryptedStore, Store, lasts
 from thinwire.base.system import REAL, System
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
+from thinwire.join_mode.machine.identity import KEEPS_SCRIPT_RNG
 from thinwire_cli.join.heartbeat import (
     ENDED,
     Event,
@@ -207,7 +208,7 @@ class Registry:
         # If only the heartbeats name the run, its own object is put back.
         is_named = self.call(lambda: "run" in store.names("machines"))
         if not is_named and (creates or seed is not None):
-            seed = self.system.random_bits(31) if seed is None else seed
+            seed = KEEPS_SCRIPT_RNG | self.system.random_bits(31) if seed is None else seed
             self.call(partial(self.name_run, seed))
         while (seed := self.find()) is None:
             if self.system.monotonic() - began > CONNECT_TIMEOUT:

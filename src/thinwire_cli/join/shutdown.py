@@ -79,7 +79,7 @@ class Shutdown:
             return
         if self._requested_at == math.inf:
             log_warning(
-                "stopped", "`thinwire stop` was called, so this machine ends after a last round"
+                "stopped", "`thinwire stop` was called, so this machine ends after a last exchange"
             )
             self._requested_at = now
             self._steps_at_request = status.taken

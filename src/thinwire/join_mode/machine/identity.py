@@ -6,6 +6,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+KEEPS_SCRIPT_RNG = 1 << 31
+"""This bit of a run's seed says that the run keeps the script's own random numbers. Runs of earlier
+releases lack it, and resume in their own order. Only the seed outlives the loss of a store."""
+
 
 @dataclass(frozen=True)
 class MachineId:

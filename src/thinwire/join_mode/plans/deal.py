@@ -72,7 +72,7 @@ class Cut(NamedTuple):
         items: the micro-batches of a full step, or the samples of a full batch.
         least: the fewest that a machine may take.
         multiple: they are dealt so many at a time.
-        why: the reason for the unit "batch".
+        why: the reason for the unit "batch", or for a step that only one machine can take.
     """
 
     unit: Unit

@@ -126,11 +126,11 @@ def difference(noun: str, members: tuple[int, int], own: Saves, other: Saves) ->
         if steps_differ:
             text += f"those of steps {first.step:,} and {second.step:,}"
         elif first.written_at != second.written_at:
-            text += f"after the rounds of steps {first.written_at:,} and {second.written_at:,}"
+            text += f"written after steps {first.written_at:,} and {second.written_at:,}"
         elif _relative_distance(first, second) < MAX_ROUNDING and first.step != UNKNOWN:
             return f"{text}both of step {first.step:,}{_distance(first, second)}. {ROUNDING}"
         else:
-            text += f"at step {first.written_at:,}, each has weights that no round has shared"
+            text += f"at step {first.written_at:,}, each has weights that were never shared"
             advice = OTHER_WEIGHTS
         if first.joined_at != second.joined_at:
             (_, early), (step, late) = sorted(
@@ -150,5 +150,5 @@ def described(saves: Saves, last_step: int) -> str:
     """
     last = saves.get(LAST_FILE) or saves[LAST_READ]
     if last.step == UNKNOWN:
-        return f"written after the round of step {last.written_at:,} of {last_step:,}"
+        return f"written after step {last.written_at:,} of {last_step:,}"
     return f"that of step {last.step:,} of {last_step:,}"

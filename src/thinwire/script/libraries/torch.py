@@ -229,6 +229,7 @@ def take_over_ddp(init: Call) -> None:
 @functools.cache
 def machine_data() -> MachineData:
     """Returns the object that shards this process's data between the machines."""
+    from thinwire.join_mode.machine.identity import KEEPS_SCRIPT_RNG
     from thinwire.script.joined.data.loaders import MachineData
 
     def plans(*args: Any) -> Any:
@@ -243,12 +244,24 @@ def machine_data() -> MachineData:
         install_excepthook()  # A script may call `len(loader)` before it has an optimizer.
         return shapes_of_machines(batch, accumulates, cut)
 
+    def agree(*args: Any) -> Any:
+        from thinwire.script.joined.process.rng_states import agreed_states
+
+        return agreed_states(*args)
+
     options = command_options()["join"]
     shards_data = not options["own_data"]
     splits = options.get("batch") == "split"
     is_elastic = options.get("elastic", False)
     return MachineData(
-        options["machine"], options["machines"], shards_data, shapes, plans, splits, is_elastic
+        options["machine"],
+        options["machines"],
+        shards_data,
+        shapes,
+        plans,
+        splits,
+        is_elastic,
+        agree if options["seed"] & KEEPS_SCRIPT_RNG else None,
     )
 
 

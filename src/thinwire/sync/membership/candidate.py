@@ -143,7 +143,10 @@ class Candidate:
             has_waited = True
             if self._channel.view().stop:
                 self._channel.halt()
-            if is_outbid and not retry.stands_by_for and want not in (yield Names(WANTS)):
+            if is_outbid and not (retry.stands_by_for or member.can_share):
+                LOG.info("this machine stands by, and takes over if the one that trains is gone")
+                yield from self.stand_by({*bids}, math.inf)
+            elif is_outbid and not retry.stands_by_for and want not in (yield Names(WANTS)):
                 want = yield from self._ask()
             elif member.fallback is None:
                 yield Pause(MAX_POLL)

@@ -66,6 +66,7 @@ class Member:
         costs: of a step, as of the last exchange.
         fallback: once it is set, it stays.
         expected: the machines for which it waits before its next step.
+        can_share: False if only one machine can take the script's steps.
         has_met: whether it has been in a group, or has given its state to another machine.
         has_trained, has_resumed: whether it has taken a step, and has loaded a stored state.
     """
@@ -81,6 +82,7 @@ class Member:
         self.costs = StepCosts(0.0, Wait(), 1)
         self.fallback: Fallback | None = None
         self.expected = set(plans[-1].takers) - {identity.machine}
+        self.can_share = True
         self.has_met = False
         self.has_trained = False
         self.has_resumed = False

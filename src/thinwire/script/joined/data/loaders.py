@@ -32,7 +32,7 @@ from thinwire.script.joined.split.splitter import StepSplitter
 from thinwire.script.joined.watch.activity import Activity, SavedPosition
 from thinwire.script.joined.watch.advice import own_data_hint
 from thinwire.script.joined.watch.content import Probe
-from thinwire.script.joined.watch.generators import IsolatedRNGState, RNGSwitcher
+from thinwire.script.joined.watch.generators import RNGSwitcher
 from thinwire.script.joined.watch.roles import (
     LoaderRole,
     LoaderRoles,
@@ -43,6 +43,7 @@ from thinwire.script.joined.watch.roles import (
     sampler_chain,
     stack_of_script,
 )
+from thinwire.script.joined.watch.script_rng import Agree, ScriptRNG
 from thinwire.script.joined.watch.source import draw_epoch
 
 TRAINER_MODULES = ("lightning.pytorch", "pytorch_lightning", "transformers.trainer")
@@ -95,6 +96,9 @@ class OpenPass(Protocol):
     @property
     def batches_yielded(self) -> int: ...
 
+    @property
+    def place(self) -> tuple[int, ...]: ...
+
     def batches_of_fastest(self) -> int: ...
 
     def first_unread_position(self, ahead: float) -> list[int]: ...
@@ -135,6 +139,7 @@ class MachineData:
         plans: takes this object, those shapes and their cut, and returns the run's plans so far.
         wants_split: whether the command has `--batch split`.
         is_elastic: whether machines come and go, so that `machines` is only their limit.
+        agree: see `ScriptRNG`; None for a run that derives all orders from seeds.
 
     Attributes:
         dealer: has the run's plans, once `shapes` was called.
@@ -144,6 +149,7 @@ class MachineData:
         completed_epochs: the number of training passes that have run to their end.
         sharded_loaders: the newest role of each sharded or split loader, by its source line.
         latest_training_pass: a weak reference to the pass that yielded the last training batch.
+        drawing_pass: one to the open pass whose source may draw from the script's RNG state.
         last_passes: for each loader's role, a weak reference to its most recent pass.
         compares_batches: whether the machines might train on identical batches, since nothing is
             known to make them differ.
@@ -175,6 +181,7 @@ class MachineData:
         plans: Callable[[MachineData, Sequence[MachineShape], Cut], InitialPlans],
         wants_split: bool = False,
         is_elastic: bool = False,
+        agree: Agree | None = None,
     ) -> None:
         self.machine = machine
         self.machines = machines
@@ -197,6 +204,8 @@ class MachineData:
         self.activity = Activity(RNGSwitcher(machine) if machines > 1 else None)
         self.roles = LoaderRoles(self.activity)
         self.wants_split = wants_split and self.sharding_enabled
+        if self.wants_split and agree is not None:
+            self.activity.rng = ScriptRNG(machine, self._is_alone, self._may_split_steps, agree)
         self.is_elastic = is_elastic
         self.dealer = Dealer(machine, logs=is_first_rank)
         self.splitter = StepSplitter(
@@ -213,11 +222,19 @@ class MachineData:
         self.absent_machines: Sequence[int] = ()
         self.shard_rotations: dict[str, int] = {}
         self.latest_training_pass: Callable[[], OpenPass | None] = lambda: None
+        self.drawing_pass: Callable[[], OpenPass | None] = lambda: None
         self.last_passes: WeakKeyDictionary[LoaderRole, Callable[[], OpenPass | None]] = (
             WeakKeyDictionary()
         )
         self._thread_local = threading.local()
         self._shapes: Sequence[MachineShape] = ()
+
+    def _is_alone(self) -> bool:
+        has_others = bool(self.plans) and len(self.plans[-1].members) > 1
+        return self.is_elastic and self.machine == 0 and not has_others
+
+    def _may_split_steps(self) -> bool:
+        return not self.plans or self.plans[0].splits_steps
 
     def shapes(self, role: LoaderRole | None = None) -> Sequence[MachineShape]:
         """Returns the shapes that determine the shards. The first call waits for all machines."""
@@ -259,9 +276,8 @@ class MachineData:
             shapes = self._gather_shapes(0, 1, word)
         else:
             shapes = self._gather_shapes(role.batch_size, role.accumulates, word)
-        why = why_not_split(dealer.cut, shapes)
+        why = "" if self.is_elastic else why_not_split(dealer.cut, shapes)
         if why:
-            self.splitter.require_shards(why)
             dealer.cut = Cut("batch", why=why)
         return shapes, why
 
@@ -293,8 +309,6 @@ class MachineData:
             self.dealer.cut = cut
         elif self.activity.counts.steps:
             self.splitter.warn_of_whole_steps(cut.why)
-        else:
-            self.splitter.require_shards(cut.why)
 
     def training_begins(self) -> None:
         """Meets the other machines, and drops a loader that has only been guessed to train."""
@@ -327,7 +341,6 @@ class MachineData:
             return not (self.has_trainer and self.dealer.cut.unit == "micro-batch")
         cut = self.splitter.cut_for(role)
         if cut.unit == "batch":  # It belongs to a later training of the script.
-            self.splitter.require_shards(cut.why)
             log_fallback(cut.why, self.machines)
         return cut.unit != "batch"
 
@@ -485,7 +498,7 @@ class MachineData:
         for loader in self.roles.declared_loaders():
             role = self.roles.of(loader)
             seeds = self.activity.new_seeds(role.size, self.activity.epochs)
-            with self.inside_loader(), IsolatedRNGState(seeds).active():
+            with self.inside_loader(), self.activity.rng_of_source(seeds).active():
                 draw_epoch(loader, to_its_end=role.prefetches_last_batch or loader.num_workers > 0)
             self.activity.on_epoch_begin()
 

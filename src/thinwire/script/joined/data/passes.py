@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import islice
 from operator import length_hint
+from threading import current_thread, main_thread
 from typing import Any, cast
 from weakref import ref
 
@@ -126,8 +127,18 @@ class LoaderPass(Iterator[Any]):
         self._stream_indices = 0
         self._counts_at_start = self._activity.counts
         self._guess_if_training()
-        if not self._is_certain:
+        # The loader now draws its workers' seed, which belongs to the script's own numbers.
+        if not self._is_certain or self._activity.script_rng is not None:
             self._activity.on_evaluation_begin(ends_visibly=True)
+        self._has_agreed_seed = False
+        if self.role.is_stream and self._is_expected and loader.num_workers:
+            self._agree_on_seed()
+
+    def _agree_on_seed(self) -> None:
+        script_rng = self._activity.script_rng
+        if script_rng is not None and current_thread() is main_thread():
+            script_rng.agree(derive_seed(self._seeds[0], "workers"))
+            self._has_agreed_seed = True
 
     def _guess_if_training(self) -> None:
         roles = self._data.roles
@@ -184,7 +195,8 @@ class LoaderPass(Iterator[Any]):
             has_own_generator: whether it comes from the loader's `generator`, not the global RNG.
         """
         if self.role.is_stream and self.is_sharded:  # All machines must read the same stream.
-            return base_seed if has_own_generator or not self._is_expected else self._seeds[0]
+            is_common = has_own_generator or self._has_agreed_seed
+            return base_seed if is_common or not self._is_expected else self._seeds[0]
         # In training, each machine's workers need their own random numbers for augmentation.
         offset = self._data.machine << 16 if self._is_expected else 0
         return (base_seed + offset) % (1 << 63)
@@ -204,11 +216,11 @@ class LoaderPass(Iterator[Any]):
         self._has_started = True
         reader = self._reader
         role = self.role
-        reader.rng_state = IsolatedRNGState(self._seeds) if self._is_expected else None
         # A stateful loader starts its pass when it is asked for its state, perhaps before the loop.
         is_likely = self._is_stateful and role is self._data.roles.likeliest_training_loader()
         if self._is_expected or is_likely:
             self._choose_cut()
+        reader.rng_state = self._new_rng_state() if self._is_expected else None
         is_split = self.cut is not None
         if not role.is_stream and (self._is_expected or self._is_stateful):
             reader.start(self._seeds if self._is_expected else None, iterator_state, is_split)
@@ -227,6 +239,16 @@ class LoaderPass(Iterator[Any]):
             self._shard_or_rotate(confirm=is_resuming or self._skips > 0)
         self._skip_batches(self._skips)
 
+    def _new_rng_state(self) -> IsolatedRNGState:
+        other = self._data.drawing_pass()
+        # Two sources with copies of one state would draw the same numbers.
+        is_taken = other is not None and other.role is not self.role
+        if is_taken or not self.is_sharded:
+            return IsolatedRNGState(self._seeds)
+        if self._reader.may_draw_later:
+            self._data.drawing_pass = ref(self)
+        return self._activity.rng_of_source(self._seeds)
+
     def _choose_cut(self) -> None:
         """Finds out whether this pass is split if it trains, and how."""
         data = self._data
@@ -237,6 +259,7 @@ class LoaderPass(Iterator[Any]):
             first = Slot(self.epoch, 0, self._full_length)
             self._cutter = BatchCutter(data.splitter, self.cut, self.role, first)
             self._cutter.is_cutting = self._may_cut_at_once()
+            self._cutter.knows_places = bool(self.place)
 
     def cut_anew(self) -> None:
         """Chooses the cut again, since more is known of the script."""
@@ -457,7 +480,7 @@ class LoaderPass(Iterator[Any]):
         self._start()
         if self._reader.rng_state is None:
             # From now on, the sampler's random numbers must be equal on all machines, too.
-            self._reader.rng_state = IsolatedRNGState(self._seeds)
+            self._reader.rng_state = self._new_rng_state()
         with data.inside_loader():
             self._shard_or_rotate(confirm=True)
         if self.is_sharded:
@@ -580,6 +603,8 @@ class LoaderPass(Iterator[Any]):
         if self._is_certain and not (self.trains or is_complete) and self._trained_on_last_batch():
             self._confirm_training()  # A trainer has fetched all batches of the epoch for one step.
         self._has_ended = True
+        if data.drawing_pass() is self:
+            data.drawing_pass = lambda: None
         if self._cutter is not None and is_complete:
             self._cutter.pass_ends()
             self._check_cut_batches_train(MAX_INTERLEAVED_BATCHES)
@@ -665,6 +690,13 @@ class LoaderPass(Iterator[Any]):
         """The number of batches that the script has received from this pass."""
         return self._fetches
 
+    @property
+    def place(self) -> tuple[int, ...]:
+        """The epoch, and the batches read in it; empty for a resumed stream, which counts anew."""
+        if self.role.is_stream and self._resumed_from is not None:
+            return ()
+        return self.epoch, self._skips + self._fetches
+
     def batches_of_fastest(self) -> int:
         """Returns how many batches the fastest machine has had. Call it once the pass has ended."""
         shards = self._data.shards_in_epoch(self.role, self.epoch)
@@ -698,7 +730,7 @@ class LoaderPass(Iterator[Any]):
         if (iterator := self._reader.stateful_iterator) is not None:
             return dict(iterator.state_dict())
         state: dict[str, Any] = {
-            "began": self._reader.start_state,
+            "began": self._reader.saved_start,
             "yielded": self._issued,
             "trains": self.trains or self._sampler.trains or self._is_certain,
         }

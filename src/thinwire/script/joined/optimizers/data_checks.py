@@ -32,7 +32,7 @@ from thinwire.script.joined.optimizers.overlap import (
     SKETCH_SAMPLES_PER_STEP,
     Overlap,
 )
-from thinwire.script.joined.watch.advice import own_data_hint
+from thinwire.script.joined.watch.advice import SEED_HINT, own_data_hint
 from thinwire.script.joined.watch.content import Probe, differing_samples
 from thinwire.script.joined.watch.roles import is_first_rank
 from thinwire.script.rounds import ScriptRounds
@@ -330,8 +330,8 @@ class DataChecks:
                 "other content on machine %d than on machine %d. If they are the same files in "
                 "another order, as os.listdir and glob return them, each epoch leaves some out "
                 "and has others twice: sort their list. Otherwise copy the same data to both, "
-                "with the same line ends and encoding",
-                compared, differing, self._data.machine, rank,
+                "with the same line ends and encoding. %s",
+                compared, differing, self._data.machine, rank, SEED_HINT,
             )  # fmt: skip
 
     def _warn_of_same_batches(self, rank: int) -> None:

@@ -133,8 +133,8 @@ class OptimizerRoster:
             is_synchronous: True if it is to take synchronous steps.
 
         Raises:
-            ConfigError: an elastic run cannot split its steps, or trains something else; or the
-                optimizer has loaded a checkpoint of another run.
+            ConfigError: an elastic run trains something else; or the optimizer has
+                loaded a checkpoint of another run.
         """
         data = self.data
         data.training_begins()

@@ -32,6 +32,7 @@ from thinwire.platforms import native
 from thinwire.replica.held import params_of
 from thinwire.script.checks.settings import MAX_VALUE, settings_of
 from thinwire.script.joined.data.loaders import MachineData
+from thinwire.script.joined.watch.advice import SEED_HINT
 from thinwire.script.joined.watch.content import Probe, differing_samples
 
 RECIPES = "machines/recipes"
@@ -118,6 +119,8 @@ class TrainingRecipe(NamedTuple):
         advice = "Give it the same script, arguments and data"
         if difference.startswith(SHAPE):
             return f"{advice}. Machines that must differ in this need --machines N on the first"
+        if "training data" in difference or "of the data" in difference:
+            advice = f"{advice}. {SEED_HINT}"
         system = self._other_system(other)
         if system is not None and any(words in difference for words in OF_DATA):
             return f"{advice}. {BETWEEN_SYSTEMS.format(own=self.facts[SYSTEM], other=system)}"

@@ -35,6 +35,7 @@ class BatchCutter:
         rests: what was cut off before the pass was seen to train. If it never does, it gets them
             as further batches, so an evaluation loses no sample.
         cut_batches: how many cut batches have arrived.
+        knows_places: False if another machine may give the same batch another index.
     """
 
     def __init__(self, splitter: StepSplitter, cut: Cut, role: LoaderRole, first: Slot) -> None:
@@ -50,6 +51,7 @@ class BatchCutter:
         self.is_cutting = False
         self.rests: deque[Any] = deque()
         self.cut_batches = 0
+        self.knows_places = True
         self._trains = False
         self._loading: deque[StepPart] = deque()
         self._arrived: deque[StepPart] = deque()
@@ -68,13 +70,17 @@ class BatchCutter:
 
     def selection(self, index: int, samples: int) -> Callable[[int], list[int]] | None:
         """Returns what selects this machine's samples of the batch that is loaded next, or None."""
-        if not (self.is_cutting and samples and self._splitter.applies(self._cut)):
-            self._loading.append(StepPart(weight=samples))
-            return None
         slot = self._first._replace(at=index // self._per_slot)
+        place = (slot.epoch, slot.at) if self.knows_places else ()
+        if not (self.is_cutting and samples and self._splitter.applies(self._cut)):
+            plan = None
+            if self.is_cutting and (whole := self._splitter.one_machine) is not None:
+                _, plan = self._splitter.dealer.deal(whole, slot)
+            self._loading.append(StepPart(1.0, samples or 1, plan, place=place))
+            return None
         select, plan = self._splitter.dealer.deal(self._cut, slot)
         own = len(select(samples))
-        self._loading.append(StepPart(own / samples, own, plan))
+        self._loading.append(StepPart(own / samples, own, plan, place=place))
         return select
 
     def own_indices(self, index: int, batch: Any) -> Any:

@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
-from thinwire.errors import ConfigError
 from thinwire.join_mode.plans.deal import Cut
 from thinwire.script.joined.split.cuts import NO_LOADER
 from thinwire.script.joined.watch.roles import is_first_rank
@@ -45,13 +44,16 @@ def log_fallback(why: str, machines: int) -> None:
         )  # fmt: skip
 
 
-def needs_machines(why: str) -> ConfigError:
-    """Returns the error for an elastic run whose steps cannot be split."""
-    return ConfigError(
-        f"this script's steps cannot be split, since {why}. So the machines must shard its data, "
-        "and begin together. For two machines, add --machines 2 to the first one's `thinwire run`; "
-        "the command of the other stays as it is"
-    )
+def log_one_machine(why: str) -> None:
+    """Says what an elastic run whose steps cannot be split would need for a second machine."""
+    if is_first_rank():
+        log_warning(
+            "whole-steps",
+            "this script's steps cannot be split, since %s. So one machine trains, and any other "
+            "stands by. To train on two, they must shard the data, and begin together: for a new "
+            "run, add --machines 2 to the first one's `thinwire run`. Or divide the work yourself, "
+            "with thinwire.connect", why,
+        )  # fmt: skip
 
 
 def log_no_loader() -> None:

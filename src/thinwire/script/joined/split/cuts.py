@@ -56,6 +56,11 @@ def choose_cut(recipe: Recipe, machines: int) -> Cut:
     return of_batch
 
 
+def for_one_machine(why: str) -> Cut:
+    """Returns the cut of a step that is a single item, so that only one machine gets a share."""
+    return Cut("sample", 1, why=why)
+
+
 def _cut_of_batch(recipe: Recipe, machines: int) -> Cut:
     least = MIN_SAMPLES_FOR_BATCH_NORM if recipe.has_batch_norm else MIN_SAMPLES
     # Until a batch sampler has yielded a batch, that is taken to be large enough.

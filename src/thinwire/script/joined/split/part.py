@@ -19,6 +19,7 @@ class StepPart(NamedTuple):
         plan: the one that has dealt it; None if none has.
         shape: of this rank's part of a batch; None for micro-batches.
         passes: the micro-batches that it has.
+        place: the epoch and the index of its batch, or of its last one; empty if that is not known.
     """
 
     fraction: float = 1.0
@@ -26,3 +27,4 @@ class StepPart(NamedTuple):
     plan: Plan | None = None
     shape: BatchShape | None = None
     passes: int = 1
+    place: tuple[int, ...] = ()

@@ -15,10 +15,16 @@ from thinwire.base.warning import log_warning, warn_once
 from thinwire.internals.torch import is_capturing
 from thinwire.join_mode.plans.deal import Cut
 from thinwire.join_mode.plans.dealer import Dealer
-from thinwire.script.joined.split.choice import needs_machines
+from thinwire.script.joined.split.choice import log_one_machine
 from thinwire.script.joined.split.counts import CountWatch, line_that_skips_short_batches
 from thinwire.script.joined.split.coupling import BatchShape, couples_samples
-from thinwire.script.joined.split.cuts import MIN_SAMPLES, NO_LOADER, Recipe, choose_cut
+from thinwire.script.joined.split.cuts import (
+    MIN_SAMPLES,
+    NO_LOADER,
+    Recipe,
+    choose_cut,
+    for_one_machine,
+)
 from thinwire.script.joined.split.decisions import place_of_decision
 from thinwire.script.joined.split.divisors import Divisor, LossDivisors, Weighing
 from thinwire.script.joined.split.modules import Modules, inspect_modules
@@ -91,6 +97,7 @@ class StepSplitter:
             come; None unless micro-batches are split.
         lacks_other_parts: whether the machines with the other parts of the step are gone.
         can_skip: whether a trainer can skip steps, and their batches.
+        one_machine: the cut of an elastic run whose steps cannot be split; else None.
         on_micro_batch: callbacks for the start of a window's first forward pass, and for the end of
             each backward pass in it.
     """
@@ -113,6 +120,7 @@ class StepSplitter:
         self.micro_batches_left: int | None = None
         self.lacks_other_parts = False
         self.can_skip = False
+        self.one_machine: Cut | None = None
         self.losses = LossValues()
         self.others = OtherParts()
         self._reads = LossReads(self.others, self._present_part)
@@ -144,6 +152,10 @@ class StepSplitter:
         """
         if role is None:
             return Cut("batch", why=NO_LOADER)
+        cut = self._best_cut(role, is_final)
+        return for_one_machine(cut.why) if cut.why and self._is_elastic else cut
+
+    def _best_cut(self, role: LoaderRole, is_final: bool) -> Cut:
         loop = Loop()
         if role.declared:
             loop = self.trainer
@@ -176,8 +188,9 @@ class StepSplitter:
     def announce(self, cut: Cut) -> None:
         """Logs, once, how a loader is split that has been seen to train."""
         if cut.unit == "batch":
-            self.require_shards(cut.why)
             self.warn_of_whole_steps(cut.why)
+        elif cut.why:
+            self._leave_to_one_machine(cut.why)
         elif cut not in self._logged and self.applies(cut) and is_first_rank():
             self._logged.add(cut)
             is_batch = cut.unit == "sample"
@@ -188,14 +201,19 @@ class StepSplitter:
                 when,
             )  # fmt: skip
 
-    def require_shards(self, why: str) -> None:
-        """Raises a ConfigError in an elastic run, given why a step cannot be split."""
-        if self._is_elastic:
-            raise needs_machines(why)
+    def _leave_to_one_machine(self, why: str) -> None:
+        if self.one_machine is None:
+            self.one_machine = for_one_machine(why)
+            self._has_warned = True
+            log_one_machine(why)
+        self.dealer.cut = self.one_machine
+        self._keeps_batches = True
 
     def applies(self, cut: Cut) -> bool:
         """Returns False if the script has turned out to need what this cut would divide."""
-        return cut.unit == "micro-batch" or (cut.unit == "sample" and not self._keeps_batches)
+        if cut.unit == "sample":
+            return not (self._keeps_batches or cut.why)
+        return cut.unit == "micro-batch"
 
     def keep_batches(self, why: str) -> None:
         """Falls back to shards; if it is too late for that, cuts no further batch."""
@@ -282,8 +300,8 @@ class StepSplitter:
             why = "the loss compares the samples of a batch with each other"
         elif is_first and (line := line_that_skips_short_batches(shape.samples)):
             why = f"line {line} of the script leaves out a batch that has fewer samples"
-        if why and is_first:
-            self.require_shards(why)
+        if why and is_first and self._is_elastic:
+            self._leave_to_one_machine(why)
         if not why and items < MIN_SAMPLES * self.machines:
             why = f"a batch of {items} would leave a machine with a single sample"
         if why:
@@ -362,6 +380,7 @@ class StepSplitter:
         self._probed = set()
         self._searched_passes = 0
         self._keeps_batches = False
+        self.one_machine = None
         self._modules = None
         self.parts.append(StepPart())
         self.began_at = 0.0

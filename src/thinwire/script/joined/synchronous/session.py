@@ -249,6 +249,7 @@ class SyncSession:
         found: list[CatchUp] = []
 
         def meet(manager: Manager) -> Any:
+            manager.member.can_share = not self._data.dealer.cut.why
             catch_up = manager.meet()
             if catch_up is None:
                 return None

@@ -15,7 +15,14 @@ import torch
 from torch import nn
 
 from thinwire.internals.torch import in_backward, is_capturing
-from thinwire.script.joined.watch.generators import HOST_RNGS, RNGSwitcher, Seeds, derive_seed
+from thinwire.script.joined.watch.generators import (
+    HOST_RNGS,
+    IsolatedRNGState,
+    RNGSwitcher,
+    Seeds,
+    derive_seed,
+)
+from thinwire.script.joined.watch.script_rng import ScriptRNG
 
 MAX_STEPS_AFTER_LOADER_END = 4
 """A loader that prefetches is exhausted at most this many steps before its epoch ends."""
@@ -67,7 +74,7 @@ class Activity:
             or None.
     """
 
-    def __init__(self, rng: RNGSwitcher | None) -> None:
+    def __init__(self, rng: RNGSwitcher | ScriptRNG | None) -> None:
         self.rng = rng
         self.counts = EventCounts()
         self.models: WeakSet[nn.Module] = WeakSet()
@@ -142,6 +149,20 @@ class Activity:
         """Makes the next call of `new_seeds` for this purpose repeat its last result."""
         self._calls_by_purpose[purpose] = self._calls_by_purpose.get(purpose, 1) - 1
 
+    @property
+    def script_rng(self) -> ScriptRNG | None:
+        """What keeps the script's own order in the present epoch; None if seeds decide that."""
+        if isinstance(self.rng, ScriptRNG) and self.rng.keeps_order(self.epochs):
+            return self.rng
+        return None
+
+    def rng_of_source(self, seeds: Seeds) -> IsolatedRNGState:
+        """Returns the state under which all machines read a sampler or a stream."""
+        script_rng = self.script_rng
+        if script_rng is None or not _can_switch_rng():
+            return IsolatedRNGState(seeds)
+        return script_rng.for_source(seeds)
+
     # Training uses the per-machine RNG state.
 
     def on_backward(self) -> None:
@@ -210,7 +231,10 @@ class Activity:
         calls, as when it repeats a failed step, does not change the numbers after that epoch.
         """
         if self.rng is not None and self.rng.is_per_machine and _can_switch_rng():
-            self.rng.to_shared(self._shared_seeds(purpose))
+            seeds = self._shared_seeds(purpose)
+            self.rng.to_shared(seeds)
+            if purpose == "epoch" and (script_rng := self.script_rng) is not None:
+                script_rng.agree(seeds[0])
 
     def on_evaluation_begin(self, ends_visibly: bool) -> None:
         """Switches to the shared RNG state, if the return to training will be detected in time.

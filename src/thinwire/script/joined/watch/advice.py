@@ -4,6 +4,11 @@ from __future__ import annotations
 
 from thinwire.base.command import command_options
 
+SEED_HINT = (
+    "If the script makes, splits or shuffles its data at random, a seed may be missing, as in "
+    "np.random.default_rng()"
+)
+
 
 def as_option(option: str) -> str:
     """Returns how to give an option that decides how the machines divide their data."""

@@ -6,8 +6,11 @@ however many random numbers each has consumed before, and also after a resume.
 
 from __future__ import annotations
 
+import base64
+import json
 import random
-from collections.abc import Callable, Iterator
+import zlib
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -18,7 +21,10 @@ from thinwire.script.joined.watch.lineage import name_of_process
 
 Seeds = list[int]
 """One seed for each of `HOST_RNGS`. The seed of the GPUs is derived from the first."""
+States = list[Any]
+"""The state of each of `HOST_RNGS`."""
 
+MAX_STATES_BYTES = 1 << 20
 MT19937_INIT_MULTIPLIER = 1812433253
 """The constant with which the Mersenne Twister expands an integer seed into its state."""
 
@@ -88,6 +94,45 @@ HOST_RNGS = (
     ),
     GlobalRNG("python", random.getstate, random.setstate, random.seed, _python_seed_marker),
 )
+
+
+def host_states() -> States:
+    """Returns the present ones."""
+    return [rng.get_state() for rng in HOST_RNGS]
+
+
+def set_host_states(states: States) -> None:
+    """Gives them to the global RNGs."""
+    for rng, state in zip(HOST_RNGS, states, strict=True):
+        rng.set_state(state)
+
+
+def is_same_state(first: Any, second: Any) -> bool:
+    """Compares two states of one RNG."""
+    if isinstance(first, tuple):  # Python's is slow to print.
+        return bool(first == second)
+    return _values_of(first) == _values_of(second)
+
+
+def states_as_text(states: States) -> str:
+    """Returns what `states_in` takes."""
+    text = json.dumps(states, default=lambda array: array.tolist(), separators=(",", ":"))
+    return base64.b64encode(zlib.compress(text.encode(), 1)).decode()
+
+
+def states_in(text: str | bytes) -> States | None:
+    """Returns stored states; None if they are damaged, or do not fit this process's RNGs."""
+    before = host_states()
+    try:
+        unpacked = zlib.decompressobj().decompress(base64.b64decode(text), MAX_STATES_BYTES)
+        of_torch, of_numpy, (version, words, gauss) = json.loads(unpacked)
+        of_torch = torch.tensor(of_torch, dtype=torch.uint8, device="cpu")
+        set_host_states([of_torch, of_numpy, (version, tuple(words), gauss)])
+        return host_states()
+    except (ValueError, TypeError, LookupError, OverflowError, RuntimeError, zlib.error):
+        return None
+    finally:
+        set_host_states(before)
 
 
 def _gpu_rngs() -> list[GlobalRNG]:
@@ -177,13 +222,19 @@ class RNGSwitcher:
                 rng.seed(derive_seed(self._machine, rng.state_bytes(), previous))
         self._record_switch(per_machine=True)
 
-    def to_shared(self, seeds: Seeds) -> None:
-        """Seeds the RNGs equally on all machines, except those that the script has just seeded."""
+    def to_shared(self, seeds: Seeds, kept: Mapping[str, Any] | None = None) -> None:
+        """Seeds the RNGs equally on all machines, except those that the script has just seeded.
+
+        Those whose names are in `kept` get these states instead.
+        """
         for rng, seed in _rngs_with_seeds(seeds):
             if not self._was_reseeded(rng):
                 state = rng.get_state()
                 state_bytes = rng.state_bytes()
-                rng.seed(seed)
+                if kept and rng.name in kept:
+                    rng.set_state(kept[rng.name])
+                else:
+                    rng.seed(seed)
                 self._stash[rng.name] = _StashedState(state, state_bytes, rng.state_bytes())
         self._record_switch(per_machine=False)
 
@@ -216,16 +267,29 @@ def _rngs_with_seeds(seeds: Seeds) -> list[tuple[GlobalRNG, int]]:
 
 
 class IsolatedRNGState:
-    """A separate state of the host's RNGs, which only one sampler or stream uses."""
+    """A separate state of the host's RNGs, which only one sampler or stream uses.
 
-    def __init__(self, seeds: Seeds) -> None:
+    Args:
+        seeds: from which it begins, unless it is given `first`.
+        first: the states from which it begins.
+        on_use: gets the states after each block.
+    """
+
+    def __init__(
+        self,
+        seeds: Seeds,
+        first: States | None = None,
+        on_use: Callable[[States], None] = lambda _: None,
+    ) -> None:
+        self.first = first
         self._seeds = seeds
-        self._states: list[Any] = []
+        self._states = first or []
+        self._on_use = on_use
 
     @contextmanager
     def active(self) -> Iterator[None]:
         """Swaps this state into the global RNGs for the duration of a block."""
-        outer_states = [rng.get_state() for rng in HOST_RNGS]
+        outer_states = host_states()
         for index, rng in enumerate(HOST_RNGS):
             if self._states:
                 rng.set_state(self._states[index])
@@ -234,6 +298,6 @@ class IsolatedRNGState:
         try:
             yield
         finally:
-            self._states = [rng.get_state() for rng in HOST_RNGS]
-            for rng, state in zip(HOST_RNGS, outer_states, strict=True):
-                rng.set_state(state)
+            self._states = host_states()
+            set_host_states(outer_states)
+            self._on_use(self._states)

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from copy import deepcopy
+from functools import cached_property
 from itertools import chain, islice
 from typing import Any
 
@@ -20,7 +21,13 @@ from torch.utils.data import (
 
 from thinwire.internals.torch import cloned
 from thinwire.script.joined.watch.content import digest_of
-from thinwire.script.joined.watch.generators import HOST_RNGS, IsolatedRNGState, Seeds
+from thinwire.script.joined.watch.generators import (
+    HOST_RNGS,
+    IsolatedRNGState,
+    Seeds,
+    states_as_text,
+    states_in,
+)
 
 SAVED_HEAD_BATCHES = 4
 """A saved pass stores this many of its first batches. The sampler's own state continues there."""
@@ -96,6 +103,18 @@ class SourceReader:
         self.start_state = {"seed": seeds, "head": head, "states": deepcopy(states)}
         self._batches = chain(head, batches)
 
+    @cached_property
+    def saved_start(self) -> dict[str, Any]:
+        """What `replay` takes."""
+        if not self.start_state or self.rng_state is None or self.rng_state.first is None:
+            return self.start_state
+        return {**self.start_state, "rng": states_as_text(self.rng_state.first)}
+
+    @property
+    def may_draw_later(self) -> bool:
+        """Whether the source may use a global RNG after its first batch."""
+        return not _draws_only_at_start(self._source)
+
     def replay(self, start_state: dict[str, Any]) -> None:
         """Starts a sampler in the same way as the call of `start` that gave this state."""
         source_state, iterator_state = deepcopy(start_state["states"])
@@ -103,7 +122,8 @@ class SourceReader:
         seeds = start_state["seed"]
         if isinstance(seeds, int):  # An earlier release saved one seed for all RNGs.
             seeds = [seeds] * len(HOST_RNGS)
-        self.rng_state = IsolatedRNGState(seeds) if seeds else None
+        first = states_in(start_state["rng"]) if "rng" in start_state else None
+        self.rng_state = IsolatedRNGState(seeds, first) if seeds else None
         with self.rng_context():
             if source_state is not None:
                 self._source.load_state_dict(source_state)
