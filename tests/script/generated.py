@@ -19,6 +19,8 @@ LOSSES = {
     "a sum and a mean": "F.cross_entropy(out, y) + 0.01 * out.square().sum()",
     "a penalty": "F.cross_entropy(out, y) + 0.01 * model[0].weight.square().sum()",
     "two divisors": "F.cross_entropy(out, y.masked_fill(~mask, -100)) + out.square().mean()",
+    "an optional term": "F.cross_entropy(out, y) + "
+    "(F.cross_entropy(out[y == 1, 2:], mask[y == 1].long()) if (y == 1).any() else 0)",
     "squeezed": "F.binary_cross_entropy_with_logits(out[:, :1].squeeze(), (y > 1).float())",
     "cosine": "F.cross_entropy(F.cosine_similarity(out[:, None], model(-x), dim=-1), rows(y))",
     "einsum": "F.cross_entropy(torch.einsum('id,jd->ij', out, model(-x)), rows(y))",
@@ -31,6 +33,7 @@ COUPLED = ("cosine", "einsum", "detached keys", "ranking", "centered")
 LOADERS = {
     "in order": "DataLoader(data, BATCH)",
     "shuffled": "DataLoader(data, BATCH, shuffle=True, generator=order)",
+    "global seed": "DataLoader(data, BATCH, shuffle=True)",
     "workers": "DataLoader(data, BATCH, shuffle=True, generator=order, num_workers=1)",
     "batch sampler": "DataLoader(data, batch_sampler=Groups())",
     "stream": "DataLoader(Stream(), BATCH)",
@@ -38,6 +41,19 @@ LOADERS = {
 LOOPS = ("plain", "Accelerate", "accumulating", "Trainer", "plain", "Lightning", "Accelerate")
 SCHEDULES = ("steps", "plateau", "batches", "samples", "none")
 EXTRAS = ("average", "early stop", "none", "cache", "clip")
+SKIPS = {
+    "none": "",
+    "NaN": "if torch.isnan(loss): continue",
+    "out of memory": "if has_rare(batch['x']).any(): continue",
+}
+"""How a loop leaves out the batches with one rare sample."""
+FIGURES = {
+    "mean": ("", "mean"),
+    "by its count": ("summed += losses[-1] * len(batch['y']); n += len(batch['y'])", "summed / n"),
+    "by the dataset": ("summed += losses[-1] * batch['y'].size(0)", "summed / SIZE"),
+    "hits": ("summed += (model(batch['x']).argmax(1) == batch['y']).sum().item()", "summed / SIZE"),
+}
+"""What a loop adds up after each batch, and prints after each epoch."""
 DIFFERENCES = ("rounding", "precision", "link", "memory", "none")
 """How the second machine differs. The test gives it the link."""
 HEAD = """
@@ -93,6 +109,9 @@ class Stream(IterableDataset):
 def rows(y):
     return torch.arange(len(y))
 
+def has_rare(x):
+    return x[:, :1] == inputs[41, 0]
+
 def wait_for(file):
     for _ in range(1200):
         time.sleep(0 if name == "alone" or Path(file).exists() else 0.1)
@@ -104,7 +123,7 @@ def loss_of(x, y, mask):
         Path("is-due").touch()
         wait_for("machine-1.computes")
         time.sleep(0 if name == "alone" else SECONDS_TO_JOIN)
-    out = forward(x)
+    out = forward(x.masked_fill(has_rare(x), torch.nan) if HAS_NAN else x)
     return LOSS
 
 Path(name + ".ready").touch()
@@ -171,6 +190,8 @@ class Script(NamedTuple):
     is_late: bool = False
     reads_early: bool = False
     difference: str = "none"
+    skip: str = "none"
+    figure: str = "mean"
 
     @property
     def deals_micro_batches(self) -> bool:
@@ -183,6 +204,7 @@ class Script(NamedTuple):
         reasons = []
         if not self.deals_micro_batches:
             reasons += ["the loss compares the samples"] * (self.loss in COUPLED)
+            reasons += ["have had different terms"] * (self.loss == "an optional term")
         return reasons + ["`seen` counts only this machine's"] * (self.schedule == "samples")
 
     @property
@@ -194,6 +216,7 @@ class Script(NamedTuple):
         values["DIFFERENCE"] = self.difference
         # A probe of the link has to pass several bad spells.
         values["SECONDS_TO_JOIN"] = "10" if self.difference == "link" else "3"
+        values["HAS_NAN"] = str(self.skip == "NaN")
         values["HAS_PLATEAU"] = str(self.schedule == "plateau")
         for name, value in values.items():
             text = text.replace(name, value)
@@ -229,6 +252,10 @@ class Script(NamedTuple):
                 "cache = [default_collate(data[n : n + BATCH]) for n in range(0, SIZE, BATCH)]"
             )
             fetch = ["loss = loss_of(**cache[index])"]
+        fetch.append(SKIPS[self.skip])
+        adds, figure = FIGURES[self.figure]
+        each_batch.append(adds)
+        after_epoch.insert(2, f"print('figure', float({figure}))")
         if self.reads_early:
             fetch.append(each_batch.pop(0))
         if self.extra == "clip" and self.window == 1:
@@ -265,7 +292,9 @@ class Script(NamedTuple):
                 step.insert(0, "scaler.unscale_(optimizer)")
             body.append(_block("if (index + 1) % WINDOW == 0:", step + after_step))
         batches = _block("for index, batch in enumerate(loader):", body + each_batch)
-        epochs = _block("for epoch in range(EPOCHS):", ["losses = []", batches, *after_epoch])
+        epochs = _block(
+            "for epoch in range(EPOCHS):", ["losses, summed, n = [], 0, 0", batches, *after_epoch]
+        )
         return dedent("\n".join([*before, epochs]))
 
 
@@ -288,7 +317,11 @@ def script_of(seed: int) -> Script:
             schedule=choice("schedule", SCHEDULES),
             extra=choice("extra", EXTRAS),
             reads_early=choice("read", "ny") == "y",
+            figure=choice("figure", FIGURES),
         )
+    # A machine that drops a batch still runs the rest of the loop's body.
+    if loop == "plain" and script.extra in ("none", "clip") and script.schedule != "plateau":
+        script = script._replace(skip=choice("skip", SKIPS))
     return script._replace(
         is_late=choice("late", "nny") == "y", difference=choice("difference", DIFFERENCES)
     )

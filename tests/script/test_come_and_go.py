@@ -81,10 +81,6 @@ def ended(*started):
 
 @pytest.mark.exhaustive
 def test_steps_of_one_sample_need_only_the_number_of_machines(machines, monkeypatch) -> None:  # noqa: F811
-    refused, _ = invited(machines, monkeypatch, "", (*PYTHON, "1", "0"))
-    out, log = refused.communicate(timeout=200)
-    assert (refused.returncode, out) == (1, "")
-    assert "add --machines 2" in log
     first, start = invited(machines, monkeypatch, "--machines 2", (*PYTHON, "1", "0"))
     line_with("waiting for all 2 machines", first.stderr)
     outputs, logs = ended(first, start())

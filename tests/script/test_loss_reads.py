@@ -26,6 +26,7 @@ class Machine:
 
     def __init__(self, part):
         self.notes = 0
+        self.more = 2
         self.model = nn.Linear(3, 2)
         others = OtherParts()
         others.follow(("group",), self._swap)
@@ -34,7 +35,7 @@ class Machine:
 
     def _swap(self, _, numbers):
         self.notes += 1
-        return [numbers, [*numbers[:-1], numbers[-1] + 2]]
+        return [numbers, [*numbers[:-1], numbers[-1] + self.more]]
 
     def loss(self):
         return F.cross_entropy(self.model(torch.randn(4, 3)), torch.tensor([0, 1, 1, 0]))
@@ -100,3 +101,23 @@ def test_subclasses_and_the_compiler_see_the_methods_of_torch() -> None:
     assert known <= seen
     compiled = torch.compile(lambda x: x / x.detach(), backend="aot_eager", fullgraph=True)
     assert compiled(torch.tensor(3.0, requires_grad=True)).tolist() == 1
+
+
+def has_nan(x: Tensor) -> Tensor:
+    return torch.isnan(x)
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
+def test_a_test_of_the_loss_sees_the_whole_step() -> None:
+    machine = Machine(OF_BATCH)
+    loss = machine.loss()
+    assert loss > loss.tolist() + 0.5
+    machine.more = torch.nan
+    loss = machine.loss()
+    assert (torch.isnan(loss), loss.isnan(), torch.isfinite(loss)) == (True, True, False)
+    assert machine.notes == 2
+    for compiled in (
+        torch.jit.script(has_nan),
+        torch.compile(has_nan, backend="aot_eager", fullgraph=True),
+    ):
+        assert compiled(torch.tensor(torch.nan, requires_grad=True))

@@ -1,5 +1,6 @@
 """Two machines must save one machine's weights, or the log gives a true reason why not."""
 
+import re
 import subprocess
 import sys
 import time
@@ -47,20 +48,32 @@ def with_bad_spells(data: bytes) -> bytes:
     return data
 
 
+def figures_in(printed: str) -> list[float]:
+    return [float(each) for each in re.findall(r"figure (\S+)", printed)]
+
+
 def assert_one_training(script: Script, machines, monkeypatch, ranks=1) -> None:  # noqa: F811
     torchrun = "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"
     command = sys.executable, *torchrun * (ranks > 1), "train.py"
     first, second = start_both(script, machines, monkeypatch, command)
-    log = " ".join(first.communicate(timeout=200)[1].split())
+    printed, log = first.communicate(timeout=200)
+    log = " ".join(log.split())
     if any(reason in log for reason in script.true_reasons):
         return
     said = script, log, second.communicate(timeout=200)[1]
     assert (first.returncode, second.returncode) == (0, 0), said
-    subprocess.run([*command, "alone"], check=True, capture_output=True)
+    plain = subprocess.run([*command, "alone"], check=True, capture_output=True, text=True)
+    has_dropped = "so the others drop it" in log
+    assert not has_dropped or script.skip == "out of memory", said
+    assert "gradients of different batches" not in log, said
+    assert not re.search(r"(?<![-\w])rounds?\b(?! trip)", log), said
+    if ranks == 1 and not (has_dropped or "counts or measures a batch" in log):
+        expected = pytest.approx(figures_in(plain.stdout), rel=TOLERANCE, nan_ok=True)
+        assert figures_in(printed) == expected, said
     alone, *joined = (torch.load(f"{name}.pt") for name in ("alone", "machine-0", "machine-1"))
     move = (alone["last"] - alone["first"]).norm()
     assert joined[0]["last"].equal(joined[1]["last"]), said
-    if ranks == 1 or script.schedule == "plateau":
+    if (ranks == 1 or script.schedule == "plateau") and not has_dropped:
         assert joined[0]["loss"] == pytest.approx(joined[1]["loss"], rel=1e-5, nan_ok=True), said
     for each in joined:
         assert (each["last"] - alone["last"]).norm() < TOLERANCE * move, said
@@ -71,7 +84,7 @@ def assert_one_training(script: Script, machines, monkeypatch, ranks=1) -> None:
         assert "the loss does not shrink with the batch" in log, said
     else:
         assert sum(joined[0]["sizes"]) < 0.85 * sum(alone["sizes"]), said
-        assert "[inexact-split]" not in log, said
+        assert ("[inexact-split]" in log) == (script.figure != "mean"), said
 
 
 @pytest.mark.in_ci("1")
@@ -82,7 +95,7 @@ def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines,
     assert_one_training(script_of(seed), machines, monkeypatch)
 
 
-@pytest.mark.in_ci("script0", "script2", "script4")
+@pytest.mark.in_ci("script0", "script2", "script4", "script5")
 @pytest.mark.parametrize(
     "script",
     [
@@ -91,6 +104,9 @@ def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines,
         Script("plain", "in order", "mask", "samples"),
         Script("accumulating", "in order", "two divisors", "plateau", window=2, reads_early=True),
         Script("Lightning", "in order", "class weights"),
+        Script("plain", "global seed", "mean", "steps", skip="out of memory", figure="hits"),
+        Script("plain", "global seed", "mean", "steps", skip="NaN", is_late=True),
+        Script("plain", "in order", "an optional term"),
     ],
 )
 def test_a_chosen_script_ends_with_the_weights_of_one_machine(script, machines, monkeypatch):  # noqa: F811

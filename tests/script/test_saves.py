@@ -94,7 +94,7 @@ def test_ranks_whose_epochs_differ_close_only_their_last_step(tmp_path) -> None:
     [
         ("settings", "have saved the same model, that of step 26 of 39"),
         ("best", "different models in best-*.pt: those of steps 13 and 26"),
-        ("average", "each has weights that no round has shared"),
+        ("average", "each has weights that were never shared"),
     ],
 )
 def test_the_last_line_compares_the_files(tmp_path, mode, kind, words) -> None:

@@ -15,11 +15,12 @@ from thinwire.script.joined.split.addends import watch_sums
 from thinwire.script.joined.split.coupling import BatchShape, couples_samples
 from thinwire.script.joined.split.divisors import LossDivisors
 from thinwire.script.joined.split.others import OtherParts
+from thinwire.script.joined.split.reads import TESTS
 from thinwire.script.joined.split.shares import REGULAR_PASSES
 from thinwire.script.joined.split.terms import LossGraph, mark_loss_scale
 
 EACH = "F.cross_entropy(out, y, reduction='none')"
-UNLIKE = (*COUPLED, "two divisors")
+UNLIKE = (*COUPLED, "two divisors", "an optional term")
 SEPARATE = {name: each for name, each in LOSSES.items() if name not in UNLIKE} | {
     "a full softmax": "F.cross_entropy(out @ model[2](model[0](torch.eye(16)[:13])).T, y)",
     "prototypes": "F.cross_entropy(F.normalize(model[0](x)) @ F.normalize(model[2].weight).T, y)",
@@ -49,10 +50,13 @@ TOGETHER = {name: LOSSES[name] for name in COUPLED} | {
 def plain_tensors():
     """Takes back the patches of `Tensor`."""
     before = dict(vars(torch.Tensor))
+    functions = {name: getattr(torch, name) for name in TESTS}
     yield
+    vars(torch).update(functions)
     for name in vars(torch.Tensor).keys() - before.keys():
         delattr(torch.Tensor, name)
-    torch.Tensor.detach = before["detach"]
+    for name in ("detach", "__len__"):
+        setattr(torch.Tensor, name, before[name])
 
 
 def made(seed, samples):
@@ -194,6 +198,35 @@ def test_machines_ask_for_divisors_only_where_one_weight_may_not_suffice(name, n
             weighed(divisors, LOSSES[name], *made_for[machine], torch.arange(16).chunk(2)[machine])
 
     assert on_two_machines(work)[1] == notes
+
+
+OPTIONAL = {
+    "selected": "F.cross_entropy(out[mask, 2:], y[mask] % 2)",
+    "masked": f"({EACH} * mask).sum() / mask.sum()",
+    "over all samples": f"({EACH} * mask).mean()",
+    "summed": "out[mask].square().sum()",
+}
+
+
+@pytest.mark.parametrize("name", OPTIONAL)
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_term_that_one_part_lacks_counts_as_in_the_whole_batch(name, order) -> None:
+    terms = [LOSSES["mean"], f"({OPTIONAL[name]} if mask.any() else 0)"]
+    text = " + ".join(terms[::order])
+    made_for = [made(0, 12) for _ in range(2)]
+
+    def work(machine, others):
+        model, (x, y, _) = made_for[machine]
+        rows = torch.arange(12)
+        divisors = LossDivisors(others)
+        both = rows, rows.tensor_split([5])[machine]
+        found = [weighed(divisors, text, model, (x, y, rows < 3), each) for each in both]
+        assert not divisors.shares.is_ambiguous
+        return found
+
+    ((_, whole), first), (_, second) = on_two_machines(work)[0]
+    mean = (first[0] * first[1] + second[0] * second[1]) / (first[0] + second[0])
+    torch.testing.assert_close(mean, whole)
 
 
 def test_the_generated_scripts_have_every_choice() -> None:

@@ -44,6 +44,8 @@ def _why_no_share(plan: Plan, cut: Cut) -> str:
             "model at the end"
         )
     why = "is slow: even with the smallest part of a step it would hold up the others"
+    if cut.why:
+        return "stands by, since these steps cannot be split"
     if len(plan.takers) == cut.capacity:
         why = f"is one too many: {len(plan.takers)} machines already share {cut.in_words}"
     return f"{why}. They take all samples, and do not wait for it"

@@ -375,6 +375,7 @@ class LoaderPass(Iterator[Any]):
 
     def _fetch(self, load_next: Callable[[], Any]) -> Any:
         data = self._data
+        data.splitter.fetch_begins()
         if not (self._has_started or self._is_certain):
             self._guess_if_training()  # The iterator may have been created before the loop.
         if self.role.is_stream and not self._fetches and is_restoring_loader():

@@ -8,6 +8,7 @@
     terms.py      finds the loss's sums and means
     divisors.py   weighs a part by what those divide by
     shares.py     and by the other parts' divisors, where one weight does not suffice
+    identities.py tells terms apart, if only some parts have them
     values.py     gives the script the loss of the whole step
     reads.py      also if it reads that before the backward pass
     addends.py    what each term adds to that loss
@@ -17,6 +18,7 @@
     others.py     asks the other machines for their divisors and losses
     part.py       what one machine computes of a step
     counts.py     finds a loop that counts the samples which it receives
+    figures.py    and one that computes a figure from its part
     splitter.py   follows what this process splits, and the parts that the script receives
     batches.py    cuts the batches of one pass; script/libraries/windows/ deals micro-batches
     timer.py      times this machine's steps, and derives the time of a whole step

@@ -100,8 +100,6 @@ class BatchCutter:
         if part.fraction < 1:
             self.cut_batches += 1
         shape = _shape_of(batch, int(part.weight) // self._readers)
-        if part.fraction < 1 and not self._is_of_trainer:
-            self._splitter.watch_counts(batch, int(part.weight))
         arrived = part._replace(weight=_tokens_in(batch) or part.weight, shape=shape)
         if self.is_cutting:
             self._arrived.append(arrived)
@@ -109,10 +107,14 @@ class BatchCutter:
             self._splitter.parts.append(arrived)  # So that its loss is probed, if it has one.
         if len(self._arrived) > self._read_ahead:
             self._splitter.record(self._arrived.popleft())
+        if part.fraction < 1 and not self._is_of_trainer:
+            self._splitter.watch_counts(batch, int(part.weight))
         return int(part.weight)
 
     def pass_ends(self) -> None:
         """Records the batches that Accelerate has read ahead, and the script gets only now."""
+        if not self._arrived:
+            self._splitter.batch_ends()
         while self._arrived:
             self._splitter.record(self._arrived.popleft())
 

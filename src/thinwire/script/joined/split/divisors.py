@@ -22,6 +22,7 @@ from torch import Tensor
 
 from thinwire.script.joined.split.addends import addends_of, is_watching_sums, watch_sums
 from thinwire.script.joined.split.graph import operands_of
+from thinwire.script.joined.split.identities import TermNames
 from thinwire.script.joined.split.others import OtherParts
 from thinwire.script.joined.split.shares import DivisorShares, are_close
 from thinwire.script.joined.split.terms import LossGraph, Term, has_normalized_weights
@@ -91,17 +92,22 @@ class LossDivisors:
 
     Args:
         others: have the other parts.
+        names: tells terms apart.
 
     Attributes:
+        shares: asks for the others' divisors.
+        has_sum: whether the last loss grows with the samples of its part.
         why_inexact: why no single weight makes a step one machine's; "" while one does.
         ignores_parts: whether the loss has stayed as large as that of a whole batch.
         has_ranks: whether DDP averages the gradients with those of other ranks. A machine's weight
             is then its samples, and each rank makes up for its own divisors.
     """
 
-    def __init__(self, others: OtherParts | None = None) -> None:
+    def __init__(self, others: OtherParts | None = None, names: TermNames | None = None) -> None:
         self._others = others or OtherParts()
-        self._shares = DivisorShares(self._others)
+        self.shares = DivisorShares(self._others)
+        self._names = names or TermNames()
+        self.has_sum = False
         self.has_ranks = False
         self.why_inexact = ""
         self.ignores_parts = False
@@ -127,7 +133,7 @@ class LossDivisors:
             is_first: whether it is the first pass of its step.
             counts: False if other machines train on these samples.
         """
-        self._shares.pass_begins(is_first)
+        self.shares.pass_begins(is_first)
         terms = graph.of_samples
         if not terms:
             return Weighing()
@@ -138,7 +144,10 @@ class LossDivisors:
             self._check_shapes([operands_of(each.node)[0].shape for each in terms], samples)
         by_divisor = bool(self._has_one_divisor) and not self.has_ranks
         divisor = divisors[0] if by_divisor else samples
-        if agreed := self._shares.scales(divisors, samples, counts * samples / whole, by_divisor):
+        self.has_sum = max(scales) > 1
+        identities = map(partial(self._names.identify, samples=samples), terms, divisors)
+        fraction = counts * samples / whole
+        if agreed := self.shares.scales(divisors, identities, samples, fraction, by_divisor):
             divisor, factors = agreed
             scales = [scale * factor for scale, factor in zip(scales, factors, strict=True)]
         for term, scale in zip(terms, scales, strict=True):
@@ -198,6 +207,8 @@ class LossDivisors:
             self._has_one_divisor = are_close(divisors, divisors[:1] * len(divisors))
             self._first = divisors
             self._first_samples = samples
+        further = divisors[len(self._first) :]  # The first loss may have lacked some terms.
+        self._first = [*self._first, *(each * self._first_samples / samples for each in further)]
         by_samples = [each * samples / self._first_samples for each in self._first]
         is_regular = are_close(divisors, by_samples)
         is_one = self._has_one_divisor and are_close(divisors, divisors[:1] * len(divisors))

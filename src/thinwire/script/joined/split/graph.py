@@ -53,7 +53,12 @@ def outputs_before(
 
 def sizes_of_weights(node: Any) -> list[int]:
     """Returns the number of entries in each trained tensor that an operation takes."""
-    sizes = []
+    return [weight.numel() for weight in weights_of(node)]
+
+
+def weights_of(node: Any) -> list[Any]:
+    """Returns the trained tensors that an operation takes."""
+    weights = []
     for operand in operands_of(node):
         earlier = operand.node
         for _ in range(MAX_HOPS):
@@ -62,8 +67,8 @@ def sizes_of_weights(node: Any) -> list[int]:
                 is_same_size = prod(operands_of(earlier)[0].shape) == prod(operand.shape)
                 earlier = operands_of(earlier)[0].node if is_same_size else earlier
         if hasattr(earlier, "variable") and earlier.variable.numel() > 1:
-            sizes.append(earlier.variable.numel())
-    return sizes
+            weights.append(earlier.variable)
+    return weights
 
 
 def is_layer(node: Any) -> bool:

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import partial, wraps
 from typing import Any
 
+import torch
 from torch import Tensor
+
+from thinwire.internals.torch import script_as_builtin
 
 
 class _ScalarMethod:
@@ -25,3 +28,18 @@ class _ScalarMethod:
 def patch_scalars(name: str, new: Callable[..., Any]) -> None:
     """Lets a function serve for a method. It gets torch's method, and then the arguments."""
     setattr(Tensor, name, _ScalarMethod(getattr(Tensor, name), new))
+
+
+def patch_function(name: str, new: Callable[..., Any]) -> None:
+    """Does the same for a function of `torch` that takes one tensor."""
+    function = getattr(torch, name)
+
+    @wraps(function, assigned=("__module__", "__name__", "__doc__"))
+    def patched(input: Any, **options: Any) -> Any:
+        if type(input) is Tensor and input.requires_grad and input.numel() == 1 and not options:
+            return new(function, input)
+        return function(input, **options)
+
+    patched.__qualname__ = name  # So that it can be pickled.
+    script_as_builtin(patched, name)
+    setattr(torch, name, patched)

@@ -1,7 +1,7 @@
 """Gives a script the whole step's loss if it reads one before the backward pass.
 
-`item()`, `float()` and `detach()` then ask the other machines. A loss that is read after that pass
-needs no question: see values.py.
+`item()`, `float()`, `detach()`, `isnan()` and comparisons then ask the other machines, so that all
+take the same branch. A loss that is read after that pass needs no question: see values.py.
 """
 
 from __future__ import annotations
@@ -18,12 +18,14 @@ from torch import Tensor
 
 from thinwire.internals.torch import in_backward, is_capturing
 from thinwire.script.joined.split.divisors import LossDivisors
-from thinwire.script.joined.split.methods import patch_scalars
+from thinwire.script.joined.split.methods import patch_function, patch_scalars
 from thinwire.script.joined.split.others import OtherParts, weighted_mean
 from thinwire.script.joined.split.part import StepPart
 from thinwire.script.joined.split.script_frames import is_of_library
 from thinwire.script.joined.split.terms import LossGraph
 
+TESTS = ("isnan", "isinf", "isfinite")
+COMPARISONS = ("__gt__", "__ge__", "__lt__", "__le__")
 MAX_READS = 8
 """So many scalars are made whole before one backward pass."""
 COMPARED_PASSES = 4
@@ -36,7 +38,7 @@ _WHOLE = "thinwire.whole"
 def _is_called_by_library() -> bool:
     """A trainer detaches every loss, and its decisions follow its metrics."""
     frame = inspect.currentframe()
-    while frame is not None and frame.f_globals is globals():
+    while frame is not None and frame.f_globals.get("__package__") == __package__:
         frame = frame.f_back
     return frame is not None and is_of_library(frame)
 
@@ -72,6 +74,10 @@ class LossReads:
             self._is_watching = True
             for name in ("item", "__float__", "detach"):
                 patch_scalars(name, self._read)
+            for name in (*TESTS, *COMPARISONS):
+                patch_scalars(name, self._test)
+            for name in TESTS:
+                patch_function(name, self._test)
 
     def pass_begins(self, graph: LossGraph) -> None:
         """Runs before the backward pass of a loss."""
@@ -99,6 +105,14 @@ class LossReads:
         if whole is None:
             return own
         return torch.full_like(own, whole) if isinstance(own, Tensor) else whole
+
+    def _test(self, method: Any, scalar: Tensor, *others: Any) -> Any:
+        if torch.compiler.is_compiling() or scalar.grad_fn is None or _is_called_by_library():
+            return method(scalar, *others)
+        present = self._present_part()
+        # One machine would test a micro-batch's own loss.
+        whole = self._whole(scalar) if present and present[0].shape else None
+        return method(scalar if whole is None else torch.full_like(scalar, whole), *others)
 
     def _whole(self, scalar: Tensor) -> float | None:
         """Returns the whole step's value of a scalar; None if it keeps its own."""

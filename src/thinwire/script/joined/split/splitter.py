@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from threading import current_thread, main_thread
 from typing import Any, NamedTuple
 
 from torch import Tensor
@@ -27,6 +28,8 @@ from thinwire.script.joined.split.cuts import (
 )
 from thinwire.script.joined.split.decisions import place_of_decision
 from thinwire.script.joined.split.divisors import Divisor, LossDivisors, Weighing
+from thinwire.script.joined.split.figures import FigureWatch
+from thinwire.script.joined.split.identities import TermNames
 from thinwire.script.joined.split.modules import Modules, inspect_modules
 from thinwire.script.joined.split.others import OtherParts, weighted_mean
 from thinwire.script.joined.split.part import StepPart
@@ -52,6 +55,11 @@ INEXACT = (
 COUNTS_PARTS = (
     "the script's `%s` counts only this machine's part of each step, so a schedule or a limit "
     "that follows it is off by that share. Count steps instead"
+)
+OTHER_TERMS = (
+    "the parts of a batch have had different terms in their losses, as under `if mask.any():`, and "
+    "in at least one step such a term has counted as under DDP. For one machine's weights, compute "
+    "each term in every step, with a mask; or weigh the terms yourself, with thinwire.connect"
 )
 SEARCHED_PASSES = 2
 """So many first passes are searched for a decision, since a GAN has two losses."""
@@ -89,6 +97,9 @@ class StepSplitter:
         others: the machines with the other parts.
         decision: where the script decides by its training loss; "" if it does not.
         on_part: is called before the script gets a part.
+        on_batch_end: is called when the script is done with one; with its place if it has had no
+            backward pass, else with ().
+        trained_batches: how many have had such a pass.
         on_new_cut: is called when the first step has shown that micro-batches cannot be dealt.
         fall_back: takes a reason, and has the command start again with shards if it still can.
             None after the first step.
@@ -126,11 +137,17 @@ class StepSplitter:
         self._reads = LossReads(self.others, self._present_part)
         self.decision = ""
         self.on_part: Callable[[], None] = lambda: None
+        self.on_batch_end: Callable[[tuple[int, ...]], None] = lambda _: None
+        self.trained_batches = 0
+        # Those of the batch that the script has now, and of the last one with a backward pass.
+        self._open_place: tuple[int, ...] = ()
+        self._trained_place: tuple[int, ...] = ()
+        self._figures = FigureWatch(activity, self.others)
         self.on_new_cut: Callable[[], None] = lambda: None
         self.fall_back: Callable[[str], None] | None = None
         self.on_micro_batch: list[Callable[[], None]] = []
         self._modules: Modules | None = None
-        self._divisors = LossDivisors(self.others)
+        self._divisors = LossDivisors(self.others, TermNames(activity.models))
         self._counts = CountWatch()
         # The operations of each kind of loss that has been probed.
         self._probed: set[tuple[str, ...]] = set()
@@ -215,6 +232,12 @@ class StepSplitter:
             return not (self._keeps_batches or cut.why)
         return cut.unit == "micro-batch"
 
+    @property
+    def cuts_batch_norm(self) -> bool:
+        """Whether a BatchNorm layer sees only a part of each batch."""
+        is_cut = self.dealer.cut.unit == "sample" and self.applies(self.dealer.cut)
+        return is_cut and self._modules is not None and self._modules.has_batch_norm
+
     def keep_batches(self, why: str) -> None:
         """Falls back to shards; if it is too late for that, cuts no further batch."""
         if self.fall_back is not None:
@@ -268,6 +291,21 @@ class StepSplitter:
         is_part = part.fraction < 1 and not self.is_idle
         if divisors.why_inexact and is_part and not may_ask and is_first_rank():
             warn_once("inexact-split", INEXACT % divisors.why_inexact)
+        if divisors.shares.is_ambiguous and is_first_rank():
+            warn_once("inexact-split", OTHER_TERMS)
+        has_own_loss = self.others.losses == "none" and not self._activity.has_new_optimizer
+        if divisors.has_sum and is_part and has_own_loss:
+            self._figures.loss_is_partial_sum()
+
+    def take_terms(self) -> int:
+        """Returns `BatchLabel.terms` for the backward passes since the last call."""
+        return self._divisors.shares.take_terms()
+
+    def terms_have_differed(self) -> None:
+        """Takes a step whose parts have had different terms, without knowing it."""
+        self._divisors.shares.expect_other_terms()
+        if is_first_rank():
+            warn_once("inexact-split", OTHER_TERMS)
 
     def _add_loss(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
         if self.others.group:
@@ -340,6 +378,8 @@ class StepSplitter:
         """Takes a part of a batch or of a step, before the script gets it."""
         if (name := self._counts.counter_before(batch, samples)) and is_first_rank():
             log_warning("inexact-split", COUNTS_PARTS, name)
+        if is_first_rank():
+            self._figures.part_begins(batch, samples)
 
     # Parts.
 
@@ -351,13 +391,33 @@ class StepSplitter:
     def record(self, part: StepPart) -> None:
         """Records a part that the script is about to train on."""
         self.began_at = self.began_at or REAL.monotonic()
+        if current_thread() is not main_thread():
+            part = part._replace(place=())  # How far a thread has read differs between machines.
+        if part.place != self._open_place:  # Loaders side by side make up one batch.
+            self.batch_ends()
+        self._open_place = part.place
         self.parts.append(part)
         self.on_part()
         self._reads.part_begins()
         self.count += 1
 
+    def batch_ends(self) -> None:
+        """Runs when the script has asked for a further batch."""
+        place = self._open_place
+        self._open_place = ()
+        if place and current_thread() is main_thread():
+            self.on_batch_end(() if place == self._trained_place else place)
+
+    def fetch_begins(self) -> None:
+        """Runs before any loader loads a batch."""
+        self._figures.part_ends()
+
     def backward_ended(self) -> None:
         """Notes the time, and shares the loss if no exchange of gradients does."""
+        if self.parts[-1].place != self._trained_place:
+            self._trained_place = self.parts[-1].place
+            self.trained_batches += 1
+        self._figures.backward_ended()
         if self.micro_batches_left is not None:
             self.mark_micro_batch()
         is_last = not (self.micro_batches_left or self._activity.is_evaluating or is_capturing())
@@ -375,7 +435,7 @@ class StepSplitter:
         self.dealer.training_begins()
         self.plain_steps = 0
         self.seconds_alone = 0.0
-        self._divisors = LossDivisors(self.others)
+        self._divisors = LossDivisors(self.others, TermNames(self._activity.models))
         self._counts = CountWatch()
         self._probed = set()
         self._searched_passes = 0

@@ -60,6 +60,8 @@ class Trained:
         mean: exists on the first rank while its machine is in a group.
         is_unscaled: whether a scaler has already divided the gradient under way by its scale.
         is_skipped: whether all machines skip the step under way.
+        is_dropped: whether that step has no effect, since another machine has skipped its batch.
+        is_counted: False if that machine has taken no step for the batch.
     """
 
     def __init__(
@@ -75,6 +77,8 @@ class Trained:
         self.first_step = steps()
         self.is_unscaled = False
         self.is_skipped = False
+        self.is_dropped = False
+        self.is_counted = True
         self.mean: GradientMean | None = None
         self.has_ended = False
         # A script's function may return, and drop its model, before the last state is stored.

@@ -23,6 +23,7 @@ from thinwire.algorithm.waits import Wait
 from thinwire.base import host
 from thinwire.base.command import command_options
 from thinwire.base.ending import has_failed
+from thinwire.base.log import LOG
 from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning, warn_once
 from thinwire.bucket.driver import followed_steps
@@ -51,11 +52,16 @@ from thinwire.script.joined.process.broadcast import broadcast_tensors, broadcas
 from thinwire.script.joined.process.machine import bytes_on_link, own_identity, own_ranks
 from thinwire.script.joined.process.store import TRAFFIC, of_first_rank, open_driver, own_training
 from thinwire.script.joined.split.part import StepPart
+from thinwire.script.joined.synchronous.drops import BatchDrops, check_same_batch
 from thinwire.script.joined.synchronous.equalizer import Equalizer
 from thinwire.script.joined.synchronous.gradients import have_changed
 from thinwire.script.joined.synchronous.replica import ScriptReplica, Trained
 from thinwire.script.joined.synchronous.summary import StepSummary
-from thinwire.script.joined.synchronous.support import asked_for, setting
+from thinwire.script.joined.synchronous.support import (
+    asked_for,
+    differences_to_one_machine,
+    setting,
+)
 from thinwire.sync.costs.admission import Outlook
 from thinwire.sync.costs.choice import StepCosts, expected_overlap
 from thinwire.sync.group.notes import Notes
@@ -63,9 +69,12 @@ from thinwire.sync.manager import Manager, is_wanted
 from thinwire.sync.membership.candidate import CatchUp
 from thinwire.sync.membership.member import Setup
 from thinwire.sync.reducer.frames import (
+    BatchLabel,
     GradientInfo,
     StepFrame,
     StepHeader,
+    counted_in,
+    is_void,
     mean_of_losses,
     missing_in,
 )
@@ -122,12 +131,18 @@ class _Exchanged(NamedTuple):
         rates: the step's learning rates.
         has_statistics: whether the first rank has got new running statistics.
         is_skipped: whether the gradient of some machine is not finite.
+        is_together: whether all machines are at the same batch.
+        terms_differ: whether their losses have unequally many terms, and were not weighted for it.
+        furthest: a `BatchLabel` if the exchange was void; else empty.
     """
 
-    missing: list[int]
-    rates: Sequence[float | None]
-    has_statistics: bool
-    is_skipped: bool
+    missing: Sequence[int] = ()
+    rates: Sequence[float | None] = ()
+    has_statistics: bool = False
+    is_skipped: bool = False
+    is_together: bool = True
+    terms_differ: bool = False
+    furthest: Sequence[Any] = ()
 
 
 class SyncSession:
@@ -161,6 +176,9 @@ class SyncSession:
         self._rank, self._size = own_ranks()
         self._summary = StepSummary()
         self._notes = Notes(data.machine)
+        self._drops = BatchDrops(data, self.replica)
+        data.splitter.on_batch_end = self._batch_ends
+        self._differences = ""
         self._placement = MeanPlacement(setting("outer_on"))
         self._averages_statistics = setting("buffers") != "local"
         # On the first rank, by the optimizer's number.
@@ -326,7 +344,7 @@ class SyncSession:
     def _swap_notes(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
         manager = self._manager
         assert manager is not None
-        if manager.group is None or manager.is_newcomer:
+        if manager.group is None or manager.is_newcomer or self._drops.is_dropping:
             return []
         step = manager.group.view.group, manager.group.index
         return self._wait_for(partial(self._notes.swap, step, topic, numbers, manager.all_gather))
@@ -346,7 +364,7 @@ class SyncSession:
         if manager is None or self._size > 1 or mean is None or len(mean.buckets) < 2:
             return
         parts = self._new_parts()
-        if self._data.dealer.is_idle(parts[0].plan):
+        if self._data.dealer.is_idle(parts[0].plan) or self._drops.is_dropping:
             return
         factor = float(self._data.splitter.weight_of(parts)) / self._loss_scale()
         is_whole = all(part.fraction == 1 for part in parts)
@@ -372,6 +390,12 @@ class SyncSession:
         self._placement.part_ends(part.fraction if self._data.dealer.cut.unit == "sample" else 1.0)
         self._stop_timer(self._timer, trained, part)
         trained.is_skipped = False
+        trained.is_dropped = False
+        trained.is_counted = True
+        label = self._drops.take_label(trained)._replace(terms=self._data.splitter.take_terms())
+        if self._drops.drops(trained, label):
+            self._losses.clear()
+            return
         was_in_group = self._in_group
         self.meet(trained)
         self._is_met = False
@@ -387,9 +411,10 @@ class SyncSession:
                 self._warn_of_change(trained)
             counts = self._has_gradient and not self._data.dealer.is_idle(part.plan)
             divisor = float(part.weight) if counts else 0.0
-            self._exchange(
-                trained, optimizer, GradientInfo(divisor=divisor, is_whole=part.fraction == 1)
-            )
+            info = GradientInfo(divisor=divisor, is_whole=part.fraction == 1)
+            while self._exchange(trained, optimizer, info, label):
+                if self._drops.drops(trained, label):
+                    break
         else:
             self._data.splitter.lacks_other_parts |= was_in_group and not self.why_local
             self._train_alone(trained)
@@ -403,6 +428,23 @@ class SyncSession:
             self._timer.step_begins()
         else:
             self._timer.mark_exchange()
+
+    def _batch_ends(self, skipped: tuple[int, ...]) -> None:
+        """Runs when the script is done with a batch; gets its place if it has not trained on it."""
+        self._drops.batch_ends()
+        # Ranks might not all have skipped it, and a trainer reads batches ahead.
+        if not (skipped and self._in_group) or self._size > 1 or self._data.has_trainer:
+            return
+        trained = next(reversed(self.replica.trained.values()))
+        optimizer = trained.optimizer()
+        if optimizer is None or trained.mean is None or self.replica.steps_behind(trained):
+            return
+        if (notice := self._drops.notice_of_skip(trained, skipped)) is not None:
+            self._take_part()  # A backward pass may have failed.
+            self._data.splitter.take_terms()
+            self._losses.clear()
+            self._exchange(trained, optimizer, GradientInfo(), notice)
+            self._tell_splitter()
 
     def _stop_timer(self, timer: StepTimer, trained: Trained, part: _StepTotal) -> None:
         """Ends a timed step when an optimizer comes again: a GAN's exchanges are far from equal."""
@@ -477,16 +519,27 @@ class SyncSession:
             self._has_warned_of_change = True
             log_warning("partial-gradient", CHANGED_BEFORE_MEAN, trained.steps() + 1)
 
-    def _exchange(self, trained: Trained, optimizer: Optimizer, info: GradientInfo) -> None:
+    def _exchange(
+        self, trained: Trained, optimizer: Optimizer, info: GradientInfo, label: BatchLabel
+    ) -> bool:
+        """Returns whether the exchange was void."""
         params = training_in(optimizer)
-        result = self._on_first_rank(lambda p: self._exchange_frames(p, trained, optimizer, info))
+        result = self._on_first_rank(
+            lambda p: self._exchange_frames(p, trained, optimizer, info, label)
+        )
         self.has_met = True
         if not self._in_group:
             self._drop_means()  # Whole steps may need their room.
         if result is None:
             self._data.splitter.lacks_other_parts = True
-            return
+            return False
         exchanged = _Exchanged(*result)
+        if exchanged.furthest:
+            self._drops.follow(BatchLabel(*exchanged.furthest))
+            return True
+        self._drops.step_is_averaged(exchanged.is_together)
+        if exchanged.terms_differ:
+            self._data.splitter.terms_have_differed()
         trained.is_skipped = exchanged.is_skipped
         set_rates(optimizer, exchanged.rates)
         if self._size > 1:
@@ -495,23 +548,33 @@ class SyncSession:
             statistics = trained.statistics() if exchanged.has_statistics else []
             grads = [p.grad for p in params if p.grad is not None]
             broadcast_tensors([*grads, *statistics], self._device)
+        return False
 
     def _exchange_frames(
-        self, manager: Manager, trained: Trained, optimizer: Optimizer, info: GradientInfo
+        self,
+        manager: Manager,
+        trained: Trained,
+        optimizer: Optimizer,
+        info: GradientInfo,
+        label: BatchLabel,
     ) -> _Exchanged | None:
         """Gives the first rank the mean; returns None if the other machines are gone."""
-        mean = self._mean_of(trained, optimizer)
+        mean = trained.mean if label.is_empty else self._mean_of(trained, optimizer)
+        assert mean is not None
         loss_scale = self._loss_scale()
         info = info._replace(is_scaled=loss_scale > 1)
         if trained.is_unscaled:
             loss_scale = 1.0
         bits = manager.bits
         self._summary.exchange_begins(bits)
-        own = self._frame(trained, optimizer, info)
+        self._log_differences(bits)
+        own = self._frame(trained, optimizer, info, label)
         exchanged = manager.all_reduce(mean, own, loss_scale, self._data.work())
         if exchanged is None:
             return None
         frames = exchanged.frames
+        if is_void(frames):
+            return _Exchanged(furthest=self._drops.furthest_in(frames))
         has_statistics = self._averages_statistics and write_statistics(
             trained.statistics(), frames
         )
@@ -523,7 +586,17 @@ class SyncSession:
         if skips.why_leave:
             raise ConfigError(skips.why_leave)
         self._logged[trained.number] = LoggedStep(trained.number, len(frames), bits, is_skipped)
-        return _Exchanged(missing_in(frames), _rates_of_step(frames), has_statistics, is_skipped)
+        terms = {frames[machine].header.batch.terms for machine in counted_in(frames)}
+        return _Exchanged(
+            missing_in(frames), _rates_of_step(frames), has_statistics, is_skipped,
+            is_together=check_same_batch(frames), terms_differ=len(terms - {0}) > 1,
+        )  # fmt: skip
+
+    def _log_differences(self, bits: int) -> None:
+        text = differences_to_one_machine(bits, self._data.splitter.cuts_batch_norm)
+        if text != self._differences:
+            self._differences = text
+            LOG.info("%s", text)
 
     def _summarize(self, frames: Mapping[int, StepFrame], plan: int) -> None:
         if why := self._summary.why_no_gain(frames, REAL.monotonic()):
@@ -547,14 +620,16 @@ class SyncSession:
         trained.mean = mean
         return mean
 
-    def _frame(self, trained: Trained, optimizer: Optimizer, info: GradientInfo) -> StepFrame:
+    def _frame(
+        self, trained: Trained, optimizer: Optimizer, info: GradientInfo, label: BatchLabel
+    ) -> StepFrame:
         rates = [None if g.get("lr") is None else float(g["lr"]) for g in optimizer.param_groups]
         info = info._replace(rates=rates, losses=(*self._losses.means().items(),))
         check = self._equalizers[trained.number].take_check()
         if check.step:
             check = check._replace(data=self._checksum_of_data())
         statistics = read_statistics(trained.statistics())
-        return StepFrame(StepHeader(info, self._report(), check), statistics)
+        return StepFrame(StepHeader(info, self._report(), check, batch=label), statistics)
 
     def _checksum_of_data(self) -> int:
         latest = self._data.latest_training_pass()

@@ -76,7 +76,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
         if not (self._is_new_step(optimizer) and self.why_local):
             return
         # Rounds would take the hooks that skip this step.
-        if not (self.steps_behind or self._trained.is_skipped):
+        if not (self.steps_behind or self._trained.is_skipped or self._trained.is_dropped):
             self._look_at_tensors(optimizer)
             self._follower.turn_to_rounds(optimizer)
 
@@ -155,6 +155,8 @@ class SynchronousSteps(CountedSteps, Synchronous):
                     group["lr"] = torch.zeros_like(rate) if isinstance(rate, Tensor) else 0.0
 
     def _must_skip(self, optimizer: Optimizer) -> bool:
+        if self._trained.is_dropped:
+            return True
         if not any(each.is_skipped for each in self._session.replica.trained.values()):
             return False
         # Clipping by a common norm carries another optimizer's NaN over to this one.
@@ -166,10 +168,16 @@ class SynchronousSteps(CountedSteps, Synchronous):
         self._after_step(optimizer)
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
-        is_open = self._begun_at is not None
+        if self._begun_at is None:
+            return
+        trained = self._trained
+        if not trained.is_counted:
+            self.steps -= 1
         super()._after_step(optimizer)
-        if is_open and not self.was_idle:
-            self._session.step_ends(self._trained)
+        if trained.is_counted and not self.was_idle:
+            self._session.step_ends(trained)
+        trained.is_dropped = False
+        trained.is_counted = True
 
     def _step_is_counted(self) -> None:
         self._during_step.close()

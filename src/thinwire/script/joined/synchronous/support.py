@@ -19,6 +19,8 @@ from thinwire.script.backward_steps import BackwardSteps
 from thinwire.script.manual_steps import ManualSteps
 from thinwire.trainers.site_join import OPEN_BLOCKS
 
+COARSE_BITS = 2
+
 
 def asked_for() -> str:
     """Returns the value of `--sync`; "" without one."""
@@ -82,6 +84,17 @@ def why_unsupported(optimizer: Optimizer, models: Sequence[nn.Module], has_launc
 
 def _trained(params: Sequence[Tensor]) -> list[Tensor]:
     return [p for p in params if p.requires_grad]
+
+
+def differences_to_one_machine(bits: int, has_batch_norm: bool) -> str:
+    """Returns what the log says of the model of synchronous steps."""
+    rounding = "the rounding of the gradients"
+    if bits <= COARSE_BITS:
+        rounding = f"gradients of only {bits} bits, which can move its weights far"
+    differences = [rounding, "any random numbers in a step, as for dropout"]
+    if has_batch_norm:
+        differences.append("BatchNorm, which normalizes each part of a batch by itself")
+    return f"the model differs from one machine's by {'; by '.join(differences)}"
 
 
 def log_local_steps(why: str) -> None:

@@ -1,6 +1,7 @@
 """Finds out what a script is doing; docs/join.md has the rules.
 
     generators.py  the global RNGs, whose state is either shared by all machines or per machine
+    script_rng.py  keeps the numbers that the script would draw alone
     activity.py    whether the script is training or evaluating, and the RNG state for each
     train_mode.py  the end of an evaluation in a script without a loader
     roles.py       the heuristics that decide whether a loader feeds training, and their check

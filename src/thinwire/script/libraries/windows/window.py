@@ -73,7 +73,11 @@ class Window:
         samples = sum(samples_in(batch, role.batch_size) for batch in self.own)
         data.samples_trained += samples * local_ranks()
         weight = len(self.own) if tokens is None else tokens
-        data.splitter.record(StepPart(1 / self.scale, weight, self._plan, passes=len(self.own)))
+        latest = data.last_passes[role]() if role in data.last_passes else None
+        place = () if latest is None else latest.place
+        data.splitter.record(
+            StepPart(1 / self.scale, weight, self._plan, passes=len(self.own), place=place)
+        )
         data.splitter.lacks_other_parts = False
         data.splitter.mark_micro_batch()
 

@@ -1,0 +1,71 @@
+"""A loop that computes a figure from its part is warned once, and no other loop is."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from tests.script.test_split_losses import plain_tensors  # noqa: F401
+from thinwire.script.joined.split import figures
+from thinwire.script.joined.split.others import OtherParts
+from thinwire.script.joined.watch.activity import Activity
+
+pytestmark = pytest.mark.usefixtures("plain_tensors")
+LOOP = """
+total = 0
+for _ in range(4):
+    watch.part_begins((x, y), 6)
+    out = model(x.view(x.size(0), -1))
+    loss = F.cross_entropy(out, y)
+    {}
+    loss.backward()
+    watch.backward_ended()
+    {}
+    watch.part_ends()
+"""
+OF_PART = [
+    "total += loss.item() * len(x)",
+    "total += loss.item() * x.size(0)",
+    "size = y.shape[0]",
+    "total += (out.argmax(1) == y).sum().item()",
+    "total += (torch.max(out, 1)[1] == y).sum()",
+    "total += ((out[:, 0] > 0) == y).float().mean().item()",
+    "total += torch.sum(torch.max(out, 1)[1] == y.data)",
+]
+OF_STEP = ["pass", "total += loss.item()", "total += loss.detach()"]
+
+
+def warnings_of(monkeypatch, before, after, wrap=lambda model: model) -> int:
+    found = []
+    monkeypatch.setattr(figures, "log_warning", lambda *args: found.append(args))
+    monkeypatch.setattr(figures, "WATCHED_PARTS", 3)
+    activity = Activity(None)
+    activity.has_new_optimizer = False
+    names = {"torch": torch, "F": F, "x": torch.randn(6, 3), "y": torch.arange(6) % 2}
+    names |= {"model": wrap(nn.Linear(3, 2)), "watch": figures.FigureWatch(activity, OtherParts())}
+    attributes = dict(vars(Tensor))
+    exec(LOOP.format(before, after), names)
+    assert dict(vars(Tensor)) == attributes
+    return len(found)
+
+
+@pytest.mark.parametrize("line", OF_PART + OF_STEP)
+@pytest.mark.parametrize("order", [1, -1])
+def test_only_a_figure_of_the_part_is_warned_of(line, order, monkeypatch) -> None:
+    assert warnings_of(monkeypatch, *(line, "pass")[::order]) == (line in OF_PART)
+
+
+def test_the_norm_of_the_gradient_is_no_such_figure(monkeypatch) -> None:
+    line = "torch.nn.utils.clip_grad_norm_(model.parameters(), 1).item()"
+    assert not warnings_of(monkeypatch, "pass", line)
+
+
+@pytest.mark.slow
+def test_a_watched_model_compiles_as_one_graph(monkeypatch) -> None:
+    def compiled(model):
+        def run(x):
+            return model(x).view(x.shape[0], -1) * len(x) / x.size(0) + x.sum() / x.numel()
+
+        return torch.compile(run, backend="aot_eager", fullgraph=True)
+
+    assert not warnings_of(monkeypatch, "pass", "pass", compiled)
