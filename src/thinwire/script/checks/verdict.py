@@ -149,6 +149,7 @@ def described(saves: Saves, last_step: int) -> str:
         'that of step 96 of 100'
     """
     last = saves.get(LAST_FILE) or saves[LAST_READ]
+    last_step = max(last_step, last.step)  # Another optimizer may have taken fewer.
     if last.step == UNKNOWN:
         return f"written after step {last.written_at:,} of {last_step:,}"
     return f"that of step {last.step:,} of {last_step:,}"

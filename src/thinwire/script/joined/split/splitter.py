@@ -100,6 +100,7 @@ class StepSplitter:
         on_batch_end: is called when the script is done with one; with its place if it has had no
             backward pass, else with ().
         trained_batches: how many have had such a pass.
+        passes_of_batch: those that the present one has begun; 0 if it has no place.
         on_new_cut: is called when the first step has shown that micro-batches cannot be dealt.
         fall_back: takes a reason, and has the command start again with shards if it still can.
             None after the first step.
@@ -139,6 +140,8 @@ class StepSplitter:
         self.on_part: Callable[[], None] = lambda: None
         self.on_batch_end: Callable[[tuple[int, ...]], None] = lambda _: None
         self.trained_batches = 0
+        self.passes_of_batch = 0
+        self._begun_place: tuple[int, ...] = ()
         # Those of the batch that the script has now, and of the last one with a backward pass.
         self._open_place: tuple[int, ...] = ()
         self._trained_place: tuple[int, ...] = ()
@@ -261,6 +264,7 @@ class StepSplitter:
 
     def look_at(self, losses: Any) -> None:
         """Takes the argument of a backward pass that trains, before that pass runs."""
+        self._count_pass()
         given = losses if isinstance(losses, list | tuple) else (losses,)
         loss = given[0] if len(given) == 1 else None
         if not isinstance(loss, Tensor) or loss.numel() != 1 or is_capturing():
@@ -296,6 +300,14 @@ class StepSplitter:
         has_own_loss = self.others.losses == "none" and not self._activity.has_new_optimizer
         if divisors.has_sum and is_part and has_own_loss:
             self._figures.loss_is_partial_sum()
+
+    def _count_pass(self) -> None:
+        place = self.parts[-1].place
+        if place != self._begun_place:
+            self._begun_place = place
+            self.passes_of_batch = 0
+        if place:
+            self.passes_of_batch += 1
 
     def take_terms(self) -> int:
         """Returns `BatchLabel.terms` for the backward passes since the last call."""

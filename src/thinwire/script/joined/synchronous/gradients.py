@@ -20,6 +20,9 @@ from torch.optim import Optimizer
 from thinwire.internals.torch import norm_each
 from thinwire.replica.held import params_of
 
+MAX_PASSES_OF_BATCH = 32
+"""A script with more keeps its batches, so their ends say nothing."""
+
 
 class PassCounter:
     """Learns how many backward passes one optimizer's steps have.
@@ -33,6 +36,9 @@ class PassCounter:
         self._latest = 0
         self._at_step = passes
         self._at_exchange = -1
+        # Which of a batch's passes have completed a step, and which had the last exchange.
+        self._completing: set[int] = set()
+        self._in_batch = 0
 
     def step_ends(self) -> None:
         """Notes a step after the last exchange. A single one of another length is an exception."""
@@ -40,6 +46,7 @@ class PassCounter:
         if not self._usual or count == self._latest:
             self._usual = count
         self._latest = count
+        self._completing.add(min(self._in_batch, MAX_PASSES_OF_BATCH))
         self._at_step = self._at_exchange
 
     def is_last(self, passes: int) -> bool:
@@ -47,10 +54,18 @@ class PassCounter:
         # A script may have skipped the step after the last exchange.
         return passes - max(self._at_step, self._at_exchange) == self._usual
 
-    def exchanges(self, passes: int) -> bool:
+    def may_complete(self, in_batch: int) -> bool:
+        """Returns False for a pass of a batch that has so far served another optimizer.
+
+        A skipped or failed pass shifts the count of `is_last`, and on one machine only.
+        """
+        return in_batch in self._completing or not 0 < in_batch < MAX_PASSES_OF_BATCH
+
+    def exchanges(self, passes: int, in_batch: int = 0) -> bool:
         """Returns whether a pass has run since the last exchange, and notes a new one."""
         is_due = passes != self._at_exchange
         self._at_exchange = passes
+        self._in_batch = in_batch
         return is_due
 
 

@@ -586,10 +586,9 @@ class SyncSession:
         if skips.why_leave:
             raise ConfigError(skips.why_leave)
         self._logged[trained.number] = LoggedStep(trained.number, len(frames), bits, is_skipped)
-        terms = {frames[machine].header.batch.terms for machine in counted_in(frames)}
         return _Exchanged(
             missing_in(frames), _rates_of_step(frames), has_statistics, is_skipped,
-            is_together=check_same_batch(frames), terms_differ=len(terms - {0}) > 1,
+            is_together=check_same_batch(frames), terms_differ=_have_other_terms(frames),
         )  # fmt: skip
 
     def _log_differences(self, bits: int) -> None:
@@ -746,6 +745,12 @@ class _StepTotal(NamedTuple):
     plan: Plan | None
     number: int
     has_evaluated: bool
+
+
+def _have_other_terms(frames: Mapping[int, StepFrame]) -> bool:
+    labels = [frames[machine].header.batch for machine in counted_in(frames)]
+    has_same_batches = len({each.batches for each in labels}) == 1
+    return has_same_batches and len({each.terms for each in labels} - {0}) > 1
 
 
 def _rates_of_step(frames: Mapping[int, StepFrame]) -> Sequence[float | None]:

@@ -85,6 +85,8 @@ class SynchronousSteps(CountedSteps, Synchronous):
     def _is_last_pass(self) -> bool:
         left = self._data.splitter.micro_batches_left
         is_last = self._counter.is_last(self._follower.passes) if left is None else left == 0
+        if left is None and len(self._follower.synchronous) > 1:
+            is_last &= self._counter.may_complete(self._data.splitter.passes_of_batch)
         return is_last and not self._data.activity.is_evaluating
 
     def backward_begins(self) -> None:
@@ -113,7 +115,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
         if (
             not is_capturing()
             and training_in(optimizer)
-            and self._counter.exchanges(self._follower.passes)
+            and self._counter.exchanges(self._follower.passes, self._data.splitter.passes_of_batch)
         ):
             self._session.average(self._trained, self._marks)
             self._is_idle = self.steps_behind > 0
