@@ -20,7 +20,7 @@ from thinwire.sync.costs.choice import MIN_STEPS, why_local
 from thinwire.sync.membership.candidate import Candidate, Freshness
 from thinwire.sync.membership.meeting import Standing, declare_local
 from thinwire.sync.membership.member import Member
-from thinwire.sync.reducer.frames import Frames, Orders, StepHeader
+from thinwire.sync.reducer.frames import Frames, Orders, StepHeader, is_void
 from thinwire.sync.state.drift import drift_in
 from thinwire.sync.state.repair import Repairs
 
@@ -60,7 +60,7 @@ class Verdicts:
         for header in headers.values():
             self.follow(header.orders)
         too_slow |= _without_share(assignment, headers, work)
-        broken = self._compare(headers, has_newcomers=bool(newcomers))
+        broken = self._compare(headers, bool(newcomers), is_void(frames))
         staying = headers.keys() - too_slow - broken.keys()
         if member.machine in too_slow:
             yield from self._candidate.stand_by(staying, self._cost_of_retry(headers, work))
@@ -115,9 +115,10 @@ class Verdicts:
         transfer = admission.STATE_BYTES * own.link.entries * member.link.probed.down
         return transfer + MIN_STEPS * own.report.seconds
 
-    def _compare(self, headers: Headers, has_newcomers: bool) -> Mapping[int, str]:
+    def _compare(self, headers: Headers, has_newcomers: bool, was_void: bool) -> Mapping[int, str]:
         """Returns the members that must ask for a new state, each with the reason."""
-        drift = drift_in({machine: header.check for machine, header in headers.items()})
+        checks = {machine: header.check for machine, header in headers.items()}
+        drift = None if was_void else drift_in(checks)  # Those may be of different optimizers.
         if drift is not None and self._repairs.writes_buffers(drift) and _may_be_local(headers):
             self._member.fall_back(WRITES_BUFFERS)
         self._repairs.exchange_ends(drift, has_newcomers)

@@ -120,17 +120,17 @@ class BatchDrops:
         self._was_together = is_together
         self._drops = 0
 
-    def furthest_in(self, frames: Frames) -> BatchLabel:
+    def furthest_in(self, frames: Frames, step: int) -> BatchLabel:
         """Returns what `follow` takes, and warns if a machine loses a gradient."""
         headers = [frame.header for frame in frames.values()]
         furthest = furthest_batch(headers)
         behind = (each for each in headers if each.batch.place < furthest.place)
         # A newcomer has run through the earlier steps without seeing which batches they skip.
-        if lost := [each.batch for each in behind if not (each.batch.is_empty or each.is_newcomer)]:
+        if not all(each.batch.is_empty or each.is_newcomer for each in behind):
             self._logged += 1
             ahead = [m for m, frame in frames.items() if frame.header.batch.place == furthest.place]
             if math.log10(self._logged).is_integer():
-                log_warning("machines-differ", DROPPED, lost[0].step + 1, ahead, self._logged)
+                log_warning("machines-differ", DROPPED, step, ahead, self._logged)
         return furthest
 
 

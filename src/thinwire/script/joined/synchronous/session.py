@@ -574,7 +574,7 @@ class SyncSession:
             return None
         frames = exchanged.frames
         if is_void(frames):
-            return _Exchanged(furthest=self._drops.furthest_in(frames))
+            return _Exchanged(furthest=self._drops.furthest_in(frames, trained.steps() + 1))
         has_statistics = self._averages_statistics and write_statistics(
             trained.statistics(), frames
         )
