@@ -25,13 +25,15 @@ from torch import Tensor
 from thinwire.base.warning import log_warning
 from thinwire.internals.python import names_of
 from thinwire.script.joined.split.others import OtherParts
-from thinwire.script.joined.split.script_frames import frames_outside, is_of_library
+from thinwire.script.joined.split.script_frames import TRAINERS, frames_outside, is_of_library
 from thinwire.script.joined.split.values import SEARCHED_FRAMES
 from thinwire.script.joined.watch.activity import Activity
 from thinwire.script.joined.watch.content import tensors_of
 
 WATCHED_PARTS = 128
 """A loop may report only in every hundredth step."""
+COUNT_THEIR_SAMPLES = (*TRAINERS, "keras")
+"""These divide each metric by the samples that they have received."""
 SIZES = ("__len__", "size", "shape", "numel")
 PREDICTIONS = ("argmax", "topk", "numpy", "tolist", "cpu")
 REDUCTIONS = ("sum", "mean")
@@ -133,7 +135,7 @@ class FigureWatch:
     def _is_used(self, name: str, tensor: Tensor, frame: FrameType) -> None:
         if not self._is_open or self._finding or frame.f_code.co_name == "forward":
             return
-        if is_of_library(frame) or current_thread() is not main_thread():
+        if is_of_library(frame, COUNT_THEIR_SAMPLES) or current_thread() is not main_thread():
             return
         is_metric = "metric" in str(frame.f_globals.get("__name__"))  # It may be a module, too.
         if self._activity.is_evaluating or (_is_inside_torch(frame) and not is_metric):

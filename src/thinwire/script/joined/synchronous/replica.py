@@ -61,6 +61,7 @@ class Trained:
         is_unscaled: whether a scaler has already divided the gradient under way by its scale.
         is_skipped: whether all machines skip the step under way.
         is_dropped: whether that step has no effect, since another machine has skipped its batch.
+        place: that of the batch of its last gradient.
         is_counted: False if that machine has taken no step for the batch.
     """
 
@@ -79,6 +80,7 @@ class Trained:
         self.is_skipped = False
         self.is_dropped = False
         self.is_counted = True
+        self.place: tuple[int, ...] = ()
         self.mean: GradientMean | None = None
         self.has_ended = False
         # A script's function may return, and drop its model, before the last state is stored.
@@ -165,6 +167,15 @@ class ScriptReplica:
         """Notes the tensors that train now, since a script may freeze them later."""
         if (optimizer := trained.optimizer()) is not None:
             self._has_trained.update(dict.fromkeys(training_in(optimizer), True))
+
+    def statistics(self, trained: Trained) -> list[Tensor]:
+        """Returns the running statistics that an optimizer's exchange averages.
+
+        A generator's pass runs the discriminator, too, after that one's own exchange.
+        """
+        earlier = (each for each in self.trained.values() if each.number < trained.number)
+        of_batch = (each for each in earlier if trained.place and each.place == trained.place)
+        return list({id(t): t for each in (*of_batch, trained) for t in each.statistics()}.values())
 
     # What the manager asks for.
 

@@ -393,6 +393,7 @@ class SyncSession:
         trained.is_dropped = False
         trained.is_counted = True
         label = self._drops.take_label(trained)._replace(terms=self._data.splitter.take_terms())
+        trained.place = self._data.splitter.parts[-1].place
         if self._drops.drops(trained, label):
             self._losses.clear()
             return
@@ -545,7 +546,7 @@ class SyncSession:
         if self._size > 1:
             self.replica.note_trained(trained)
             prepare_gradients(params, {*exchanged.missing})
-            statistics = trained.statistics() if exchanged.has_statistics else []
+            statistics = self.replica.statistics(trained) if exchanged.has_statistics else []
             grads = [p.grad for p in params if p.grad is not None]
             broadcast_tensors([*grads, *statistics], self._device)
         return False
@@ -576,7 +577,7 @@ class SyncSession:
         if is_void(frames):
             return _Exchanged(furthest=self._drops.furthest_in(frames, trained.steps() + 1))
         has_statistics = self._averages_statistics and write_statistics(
-            trained.statistics(), frames
+            self.replica.statistics(trained), frames
         )
         self._losses.write(mean_of_losses(frames))
         self._summarize(frames, manager.member.assignment.newest.number)
@@ -627,7 +628,7 @@ class SyncSession:
         check = self._equalizers[trained.number].take_check()
         if check.step:
             check = check._replace(data=self._checksum_of_data())
-        statistics = read_statistics(trained.statistics())
+        statistics = read_statistics(self.replica.statistics(trained))
         return StepFrame(StepHeader(info, self._report(), check, batch=label), statistics)
 
     def _checksum_of_data(self) -> int:
