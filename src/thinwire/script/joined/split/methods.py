@@ -36,6 +36,8 @@ def patch_function(name: str, new: Callable[..., Any]) -> None:
 
     @wraps(function, assigned=("__module__", "__name__", "__doc__"))
     def patched(input: Any, **options: Any) -> Any:
+        if torch.compiler.is_compiling():  # It knows torch's function only under its own name.
+            return getattr(input, name)(**options)
         if type(input) is Tensor and input.requires_grad and input.numel() == 1 and not options:
             return new(function, input)
         return function(input, **options)
