@@ -109,6 +109,10 @@ class Deferred(ABC):
         """Runs before each of its steps; all ranks get the same answer."""
 
     @abstractmethod
+    def count_step(self, optimizer: Optimizer) -> None:
+        """Runs after a step that calls no hook."""
+
+    @abstractmethod
     def end(self) -> None:
         """Runs when its training ends without any rounds."""
 
@@ -338,6 +342,7 @@ class ScriptFollower:
         """Ends the optimizers without rounds that hold a parameter of these ids; by default all."""
         for optimizer in self._plain_on(params):
             (self.deferred.pop(optimizer, None) or self.synchronous.pop(optimizer)).end()
+            self._manual = [each for each in self._manual if each is not optimizer]
 
     def start_rounds(
         self,
@@ -385,13 +390,13 @@ class ScriptFollower:
         with OWN_TIME:
             self._backward_at = current_place()
             self.world.backward_begins(losses)
-        if self.plain:
+        if not all(isinstance(each, ManualSteps) and each.is_in_plain_step for each in self.plain):
             return
         # Once rounds are running, search only if no step has followed the previous backward pass,
         # as happens when another model trains.
         if not all(rounds.is_stepping and rounds.inner in self._manual for rounds in self.rounds):
             return
-        params = self._finder.changing_params(losses, list(self._without_rounds))
+        params = self._finder.changing_params(losses, [*self._without_rounds, *self.plain])
         if not params:
             return
         models = self.world.models_of(ManualSteps(params))
@@ -401,9 +406,9 @@ class ScriptFollower:
             raise ConfigError(f"{next(models[0].named_parameters())[0]!r} and {STEPS_COPIES_ERROR}")
         # Take the parameters in the model's order, including those that this pass has not used.
         all_params = dict.fromkeys(p for m in models for p in m.parameters())
-        with_rounds = trained_with_rounds()
+        followed = trained_with_rounds() | {id(p) for each in self.plain for p in params_of(each)}
         self._manual.append(
-            ManualSteps([p for p in all_params if p.requires_grad and id(p) not in with_rounds])
+            ManualSteps([p for p in all_params if p.requires_grad and id(p) not in followed])
         )
 
     def backward_ended(self) -> None:
@@ -413,10 +418,14 @@ class ScriptFollower:
             shared.backward_ended()
         self.end_manual_steps()
         for manual in list(self._manual):
+            if manual.is_in_plain_step:
+                continue  # The script accumulates, or trains another model.
             if manual.rounds is None or manual.rounds in self.rounds:
                 self.follow(manual)
             if isinstance(rounds := rounds_of(manual), ScriptRounds):
                 manual.backward_ended(rounds)
+            elif (deferred := self.deferred.get(manual)) is not None:
+                manual.plain_step_begins(deferred.count_step)
             else:
                 self._manual.remove(manual)
 

@@ -6,7 +6,7 @@ backward pass, and to have ended if the weights have changed when the script nex
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -101,6 +101,20 @@ class ManualSteps(torch.optim.Optimizer):
         self.stands_for = Behaviour("the script updates the weights itself", undoes=None)
         self.rounds: ScriptRounds | None = None
         self._writes = Writes()
+        self._end_plain_step: Callable[[Any], None] | None = None
+
+    @property
+    def is_in_plain_step(self) -> bool:
+        """Whether it has no rounds yet, and the weights are unchanged since a backward pass."""
+        return self._end_plain_step is not None
+
+    def plain_step_begins(self, on_end: Callable[[Any], None]) -> None:
+        """Begins a step of a machine that is alone; the function gets this optimizer at its end."""
+        self._end_plain_step = on_end
+        self._writes.note(self._named())
+
+    def _named(self) -> list[tuple[str, Tensor]]:
+        return [("", p) for p in params_of(self)]
 
     def backward_ended(self, rounds: ScriptRounds) -> None:
         """Begins a local step, unless the script is still accumulating gradients for one."""
@@ -121,6 +135,9 @@ class ManualSteps(torch.optim.Optimizer):
 
     def end_step_if_changed(self) -> None:
         """Ends the local step if the weights have changed since it began."""
+        if (on_end := self._end_plain_step) is not None and self._writes.found(self._named()):
+            self._end_plain_step = None
+            on_end(self)
         rounds = self.rounds
         if rounds is not None and rounds.is_stepping and self._writes.found(rounds.worker.named):
             # The script may already be in inference mode. Tensors that a round creates there

@@ -56,6 +56,9 @@ class PlainSteps(CountedSteps, Deferred):
         self._look_at_tensors(optimizer)
         return True
 
+    def count_step(self, optimizer: Optimizer) -> None:
+        self._after_step(optimizer)
+
     def _is_wanted(self) -> bool:
         view = self._channel.view()
         # The shares of another optimizer's rounds cut this one's batches, too.

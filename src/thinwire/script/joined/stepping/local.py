@@ -90,7 +90,7 @@ class LocalStepping(Stepping):
         self._has_logged_local = False
 
     def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
-        if self._roster.arrive(optimizer, number) or not _can_defer(optimizer):
+        if self._roster.arrive(optimizer, number) or isinstance(optimizer, BackwardSteps):
             self._attach_newest(optimizer, number, models)
         else:
             self._activity.models.update(map(unwrapped_module, models))
@@ -200,7 +200,7 @@ class LocalStepping(Stepping):
         follower = self._follower
         shapes = self._data.shapes()  # It waits for all, or a quick machine would train alone.
         protocol = protocol_for(phase, self._data.plans)
-        protocol.may_pause = may_pause and _can_defer(optimizer) and self._reporter is not None
+        protocol.may_pause = may_pause and _can_pause(optimizer) and self._reporter is not None
         rank, size = own_ranks()
         counted = shapes[protocol.rank].ranks
         if counted != size and rank == 0:
@@ -347,8 +347,8 @@ class LocalStepping(Stepping):
         LOADED_STATES[rounds.inner] = {SCRIPT_STEPS_KEY: rounds.script_steps, RUN: keeper.origin}
 
 
-def _can_defer(optimizer: Optimizer) -> bool:
-    """Returns False for what only stands for the script's steps, which no hook would count."""
+def _can_pause(optimizer: Optimizer) -> bool:
+    """Returns False for what only stands for the script's steps, and keeps its first rounds."""
     return not isinstance(optimizer, ManualSteps | BackwardSteps)
 
 
