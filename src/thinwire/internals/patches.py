@@ -128,10 +128,22 @@ PATCHES = {
             "script.libraries.windows.lightning:__init__",
         ),
         Patch(
-            "`item`, `float`, `detach`, `+` and `-` of a scalar that needs a gradient; Lightning's "
+            "`item`, `float`, `detach`, `+`, `-` and comparisons of a scalar that needs a "
+            "gradient; `isnan`, `isinf` and `isfinite`, also those of `torch`; Lightning's "
             "`callback_metrics`",
             "give the script the loss of a whole step",
-            "script.joined.split.methods:patch_scalars script.libraries.lightning:_patch_metrics",
+            "script.joined.split.methods:patch_scalars script.joined.split.methods:patch_function "
+            "script.libraries.lightning:_patch_metrics",
+        ),
+        Patch(
+            "a tensor's sizes, sums and conversions, during a loop's first 128 parts",
+            "warn of a figure that covers only a part",
+            "script.joined.split.figures:__init__ script.joined.split.figures:remove",
+        ),
+        Patch(
+            "the state of a learning rate scheduler",
+            "takes back its step after a dropped batch",
+            "script.joined.synchronous.schedules:restore_if_beyond",
         ),
         Patch(
             "the class of one tensor in Accelerate's first micro-batches, until it is read",

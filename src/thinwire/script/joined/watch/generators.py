@@ -301,3 +301,11 @@ class IsolatedRNGState:
             self._states = host_states()
             set_host_states(outer_states)
             self._on_use(self._states)
+
+
+def derived_state(states: States, index: int) -> object:
+    """Returns a state of one RNG that depends on its given one, and has other numbers."""
+    rng = HOST_RNGS[index]
+    with IsolatedRNGState([], states).active():
+        rng.seed(derive_seed(rng.state_bytes()))
+        return rng.get_state()

@@ -19,7 +19,7 @@ from thinwire.script.joined.watch.generators import (
     RNGSwitcher,
     Seeds,
     States,
-    derive_seed,
+    derived_state,
     host_states,
     is_same_state,
     set_host_states,
@@ -106,7 +106,7 @@ class ScriptRNG:
             if is_same_state(states[index], before.pop(index)):
                 states[index] = before[index] = after[index]
             else:  # The script draws from it, too, and must not repeat the sampler's numbers.
-                states[index] = _derived_from(states, index)
+                states[index] = derived_state(states, index)
             self._set_states(states)
 
     def _states(self) -> States:
@@ -117,10 +117,3 @@ class ScriptRNG:
             self._kept = states
         else:
             set_host_states(states)
-
-
-def _derived_from(states: States, index: int) -> object:
-    rng = HOST_RNGS[index]
-    with IsolatedRNGState([], states).active():
-        rng.seed(derive_seed(rng.state_bytes()))
-        return rng.get_state()
