@@ -136,7 +136,6 @@ class BatchLabel(NamedTuple):
         is_empty: whether it has no gradient, and only says that all before `place` is skipped.
         schedule: in such a frame, the steps of the script's schedulers.
         terms: those in its loss, unless the machines have told each other theirs; else 0.
-        tensors: how many its optimizer trains.
     """
 
     place: tuple[int, ...] = ()
@@ -146,7 +145,6 @@ class BatchLabel(NamedTuple):
     is_empty: bool = False
     schedule: int = 0
     terms: int = 0
-    tensors: int = 0
 
 
 class StepHeader(NamedTuple):
@@ -208,16 +206,12 @@ def read_frame(data: Bytes, machine: int, own: StepFrame) -> StepFrame:
         indices = (*header.gradient.changed, *header.gradient.missing, header.link.slowest)
         is_valid &= all(type(index) is int for index in indices)
         is_valid &= all(isinstance(number, int) for number in batch)
-        is_valid &= header.batch.tensors < MAX_HEADER
     except (ValueError, TypeError, RecursionError, OverflowError):
         is_valid = False
     if not is_valid:
         raise FrameError(f"{where} has a damaged header")
     if _are_apart([header, own.header]):
-        if header.gradient.layout != own.header.gradient.layout:
-            # Nobody must wait for the buckets of another optimizer, as after an overflow.
-            header = header._replace(gradient=header.gradient._replace(overflows=True))
-        return StepFrame(header, data[4 + length :])
+        return StepFrame(header, data[4 + length :])  # It may be of another optimizer.
     if header.gradient.layout != own.header.gradient.layout:
         raise Mismatch(f"{where} is of another optimizer, or of other tensors", [machine])
     if header.gradient.position != own.header.gradient.position:
@@ -248,7 +242,7 @@ def _check_in(parsed: ReplicaCheck) -> ReplicaCheck:
 
 
 def is_void(frames: Frames) -> bool:
-    """Returns whether an exchange yields no gradient, since some machine has skipped a batch."""
+    """Returns whether an exchange changes no gradient, since some machine has skipped a batch."""
     return _are_apart([frame.header for frame in frames.values()])
 
 
@@ -270,8 +264,6 @@ def furthest_batch(headers: Sequence[StepHeader]) -> BatchLabel:
 
 def counted_in(frames: Frames) -> list[int]:
     """Returns the machines whose parts make up the step."""
-    if is_void(frames):
-        return []
     infos = {machine: frame.header.gradient for machine, frame in sorted(frames.items())}
     senders = [machine for machine, info in infos.items() if info.divisor]
     # A machine that was alone has read whole batches ahead, which hold the others' parts.
@@ -291,9 +283,7 @@ def mean_of_losses(frames: Frames) -> dict[int, float]:
 
 
 def missing_in(frames: Frames) -> list[int]:
-    """Returns the indices of the tensors for which no machine has a gradient that counts."""
-    if is_void(frames):
-        return [*range(max(frame.header.batch.tensors for frame in frames.values()))]
+    """Returns the indices of the tensors for which no machine has a gradient."""
     counted = [{*frames[machine].header.gradient.missing} for machine in counted_in(frames)]
     if not counted or any(each.header.gradient.overflows for each in frames.values()):
         return []

@@ -569,15 +569,12 @@ class SyncSession:
         bits = manager.bits
         self._summary.exchange_begins(bits)
         self._log_differences(bits)
-        own = self._frame(trained, optimizer, info, label._replace(tensors=len(mean.params)))
-        grads = [p.grad for p in mean.params]
+        own = self._frame(trained, optimizer, info, label)
         exchanged = manager.all_reduce(mean, own, loss_scale, self._data.work())
         if exchanged is None:
             return None
         frames = exchanged.frames
         if is_void(frames):
-            for p, grad in zip(mean.params, grads, strict=True):
-                p.grad = grad  # The exchange has taken it away, and may be repeated.
             return _Exchanged(furthest=self._drops.furthest_in(frames, trained.steps() + 1))
         has_statistics = self._averages_statistics and write_statistics(
             self.replica.statistics(trained), frames
