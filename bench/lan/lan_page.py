@@ -13,7 +13,7 @@ NAME = "lan"
 PARAMETERS = 40e6
 STEP_SECONDS = 4.0
 RATE = 1e9
-SLOWDOWNS = {2: 1, 4: 1, 8: 3, 16: 8}
+SLOWDOWNS = {2: 1, 4: 2, 8: 3, 16: 8}
 """For each number of machines: steps are so many times as long, and links as slow."""
 
 
@@ -49,8 +49,8 @@ model sleeps in proportion to its samples, layer by layer. Each machine is a net
 whose link carries as many bits per parameter and step as the real one would. A real GPU gains less
 if a machine's share of the batch does not fill it.
 
-All machines share two cores. So with 8 machines, steps are {SLOWDOWNS[8]} times as long and links
-{SLOWDOWNS[8]} times as slow, and with 16 machines {SLOWDOWNS[16]} times, for every method."""
+All machines share two cores. So for every method, steps are longer and links slower by the same
+factor: {SLOWDOWNS[4]} with 4 machines, {SLOWDOWNS[8]} with 8, and {SLOWDOWNS[16]} with 16."""
 COLUMNS = """\
 A cell has the median of the runs. Time and traffic are those of the second half of a run, so they
 leave out the start. *Link* is what the busiest interface sent, in bits per parameter and step.

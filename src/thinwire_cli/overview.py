@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from thinwire.base.units import format_seconds
 
 if TYPE_CHECKING:
-    from thinwire.join_mode.machine.channel import Transfer
+    from thinwire.join_mode.machine.channel import ExchangeStatus, Transfer
     from thinwire_cli.join.heartbeat import Heartbeat
     from thinwire_cli.join.registry import Registry
 
@@ -84,6 +84,14 @@ class Overview:
             return bool(own.alone) or takes_synchronous_steps
         ahead = (each for each in self.heartbeats.values() if each.round > own.round + 1)
         return all(own.since_round <= each.since_round + ROUND_LAG for each in ahead)
+
+    def exchange_of(self, machine: int) -> ExchangeStatus | None:
+        """Returns how a machine exchanges gradients; None unless it does so just now."""
+        from thinwire.join_mode.machine.channel import ExchangeStatus
+
+        if self.state_of(machine) != "training" or not self.heartbeats[machine].exchange:
+            return None
+        return ExchangeStatus(*self.heartbeats[machine].exchange)
 
     def since_step(self, machine: int) -> float | None:
         """Returns the seconds since a machine's last step; None if this start has taken none."""
@@ -189,6 +197,8 @@ class Overview:
         """Yields what the table does not show: reasons, errors, and losses that stand out."""
         from thinwire_cli.join.heartbeat import far_from_others, name_far
 
+        if exchange := next(filter(None, map(self.exchange_of, self.heartbeats)), None):
+            yield str(exchange)
         for machine, heartbeat in self.heartbeats.items():
             said = []
             state = self.state_of(machine)
@@ -199,6 +209,9 @@ class Overview:
             elif state == "training" and heartbeat.idle_at:
                 said.append("takes no steps now, as in an evaluation")
             said += [str(transfer) for transfer in _transfers(heartbeat)]
+            if (exchange := self.exchange_of(machine)) and exchange.relayed:
+                shard = ", and sums no shard" if exchange.owners and not exchange.is_owner else ""
+                said.append(f"reaches {exchange.relayed} of the others through the listener{shard}")
             if len(heartbeat.shares) > 1:
                 changes = (f"{share:.0%} from step {step:,}" for step, share in heartbeat.shares)
                 said.append(f"its share: {', '.join(changes)}")
@@ -229,6 +242,7 @@ class Overview:
         for machine in range(self.machines):
             heartbeat = self.heartbeats.get(machine, Heartbeat())
             trains = heartbeat.state == "training"
+            exchange = self.exchange_of(machine)
             machines.append({
                 "machine": machine,
                 "state": self.state_of(machine),
@@ -247,6 +261,7 @@ class Overview:
                 "bytes_sent": heartbeat.sent,
                 "bytes_received": heartbeat.received,
                 "transfers": [_transfer_json(each) for each in _transfers(heartbeat)],
+                "exchange": exchange._asdict() if exchange else None,
                 "starts": heartbeat.start,
                 "last_error": heartbeat.error or None,
             })  # fmt: skip

@@ -159,6 +159,20 @@ def test_a_frame_comes_once_without_a_request_and_ends_a_pause(
     assert len(frame) < line.passed["down"] < 1.2 * len(frame)
 
 
+def test_a_muted_frame_is_named_and_can_be_read_but_is_not_pushed(
+    served: Served, line: Forwarder
+) -> None:
+    far, near, frame = served.client(port=line.port), served.client(), os.urandom(50_000)
+    far.names("rounds")
+    far.mute("rounds", ["2"])
+    far.create("rounds/0/1", b"")
+    for rank in (2, 0):
+        near.create(f"rounds/0/{rank}", frame)
+    until(lambda: far.get("rounds/0/0") == frame)
+    assert line.passed["down"] // len(frame) == 1
+    assert far.get("rounds/0/2") == frame
+
+
 def test_a_client_that_has_stopped_working_is_sent_few_frames(
     served: Served, line: Forwarder
 ) -> None:

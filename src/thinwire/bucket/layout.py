@@ -22,7 +22,8 @@ The format of a new run depends on the features that it needs:
   (chunks.py), and a run need not have any: `wants/` holds the requests for them, and `start` the
   running statistics of round 0. `replaced/` names the frozen tensors with which machines have
   started in place of the run's. A large update has pieces, such as `rounds/123/2.5e0c1d2f-0`.
-  `links/` holds the machines' probes of their links, and the stages of the first rounds.
+  `links/` holds the machines' probes of their links, the stages of the first rounds, and empty
+  markers by which machines connect to each other, which no later start needs.
   If steps are split, each machine's shape names its cut, and `run.json` has the first step and
   the first shares. Each manifest has the latest plans, and the planner's state.
   A run with synchronous steps has none of these but `machines/`, and keeps its weights and its

@@ -260,6 +260,8 @@ class Run:
         if self._session is not None:
             self._session.last_pass_begins(share)
         yield items[last]
+        if self._session is not None:
+            self._session.manager.backward_ends()
         while self._session is not None and (more := self._session.left_over(share)) is not None:
             share.own += more
             yield from (items[index] for index in more)
@@ -297,6 +299,8 @@ class Run:
             )
         if optimizer is not None and optimizer not in optimizers:
             raise ConfigError("run.all_reduce() has got an optimizer that connect() has not")
+        if self._session is not None:
+            self._session.manager.backward_ends()
         divisor = None if weight is None else _number("weight", weight)
         if divisor is not None and not 0 <= divisor < math.inf:
             raise ConfigError(f"run.all_reduce() has got the weight {divisor}; give 0 or more")

@@ -186,6 +186,7 @@ class Session:
             if self.manager.repairs.step_ends(0) or self.is_skipped or left == 1:
                 self._take_check()
         share = self._plan.fractions[self._machine]
+        self._tracker.status.exchange = self.manager.exchange_status()
         self.progress.step_ends(replica.position, left, share, self.manager.group is None)
 
     def loop_ends(self, is_last: bool) -> None:

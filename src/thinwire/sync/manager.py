@@ -24,7 +24,7 @@ from thinwire.base.warning import log_warning
 from thinwire.bucket.calls import Offline, Stopped, StoreCoroutine, now, unless_stopped
 from thinwire.errors import ConfigError, FrameError
 from thinwire.gradients.codec import encoded_bytes
-from thinwire.join_mode.machine.channel import RUNNING, ClusterView
+from thinwire.join_mode.machine.channel import RUNNING, ClusterView, ExchangeStatus
 from thinwire.join_mode.plans.plan import Plan
 from thinwire.join_mode.plans.ratio import Workload
 from thinwire.sync.costs.choice import SAFE_BITS, gradients_on_link
@@ -102,6 +102,20 @@ class Manager:
     def why_local(self) -> str:
         """Why the run takes local steps from now on; "" if it does not."""
         return self.member.fallback.why if self.member.fallback else ""
+
+    def exchange_status(self) -> Sequence[float]:
+        """Returns what `Status.exchange` takes."""
+        group = self.group
+        if group is None or group.routes is None:
+            return ()
+        return ExchangeStatus(
+            bits=self.bits,
+            owners=len(group.routes.owners),
+            is_owner=int(self.member.machine in group.routes.owners),
+            relayed=sum(each.is_relayed for each in group.mailbox.connections.values()),
+            gradients_on_link=round(group.routes.load, 2),
+            overlap=round(self.member.costs.overlap.share, 2),
+        )
 
     def is_needed(self) -> bool:
         """Returns whether `meet` has anything to do."""

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field, fields
 from typing import Any, NamedTuple, get_args
 
 from thinwire.base.text import one_line
-from thinwire.join_mode.machine.channel import State, Transfer, TransferKind
+from thinwire.join_mode.machine.channel import ExchangeStatus, State, Transfer, TransferKind
 
 LIMIT = 1 << 14
 HISTORY_LIMIT = 1 << 16
@@ -54,6 +54,7 @@ class Heartbeat:
         since_step, since_round: the seconds since its script's last step and round; -1 for none.
         is_hung: see `HangWatch`.
         sent, received: the bytes on its link since this start.
+        exchange: see `Status`.
     """
 
     state: State = "starting"
@@ -93,6 +94,7 @@ class Heartbeat:
     alone: list[str] = field(default_factory=list)
     shares: list[list[float]] = field(default_factory=list)
     behind: int = 0
+    exchange: list[Any] = field(default_factory=list)
 
     @property
     def step_of_run(self) -> int:
@@ -144,6 +146,9 @@ class Heartbeat:
         for name in own.keys() & {"transfer", "upload"}:
             if not _is_transfer(own[name]):
                 del own[name]  # A later release may know other kinds.
+        exchange = own.get("exchange", ())
+        if len(exchange) != len(ExchangeStatus._fields) or not all(map(_is_number, exchange)):
+            own.pop("exchange", None)
         for name in own.keys() & {"reason", "error"}:
             own[name] = one_line(own[name], MAX_REASON)
         return Heartbeat(**own)

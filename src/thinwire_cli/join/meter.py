@@ -103,6 +103,7 @@ class Meter:
             heartbeat,
             step=status.step,
             behind=status.behind,
+            exchange=list(status.exchange),
             steps=status.steps,
             reached=max(heartbeat.reached, reached),
             round=status.round,

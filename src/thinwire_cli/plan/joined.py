@@ -19,7 +19,7 @@ from thinwire.algorithm.forecast import (
     why_it_does_not_pay,
 )
 from thinwire.algorithm.routes import MeasuredLink, Route, RouteKind
-from thinwire.algorithm.waits import Timing, probe_is_done, probe_sizes
+from thinwire.algorithm.waits import Timing, Wait, probe_is_done, probe_sizes
 from thinwire.base.traffic import HEADERS
 from thinwire.base.units import format_seconds, format_size
 from thinwire.gradients.codec import encoded_bytes
@@ -32,6 +32,7 @@ from thinwire.sync.costs.choice import (
     LOCAL,
     StepCosts,
     best_bits,
+    expected_overlap,
     expected_wait,
     gradients_on_link,
     why_local,
@@ -58,6 +59,8 @@ class SynchronousPlan:
         sent_bytes, received_bytes: of each machine but the listener, in the whole run.
         busiest_link: the bytes on that link, in one direction.
         newcomer_seconds: for which all wait while a late machine gets weights and Adam's state.
+        hidden_seconds: of each transfer that overlap the backward pass.
+        speedup_by_listener: with the same bits, if the machines can reach only the listener.
     """
 
     bits: int
@@ -69,6 +72,8 @@ class SynchronousPlan:
     received_bytes: int
     busiest_link: int
     newcomer_seconds: float
+    hidden_seconds: float
+    speedup_by_listener: float
 
 
 @dataclass(frozen=True)
@@ -162,11 +167,12 @@ def _on_fastest(job: Job, speeds: tuple[float, ...]) -> tuple[Job, float]:
 
 
 def _step_costs(job: Job) -> StepCosts:
-    """Returns what a run through a listener would base its choice on, without any overlap."""
+    """Returns what a run through a listener would base its choice on, with one pass a step."""
     wait = expected_wait(link_to_store(job), job.workers)
     entries = BLOCK * blocks_of(job.params)
     device = torch.device("cpu" if job.coding else "cuda")
-    return StepCosts(job.step, wait, entries, round_seconds(entries, device))
+    overlap = expected_overlap(job.step, entries)
+    return StepCosts(job.step, wait, entries, round_seconds(entries, device), overlap)
 
 
 def _synchronous_plan(job: Job, costs: StepCosts, machines: float) -> SynchronousPlan:
@@ -175,7 +181,9 @@ def _synchronous_plan(job: Job, costs: StepCosts, machines: float) -> Synchronou
     if bits == LOCAL:  # Then only `--sync gradients` gives such steps.
         bits = best_bits(costs, may_be_local=False)
     gradient_bytes = encoded_bytes(costs.entries, bits) + 8 * job.channels
-    wait = costs.link.of(gradient_bytes)
+    wait = costs.link.of(gradient_bytes) - costs.hidden(bits)
+    one_owner = gradients_on_link(job.workers, owners=1) / gradients_on_link(job.workers)
+    by_listener = costs._replace(link=Wait(costs.link.latency, one_owner * costs.link.per_byte))
     on_link = round(gradients_on_link(job.workers) * (1 + HEADERS) * gradient_bytes * job.steps)
     return SynchronousPlan(
         bits=bits,
@@ -187,6 +195,8 @@ def _synchronous_plan(job: Job, costs: StepCosts, machines: float) -> Synchronou
         received_bytes=on_link,
         busiest_link=on_link,
         newcomer_seconds=STATE_BYTES * job.params * link_to_store(job).down,
+        hidden_seconds=costs.hidden(bits),
+        speedup_by_listener=machines * job.step / by_listener.seconds(bits),
     )
 
 
@@ -258,24 +268,28 @@ def _show_rows(rows: dict[str, str]) -> None:
 def _choice_in_words(plan: JoinedPlan, job: Job, speeds: tuple[float, ...]) -> str:
     if plan.sync == "gradients":
         return (
-            "The run would take synchronous steps, and so train the model of one machine. That "
-            "needs a script whose steps can be split; any other takes local steps."
+            "The run would take synchronous steps. That needs a script whose steps can be split; "
+            "any other takes local steps."
         )
     fastest, _ = _on_fastest(job, speeds)
     return f"The run would take local steps, since {why_local(_step_costs(fastest))}."
 
 
 def _synchronous_rows(plan: SynchronousPlan, job: Job, length: str) -> dict[str, str]:
-    route = Route("listener", job.workers)
     verdict = _speedup_in_words(plan.speedup)
     if plan.speedup < MIN_SPEEDUP:
         verdict = f"These steps will not pay: they are {verdict}"
-    traffic = traffic_in_words(route, plan.gradient_bytes * job.steps, plan.seconds)
+    if job.workers > 2:
+        verdict += f"; {plan.speedup_by_listener:.2f} if the machines can reach only the listener"
+    hourly = format_size(plan.busiest_link * 3600 / plan.seconds)
+    traffic = f"Each link carries {hourly} an hour each way"
     return {
         "forecast": verdict,
         "time": f"{format_seconds(plan.seconds)} {length}",
         "gradients": f"{plan.bits} bits, or {format_size(plan.gradient_bytes)}, which add "
         f"{format_seconds(plan.wait_seconds)} to each step, without the time of compression",
+        "overlap": f"the backward pass hides another {format_seconds(plan.hidden_seconds)}, but "
+        "less if a step has several passes, and none on a machine with several GPUs",
         "traffic": f"{traffic}. {_busiest_in_words(plan.busiest_link)}",
         "newcomer": f"all wait {format_seconds(plan.newcomer_seconds)} while a machine that comes "
         "late gets the weights and Adam's state",

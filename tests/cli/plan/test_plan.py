@@ -375,11 +375,11 @@ def joined(words: str, tmp_path, capsys) -> tuple[dict, str]:
 def test_a_plan_for_join_mode_counts_the_load_of_the_listener(tmp_path, capsys) -> None:
     job = "--workers 8 --bandwidth 100mbit --steps 300 --join"
     listener, said = joined(f"{job} listener", tmp_path, capsys)
-    assert listener["busiest_link"] == pytest.approx(49 * listener["sent_bytes"])
-    assert "will not pay" in said
+    assert listener["busiest_link"] == listener["sent_bytes"] == listener["received_bytes"]
+    assert "will not pay" not in said.partition("Synchronous steps (")[0]
     assert listener["first_step_seconds_with_model"] == pytest.approx(7 * 335, rel=0.05)
     bucket, said = joined(f"{job} bucket", tmp_path, capsys)
-    assert bucket["speedup"] > 4 * listener["speedup"]
+    assert bucket["speedup"] < listener["speedup"]
     assert "will not pay" not in said
     assert bucket["store_bytes"] == pytest.approx(4e9 + 8 * bucket["sent_bytes"], rel=0.05)
 
@@ -396,8 +396,9 @@ def test_the_store_of_a_long_run_stays_bounded_and_slow_machines_add_less(tmp_pa
     [
         ("100gbit", "gradients", 16),
         ("1gbit", "gradients", 4),
-        ("150mbit", "gradients", 2),
-        ("50mbit", "updates", 2),
+        ("150mbit", "gradients", 4),
+        ("50mbit", "gradients", 2),
+        ("20mbit", "updates", 2),
     ],
 )
 def test_a_plan_through_a_listener_says_which_steps_the_run_would_take(
@@ -414,12 +415,13 @@ def test_a_plan_through_a_listener_says_which_steps_the_run_would_take(
     assert f"{plan['synchronous']['speedup']:.2f} times as fast" in said
 
 
-def test_synchronous_steps_wait_for_one_gradient_and_one_round_trip(tmp_path, capsys) -> None:
+def test_synchronous_steps_wait_for_the_last_buckets_and_one_round_trip(tmp_path, capsys) -> None:
     job = "--params 10M --steps 100 --latency 10ms --bandwidth 1gbit --join listener --workers"
     plan, _ = joined(f"{job} 2", tmp_path, capsys)
     two = plan["synchronous"]
     assert two["gradient_bytes"] == pytest.approx(1e7 * 4.25 / 8, rel=1e-3)
-    assert two["wait_seconds"] == pytest.approx(0.02 + 1.1 * 0.0425, rel=0.06)
+    assert two["wait_seconds"] == pytest.approx(0.02 + 0.25 * 1.1 * 0.0425, rel=0.06)
+    assert two["hidden_seconds"] == pytest.approx(0.75 * 1.1 * 0.0425, rel=0.06)
     assert two["seconds"] == pytest.approx(100 * (1 + two["wait_seconds"]))
     assert two["speedup"] == pytest.approx(plan["seconds_alone"] / two["seconds"])
     assert two["sent_bytes"] == pytest.approx(100 * two["gradient_bytes"], rel=0.06)
@@ -427,6 +429,7 @@ def test_synchronous_steps_wait_for_one_gradient_and_one_round_trip(tmp_path, ca
     four = joined(f"{job} 4", tmp_path, capsys)[0]["synchronous"]
     assert four["received_bytes"] == four["sent_bytes"] == four["busiest_link"]
     assert four["busiest_link"] == pytest.approx(150 * four["gradient_bytes"], rel=0.06)
+    assert 4 / four["speedup_by_listener"] == pytest.approx(0.98 + 2 * four["wait_seconds"], 1e-3)
     unequal = joined(f"{job} 2 --speeds 1,4", tmp_path, capsys)[0]["synchronous"]
     assert unequal["speedup"] == pytest.approx(1.25 * 0.25 / (0.25 + unequal["wait_seconds"]))
 

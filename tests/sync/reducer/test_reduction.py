@@ -6,6 +6,7 @@ import pytest
 import torch
 
 from tests.sync.in_memory import Exchange
+from thinwire.base import host
 from thinwire.errors import FrameError
 from thinwire.gradients.codec import encoded_bytes
 from thinwire.peers.messages import Kind
@@ -139,3 +140,15 @@ def test_buckets_that_are_sent_during_the_pass_change_no_bit(owners, changed) ->
         return torch.cat([t for mean in means for t in (mean.flat, mean.codec.residual)])
 
     assert reduced(True).equal(reduced(False))
+
+
+@ROUTES
+def test_a_body_is_read_only_once_its_device_has_copied_it(owners, monkeypatch) -> None:
+    def slow_copy(data):
+        copy, looks = torch.full_like(data, 0x55), iter(range(3))
+        return copy, lambda: next(looks, None) is None and copy.copy_(data) is copy
+
+    begin_to_cpu = host.begin_to_cpu
+    # Bodies of zeros are made on the host.
+    monkeypatch.setattr(host, "begin_to_cpu", lambda d: (slow_copy if d.any() else begin_to_cpu)(d))
+    assert averaged([part(1.0), part(9.0), part(5.0)], owners) == pytest.approx(5.0, rel=1e-3)

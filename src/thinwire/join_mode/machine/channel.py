@@ -91,6 +91,36 @@ def transfer_of(data: Sequence[Any] | None) -> Transfer | None:
     return Transfer(*data) if data else None
 
 
+class ExchangeStatus(NamedTuple):
+    """How a machine exchanges its gradients. The names of its fields are keys of `status --json`.
+
+    Args:
+        bits: of each entry.
+        owners: how many machines sum shards; 0 if two swap their gradients.
+        is_owner: 1 if this is one of them.
+        relayed: how many machines it reaches only through the listener.
+        gradients_on_link: those that the busiest link carries each way in a step.
+        overlap: the share of the transfer that runs during the backward pass.
+    """
+
+    bits: int
+    owners: int
+    is_owner: int
+    relayed: int
+    gradients_on_link: float
+    overlap: float
+
+    def __str__(self) -> str:
+        route = "swapped between two machines"
+        if self.owners:
+            route = f"summed by {self.owners} of the machines"
+        return (
+            f"gradients: {self.bits} bits, {route}; the busiest link carries "
+            f"{self.gradients_on_link:.3g} per step, {self.overlap:.0%} of it during the backward "
+            "pass"
+        )
+
+
 class Peer(NamedTuple):
     """What the rounds need of another machine's heartbeat.
 
@@ -175,6 +205,7 @@ class Status:
         alone: those of them whose newest model is on this machine only.
         share: the fraction of each step that it computes; -1 unless steps are split.
         behind: the steps by which the run is ahead of it.
+        exchange: an `ExchangeStatus`; empty unless it takes synchronous steps with others.
     """
 
     first_step: int = -1
@@ -202,6 +233,7 @@ class Status:
     alone: list[str] = field(default_factory=list)
     share: float = -1.0
     behind: int = 0
+    exchange: Sequence[float] = ()
 
 
 class Channel(ABC):

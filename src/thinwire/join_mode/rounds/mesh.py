@@ -148,7 +148,8 @@ class UpdateMesh:
         if round <= self._posted:
             self._token = ""
         self._posted = round
-        yield from self.connect()
+        # Later rounds must not wait for a newcomer's connections.
+        yield from self.connect() if round else self.await_connections()
         if not self._links or (yield from _is_stored(name)):
             return
         for link in self._links.values():

@@ -87,9 +87,11 @@ class StepCosts(NamedTuple):
         """Returns the time of a step with so many bits, or with `LOCAL`."""
         if bits == LOCAL:
             return LOCAL_SLOWDOWN * self.step + LOCAL_SECONDS + self.round / STEPS_OF_ROUND
-        transfer = self.transfer(bits)
-        hidden = min(self.overlap.seconds, self.overlap.share * transfer)
-        return self.step + self.link.latency + transfer - hidden
+        return self.step + self.link.latency + self.transfer(bits) - self.hidden(bits)
+
+    def hidden(self, bits: int) -> float:
+        """Returns the seconds of that transfer that overlap the backward pass."""
+        return min(self.overlap.seconds, self.overlap.share * self.transfer(bits))
 
 
 def gradients_on_link(machines: int, owners: int | None = None) -> float:

@@ -312,6 +312,7 @@ class SyncSession:
                 result = call(manager)
             finally:
                 self._tracker.wait_ends()
+            self._tracker.status.exchange = manager.exchange_status()
             plans = stored_plans(manager.member.assignment.plans)
             is_needed = manager.is_needed() and not manager.why_local
             repaired = [number for number, each in self._equalizers.items() if each.has_written]
@@ -386,6 +387,8 @@ class SyncSession:
         optimizer = trained.optimizer()
         assert optimizer is not None
         assert self._timer is not None
+        if self._manager is not None:
+            self._manager.backward_ends()
         part = self._take_part()
         self._placement.part_ends(part.fraction if self._data.dealer.cut.unit == "sample" else 1.0)
         self._stop_timer(self._timer, trained, part)
