@@ -71,7 +71,7 @@ def test_what_takes_longer_than_compiling_it_is_compiled_here_and_the_log_says_s
         first(torch.empty(0), n, 4, 14)
     assert ran == ["plain", "fast", "fast"]
     (record,) = caplog.records
-    assert "the first rounds are slower" in record.getMessage()
+    assert "the first steps are slower" in record.getMessage()
     assert record.levelname == "INFO"
 
 

@@ -183,7 +183,7 @@ def compiled() -> bool:
 def _explain() -> None:
     """Logs once why the first rounds take long."""
     LOG.info(
-        "the first rounds are slower, until the kernels of this installation are compiled, which "
+        "the first steps are slower, until the kernels of this installation are compiled, which "
         "happens once and takes a few minutes at most. `thinwire doctor --warm` compiles them "
         "before a run"
     )

@@ -690,6 +690,8 @@ class SyncSession:
         if self._in_group and not is_capturing():
             equalizer = self._equalizers[trained.number]
             equalizer.step_ends(self._outlook().steps_left, trained.is_skipped)
+        if trained.number in self._logged:
+            self._summary.count_step(trained.number, trained.place)
         logged = self._logged.pop(trained.number, LoggedStep(trained.number))
         if self._log is not None:
             self._log.step_ends(logged, self._tracker.status)

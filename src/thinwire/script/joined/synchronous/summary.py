@@ -12,6 +12,7 @@ from thinwire.base.warning import log_warning
 from thinwire.join_mode.plans.streak import MIN_SPEEDUP
 from thinwire.script.joined.optimizers.speed_up import SpeedUp
 from thinwire.script.joined.synchronous.support import warn_of_unused_settings
+from thinwire.script.joined.watch.advice import SEED_HINT
 from thinwire.sync.reducer.frames import StepFrame
 
 FORECAST_STEPS = 8
@@ -32,6 +33,10 @@ class StepSummary:
         self._speed_up = SpeedUp()
         self._bits = 0
         self._steps = 0
+        self._script_steps = 0
+        # The batch of the script's last step, and the optimizers that have stepped in it.
+        self._place: object = None
+        self._stepped: set[int] = set()
         self._seconds = 0.0
         self._steady: tuple[object, ...] = ()
         self._steady_times: list[float] = []
@@ -46,7 +51,7 @@ class StepSummary:
         if not self._bits:
             LOG.info(
                 "the machines take synchronous steps: they exchange gradients of %d bits in every "
-                "step, and so train the model of one machine", bits,
+                "step", bits,
             )  # fmt: skip
             warn_of_unused_settings()
         elif bits != self._bits:
@@ -66,6 +71,14 @@ class StepSummary:
         if not self._has_forecast and self._speed_up.whole:
             self._steady_times.append(now)
             self._forecast()
+
+    def count_step(self, optimizer: int, place: object) -> None:
+        """Takes a step with other machines. Those of a GAN's optimizers on one batch are one."""
+        if optimizer in self._stepped or place != self._place:
+            self._script_steps += 1
+            self._place = place
+            self._stepped = set()
+        self._stepped.add(optimizer)
 
     def why_no_gain(self, frames: Mapping[int, StepFrame], now: float) -> str:
         """Returns a reason once all machines have long computed whole steps; else ""."""
@@ -109,8 +122,7 @@ class StepSummary:
             log_warning(
                 "machines-differ",
                 "machines %s have other data, or read it in other orders, so their parts of a step "
-                "overlap. Copy the same data to all, and seed the sampler or the stream alike",
-                sorted(checksums),
+                "overlap. Copy the same data to all. %s", sorted(checksums), SEED_HINT,
             )  # fmt: skip
 
     def log_end(self, sent: int, received: int, paused: float) -> None:
@@ -119,7 +131,8 @@ class StepSummary:
             gain = self._speed_up.in_words(self._steps, self._seconds, paused)
             LOG.info(
                 "after %s synchronous steps, this machine has sent %s and received %s%s",
-                f"{self._steps + 1:,}", format_size(sent), format_size(received),
+                f"{self._script_steps:,}", format_size(sent), format_size(received),
                 f". {gain}" if gain else "",
             )  # fmt: skip
         self._steps = 0
+        self._script_steps = 0
