@@ -122,7 +122,9 @@ class UpdateMesh:
             is_due = link.has_ended and link.made_in != self._round
             if link.name != names.get(machine) or (is_due and not link.connection.is_relayed):
                 self._links.pop(machine).connection.close()
-            elif link.connection.is_relayed:
+            elif link.connection.is_relayed and link.connection.state != "connecting":
+                if not link.has_ended:  # It would only occupy the listener's port.
+                    link.connection.close(flushes=True)
                 yield from self._note_unreachable(machine)
         for machine in sorted(names.keys() - self._links.keys()):
             if self._token and self._network is not None:
