@@ -114,7 +114,11 @@ def test_a_whole_batch_is_only_bounded_unless_the_machine_has_trained_alone() ->
     times = StepTimes()
     times.add(TimedStep(0.5, seconds=6.0))
     assert times.whole() == (12.0, False)
-    assert times.whole(seconds_alone=10.0) == (10.0, True)
+    times = StepTimes()
+    for fraction, seconds in ((1.0, 11.0), (1.0, 11.0), (1.0, 11.0), (0.5, 7.0)):
+        times.add(TimedStep(fraction, seconds=seconds, own=1.0))
+    assert times.whole() == (10.0, True)
+    assert times.quick() == (7.0, 0.5)
 
 
 @pytest.mark.parametrize(

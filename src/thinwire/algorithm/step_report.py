@@ -17,6 +17,7 @@ class StepReport(NamedTuple):
         is_measured: False if `whole` only assumes that time is proportional to samples.
         speed: its `--speed`; 0 without one.
         unread: the epoch and the position from which another plan could hold; empty if none can.
+        span: the steps that it has taken with others, and their `Span`; empty if it is unknown.
     """
 
     plan: int = 0
@@ -26,3 +27,4 @@ class StepReport(NamedTuple):
     is_measured: bool = False
     speed: float = 0.0
     unread: Sequence[int] = ()
+    span: Sequence[float] = ()

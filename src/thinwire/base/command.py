@@ -6,6 +6,7 @@ import json
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -28,7 +29,12 @@ ON_CONNECT: list[Callable[[], None]] = []
 
 def command_options() -> dict[str, Any]:
     """Returns the options; {} if this process does not run under `thinwire run`."""
-    return dict(json.loads(os.environ.get(VARIABLE) or "{}"))
+    return dict(_parsed(os.environ.get(VARIABLE) or "{}"))
+
+
+@lru_cache(1)
+def _parsed(text: str) -> Any:
+    return json.loads(text)  # Each step asks for some option.
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""Adds up the time that thinwire's hooks take in a script's steps, for the forecast."""
+"""Adds up the time that thinwire's hooks take in a script's steps, for the speed-up."""
 
 from __future__ import annotations
 
@@ -16,6 +16,10 @@ class OwnTime:
         self.seconds = 0.0
         self._depth = 0
         self._began = 0.0
+
+    def total(self) -> float:
+        """Returns `seconds`, with those of a block that is running."""
+        return self.seconds + (REAL.monotonic() - self._began if self._depth else 0.0)
 
     def __enter__(self) -> None:
         if not self._depth:

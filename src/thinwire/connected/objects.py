@@ -81,6 +81,11 @@ class Objects:
         every = self._parameters()
         return {str(place): p for place, p in enumerate(every) if id(p) in self._changing}
 
+    @property
+    def scaler(self) -> Any:
+        """The `GradScaler`; None without one."""
+        return self._scalers[0] if self._scalers else None
+
     def loss_scale(self) -> float:
         """Returns the factor in the gradients."""
         return float(self._scalers[0].get_scale()) if self._scalers else 1.0

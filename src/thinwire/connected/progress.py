@@ -80,7 +80,9 @@ class Progress:
         if self._logged.machines > 1:
             self._shared_steps += 1
             status.traffic = self._bytes()
-        self.tracker.trains("", is_alone)
+        if is_alone != bool(status.alone):
+            self.tracker.trains("", is_alone)
+        self.tracker.step_ends()
         if self._log is not None:
             self._log.step_ends(self._logged, status)
         self._logged = LoggedStep(0)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import io
 import json
 import os
 from collections.abc import Callable, Iterator, Mapping
@@ -15,7 +14,7 @@ from isal.isal_zlib import crc32
 from torch import Tensor
 
 from thinwire.algorithm.step_report import StepReport
-from thinwire.base import tensor_file
+from thinwire.base.device_number import quotient, scale_of
 from thinwire.base.log import LOG
 from thinwire.base.system import POLL_INTERVAL, REAL
 from thinwire.base.traffic import Traffic
@@ -29,10 +28,11 @@ from thinwire.connected.progress import Progress
 from thinwire.connected.replica import LoopReplica
 from thinwire.connected.rng import RngState, own_rng, rng_state, set_rng_state
 from thinwire.errors import ConfigError
-from thinwire.join_mode.machine.channel import FIRST_STEP, RUNNING, UNDECIDED, FolderChannel
+from thinwire.join_mode.machine.channel import FIRST_STEP, RUNNING, UNDECIDED
+from thinwire.join_mode.machine.polled import PolledChannel
 from thinwire.join_mode.membership.arrival import Arrival
 from thinwire.join_mode.membership.rendezvous import SpeedInfo, exchange_shapes
-from thinwire.join_mode.plans.deal import Cut, dealt
+from thinwire.join_mode.plans.deal import Cut
 from thinwire.join_mode.plans.dealer import Dealer
 from thinwire.join_mode.plans.plan import Plan
 from thinwire.join_mode.plans.ratio import Workload
@@ -52,6 +52,7 @@ from thinwire.sync.reducer.frames import (
 from thinwire.sync.reducer.reduction import Contribution
 from thinwire.sync.reducer.skips import SkipWatch
 from thinwire.sync.reducer.statistics import read_statistics, write_statistics
+from thinwire.sync.shared_map import OtherTask, Task, own_items, swap_results
 from thinwire.sync.state.drift import check_of
 from thinwire.sync.state.repair import Occasion
 
@@ -107,7 +108,7 @@ class Session:
         self._objects = replica.objects
         self._machines = identity.machines if identity.awaits_all else machines
         self._check_launcher = check_launcher
-        self._channel = FolderChannel(options.channel)
+        self._channel = PolledChannel(options.channel)
         if self._channel.has(FIRST_STEP):
             raise ConfigError(
                 "under `thinwire run`, connect() must begin the command's only training. Run each "
@@ -234,6 +235,7 @@ class Session:
         running = [m for m, peer in channel.view().peers.items() if peer.state in RUNNING]
         arrival = Arrival(self._options.identity, channel, "", partial(has_rounds, 0, len(trained)))
         self._driver.drive(unless_stopped(arrival.await_first_machine()))
+        channel.start()
         self._tracker.begins(steps)
         self._tracker.trains("", is_alone=False)
         first = arrival.first_members(steps, sum(p.nbytes for p in trained), awaits_models=False)
@@ -291,7 +293,8 @@ class Session:
         """Lets the next backward pass send its buckets."""
         if share.counts and self.manager.group is not None and len(self._replica.means) == 1:
             (mean,) = self._replica.means.values()
-            factor = (1 if share.adds_up else len(share.own)) / self._objects.loss_scale()
+            scale = scale_of(self._objects.scaler, self._objects.device)
+            factor = quotient(1 if share.adds_up else len(share.own), scale)
             self.manager.backward_begins(mean, Contribution(factor, share.fraction == 1))
 
     def left_over(self, share: Share) -> list[int] | None:
@@ -371,27 +374,21 @@ class Session:
 
     def map(self, name: str, items: int, compute: Callable[[int], Any]) -> list[Any]:
         """Returns the results for all indices; it computes those that no other machine sends."""
-        plan = self.manager.member.assignment.newest
-        own = []
-        if plan.shares[self._machine]:
-            own = dealt(items, plan.shares, self._machine, least=0)
+        own = own_items(self.manager, items)
         with self.own_rng():
             self._timer.mark_exchange()  # An evaluation is no part of a step's time.
             results = {index: compute(index) for index in own}
             self._timer.mark_exchange()
-            file = io.BytesIO()
-            tensor_file.save([name, items, results if self.manager.group else {}], file)
-            with self._waiting():
-                period = 2 * self._replica.position
-                notes = self.manager.all_gather(file.getvalue(), plan.takers, period)
-            for machine in notes.keys() - {self._machine}:
-                their_name, their_items, theirs = tensor_file.load(io.BytesIO(notes[machine]))
-                if (their_name, their_items) != (name, items):
-                    raise ConfigError(
-                        f"run.map() has got {name} and {items} items here, but {their_name} and "
-                        f"{their_items} on machine {machine}. Make the same calls on all machines"
-                    )
-                results |= theirs
+            try:
+                with self._waiting():
+                    period = 2 * self._replica.position
+                    results |= swap_results(self.manager, Task(name, items), results, period)
+            except OtherTask as other:
+                raise ConfigError(
+                    f"run.map() has got {name} and {items} items here, but {other.task.name} and "
+                    f"{other.task.items} on machine {other.machine}. Make the same calls on all "
+                    "machines"
+                ) from None
             return [results[n] if n in results else compute(n) for n in range(items)]
 
     def _report(self) -> StepReport:

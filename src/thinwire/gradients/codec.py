@@ -21,6 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from copy import copy
+from functools import lru_cache
 
 import torch
 from torch import Tensor
@@ -36,6 +37,7 @@ BITS = form.BITS
 _MOST_ENTRIES = 1 << 62
 
 
+@lru_cache(256, typed=True)
 def encoded_bytes(entries: int, bits: int) -> int:
     """Returns the exact size of a body.
 

@@ -45,7 +45,7 @@ class PaddedGradients:
         self.vector = host.zeros(sum(self._lengths), device)
         parts = torch.split(self.vector, self._lengths)
         self._views = [part.view(shape) for part, shape in zip(parts[::2], shapes, strict=True)]
-        self._gaps = parts[1::2]
+        self._gaps = [(index, gap) for index, gap in enumerate(parts[1::2]) if len(gap)]
         self.codec = GradientCodec(len(self.vector), self.vector.device)
 
     def feedback(self) -> list[TensorFeedback]:
@@ -66,9 +66,10 @@ class PaddedGradients:
         places = slice(first, first + len(gradients))
         views = self._views[places]
         copy_each(*_present(views, gradients))
+        gaps = [gap for index, gap in self._gaps if places.start <= index < places.stop]
         missing = [view for view, each in zip(views, gradients, strict=True) if each is None]
         # A skipped step has left NaN there.
-        zero_each([gap for gap in self._gaps[places] if len(gap)] + missing)
+        zero_each(gaps + missing)
 
     def write(self, gradients: Sequence[Tensor | None]) -> None:
         """Copies the vector into the gradients that exist."""

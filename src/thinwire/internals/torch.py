@@ -117,6 +117,9 @@ def _for_each(method: str, *lists: Sequence[Tensor]) -> None:
     if (together := getattr(torch, f"_foreach_{method}", None)) is not None:
         # One call for each combination of dtypes. Up to torch 2.10 the CUDA kernel takes all
         # tensors for the first one's dtype, and writes garbage; later it takes a launch a tensor.
+        if lists[0] and all(len({*map(attrgetter("dtype"), each)}) == 1 for each in lists):
+            together(*map(list, lists))
+            return
         alike = defaultdict(list)
         dtypes = zip(*(map(attrgetter("dtype"), each) for each in lists), strict=True)
         for kind, row in zip(dtypes, zip(*lists, strict=True), strict=True):

@@ -145,7 +145,11 @@ class Manager:
         return catch_up
 
     def all_gather(
-        self, data: Bytes, authors: Collection[int] | None = None, period: int = 0
+        self,
+        data: Bytes,
+        authors: Collection[int] | None = None,
+        period: int = 0,
+        timeout: float = math.inf,
     ) -> Mapping[int, Bytes]:
         """Returns the data of this member, and of these others if they make the same call.
 
@@ -156,7 +160,7 @@ class Manager:
             return {}
         if authors is None:
             authors = {*group.members} - group.newcomers
-        return self._run(group.swap_note(data, authors, period)) or {}
+        return self._run(group.swap_note(data, authors, period, timeout)) or {}
 
     def backward_begins(self, mean: GradientMean, own: Contribution) -> None:
         """Lets a backward pass send its buckets, since it should complete a step's gradient."""

@@ -267,6 +267,10 @@ class Channel(ABC):
     def report(self, status: Status) -> None:
         """Gives the launcher the script's status."""
 
+    def report_soon(self, status: Status) -> None:
+        """Like `report`, for what changes in every step. It may arrive a little later."""
+        self.report(status)
+
     @abstractmethod
     def status(self) -> Status | None:
         """Returns the script's status; None if it has none, or is just writing it."""
@@ -274,6 +278,10 @@ class Channel(ABC):
     def is_stopping(self) -> bool:
         """Returns whether this machine was told to stop."""
         return self.has(STOPPING)
+
+    def is_notified(self) -> bool:
+        """Returns whether it has just had a signal that may mean "save and exit"."""
+        return self.has(NOTIFIED)
 
     def was_signalled(self) -> bool:
         """Returns whether a signal may be the reason if the script ends now."""
@@ -348,7 +356,7 @@ class FolderChannel(Channel):
         return 0, 0
 
     def report(self, status: Status) -> None:
-        # One write in place, since each step calls this.
+        # One write in place, since this is called many times a second.
         with suppress(OSError):
             if self._status_file is not None and not os.fstat(self._status_file).st_nlink:
                 os.close(self._status_file)

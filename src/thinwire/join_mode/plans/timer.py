@@ -1,8 +1,8 @@
 """Times this machine's steps, and derives how long the script would need for a whole one.
 
 Half of a step takes more than half of the time: the optimizer's work stays, and a small batch may
-not fill a GPU. Micro-batches are timed by themselves. Of a batch that is cut, only steps that the
-machine has taken alone tell the time; without any, we assume that it is proportional to samples.
+not fill a GPU. Micro-batches are timed by themselves. Of a batch that is cut, only whole steps tell
+the time: those that the machine has taken alone, or a training's first ones.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from thinwire.base.own_time import OWN_TIME
 from thinwire.base.streams import has_streams, mark
 from thinwire.base.system import REAL
 
@@ -24,6 +25,8 @@ PAUSE_FACTOR = 2.5
 """A step that takes so many times as long as usual has had a pause, as for a checkpoint."""
 NEARLY_WHOLE = 0.9
 MIN_SECONDS = 1e-6
+STALE_SECONDS = 0.1
+"""Once `KEPT_STEPS` are known, their summary is computed anew only after so many seconds."""
 
 
 class TimedStep(NamedTuple):
@@ -36,6 +39,7 @@ class TimedStep(NamedTuple):
         is_beside_round: whether an overlapped round may have slowed it.
         seconds: what it has taken.
         in_micro_batches: the seconds of its passes, if it has a window.
+        own, own_in_micro_batches: the seconds of thinwire's work in these two.
     """
 
     fraction: float
@@ -44,6 +48,8 @@ class TimedStep(NamedTuple):
     is_beside_round: bool = False
     seconds: float = 0.0
     in_micro_batches: float = 0.0
+    own: float = 0.0
+    own_in_micro_batches: float = 0.0
 
 
 class StepTimes:
@@ -52,47 +58,83 @@ class StepTimes:
     Attributes:
         steps: those under the latest plan.
         paused: the seconds of all evaluations and other pauses, which one machine has, too.
+        shared: the seconds by which other machines have shortened those.
+        alone: the script's seconds for the last whole steps that preceded parts; else 0.
     """
 
     def __init__(self) -> None:
         self.steps: deque[TimedStep] = deque(maxlen=KEPT_STEPS)
         self.paused = 0.0
+        self.shared = 0.0
+        self.alone = 0.0
         self._usual = 0.0
         self._pauses_in_a_row = 0
+        self._summary: _Summary | None = None
+        self._stale_seconds = 0.0
 
     def add(self, step: TimedStep) -> None:
         """Takes a step whose times are known."""
-        if self.steps and self.steps[-1].plan != step.plan:
+        has_new_plan = bool(self.steps) and self.steps[-1].plan != step.plan
+        if (has_new_plan or step.fraction < 1) and self._has_only_whole_steps():
+            self.alone = self.usual_seconds()
+            self.steps.clear()  # They would make this machine seem faster at its part.
+        elif has_new_plan:
             self.steps.clear()
         usual = self._usual * step.fraction
         is_long = step.seconds > PAUSE_FACTOR * usual and not step.is_beside_round
         is_pause = len(self.steps) >= MIN_STEPS and (step.has_evaluated or is_long)
+        is_pause |= step.has_evaluated and self.alone > 0
         self._pauses_in_a_row = self._pauses_in_a_row + 1 if is_pause else 0
         if self._pauses_in_a_row == 1:  # More of them mean that the machine has become slower.
             self.paused += max(0.0, step.seconds - usual)
             return
         self.steps.append(step)
-        self._usual = median([each.seconds / each.fraction for each in self.steps])
+        self._stale_seconds += step.seconds
+        if len(self.steps) < KEPT_STEPS or self._stale_seconds > STALE_SECONDS:
+            self._stale_seconds = 0.0
+            self._summary = None
+            self._usual = median([each.seconds / each.fraction for each in self.steps])
+
+    def _has_only_whole_steps(self) -> bool:
+        return len(self.steps) >= MIN_STEPS and all(each.fraction == 1 for each in self.steps)
+
+    def seconds_alone(self) -> float:
+        """Returns the script's seconds for its last whole steps; 0 if it has had too few."""
+        return self.usual_seconds() if self._has_only_whole_steps() else self.alone
 
     def quick(self) -> tuple[float, float]:
         """Returns the seconds of a step that no other program holds up, and its fraction."""
-        fraction = fmean(each.fraction for each in self.steps)
-        rates = sorted(each.seconds / each.fraction for each in self.steps)
-        return rates[len(rates) // 4] * fraction, fraction
+        return self._summarized().quick
 
     def usual_seconds(self) -> float:
-        """Returns the mean time of those steps from which `whole` is derived."""
-        return _means(_typical(self.steps))[1]
+        """Returns the script's mean time for those steps from which `whole` is derived."""
+        return self._summarized().usual.seconds
 
-    def whole(self, seconds_alone: float = 0.0) -> tuple[float, bool]:
+    def whole(self) -> tuple[float, bool]:
         """Returns the seconds of a whole step, and False if those are only extrapolated."""
-        steps = _typical(self.steps)
-        fraction, seconds = _means(steps)
-        if in_micro_batches := fmean(each.in_micro_batches for each in steps):
-            return seconds + in_micro_batches * (1 / fraction - 1), True
-        if seconds_alone and fraction < NEARLY_WHOLE:
-            return seconds_alone, True
+        usual = self._summarized().usual
+        fraction = usual.fraction
+        seconds = usual.seconds
+        if usual.in_micro_batches:
+            return seconds + usual.in_micro_batches * (1 / fraction - 1), True
+        if self.alone and fraction < NEARLY_WHOLE:
+            return self.alone, True
         return seconds / fraction, fraction >= NEARLY_WHOLE
+
+    def _summarized(self) -> _Summary:
+        if self._summary is None:
+            fraction = fmean([each.fraction for each in self.steps])
+            rates = sorted(each.seconds / each.fraction for each in self.steps)
+            quick = rates[len(rates) // 4] * fraction, fraction
+            self._summary = _Summary(quick, _mean_of(_typical(self.steps)))
+        return self._summary
+
+
+class _Summary(NamedTuple):
+    """`StepTimes.quick`, and the mean of the script's typical steps."""
+
+    quick: tuple[float, float]
+    usual: TimedStep
 
 
 def _typical(steps: Iterable[TimedStep]) -> list[TimedStep]:
@@ -102,8 +144,15 @@ def _typical(steps: Iterable[TimedStep]) -> list[TimedStep]:
     return [each for each in quiet if each.seconds <= 2 * usual * each.fraction]
 
 
-def _means(steps: Sequence[TimedStep]) -> tuple[float, float]:
-    return fmean(each.fraction for each in steps), fmean(each.seconds for each in steps)
+def _mean_of(steps: Sequence[TimedStep]) -> TimedStep:
+    """Returns it without thinwire's work, which on a GPU may have cost no time."""
+    seconds = [max(each.seconds - each.own, each.seconds / 2) for each in steps]
+    inner = [(each.in_micro_batches, each.own_in_micro_batches) for each in steps]
+    return TimedStep(
+        fraction=fmean([each.fraction for each in steps]),
+        seconds=fmean(seconds),
+        in_micro_batches=fmean([max(total - own, total / 2) for total, own in inner]),
+    )
 
 
 class _Marked(NamedTuple):
@@ -113,6 +162,7 @@ class _Marked(NamedTuple):
     waited: float
     gaps: list[Any]
     marks: list[Any]
+    own: list[float]
 
 
 class StepTimer:
@@ -124,6 +174,7 @@ class StepTimer:
         self._has_events = has_streams(device)
         # The start of the present step, and the points between its micro-batches.
         self._marks: list[Any] = []
+        self._own: list[float] = []  # `OWN_TIME` at each.
         self._waited = 0.0
         # The start and the end of each exchange amid the step.
         self._gaps: list[Any] = []
@@ -132,6 +183,7 @@ class StepTimer:
     def step_begins(self) -> None:
         """Notes that the script has control again."""
         self._marks = [self._now()]
+        self._own = [OWN_TIME.total()]
         self._waited = 0.0
         self._gaps = []
 
@@ -148,20 +200,28 @@ class StepTimer:
         """Notes the start of a window's first micro-batch, or the end of any."""
         if self._marks:
             self._marks[2:] = [self._now()]
+            self._own[2:] = [OWN_TIME.total()]
 
     def step_ends(self, step: TimedStep) -> None:
         """Notes the end of a step, before its round."""
         if self._marks:
-            self._queued.append(
-                _Marked(step, self._waited, self._gaps, [*self._marks, self._now()])
-            )
+            marks = [*self._marks, self._now()]
+            own = [*self._own, OWN_TIME.total()]
+            self._queued.append(_Marked(step, self._waited, self._gaps, marks, own))
             self._marks = []
         while self._queued and (not self._has_events or self._queued[0].marks[-1].query()):
-            step, waited, gaps, (began, *passes, ended) = self._queued.popleft()
-            inner = max(0.0, self._between(passes[0], passes[-1]) - waited) if passes else 0.0
-            waited += sum(map(self._between, gaps[::2], gaps[1::2]))
-            seconds = max(MIN_SECONDS, self._between(began, ended) - waited)
-            self._take(step._replace(seconds=seconds, in_micro_batches=inner))
+            self._take(self._timed(self._queued.popleft()))
+
+    def _timed(self, marked: _Marked) -> TimedStep:
+        step, waited, gaps, (began, *passes, ended), own = marked
+        if passes:
+            step = step._replace(
+                in_micro_batches=max(0.0, self._between(passes[0], passes[-1]) - waited),
+                own_in_micro_batches=max(0.0, own[-2] - own[1] - waited),
+            )
+        waited += sum(map(self._between, gaps[::2], gaps[1::2]))
+        seconds = max(MIN_SECONDS, self._between(began, ended) - waited)
+        return step._replace(seconds=seconds, own=max(0.0, own[-1] - own[0] - waited))
 
     def _now(self) -> Any:
         return mark(self._device, timed=True) if self._has_events else REAL.monotonic()

@@ -24,7 +24,7 @@ class StatusTracker:
         system: has the clock.
 
     Attributes:
-        status: its owner adds the steps and losses, and then calls `wait_ends`.
+        status: its owner adds the steps and losses, and then calls `step_ends`.
         reports: whether this process reports; only a machine's first rank does.
     """
 
@@ -59,7 +59,7 @@ class StatusTracker:
         """Records that it has ended. If it was alone, the store will never have its model."""
         own = optimizer_folder(folder)
         self.status.trains = [each for each in self.status.trains if each != own]
-        self.wait_ends()
+        self._continues()
 
     def _follow_shares(self, protocol: JoinProtocol) -> None:
         if protocol.membership.takes_over:
@@ -88,7 +88,7 @@ class StatusTracker:
         runner.on_applied.append(
             lambda report: self._round_is_applied(report.round, protocol, runner)
         )
-        self.wait_ends()
+        self._continues()
 
     def has_left(self, protocol: JoinProtocol) -> None:
         """Records that an optimizer has no rounds any more."""
@@ -97,12 +97,24 @@ class StatusTracker:
         self.has_trained(folder)
 
     def wait_ends(self) -> None:
-        """Records that the script runs, and reports its status."""
+        """Records that the script runs."""
         with self._lock:
             status = self.status
             if status.waits_since:
                 status.waited += self._system.monotonic() - status.waits_since
             status.waits_since = 0.0
+            self._report_soon()
+
+    def step_ends(self) -> None:
+        """Reports a step. The first one is progress that even a crash right after it must show."""
+        if self.status.taken > 1:
+            self.wait_ends()
+        else:
+            self._continues()
+
+    def _continues(self) -> None:
+        with self._lock:
+            self.wait_ends()
             self._report()
 
     def shows_life(self) -> None:
@@ -113,7 +125,7 @@ class StatusTracker:
         self._shown_life_at = now
         with self._lock:
             self.status.activity += 1
-            self._report()
+            self._report_soon()
 
     def set_moving(self, is_moving: bool) -> None:
         """Records whether a call to the store is moving many bytes."""
@@ -139,13 +151,17 @@ class StatusTracker:
         if self.reports:
             self._channel.report(self.status)
 
+    def _report_soon(self) -> None:
+        if self.reports:
+            self._channel.report_soon(self.status)
+
     def _round_is_applied(self, round: int, protocol: JoinProtocol, runner: RoundRunner) -> None:
         self.status.H = H_at(runner.worker.settings.H, round)
         if protocol.link_meter is not None and self.reports:
             self.status.traffic = protocol.link_meter.total()
         self.status.round = round + 1
         self.status.rounds += 1
-        self.wait_ends()
+        self._continues()
 
     def _count_open_rounds(self, change: int) -> None:
         """Ends a wait with the last open round: the script may evaluate before it applies that."""
@@ -155,7 +171,7 @@ class StatusTracker:
             if self._open_rounds:
                 self._report()
             else:
-                self.wait_ends()
+                self._continues()
 
     def _wait_for_round_begins(self) -> None:
         with self._lock:
@@ -167,4 +183,4 @@ class StatusTracker:
         with self._lock:
             if self.reports:
                 self.status.waits_since = self.status.waits_since or self._system.monotonic()
-                self._channel.report(self.status)
+                self._report_soon()

@@ -7,11 +7,11 @@ from functools import cache
 from pathlib import Path
 
 from thinwire.base.command import command_options
-from thinwire.join_mode.machine.channel import FolderChannel
+from thinwire.join_mode.machine.polled import PolledChannel
 
 
 @cache
-def launcher_channel() -> FolderChannel | None:
+def launcher_channel() -> PolledChannel | None:
     """Returns the channel to this process's launcher; None if that runs elsewhere, as with srun."""
     folder = command_options()["join"].get("launcher")
-    return FolderChannel(Path(folder)) if folder and os.path.isdir(folder) else None
+    return PolledChannel(Path(folder)) if folder and os.path.isdir(folder) else None

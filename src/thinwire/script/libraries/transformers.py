@@ -34,10 +34,13 @@ def _plug_into(trainer: Any) -> None:
     from thinwire.trainers.huggingface.callback import plug_into
 
     if command_options().get("join"):
+        from thinwire.script.libraries.trainer_evaluation import evaluation_loop
+
         trainer.add_callback(JoinedCallback(trainer))
         for name in ("get_train_dataloader", "get_eval_dataloader", "get_test_dataloader"):
             # The instance is patched, not the class, since many subclasses override these methods.
             setattr(trainer, name, partial(_get_dataloader, trainer, name))
+        trainer.evaluation_loop = partial(evaluation_loop, trainer)
     else:
         plug_into(trainer)
 

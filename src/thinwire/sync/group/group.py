@@ -172,14 +172,17 @@ class StepGroup:
     # Between two exchanges.
 
     def swap_note(
-        self, data: Bytes, authors: Collection[int], period: int
+        self, data: Bytes, authors: Collection[int], period: int, timeout: float = math.inf
     ) -> StoreCoroutine[dict[int, Bytes]]:
         """Sends a note; returns it, with the equally numbered ones of these members."""
         tag = max(self._next_note, Tag(Kind.NOTE, self.index, key=period))
         self._next_note = tag._replace(number=tag.number + 1)
         self.notes += 1
         self.mailbox.announce(tag, data)
-        return {self._machine: data, **(yield from self.collect(tag, authors))}
+        notes = yield from self.collect(tag, authors, timeout)
+        # An evaluation has many large notes, and those who have sent this one need no earlier one.
+        self.mailbox.forget(tag._replace(number=tag.number - 1))
+        return {self._machine: data, **notes}
 
     def collect(
         self, tag: Tag, authors: Collection[int], timeout: float = math.inf
@@ -191,7 +194,7 @@ class StepGroup:
         deadline = (yield from now()) + timeout
 
         def awaited() -> set[int]:
-            if self._system.monotonic() > deadline:
+            if self._system.monotonic() >= deadline:
                 return set()
             missing = {*authors}.intersection(self.members) - self._have_gone_on()
             return missing - self.mailbox.received(tag).keys()

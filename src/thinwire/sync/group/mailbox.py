@@ -89,6 +89,11 @@ class Mailbox:
         self._sort()
         return self._held.get(tag, {})
 
+    def forget(self, tag: Tag) -> None:
+        """Frees the messages with a tag."""
+        self._held.pop(tag, None)
+        self._announced = [each for each in self._announced if each.tag != tag]
+
     def tags(self, kind: Kind) -> list[Tag]:
         """Returns those of the messages of one kind."""
         self._sort()

@@ -201,6 +201,8 @@ def read_frame(data: Bytes, machine: int, own: StepFrame) -> StepFrame:
         )
         losses = [(int(place), float(value)) for place, value in header.gradient.losses]
         header = header._replace(gradient=header.gradient._replace(losses=tuple(losses)))
+        span = tuple(map(float, header.report.span))
+        header = header._replace(report=header.report._replace(span=span))
         numbers = (header.gradient.divisor, header.report.seconds, *header.link._replace(slowest=0))
         is_valid = all(0 <= number < math.inf for number in numbers)
         indices = (*header.gradient.changed, *header.gradient.missing, header.link.slowest)

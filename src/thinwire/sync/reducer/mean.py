@@ -17,6 +17,7 @@ from torch import Tensor
 
 from thinwire import kernels
 from thinwire.base import host
+from thinwire.base.device_number import DeviceNumber
 from thinwire.base.flat import common_device
 from thinwire.base.streams import SideStream
 from thinwire.gradients.codec import GradientCodec
@@ -99,12 +100,15 @@ class GradientMean:
         return self._changes[bucket] < MAX_CHANGES
 
     @torch.no_grad()
-    def encode(self, bucket: int, bits: int, factor: float) -> Body:
+    def encode(self, bucket: int, bits: int, factor: float | DeviceNumber) -> Body:
         """Returns the body of u = factor * gradients + residual, and keeps u in `flat`."""
         self._side.join()  # An attempt that was given up may still be summing.
         self._padded.read(self._grads(bucket), self.buckets[bucket].start)
         u = self.flat[self._spans[bucket]]
-        return Body(self._codecs[bucket].encode_marked(u, bits, factor), bits)
+        if isinstance(factor, DeviceNumber) and factor.tensor.device == u.device:
+            u.mul_(factor.tensor)
+            factor = 1.0
+        return Body(self._codecs[bucket].encode_marked(u, bits, float(factor)), bits)
 
     def sum_shard(
         self, bucket: int, blocks: range, others: Iterable[Body], bits: int, counts: bool

@@ -11,6 +11,7 @@ from weakref import WeakKeyDictionary, finalize
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
+from thinwire.base.own_time import OWN_TIME
 from thinwire.errors import FrameError
 from thinwire.internals.torch import never_compiled
 from thinwire.sync.reducer.mean import GradientMean
@@ -75,7 +76,7 @@ class BackwardOverlap:
             return
         reduction = under_way.reduction
         # The exchange meets the same error, outside the script's backward pass.
-        with self._lock, suppress(FrameError):
+        with self._lock, OWN_TIME, suppress(FrameError):
             reduction.mean.accumulations[bucket] += 1
             under_way.lacking[bucket] -= 1
             if not under_way.lacking[bucket] and reduction.mean.is_final_after_pass(bucket):

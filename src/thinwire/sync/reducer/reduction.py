@@ -24,8 +24,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import IntEnum
+from math import isclose
 from typing import NamedTuple, Protocol
 
+from thinwire.base.device_number import DeviceNumber
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError
 from thinwire.peers.messages import Kind
@@ -43,10 +45,18 @@ class Coverage(IntEnum):
 
 
 class Contribution(NamedTuple):
-    """How a member's gradient counts: its divisor over its loss scale; see `GradientInfo`."""
+    """How a member's gradient counts: its divisor over its loss scale; see `GradientInfo`.
 
-    factor: float
+    During a backward pass, that factor may still be on a GPU. It then counts as above 0.
+    """
+
+    factor: float | DeviceNumber
     is_whole: bool = False
+
+    def is_same(self, other: Contribution) -> bool:
+        """Returns whether both give a gradient the same weight, to float32's precision."""
+        is_close = isclose(float(self.factor), float(other.factor), rel_tol=1e-6)
+        return is_close and self.coverage == other.coverage
 
     @property
     def coverage(self) -> Coverage:
@@ -90,8 +100,8 @@ class _Sent:
 
     Args:
         number: of its messages: twice its index, and one more if it is reduced again.
-        made_of: changes whenever it would be encoded differently.
-        coverage: of its gradient.
+        made_of: changes with its gradients.
+        own: how they count.
         body: its rounded gradient; None without one.
         stage: how far it is.
         shard_sum: the body of the shard that this member owns.
@@ -101,7 +111,7 @@ class _Sent:
 
     number: int
     made_of: object
-    coverage: Coverage
+    own: Contribution
     body: Body | None
     stage: _Stage = _Stage.ENCODING
     shard_sum: Body | None = None
@@ -140,7 +150,7 @@ class Reduction:
         """Encodes a bucket, which leaves once it is on the host, unless its gradients overflow."""
         body = self.mean.encode(bucket, self._bits, own.factor) if own.factor else None
         number = 2 * bucket + (bucket in self._sent)
-        sent = self._sent[bucket] = _Sent(number, self._made_of(bucket, own), own.coverage, body)
+        sent = self._sent[bucket] = _Sent(number, self._made_of(bucket), own, body)
         self._scatter(bucket, sent)
 
     def advance(self) -> set[int]:
@@ -192,7 +202,11 @@ class Reduction:
 
     def _send_rest(self, frame: StepFrame, own: Contribution) -> StepFrame:
         """Returns the frame with what the gradients have shown."""
-        changed = [b for b, sent in self._sent.items() if sent.made_of != self._made_of(b, own)]
+        changed = [
+            bucket
+            for bucket, sent in self._sent.items()
+            if sent.made_of != self._made_of(bucket) or not sent.own.is_same(own)
+        ]
         self.mean.note_changes(self._sent.keys(), changed)
         for bucket in reversed(range(len(self._shards))):
             if bucket in changed or bucket not in self._sent:
@@ -205,8 +219,8 @@ class Reduction:
         )
         return frame.with_info(info)
 
-    def _made_of(self, bucket: int, own: Contribution) -> object:
-        return self.mean, own, self.mean.versions(bucket)
+    def _made_of(self, bucket: int) -> object:
+        return self.mean, self.mean.versions(bucket)
 
     def _send(self, kind: Kind, number: int, data: Bytes, to: Collection[int]) -> None:
         self._mail.send(kind, self.mean.layout, number, data, to)
@@ -225,7 +239,7 @@ class Reduction:
             sent.stage = _Stage.OVERFLOWN
             return
         shards = self._shards[bucket]
-        head = bytes([sent.coverage])
+        head = bytes([sent.own.coverage])
         if not self._owners:
             data = body.packed(head=head) if body else head
             self._send(Kind.SHARD, sent.number, data, self._members)

@@ -18,8 +18,11 @@ def read_statistics(tensors: Sequence[Tensor]) -> Bytes:
     """Returns their entries in float32."""
     if not tensors:
         return b""
-    flat = [each.detach().flatten().float().to(tensors[0].device) for each in tensors]
-    return host.bytes_of(torch.cat(flat))
+    device = tensors[0].device
+    # A call for each of hundreds of tensors would take longer than the exchange.
+    flat = [t if t.ndim == 1 and t.device == device else t.flatten().to(device) for t in tensors]
+    with torch.no_grad():
+        return host.bytes_of(torch.cat(flat).float())
 
 
 def write_statistics(tensors: Sequence[Tensor], frames: Frames) -> bool:
@@ -27,11 +30,10 @@ def write_statistics(tensors: Sequence[Tensor], frames: Frames) -> bool:
     mean = _mean_in(frames)
     if mean is None:
         return False
-    parts = torch.split(mean.to(tensors[0].device), [each.numel() for each in tensors])
+    parts = torch.split(host.to_device(mean, tensors[0].device), [t.numel() for t in tensors])
+    shaped = [p if t.ndim == 1 else p.view_as(t) for p, t in zip(parts, tensors, strict=True)]
     # A later backward pass of the step may have saved them, and does not use them.
-    copy_each(
-        [t.data for t in tensors], [p.view_as(t) for p, t in zip(parts, tensors, strict=True)]
-    )
+    copy_each([t.data for t in tensors], shaped)
     return True
 
 

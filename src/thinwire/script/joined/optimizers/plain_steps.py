@@ -10,7 +10,7 @@ from torch.optim import Optimizer
 from thinwire.internals.torch import default_store
 from thinwire.join_mode.machine.channel import Channel
 from thinwire.join_mode.membership.peers import must_join
-from thinwire.join_mode.plans.timer import MIN_STEPS, StepTimer, StepTimes, TimedStep
+from thinwire.join_mode.plans.timer import StepTimer, StepTimes, TimedStep
 from thinwire.join_mode.state.phases import Phase
 from thinwire.replica.held import params_of
 from thinwire.script.ending import all_agree
@@ -78,6 +78,6 @@ class PlainSteps(CountedSteps, Deferred):
         self._timer.step_begins()
 
     def remove_hooks(self) -> None:
-        if len(self._times.steps) >= MIN_STEPS:
-            self._data.splitter.seconds_alone = self._times.usual_seconds()
+        whole_steps = self._data.splitter.whole_steps
+        whole_steps.seconds = self._times.seconds_alone() or whole_steps.seconds
         super().remove_hooks()

@@ -24,7 +24,7 @@ from thinwire.join_mode.plans.timer import (
 from thinwire.join_mode.rounds.protocol import JoinProtocol
 from thinwire.runtime.forecaster import Elapsed
 from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.optimizers.speed_up import SpeedUp
+from thinwire.script.joined.optimizers.speed_up import Clock, SpeedUp
 from thinwire.script.joined.split.part import StepPart
 from thinwire.script.joined.watch.advice import option_for_shards
 from thinwire.script.rounds import ScriptRounds
@@ -75,6 +75,7 @@ class SplitSteps:
         self._steps = splitter.plain_steps
         self._whole_steps = 0
         self._has_judged_gain = False
+        self._has_begun = False
         rounds.after_step.append(self._step_begins)
         splitter.on_micro_batch.append(self._timer.mark_micro_batch)
         rounds.on_detach.callback(splitter.on_micro_batch.remove, self._timer.mark_micro_batch)
@@ -92,6 +93,14 @@ class SplitSteps:
     def _step_begins(self) -> None:
         self._timer.step_begins()
         self._ended_at = REAL.monotonic()
+        if not self._has_begun:
+            self._has_begun = True
+            self._extend_span()
+
+    def _extend_span(self) -> None:
+        if self._data.activity.counts.eval_forwards == self._counts.eval_forwards:
+            self._ended_at = REAL.monotonic()  # A last round may come long after the last step.
+        self._speed_up.step_ends(Clock(self._steps, self._ended_at, self._times.paused))
 
     def step_ends(self) -> None:
         """Adds a step's weight to the next update, and times the step."""
@@ -118,6 +127,7 @@ class SplitSteps:
         self._splitter.take_weight(())
         self._data.samples_trained = self._trained
         self._timer.step_begins()
+        self._speed_up.is_alone()
 
     def _take_parts(self, backward_passes: int) -> list[StepPart]:
         """Returns this machine's parts of the last step, the newest first."""
@@ -161,15 +171,22 @@ class SplitSteps:
     def report(self, steps_alone: float) -> StepReport:
         """Returns this machine's times, if alone it would take so many steps for each of these."""
         steps = self._times.steps
+        self._extend_span()
+        data = self._data
+        # Any other machine has not taken the run's steps.
+        keeps_pace = self._rounds.runner.pacer.speed == 1 and data.fractions[data.machine]
+        span = self._speed_up.span() if keeps_pace else ()
         if len(steps) < MIN_STEPS:
-            return StepReport(steps[-1].plan if steps else 0)
+            return StepReport(steps[-1].plan if steps else 0, span=span)
+        whole_steps = self._splitter.whole_steps
+        whole_steps.seconds = self._times.alone = self._times.alone or whole_steps.seconds
         seconds, fraction = self._times.quick()
-        whole, is_measured = self._times.whole(self._splitter.seconds_alone)
+        whole, is_measured = self._times.whole()
         if is_measured and len(steps) == KEPT_STEPS and not self.is_idle:
             self._judge_gain(fraction, self._times.usual_seconds() / whole)
-        whole = steps_alone * self._baseline.of_script(whole)
+        whole *= steps_alone
         seconds, fraction, whole = (float(f"{each:.3g}") for each in (seconds, fraction, whole))
-        return StepReport(steps[-1].plan, seconds, fraction, whole, is_measured)
+        return StepReport(steps[-1].plan, seconds, fraction, whole, is_measured, span=span)
 
     def _judge_gain(self, fraction: float, share_of_time: float) -> None:
         if self._has_judged_gain or fraction >= MAX_JUDGED_FRACTION:
@@ -183,7 +200,7 @@ class SplitSteps:
         """Takes the machines' times in a round."""
         fractions = self._data.fractions
         covered = sum(fractions[machine] for machine in metadata)
-        self._speed_up.after_round((each.report for each in metadata.values()), covered)
+        self._speed_up.take_reports({m: each.report for m, each in metadata.items()}, covered)
 
     def round_is_applied(self) -> None:
         """Takes the run state. All ranks of the machine do so at the same step."""
@@ -210,13 +227,7 @@ class SplitSteps:
         is_settled = assignment.review.is_balanced and is_steady and len(plan.members) > 1
         baseline.whole_seconds = speed_up.whole if is_settled or not data.splits_steps else 0.0
         baseline.paused = times.paused
-        if data.activity.counts.eval_forwards == self._counts.eval_forwards:
-            self._ended_at = REAL.monotonic()  # A last round may come long after the last step.
-        elapsed = Elapsed(self._steps, self._ended_at - self._began_at, times.paused)
         if not self._splitter.plain_steps:  # Steps alone say nothing of what a newcomer adds.
-            baseline.elapsed = elapsed
-        # Any other machine has not taken the run's steps.
-        keeps_pace = self._rounds.runner.pacer.speed == 1 and data.fractions[data.machine]
+            baseline.elapsed = Elapsed(self._steps, REAL.monotonic() - self._began_at, times.paused)
         if (summary := self._rounds.worker.summary) is not None:
-            text = speed_up.in_words(*elapsed)
-            summary.speed_up = text if keeps_pace else ""
+            summary.speed_up = speed_up.in_words()

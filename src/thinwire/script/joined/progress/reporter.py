@@ -13,6 +13,7 @@ from types import FrameType
 from typing import Any
 
 from thinwire.join_mode.machine.channel import HALTED, NOTIFIED, STOPPING, TRAINED, Channel
+from thinwire.join_mode.machine.polled import PolledChannel
 from thinwire.join_mode.rounds.protocol import JoinProtocol
 from thinwire.join_mode.rounds.status import StatusTracker
 from thinwire.platforms import STOP_SIGNALS
@@ -29,6 +30,8 @@ STOP_TIMEOUT = 120.0
 """A script that still takes steps so many seconds after a signal to stop does not mean to stop."""
 MAX_STEPS_AFTER_NOTICE = 3
 """The same for so many steps after SIGUSR1 or SIGUSR2."""
+HANDLER_INTERVAL = 0.02
+"""Steps shorter than so many seconds do not each look for new signal handlers."""
 
 
 class Reporter:
@@ -40,7 +43,7 @@ class Reporter:
         counts: the samples of all machines.
     """
 
-    def __init__(self, channel: Channel, data: MachineData, counts: SampleCounts) -> None:
+    def __init__(self, channel: PolledChannel, data: MachineData, counts: SampleCounts) -> None:
         self._counts = counts
         self._channel = channel
         self.tracker = StatusTracker(channel)
@@ -53,6 +56,7 @@ class Reporter:
         self._steps: dict[int, int] = {}
         self._earlier_steps = 0
         self._steps_since_notice = 0
+        self._wrapped_at = -math.inf
         self._stopping_since = math.inf
 
     def joins(self, protocol: JoinProtocol, taken: int, is_first: bool) -> None:
@@ -70,6 +74,7 @@ class Reporter:
             self._watch.start()
         self._earlier_steps = max(self._earlier_steps, own_training().steps)
         self._channel.mark(f"trains.{os.getpid()}")
+        self._channel.start()
         self._wrap_signal_handlers()
         self._count(optimizer, taken)
         if self._fall is not None:
@@ -108,7 +113,8 @@ class Reporter:
             last: the step count at which a trainer has said that it ends, or 0.
             weight: how much one step adds to the step count.
         """
-        self._wrap_signal_handlers()
+        if time.monotonic() > self._wrapped_at + HANDLER_INTERVAL:
+            self._wrap_signal_handlers()
         if not self.tracker.reports:
             return
         status = self._status
@@ -123,7 +129,7 @@ class Reporter:
         last = last or self._end.after_step(step)
         status.steps = self._earlier_steps + max(last, step) if last else 0
         self._forget_signals()
-        self.tracker.wait_ends()
+        self.tracker.step_ends()
 
     def _count(self, optimizer: int, taken: int) -> None:
         self._steps[optimizer] = taken
@@ -146,6 +152,7 @@ class Reporter:
         """Wraps the script's own handlers, since the launcher may not get the same signal."""
         if current_thread() is not main_thread():
             return
+        self._wrapped_at = time.monotonic()
         for number in STOP_SIGNALS:
             handler = signal.getsignal(number)
             if callable(handler) and getattr(handler, "func", None) is not _record_signal:
@@ -155,7 +162,7 @@ class Reporter:
         """Withdraws a signal if the script has continued to train after it."""
         channel = self._channel
         now = time.monotonic()
-        self._steps_since_notice = self._steps_since_notice + 1 if channel.has(NOTIFIED) else 0
+        self._steps_since_notice = self._steps_since_notice + 1 if channel.is_notified() else 0
         if self._steps_since_notice > MAX_STEPS_AFTER_NOTICE:
             channel.unmark(NOTIFIED)
         if channel.is_stopping() and not (channel.has(HALTED) or channel.view().stop):

@@ -12,7 +12,7 @@ from numpy import ndarray
 from torch import Tensor
 
 from thinwire.join_mode.plans.deal import Cut
-from thinwire.join_mode.plans.plan import Slot
+from thinwire.join_mode.plans.plan import Plan, Slot
 from thinwire.script.joined.split.counts import IGNORED_LABEL
 from thinwire.script.joined.split.coupling import BatchShape
 from thinwire.script.joined.split.part import StepPart
@@ -41,6 +41,7 @@ class BatchCutter:
     def __init__(self, splitter: StepSplitter, cut: Cut, role: LoaderRole, first: Slot) -> None:
         self._splitter = splitter
         self._cut = cut
+        self._role = role
         # A rank that reads for all others must give each of them a batch of the same size.
         self._per_slot = local_ranks() if role.read_mode == "dispatched" else 1
         self._first = first._replace(length=first.length // self._per_slot)
@@ -79,9 +80,19 @@ class BatchCutter:
             self._loading.append(StepPart(1.0, samples or 1, plan, place=place))
             return None
         select, plan = self._splitter.dealer.deal(self._cut, slot)
+        if self._stays_whole(plan):
+            self._loading.append(StepPart(1.0, samples, plan, place=place))
+            return None
         own = len(select(samples))
         self._loading.append(StepPart(own / samples, own, plan, place=place))
         return select
+
+    def _stays_whole(self, plan: Plan) -> bool:
+        whole_steps = self._splitter.whole_steps
+        dealer = self._splitter.dealer
+        if dealer.skims or dealer.machine not in plan.takers:
+            whole_steps.end()
+        return whole_steps.takes_whole(self._role, len(self._loading) + len(self._arrived))
 
     def own_indices(self, index: int, batch: Any) -> Any:
         """Returns this machine's part of what a batch sampler has yielded."""

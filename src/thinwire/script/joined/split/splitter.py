@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from threading import current_thread, main_thread
 from typing import Any, NamedTuple
@@ -34,8 +34,9 @@ from thinwire.script.joined.split.modules import Modules, inspect_modules
 from thinwire.script.joined.split.others import OtherParts, weighted_mean
 from thinwire.script.joined.split.part import StepPart
 from thinwire.script.joined.split.reads import LossReads
-from thinwire.script.joined.split.terms import LossGraph
+from thinwire.script.joined.split.terms import KnownTerms, LossGraph
 from thinwire.script.joined.split.values import LossValues
+from thinwire.script.joined.split.whole_steps import WholeSteps
 from thinwire.script.joined.watch.activity import Activity
 from thinwire.script.joined.watch.advice import option_for_shards
 from thinwire.script.joined.watch.roles import LoaderRole, is_first_rank, local_ranks
@@ -87,7 +88,7 @@ class StepSplitter:
 
     Attributes:
         plain_steps: those of the present training before it had rounds.
-        seconds_alone: what one of those has taken; 0 if that is not known.
+        whole_steps: says which batches are not cut, so that they can be timed.
         trainer: the loop of the trainer that has declared the training loader.
         accelerated: returns the script's own loop, as Accelerate sees it.
         parts: the latest ones that the script has received.
@@ -121,7 +122,7 @@ class StepSplitter:
         self.machines = machines
         self._is_elastic = is_elastic
         self.plain_steps = 0
-        self.seconds_alone = 0.0
+        self.whole_steps = WholeSteps()
         self._activity = activity
         self.trainer = Loop()
         self.accelerated: Callable[[], Loop] = Loop
@@ -154,6 +155,7 @@ class StepSplitter:
         self._counts = CountWatch()
         # The operations of each kind of loss that has been probed.
         self._probed: set[tuple[str, ...]] = set()
+        self._known_terms: defaultdict[int, KnownTerms] = defaultdict(dict)
         # Those of the backward passes since the last `take_weight`.
         self._weights: list[Divisor | None] = []
         self._keeps_batches = False
@@ -270,7 +272,7 @@ class StepSplitter:
         if not isinstance(loss, Tensor) or loss.numel() != 1 or is_capturing():
             self._weights.append(None)
             return
-        graph = LossGraph(loss)
+        graph = LossGraph(loss, self._known_terms[min(len(self._weights), MAX_PROBED_LOSSES)])
         self._reads.pass_begins(graph)
         if not self.decision and self._searched_passes < SEARCHED_PASSES:
             self._searched_passes += 1
@@ -446,10 +448,10 @@ class StepSplitter:
         """Forgets what it knows of the last training."""
         self.dealer.training_begins()
         self.plain_steps = 0
-        self.seconds_alone = 0.0
         self._divisors = LossDivisors(self.others, TermNames(self._activity.models))
         self._counts = CountWatch()
         self._probed = set()
+        self._known_terms.clear()
         self._searched_passes = 0
         self._keeps_batches = False
         self.one_machine = None

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
 from functools import cached_property
+from itertools import compress
 from math import prod
 from typing import Any, NamedTuple
 
@@ -31,6 +32,9 @@ IS_LOSS_SCALE = "thinwire.is_loss_scale"
 MEAN = 1
 SUM = 2
 """torch's numbers for the `reduction` of a loss function."""
+MAX_KNOWN = 256
+KnownTerms = dict[object, list[bool]]
+"""Which terms depend on samples, by a loss's operations and shapes. To find out takes long."""
 
 
 class Factor(NamedTuple):
@@ -64,16 +68,21 @@ class Term(NamedTuple):
 class LossGraph:
     """The terms of a loss. What it cannot look into, such as a compiled function, has none.
 
+    Args:
+        loss: a scalar.
+        known: what earlier losses at this place of a step have shown, to which it adds.
+
     Attributes:
         terms: in an order that only the script's code decides.
         scalars: the nodes of the loss, of its terms, and of all between them.
     """
 
-    def __init__(self, loss: Tensor) -> None:
+    def __init__(self, loss: Tensor, known: KnownTerms | None = None) -> None:
+        self._known = {} if known is None else known
         self.scalars: list[Any] = []
         self.terms = [] if loss.grad_fn is None else list(self._terms(loss.grad_fn, ()))
 
-    @property
+    @cached_property
     def kind(self) -> tuple[str, ...]:
         """The names of its `scalars`, without those that depend on the machine's precision."""
         return tuple(_name_of(node) for node in self.scalars if not _is_of_precision(node))
@@ -93,7 +102,11 @@ class LossGraph:
     @cached_property
     def of_samples(self) -> list[Term]:
         """Its terms, without penalties on the weights."""
-        return [each for each in self.terms if depends_on_samples(each.node)]
+        key = self.kind, tuple(operands_of(each.node)[0].shape for each in self.terms)
+        found = self._known.get(key) or [depends_on_samples(each.node) for each in self.terms]
+        if len(self._known) < MAX_KNOWN:
+            self._known[key] = found
+        return list(compress(self.terms, found))
 
     @property
     def is_of_samples(self) -> bool:

@@ -10,9 +10,11 @@ import math
 from collections import defaultdict
 from collections.abc import Mapping
 from itertools import islice
+from typing import SupportsFloat
 
 from torch import Tensor
 
+from thinwire.base.device_number import begin_read
 from thinwire.script.joined.split.divisors import Weighing
 from thinwire.script.joined.split.script_frames import frames_outside, scalars_in
 from thinwire.script.joined.split.terms import LossGraph
@@ -27,23 +29,24 @@ class LossValues:
     def __init__(self) -> None:
         self._passes = 0
         # Those of all passes, as the script has them and as estimates of the whole batch's.
-        self._own: defaultdict[int, list[Tensor]] = defaultdict(list)
-        self._estimates: defaultdict[int, list[Tensor | float]] = defaultdict(list)
-        self._last: list[int] = []
+        self._own: defaultdict[int, list[SupportsFloat]] = defaultdict(list)
+        self._estimates: defaultdict[int, list[SupportsFloat]] = defaultdict(list)
+        self._last: dict[int, Tensor] = {}
 
     def add(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
         """Takes a backward pass."""
         tensors = {each.grad_fn: each for each in (loss, *_scalars_of_script())}
         held = {place: tensors[node] for node, place in graph.places(tensors).items()}
+        self._last = {}
         for place, tensor in held.items():
             # It shares its memory with the script's tensor, but not its graph or its version.
-            own = tensor.data
+            own = self._last[place] = tensor.data
             estimate = weighing.estimate(tensor.grad_fn, own)
             if not all(weighing.scales.values()) and own.isnan():
                 own.fill_(estimate)  # Only this part has no label.
-            self._own[place].append(own)
-            self._estimates[place].append(estimate)
-        self._last = list(held)
+            value = begin_read(own)
+            self._own[place].append(value)
+            self._estimates[place].append(value if estimate is own else begin_read(estimate))
         self._passes += 1
 
     def means(self) -> dict[int, float]:
@@ -52,18 +55,17 @@ class LossValues:
 
     def write(self, means: Mapping[int, float]) -> None:
         """Changes the last pass's scalars, so that those of all passes have these means."""
-        for place in means.keys() & self._last:
-            *earlier, last = self._own[place]
-            before = sum(map(float, earlier))
+        for place in means.keys() & self._last.keys():
+            before = sum(map(float, self._own[place][:-1]))
             rest = self._passes * means[place] - before
-            last.fill_(rest if math.isfinite(before) else means[place])
+            self._last[place].fill_(rest if math.isfinite(before) else means[place])
 
     def clear(self) -> None:
         """Begins a new step."""
         self._passes = 0
         self._own.clear()
         self._estimates.clear()
-        self._last = []
+        self._last = {}
 
 
 def _scalars_of_script() -> list[Tensor]:

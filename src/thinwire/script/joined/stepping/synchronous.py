@@ -61,15 +61,23 @@ class SynchronousStepping(Stepping):
         self._local = local
         self._steps = cast(MutableMapping[Optimizer, SynchronousSteps], roster.follower.synchronous)
         self._session: SyncSession | None = None
+        self._has_listener = has_listener()
         self._scaler: Callable[[], Any] = lambda: None
         # Of the gradients of each new optimizer, after the last backward pass.
         self._marks: WeakKeyDictionary[Optimizer, list[Tensor]] = WeakKeyDictionary()
         self._unscaled: WeakSet[Optimizer] = WeakSet()
 
+    @property
+    def session(self) -> SyncSession | None:
+        """None until an optimizer has taken a synchronous step."""
+        return self._session
+
     def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
         data = self._data
         data.training_begins()
         confirm_split(data)
+        if not (self._follower.plain or self._follower.rounds):
+            self._time_whole_steps(optimizer)
         if data.machines == 1:
             return False
         if not data.splits_steps:
@@ -114,17 +122,26 @@ class SynchronousStepping(Stepping):
             self._local.take_over(steps, optimizer, models)
         return True
 
+    def _time_whole_steps(self, optimizer: Optimizer) -> None:
+        splitter = self._data.splitter
+        parameters = sum(p.numel() for p in training_in(optimizer))
+        passes = self._follower.passes - self._roster.new.get(optimizer, self._follower.passes)
+        batches = min(passes, self._data.activity.counts.fetches)
+        was_whole = splitter.parts[-1].fraction == 1
+        if splitter.whole_steps.first_step_ends(parameters, batches, was_whole) and self._session:
+            self._session.forget_times()
+
     def gradients_are_needed(self, params: Sequence[Tensor]) -> None:
         data = self._data
         # A loop may clip after each micro-batch, of which machines have unequally many.
-        if not (data.splits_steps and has_listener()) or data.splitter.micro_batches_left:
+        if not (data.splits_steps and self._has_listener) or data.splitter.micro_batches_left:
             return
         ids = set(map(id, params))
         follower = self._follower
         for optimizer in dict.fromkeys([*self._roster.new, *self._steps]):
             if ids.isdisjoint(map(id, params_of(optimizer))):
                 continue
-            if self._may_begin_early(optimizer):
+            if optimizer not in self._steps and self._may_begin_early(optimizer):
                 follower.follow(optimizer)
             if (steps := self._steps.get(optimizer)) is not None:
                 steps.gradient_is_needed(optimizer)
@@ -159,7 +176,7 @@ class SynchronousStepping(Stepping):
             steps.backward_begins()
 
     def backward_ended(self) -> None:
-        if not (self._data.splits_steps and has_listener()):
+        if not (self._data.splits_steps and self._has_listener):
             return
         for optimizer in self._roster.new:
             self._marks[optimizer] = marks_of(optimizer)

@@ -22,8 +22,10 @@ from thinwire.algorithm.step_report import StepReport
 from thinwire.algorithm.waits import Wait
 from thinwire.base import host
 from thinwire.base.command import command_options
+from thinwire.base.device_number import quotient, read_together, scale_of
 from thinwire.base.ending import has_failed
 from thinwire.base.log import LOG
+from thinwire.base.own_time import OWN_TIME
 from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning, warn_once
 from thinwire.bucket.driver import followed_steps
@@ -54,6 +56,7 @@ from thinwire.script.joined.process.store import TRAFFIC, of_first_rank, open_dr
 from thinwire.script.joined.split.part import StepPart
 from thinwire.script.joined.synchronous.drops import BatchDrops, check_same_batch
 from thinwire.script.joined.synchronous.equalizer import Equalizer
+from thinwire.script.joined.synchronous.evaluation import SharedEvaluation
 from thinwire.script.joined.synchronous.gradients import have_changed
 from thinwire.script.joined.synchronous.replica import ScriptReplica, Trained
 from thinwire.script.joined.synchronous.summary import StepSummary
@@ -174,7 +177,8 @@ class SyncSession:
         self._channel = channel
         self._tracker = tracker
         self._rank, self._size = own_ranks()
-        self._summary = StepSummary()
+        self._times = StepTimes()
+        self._summary = StepSummary(self._times)
         self._notes = Notes(data.machine)
         self._drops = BatchDrops(data, self.replica)
         data.splitter.on_batch_end = self._batch_ends
@@ -190,7 +194,6 @@ class SyncSession:
         self._exchanges: list[tuple[int, int]] = []
         self._last_exchanges: list[tuple[int, int]] = []
         self._has_evaluated = False
-        self._times = StepTimes()
         self._timer: StepTimer | None = None
         self._counts = data.activity.counts._replace(backward=0)
         self._seen_parts = 0
@@ -289,11 +292,16 @@ class SyncSession:
             self._drop_means()
         if steps_in(steps) != self.replica.steps:
             # It may have stood by for being slow, and is timed anew.
-            self._times.steps.clear()
-            self._data.splitter.seconds_alone = 0.0
+            self.forget_times()
+            self._data.splitter.whole_steps.end()
         self.has_met = True
         self.replica.catch_up(CatchUp(steps_in(steps), state))
         return True
+
+    def forget_times(self) -> None:
+        """Times this machine's steps anew."""
+        self._times.steps.clear()
+        self._times.alone = 0.0
 
     def _drop_means(self) -> None:
         for trained in self.replica.trained.values():
@@ -353,7 +361,8 @@ class SyncSession:
     def _wait_for(self, call: Callable[[], R]) -> R:
         self._tracker.wait_begins()
         try:
-            return call()
+            with OWN_TIME:
+                return call()
         finally:
             self._tracker.wait_ends()
 
@@ -367,13 +376,12 @@ class SyncSession:
         parts = self._new_parts()
         if self._data.dealer.is_idle(parts[0].plan) or self._drops.is_dropping:
             return
-        factor = float(self._data.splitter.weight_of(parts)) / self._loss_scale()
+        factor = quotient(self._data.splitter.weight_of(parts), self._loss_scale())
         is_whole = all(part.fraction == 1 for part in parts)
         manager.backward_begins(mean, Contribution(factor, is_whole))
 
-    def _loss_scale(self) -> float:
-        scaler = self.replica.scaler()
-        return 1.0 if scaler is None else float(scaler.get_scale())
+    def _loss_scale(self) -> float | Tensor:
+        return scale_of(self.replica.scaler(), self._device)
 
     # A step.
 
@@ -414,9 +422,10 @@ class SyncSession:
             if part.fraction < 1 and have_changed(marks, optimizer):
                 self._warn_of_change(trained)
             counts = self._has_gradient and not self._data.dealer.is_idle(part.plan)
-            divisor = float(part.weight) if counts else 0.0
-            info = GradientInfo(divisor=divisor, is_whole=part.fraction == 1)
-            while self._exchange(trained, optimizer, info, label):
+            divisor, scale = read_together([part.weight if counts else 0.0, self._loss_scale()])
+            info = GradientInfo(divisor=divisor, is_whole=part.fraction == 1, is_scaled=scale > 1)
+            scale = 1.0 if trained.is_unscaled else scale
+            while self._exchange(trained, optimizer, info, label, scale):
                 if self._drops.drops(trained, label):
                     break
         else:
@@ -447,7 +456,7 @@ class SyncSession:
             self._take_part()  # A backward pass may have failed.
             self._data.splitter.take_terms()
             self._losses.clear()
-            self._exchange(trained, optimizer, GradientInfo(), notice)
+            self._exchange(trained, optimizer, GradientInfo(), notice, loss_scale=1.0)
             self._tell_splitter()
 
     def _stop_timer(self, timer: StepTimer, trained: Trained, part: _StepTotal) -> None:
@@ -504,9 +513,6 @@ class SyncSession:
         self._drop_means()
         self.replica.sizes_of(trained)  # A later group must not begin with them.
         self._summary.is_alone()
-        steps = self._times.steps
-        if len(steps) >= MIN_STEPS and steps[-1].fraction == 1:
-            self._data.splitter.seconds_alone = self._times.usual_seconds()
         if trained.steps() % TRAINED_INTERVAL == 0:
             self.replica.note_trained(trained)
 
@@ -524,12 +530,17 @@ class SyncSession:
             log_warning("partial-gradient", CHANGED_BEFORE_MEAN, trained.steps() + 1)
 
     def _exchange(
-        self, trained: Trained, optimizer: Optimizer, info: GradientInfo, label: BatchLabel
+        self,
+        trained: Trained,
+        optimizer: Optimizer,
+        info: GradientInfo,
+        label: BatchLabel,
+        loss_scale: float,
     ) -> bool:
         """Returns whether the exchange was void."""
-        params = training_in(optimizer)
+        params = training_in(optimizer) if self._size > 1 else []
         result = self._on_first_rank(
-            lambda p: self._exchange_frames(p, trained, optimizer, info, label)
+            lambda p: self._exchange_frames(p, trained, optimizer, info, label, loss_scale)
         )
         self.has_met = True
         if not self._in_group:
@@ -561,27 +572,23 @@ class SyncSession:
         optimizer: Optimizer,
         info: GradientInfo,
         label: BatchLabel,
+        loss_scale: float,
     ) -> _Exchanged | None:
         """Gives the first rank the mean; returns None if the other machines are gone."""
         mean = trained.mean if label.is_empty else self._mean_of(trained, optimizer)
         assert mean is not None
-        loss_scale = self._loss_scale()
-        info = info._replace(is_scaled=loss_scale > 1)
-        if trained.is_unscaled:
-            loss_scale = 1.0
         bits = manager.bits
         self._summary.exchange_begins(bits)
         self._log_differences(bits)
-        own = self._frame(trained, optimizer, info, label)
+        statistics = self.replica.statistics(trained)
+        own = StepFrame(self._header(trained, optimizer, info, label), read_statistics(statistics))
         exchanged = manager.all_reduce(mean, own, loss_scale, self._data.work())
         if exchanged is None:
             return None
         frames = exchanged.frames
         if is_void(frames):
             return _Exchanged(furthest=self._drops.furthest_in(frames, trained.steps() + 1))
-        has_statistics = self._averages_statistics and write_statistics(
-            self.replica.statistics(trained), frames
-        )
+        has_statistics = self._averages_statistics and write_statistics(statistics, frames)
         self._losses.write(mean_of_losses(frames))
         self._summarize(frames, manager.member.assignment.newest.number)
         skips = self._skips[trained.number]
@@ -623,16 +630,15 @@ class SyncSession:
         trained.mean = mean
         return mean
 
-    def _frame(
+    def _header(
         self, trained: Trained, optimizer: Optimizer, info: GradientInfo, label: BatchLabel
-    ) -> StepFrame:
+    ) -> StepHeader:
         rates = [None if g.get("lr") is None else float(g["lr"]) for g in optimizer.param_groups]
         info = info._replace(rates=rates, losses=(*self._losses.means().items(),))
         check = self._equalizers[trained.number].take_check()
         if check.step:
             check = check._replace(data=self._checksum_of_data())
-        statistics = read_statistics(self.replica.statistics(trained))
-        return StepFrame(StepHeader(info, self._report(), check, batch=label), statistics)
+        return StepHeader(info, self._report(), check, batch=label)
 
     def _checksum_of_data(self) -> int:
         latest = self._data.latest_training_pass()
@@ -646,11 +652,12 @@ class SyncSession:
             plan=steps[-1].plan if steps else 0,
             speed=self._speed,
             unread=self._data.dealer.take_unread(late=0, slots_per_step=1),
+            span=self._summary.span(),
         )
         if len(steps) < MIN_STEPS:
             return report
         seconds, fraction = self._times.quick()
-        whole, is_measured = self._times.whole(self._data.splitter.seconds_alone)
+        whole, is_measured = self._times.whole()
         return report._replace(
             seconds=seconds, fraction=fraction, whole=whole, is_measured=is_measured
         )
@@ -664,14 +671,20 @@ class SyncSession:
                 break
         return tensors
 
+    def _entries(self) -> int:
+        """Returns those of all gradients of a step."""
+        means = [self.replica.trained[number].mean for number, _ in self._last_exchanges]
+        if means and all(means):  # They have counted their tensors.
+            return sum(sum(mean.entries) for mean in means if mean)
+        return BLOCK * max(1, sum(blocks_of(p.numel()) for p in self._trained_tensors()))
+
     def _outlook(self) -> Outlook:
         status = self._tracker.status
         steps_left = status.steps - status.step if status.steps else None
         return Outlook(self._first_step_seconds, steps_left, max(1, len(self._last_exchanges)))
 
     def _costs(self, machines: int) -> StepCosts:
-        params = self._trained_tensors()
-        entries = BLOCK * max(1, sum(blocks_of(p.numel()) for p in params))
+        entries = self._entries()
         seconds = self._first_step_seconds
         if self._times.steps:
             part, fraction = self._times.quick()
@@ -707,8 +720,22 @@ class SyncSession:
         self._timer.leave_out(REAL.monotonic() - began)
         return received
 
+    @property
+    def can_share_evaluation(self) -> bool:
+        """Whether the script has the model of other machines, which are at the same step."""
+        manager = self._manager
+        if manager is None or self._size > 1 or manager.group is None or manager.is_newcomer:
+            return False
+        return not any(map(self.replica.steps_behind, self.replica.trained.values()))
+
+    def shared_evaluation(self, name: str) -> SharedEvaluation:
+        """Returns what shares out the evaluation that all machines give this name."""
+        assert self._manager is not None
+        return SharedEvaluation(self._manager, name, self._tracker, self._times)
+
     def rounds_begin(self) -> None:
         """Runs when the run turns to local steps."""
+        self._data.splitter.whole_steps.seconds = self._times.seconds_alone()
         if self._log is not None:
             self._log.make_way()
 
@@ -731,7 +758,7 @@ class SyncSession:
         ):
             self._stored_at = self.replica.position
             manager.store_trained_model()
-        self._summary.log_end(*bytes_on_link(), self._times.paused)
+        self._summary.log_end(*bytes_on_link())
 
     def script_ends(self) -> None:
         """Leaves the group."""

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from thinwire.base.own_time import OWN_TIME
 from thinwire.connected.skips import without_effect
 from thinwire.internals.torch import is_capturing, never_compiled
 from thinwire.replica.held import params_of
@@ -117,7 +118,8 @@ class SynchronousSteps(CountedSteps, Synchronous):
             and training_in(optimizer)
             and self._counter.exchanges(self._follower.passes, self._data.splitter.passes_of_batch)
         ):
-            self._session.average(self._trained, self._marks)
+            with OWN_TIME:
+                self._session.average(self._trained, self._marks)
             self._is_idle = self.steps_behind > 0
             if self._is_idle:
                 self._follower.saves.has_joined_at(self.steps + self.steps_behind)
@@ -175,9 +177,10 @@ class SynchronousSteps(CountedSteps, Synchronous):
         trained = self._trained
         if not trained.is_counted:
             self.steps -= 1
-        super()._after_step(optimizer)
-        if trained.is_counted and not self.was_idle:
-            self._session.step_ends(trained)
+        with OWN_TIME:
+            super()._after_step(optimizer)
+            if trained.is_counted and not self.was_idle:
+                self._session.step_ends(trained)
         trained.is_dropped = False
         trained.is_counted = True
 

@@ -10,7 +10,8 @@ from thinwire.base.log import LOG
 from thinwire.base.units import format_seconds, format_size
 from thinwire.base.warning import log_warning
 from thinwire.join_mode.plans.streak import MIN_SPEEDUP
-from thinwire.script.joined.optimizers.speed_up import SpeedUp
+from thinwire.join_mode.plans.timer import StepTimes
+from thinwire.script.joined.optimizers.speed_up import Clock, SpeedUp
 from thinwire.script.joined.synchronous.support import warn_of_unused_settings
 from thinwire.script.joined.watch.advice import SEED_HINT
 from thinwire.sync.reducer.frames import StepFrame
@@ -27,9 +28,10 @@ many seconds, the smaller number suffices."""
 
 
 class StepSummary:
-    """Follows the exchanges of a machine's first rank."""
+    """Follows the exchanges of a machine's first rank, whose steps have these `times`."""
 
-    def __init__(self) -> None:
+    def __init__(self, times: StepTimes) -> None:
+        self._times = times
         self._speed_up = SpeedUp()
         self._bits = 0
         self._steps = 0
@@ -37,10 +39,8 @@ class StepSummary:
         # The batch of the script's last step, and the optimizers that have stepped in it.
         self._place: object = None
         self._stepped: set[int] = set()
-        self._seconds = 0.0
         self._steady: tuple[object, ...] = ()
         self._steady_times: list[float] = []
-        self._ended_at = 0.0
         self._whole_steps = 0
         self._whole_since = 0.0
         self._has_forecast = False
@@ -60,11 +60,9 @@ class StepSummary:
 
     def step_ends(self, frames: Mapping[int, StepFrame], plan: int, now: float) -> None:
         """Takes the first exchange of a step with other machines."""
-        if self._ended_at:
-            self._steps += 1
-            self._seconds += now - self._ended_at
-        self._ended_at = now
-        self._speed_up.after_round((frame.header.report for frame in frames.values()), 1.0)
+        self._steps += 1
+        self._speed_up.step_ends(Clock(self._steps, now, self._times.paused, self._times.shared))
+        self._speed_up.take_reports({m: frame.header.report for m, frame in frames.items()})
         if (plan, self._bits) != self._steady:
             self._steady = (plan, self._bits)
             self._steady_times = []
@@ -95,7 +93,11 @@ class StepSummary:
 
     def is_alone(self) -> None:
         """Notes a step without other machines, which says nothing of the speed-up."""
-        self._ended_at = 0.0
+        self._speed_up.is_alone()
+
+    def span(self) -> tuple[float, ...]:
+        """Returns `StepReport.span`."""
+        return self._speed_up.span()
 
     def _forecast(self) -> None:
         if len(self._steady_times) <= FORECAST_STEPS:
@@ -125,14 +127,15 @@ class StepSummary:
                 "overlap. Copy the same data to all. %s", sorted(checksums), SEED_HINT,
             )  # fmt: skip
 
-    def log_end(self, sent: int, received: int, paused: float) -> None:
+    def log_end(self, sent: int, received: int) -> None:
         """Logs the bytes, and the speed-up of the steps that were shared."""
-        if self._steps:
-            gain = self._speed_up.in_words(self._steps, self._seconds, paused)
+        if self._steps > 1:
+            gain = self._speed_up.in_words()
             LOG.info(
                 "after %s synchronous steps, this machine has sent %s and received %s%s",
                 f"{self._script_steps:,}", format_size(sent), format_size(received),
                 f". {gain}" if gain else "",
             )  # fmt: skip
+        self._speed_up = SpeedUp()
         self._steps = 0
         self._script_steps = 0

@@ -1,0 +1,74 @@
+"""Shares out items that need no gradient, such as the batches of an evaluation.
+
+Each member computes some items, and sends their results to all. A caller computes itself whatever
+it has not got, so the members need not agree on anything, and any of them may fail.
+"""
+
+from __future__ import annotations
+
+import io
+import math
+from collections.abc import Mapping
+from typing import Any, NamedTuple
+
+from thinwire.base import tensor_file
+from thinwire.base.host import Bytes
+from thinwire.join_mode.plans.deal import dealt
+from thinwire.sync.manager import Manager
+
+
+class Task(NamedTuple):
+    """What the members compute: its name, and how many items it has."""
+
+    name: str
+    items: int
+
+
+class OtherTask(Exception):
+    """A `machine` has sent the results of another `task`."""
+
+    def __init__(self, machine: int, task: Task) -> None:
+        super().__init__(machine, task)
+        self.machine = machine
+        self.task = task
+
+
+def own_items(manager: Manager, items: int, turn: int = 0) -> list[int]:
+    """Returns the indices that this member computes; what is left over rotates with `turn`."""
+    member = manager.member
+    present = manager.group.members if manager.group else [member.machine]
+    shares = [share * (m in present) for m, share in enumerate(member.assignment.newest.shares)]
+    return dealt(items, shares, member.machine, turn, least=0)
+
+
+def swap_results(
+    manager: Manager,
+    task: Task,
+    results: Mapping[int, Any],
+    period: int = 0,
+    timeout: float = math.inf,
+) -> dict[int, Any]:
+    """Sends plain data by the index of its item, and returns that of the other members.
+
+    Raises:
+        OtherTask: some member has made another call.
+    """
+    if manager.group is None:
+        return {}
+    file = io.BytesIO()
+    tensor_file.save([*task, dict(results)], file)
+    takers = manager.member.assignment.newest.takers
+    notes = manager.all_gather(file.getvalue(), takers, period, timeout)
+    received: dict[int, Any] = {}
+    for machine in notes.keys() - {manager.member.machine}:
+        received |= _results_in(notes[machine], machine, task)
+    return received
+
+
+def _results_in(note: Bytes, machine: int, task: Task) -> dict[int, Any]:
+    if bytes(note[: len(tensor_file.MAGIC)]) != tensor_file.MAGIC:
+        raise OtherTask(machine, Task("a step", 0))
+    name, items, results = tensor_file.load(io.BytesIO(note))
+    if Task(name, items) != task:
+        raise OtherTask(machine, Task(name, items))
+    return dict(results)
