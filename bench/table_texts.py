@@ -84,7 +84,8 @@ The operations of `isoloco`, the default preset, are counted on a simulated devi
 
 Bytes a parameter on one GPU, beside a float32 model and its gradients. Two workers run their first
 two rounds, which are the largest. The GPU refuses more than is free, and the worker
-[chooses where its state lives](../../docs/memory.md#on-a-gpu). The peak includes temporaries, which
+[chooses where its state lives](../../docs/concepts/local-steps.md#memory).
+The peak includes temporaries, which
 are a smaller share of a larger model.
 
 {memory}
@@ -98,7 +99,7 @@ model, the global model's copy and the residual. Launches include torch's operat
 
 ## Without Triton
 
-On [such a GPU, and on MPS](../../docs/windows.md#a-gpu-without-triton-and-mps), the host
+On [such a GPU, and on MPS](../../docs/reference/compatibility.md#gpus), the host
 compresses. These are the copies for each parameter of a small GPT-2, with gradients of 4 bits.
 
 {copies_without_triton}
@@ -211,7 +212,7 @@ which shows in a run that sends so little.
 ## Rounds through one port
 
 The hosts are network namespaces that share one machine's cores. Each has one worker with
-`tw.Bucket`, and the first has [the listener](../../docs/port.md), too.
+`tw.Bucket`, and the first has [the listener](../../docs/guides/connect-machines.md), too.
 
 ### Time
 
@@ -239,7 +240,7 @@ FAULTS = """
 ## Random faults
 
 Four worker processes learn digits while [some are killed or stopped, and links or disks
-fail](../../docs/reliability.md#try-it-chaos). Each fault scenario is compared with a fault-free
+fail](../../docs/reference/commands.md). Each fault scenario is compared with a fault-free
 baseline. One of the 359 test images is 0.28 points. The last column says how exactly all updates
 are accounted for; in gossip that is limited by float32 sums over all rounds.
 
@@ -248,7 +249,8 @@ are accounted for; in gossip that is limited by float32 sums over all rounds.
 ## Rented machines
 
 Three or four numbered machines run an ordinary script with local steps, through a port or a folder.
-Each is [restarted](../../docs/rented.md) until it exits with 0. Each scenario draws three faults
+Each is [restarted](../../docs/guides/handle-failures.md) until it exits with 0.
+Each scenario draws three faults
 from these: SIGKILL; SIGTERM with exit code 0 or 143; a crash; an evaluation of 15 s on one machine;
 a listener that loses its disk; a machine that stays away. Others may return with an empty disk.
 

@@ -1,4 +1,4 @@
-"""LoRA with Hugging Face's Trainer, written for one machine; docs/fine-tuning.md runs it on two."""
+"""LoRA with a Trainer, for one machine; docs/getting-started/fine-tune-with-lora.md uses two."""
 
 import argparse
 from pydoc_data.topics import topics

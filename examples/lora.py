@@ -1,4 +1,4 @@
-"""LoRA with TRL's SFTTrainer on two machines; docs/groups.md has the commands.
+"""LoRA with TRL's SFTTrainer on two machines; docs/python/groups.md has the commands.
 
 Start it again after a stop, and it resumes.
 """

@@ -35,7 +35,8 @@ one machine and, with thinwire, on two.
 start of the command to its end. Of several runs, the tables have the median. Both machines of
 thinwire saved the same weights, bit for bit."""
 LORA = """\
-[The guide's script](../../docs/fine-tuning.md) trains adapters of 2.44 M parameters for Hugging
+[The guide's script](../../docs/getting-started/fine-tune-with-lora.md)
+trains adapters of 2.44 M parameters for Hugging
 Face's pretrained SmolLM2-135M, in 96 steps of 128 tokens."""
 LORA_NOTES = """\
 The limit is a speed-up of 2. Here the two cores that train also compress the updates, and run the

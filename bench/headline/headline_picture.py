@@ -1,4 +1,4 @@
-"""The README's picture: the loss of the LoRA fine-tuning, over its steps and over its time."""
+"""The LoRA tutorial's picture: the training loss, over its steps and over its time."""
 
 from __future__ import annotations
 

@@ -84,7 +84,8 @@ QSPARSE_CODE = (
 )
 QSPARSE_NOTES = """\
 Unlike the paper, the preset has no master, and its first rounds send more entries.
-[The equations](../../docs/algorithms.md#one-round-of-qsparse-local-sgd) stand beside the code's,
+[The equations](../../docs/concepts/local-steps.md#one-round-of-qsparse-local-sgd)
+stand beside the code's,
 and [an example](../../examples/qsparse_local_sgd.py) runs both forms in Python."""
 QPRSGD_TEXT = """\
 Workers average quantized updates without a server, over a ring or by gossip. That much is in its
@@ -105,13 +106,15 @@ Without `form=ring`, the preset [sends each segment straight to its
 owner]({SRC}/exchange/two_phase.py): the same bytes, with fewer quantizations.
 [An example](../../examples/qprsgd.py) runs ring and gossip in Python.
 
-[Synchronous steps](../../docs/synchronous.md#three-or-more-machines) and the DDP hook take this
+[Synchronous steps](../../docs/concepts/synchronous-steps.md#three-or-more-machines)
+and the DDP hook take this
 paper's idea: a quantized all-reduce without a server, with the bytes of its ring. They differ in
 three ways. They exchange gradients in every step, instead of updates after local steps. They round
 twice, instead of at each hop. And their quantizer is biased, with error feedback for both
 roundings. [A scale model](lan.md) measures them on up to 16 machines."""
 MODES = """\
-| preset | [DDP mode](../../docs/settings.md), and `tw.LocalSGD` on a process group | join mode |
+| preset | [DDP mode](../../docs/guides/run-on-a-cluster.md), \
+and `tw.LocalSGD` on a process group | join mode |
 |---|---|---|
 | `isoloco`, the default: Qsparse-local-SGD on orthogonalized updates | yes | yes |
 | `qsparse_local_sgd` | yes | yes |
@@ -153,7 +156,8 @@ with the first row and not with published accuracies.
   branch `qsparselocal`: the signs of up to 1,000 entries of each tensor, H = 8, and a residual that
   is cleared when the learning rate drops. In this small model that keeps 7 % of the entries.
   Our rate falls evenly, so only the last rounds clear the residual.
-- **Synchronous steps** run through [the hook for DDP](../../docs/hook.md), which has join mode's
+- **Synchronous steps** run through [the hook for DDP](../../docs/python/ddp-hook.md),
+  which has join mode's
   compression. Each rank sends its gradient to all others, and their bytes are calculated.
 - **Accuracy** is that of the file that rank 0 saves, on the test images. There is one seed, so
   a point means little. In gossip it is rank 0's own model, not the mean of all.

@@ -55,7 +55,8 @@ def page(rows: Sequence[stored.Row]) -> list[str]:
     return [
         '# What `H="auto"` chooses on slow links',
         stored.source(rows),
-        "A link's [budget](../../docs/slow-links.md#the-budget) is the bits that it carries in one "
+        "A link's [budget](../../docs/guides/train-on-a-slow-link.md#estimate-the-budget) "
+        "is the bits that it carries in one "
         "step, for each trained parameter. The product's own rule chooses the schedule for each "
         f"budget, as if a probe had found it; a round computes for {CODING:g} steps, and its "
         f"latency is {LATENCY:g}. Two workers then train [the suite's tasks](suite.md) with that "

@@ -116,7 +116,7 @@ def page(rows: Rows) -> list[str]:
         "A rule for some optimizers, or for some numbers of workers, stays in the method only if "
         "three seeds show its gain on [a real job](../suite/special_case_jobs.py). Each cell has "
         "the mean with the part, and then "
-        "[without it](../../docs/algorithms.md#switch-a-part-off). `--special-cases` runs these.",
+        "[without it](../../docs/concepts/local-steps.md#ablations). `--special-cases` runs these.",
         stored.table(
             ["part", "job", "machines and budget", "seeds", *SCORES.values()],
             [_special_line(case, rows) for case in SPECIAL_CASES],

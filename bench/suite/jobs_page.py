@@ -119,7 +119,8 @@ def page(rows: Rows) -> list[str]:
         "A cell is a ratio of held-out losses: the geometric mean of three seeds, with the lowest "
         "and the highest. A cell without a range has one seed. Jobs with a star served to tune the "
         f"method, mostly with other seeds. Warnings in these runs: {', '.join(warned) or 'none'}. "
-        "The real command [warns of precise regressions](../../docs/join.md#jobs-that-stay-behind)"
+        "The real command [warns of precise regressions]"
+        "(../../docs/concepts/local-steps.md#where-local-steps-fall-behind)"
         ". It warns of a run of under 64 steps only if the machines shard the data.",
         "## The batch size",
         "With a quarter of the batch, as with split steps, each machine takes as many steps as "
@@ -167,6 +168,7 @@ def page(rows: Rows) -> list[str]:
             ],
         ),
         "The orthogonalization accounts for most, and the lookahead for much of the rest. "
-        "[The manual](../../docs/algorithms.md#where-the-default-stays-behind) says why the "
+        "[The manual](../../docs/concepts/local-steps.md#where-local-steps-fall-behind) "
+        "says why the "
         "default does without them.",
     ]

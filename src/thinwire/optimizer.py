@@ -165,12 +165,12 @@ class LocalSGD(torch.optim.Optimizer):
         late: local steps that a worker takes while a round is still being exchanged. Its result is
             applied that many steps after it started, and keeps what these steps learned. 0 waits
             for each round; "auto" measures the link as H="auto" does, and takes as many steps as
-            a slow round needs. docs/tuning.md says what it costs.
+            a slow round needs. docs/concepts/local-steps.md says what it costs.
         fragments: into how many parts the model is split. Each round exchanges one part, H /
             fragments steps after the last, and needs that much less bandwidth, time and memory.
         outer_on: "cpu" keeps the anchor, the residual and the outer step's state in the host's
             memory, and "model" on the model's device. If it is left out, a GPU's free memory
-            decides; see docs/memory.md.
+            decides; see docs/concepts/local-steps.md.
         residual: "bfloat16" halves the residual's memory; each entry is rounded up or down at
             random. If it is left out, a GPU that is short of memory takes "bfloat16".
 

@@ -130,8 +130,9 @@ class Evened(Outer):
     weights are, as Prodigy's do, it gets the plain mean, and the log says so.
 
     A tensor's step size is damped while it oscillates, and a worker trains ahead of the anchor by a
-    part of what it has not sent yet. That keeps the rounds stable; see docs/algorithms.md. If a run
-    diverges all the same, the log says so, and no further update is orthogonalized or lengthened.
+    part of what it has not sent yet. That keeps the rounds stable; see
+    docs/concepts/local-steps.md. If a run diverges all the same, the log says so, and no further
+    update is orthogonalized or lengthened.
 
     Memory: 2 bytes a parameter during a round.
 
@@ -139,7 +140,7 @@ class Evened(Outer):
         plain: patterns of further names that are not evened out, such as ("*head*",). `LocalSGD`
             adds the embeddings of a module; of bare parameters it cannot know them.
         without: the parts to switch off, for an ablation, such as ("lookahead", "damping");
-            docs/algorithms.md lists them.
+            docs/concepts/local-steps.md lists them.
 
     Example:
         >>> Evened().gains(N=16, adaptive=True, turn=100)

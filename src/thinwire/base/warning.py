@@ -1,7 +1,8 @@
 """The names of all warnings, and the functions that give a warning with its name.
 
-Warnings with the same cause and the same way out share a name; docs/errors.md explains each. The
-name ends the text, in brackets, because Python's warning filters match the start of a text.
+Warnings with the same cause and the same way out share a name;
+docs/reference/errors-and-warnings.md explains each. The name ends the text, in brackets, because
+Python's warning filters match the start of a text.
 
 This module imports nothing of thinwire, so the layers below `base` may import it, too.
 """

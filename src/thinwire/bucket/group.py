@@ -30,7 +30,8 @@ class Bucket(BucketProtocol):
 
     Args:
         where: a folder that all workers see, or a URL of fsspec such as "s3://bucket/run";
-            docs/bucket.md lists the stores that were tried. Each run needs its own.
+            docs/reference/compatibility.md lists the stores that were tried.
+            Each run needs its own.
             "thinwire://HOST:PORT" is the port of `thinwire run --listen`, and needs `key`.
         rank: this worker's number, from 0 to N - 1; the same when it returns.
         N: the most workers that the run can have. Not all of them need to be there.

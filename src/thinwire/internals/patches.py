@@ -1,7 +1,7 @@
 """The list of all that thinwire changes in other libraries, beside their public hooks.
 
 `tests/house/test_patches.py` searches the source for patches that are missing here, and
-compares the list with docs/patches.md.
+compares the list with docs/reference/patches.md.
 """
 
 from __future__ import annotations

@@ -13,7 +13,8 @@ import numpy as np
 from thinwire.method.sample import PerTensor
 
 STABLE_STEP_SIZE = 2.0
-"""Up to this step size, a lookahead of a half keeps any delay stable; see docs/algorithms.md."""
+"""Up to this step size, a lookahead of a half keeps any delay stable; see
+docs/concepts/local-steps.md."""
 
 
 def fractions(step_sizes: PerTensor) -> PerTensor:

@@ -49,7 +49,7 @@ class RunLog:
 
     The first line is a `start` with versions, machine and settings; the last an `end` whose
     status is "done", "interrupted" or "failed". Every line has `t`, seconds since the start.
-    Between them go what `thinwire report` reads (docs/runs.md): a `round` line a round
+    Between them go what `thinwire report` reads (docs/reference/formats.md): a `round` line a round
     (`Measured` makes them) and an `evaluation` line whenever the model was tested.
 
     A program that is resumed passes `from_step=snapshots.step`. With the same file the log

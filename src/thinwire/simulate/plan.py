@@ -607,7 +607,7 @@ def options() -> tuple[Option, ...]:
             "tw.QSGD(bits=4), "
             "exchange=tw.Gather())",
             qsparse_local_sgd(compressor=four, exchange=Gather(Feedback())),
-            "digits MLP, H = 8: as good as DDP (docs/results.md)",
+            "digits MLP, H = 8: as good as DDP (docs/reference/results.md)",
         ),
         Option(
             "DiLoCo, ring",

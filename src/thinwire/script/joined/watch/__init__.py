@@ -1,4 +1,4 @@
-"""Finds out what a script is doing; docs/join.md has the rules.
+"""Finds out what a script is doing; docs/reference/compatibility.md has the rules.
 
     generators.py  the global RNGs, whose state is either shared by all machines or per machine
     script_rng.py  keeps the numbers that the script would draw alone
