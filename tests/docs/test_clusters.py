@@ -1,4 +1,4 @@
-"""The launch files of docs/clusters.md parse, give torchrun options that it has, and requeue."""
+"""The launch files of the cluster guide parse, give torchrun options that it has, and requeue."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from pathlib import Path
 import pytest
 from torch.distributed.run import get_args_parser
 
-PAGE = Path(__file__).parents[2] / "docs" / "clusters.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guides" / "run-on-a-cluster.md"
+SECTION = PAGE.read_text(encoding="utf-8").partition("\n## Restart a DDP job\n")[2]
 STAND_INS = {
     "thinwire": '[ "$1" = run ] && shift && PREFIXED=1 exec "$@"',
     # Machine 0 works on alone until the script has slept for ALONE seconds, or has ended.
@@ -32,7 +33,7 @@ pytestmark = pytest.mark.skipif(not shutil.which("bash"), reason="needs bash")
 
 
 def block(language: str) -> str:
-    (found,) = re.findall(rf"^```{language}\n(.*?)^```", PAGE.read_text(), re.DOTALL | re.MULTILINE)
+    (found,) = re.findall(rf"^```{language}\n(.*?)^```", SECTION, re.DOTALL | re.MULTILINE)
     return found
 
 

@@ -1,4 +1,4 @@
-"""The commands of docs/fine-tuning.md run in two network namespaces, with a tiny base model."""
+"""The commands of the LoRA tutorial run in two network namespaces, with a tiny base model."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 from tests.docs.test_two_machines import ADDRESSES, LIMIT, ended, joined, machines  # noqa: F401
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs" / "fine-tuning.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "getting-started" / "fine-tune-with-lora.md").read_text(encoding="utf-8")
 RENTED, HOME = "attic", "cellar"
 SLOW_WHILE_HELD = """
 import os, time

@@ -1,4 +1,4 @@
-"""The plans for join mode that docs/planning.md shows are those that its commands print."""
+"""The plans for join mode that the manual shows are those that its commands print."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 
 from thinwire_cli import main
 
-PAGE = (Path(__file__).parents[2] / "docs" / "planning.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/guides/plan-a-run.md").read_text(encoding="utf-8")
 
 
 def test_the_plans_for_join_mode_are_printed_as_shown(capsys) -> None:

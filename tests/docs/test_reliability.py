@@ -1,4 +1,4 @@
-"""The program that docs/reliability.md shows runs, and goes on when it is started again."""
+"""The manual's program with snapshots runs, and goes on when it is started again."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from pathlib import Path
 
 import thinwire
 
-PAGE = Path(thinwire.__file__).parents[2] / "docs" / "reliability.md"
+PAGE = Path(thinwire.__file__).parents[2] / "docs" / "python" / "localsgd.md"
 
 
 def test_the_pages_program_runs_and_goes_on(tmp_path: Path, monkeypatch, caplog) -> None:
-    blocks = re.findall(r"```python\n(.*?)```", PAGE.read_text(encoding="utf-8"), re.DOTALL)
+    section = PAGE.read_text(encoding="utf-8").partition("\n## Snapshots\n")[2]
+    blocks = re.findall(r"```python\n(.*?)```", section.partition("\n## ")[0], re.DOTALL)
     assert blocks
     monkeypatch.chdir(tmp_path)
     caplog.set_level(logging.INFO, "thinwire")

@@ -1,4 +1,4 @@
-"""In each recipe of docs/rented.md, `thinwire run --restart` is the process that gets SIGTERM."""
+"""In each recipe for restarts, `thinwire run --restart` is the process that gets SIGTERM."""
 
 import os
 import re
@@ -12,7 +12,7 @@ import typer
 
 from thinwire_cli import app
 
-PAGE = (Path(__file__).parents[2] / "docs" / "rented.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs" / "guides" / "handle-failures.md").read_text()
 RECIPES = re.findall(r"^ *(exec .*?train\.py)$", PAGE, re.DOTALL | re.MULTILINE)
 
 

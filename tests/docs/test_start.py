@@ -1,4 +1,4 @@
-"""The commands of docs/start.md, and those for a cluster, run as they are printed."""
+"""The commands of the first tutorial, and those for a cluster, run as they are printed."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ from thinwire_cli import app
 from thinwire_cli.join.options import check, parse_join_options
 
 DOCS = Path(__file__).parents[2] / "docs"
+TUTORIAL = "getting-started/train-on-two-machines.md"
+CLUSTER = "guides/run-on-a-cluster.md"
 
 
-def blocks(heading: str, language: str = "sh", page: str = "start.md") -> list[str]:
+def blocks(heading: str, language: str = "sh", page: str = TUTORIAL) -> list[str]:
     text = (DOCS / page).read_text(encoding="utf-8")
     (section,) = (part for part in text.split("\n## ") if part.startswith(heading))
     found = re.findall(rf"^```{language}\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
@@ -48,7 +50,7 @@ def test_two_processes_of_a_laptop_train_one_model(with_script) -> None:
 
 
 def test_the_commands_for_two_machines_are_those_that_the_readme_s_test_runs() -> None:
-    assert blocks("Start them") == readme_commands()
+    assert blocks("Start the machines") == readme_commands()
 
 
 def options_of(command: str) -> dict:
@@ -57,7 +59,8 @@ def options_of(command: str) -> dict:
 
 
 def test_the_commands_for_a_cluster_are_taken_and_slurm_numbers_the_machines(monkeypatch) -> None:
-    under_slurm, prefix = map(options_of, blocks("A cluster", page="settings.md"))
+    (under_slurm,) = map(options_of, blocks("Use join mode", page=CLUSTER))
+    prefix = options_of(blocks("Use DDP mode", page=CLUSTER)[-1])
     for name, value in (("STEP_NUM_NODES", "4"), ("STEP_NUM_TASKS", "4"), ("NODEID", "2")):
         monkeypatch.setenv(f"SLURM_{name}", value)
     command = list(under_slurm["command"])

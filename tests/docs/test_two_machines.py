@@ -1,4 +1,4 @@
-"""Two network namespaces are the two machines of docs/two-machines.md, whose commands run there."""
+"""Two network namespaces are the two machines of the cluster guide, whose commands run there."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ from thinwire.errors import ConfigError
 from thinwire_cli.line import Machine, other_version, unreached
 from thinwire_cli.line_report import check_options
 
-PAGE = Path(__file__).parents[2] / "docs" / "two-machines.md"
+PAGE = Path(__file__).parents[2] / "docs" / "guides" / "run-on-a-cluster.md"
+SECTION = PAGE.read_text(encoding="utf-8").partition("\n## Use DDP mode\n")[2].partition("\n## ")[0]
 ADDRESSES = {"attic": "192.168.1.10", "cellar": "192.168.1.11"}
 TUNNEL = {"attic": "fd77::1", "cellar": "fd77::2"}
 """Their addresses on a second cable, wg0, which has IPv6 only."""
@@ -30,7 +31,7 @@ LIMIT = 240.0
 
 def commands(program: str) -> list[str]:
     """The page's commands that call a program: the first machine's, and the second's."""
-    blocks = re.findall(r"^```sh\n(.*?)^```", PAGE.read_text(), re.DOTALL | re.MULTILINE)
+    blocks = re.findall(r"^```sh\n(.*?)^```", SECTION, re.DOTALL | re.MULTILINE)
     found = [block.strip() for block in blocks if program in block]
     assert len(found) == 2
     return found
@@ -55,7 +56,7 @@ class Machines:
         self.started: list[subprocess.Popen[str]] = []
         self.spaces = {name: f"twtwo-{os.getpid()}-{name}" for name in ADDRESSES}
         (folder / "train.py").write_text(
-            re.findall(r"^```python\n(.*?)^```", PAGE.read_text(), re.DOTALL | re.MULTILINE)[0]
+            re.findall(r"^```python\n(.*?)^```", SECTION, re.DOTALL | re.MULTILINE)[0]
         )
 
     def join(self) -> None:

@@ -1,4 +1,4 @@
-"""What each way of training promises. The tests hold each cell, and docs/groups.md prints them."""
+"""What each way of training promises. The tests hold each cell, and the manual prints them."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def cell(row: str) -> Callable[[Any], Any]:
 
 
 def markdown() -> str:
-    """Returns the table as docs/groups.md has it."""
+    """Returns the table as docs/python/groups.md has it."""
     rows = [("", *WAYS), ("---",) * 5, *((row, *cells) for row, cells in TABLE.items())]
     return "".join(f"| {' | '.join(row)} |\n" for row in rows)
 

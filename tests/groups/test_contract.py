@@ -426,7 +426,7 @@ def test_identical_first_updates_are_named(way, promise, tmp_path, caplog) -> No
 
 def test_the_docs_print_the_table_and_each_row_has_a_test() -> None:
     here = Path(__file__).parent
-    page = (here.parents[1] / "docs" / "groups.md").read_text(encoding="utf-8")
+    page = (here.parents[1] / "docs" / "python" / "groups.md").read_text(encoding="utf-8")
     assert markdown() in page, "paste what `python -m tests.groups.contract` prints"
     tests = "".join(file.read_text(encoding="utf-8") for file in here.glob("test_*.py"))
     assert set(re.findall(r"^@cell\(.(.*).\)$", tests, re.MULTILINE)) == set(TABLE)

@@ -77,7 +77,7 @@ def test_the_list_has_every_patch_and_no_other() -> None:
 
 
 def test_the_manual_has_the_same_list() -> None:
-    page = (SRC.parent / "docs" / "patches.md").read_text(encoding="utf-8")
+    page = (SRC.parent / "docs" / "reference" / "patches.md").read_text(encoding="utf-8")
     rows = [line for line in page.splitlines() if line.startswith("| ")][1:]
     assert rows == [
         f"| {when * (not n)} | {patch.what} | {patch.purpose} |"

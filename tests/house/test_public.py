@@ -41,7 +41,7 @@ def test_a_public_name_inside_the_package_is_there(path: str) -> None:
 
 def test_the_manual_and_the_examples_use_only_public_names() -> None:
     public = entries("\n".join(page.read_text() for page in REFERENCE.glob("*.md"))) | {*inside()}
-    files = [ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("examples/*.py")]
+    files = [ROOT / "README.md", *ROOT.glob("docs/**/*.md"), *ROOT.glob("examples/*.py")]
     used = {name for file in files for name in used_in(file.read_text())}
     assert "thinwire.exchange.base.unseal_updates" in used
     assert used - public == set()

@@ -64,7 +64,7 @@ def test_every_name_is_used() -> None:
 
 
 def test_the_manual_has_one_row_for_each_name() -> None:
-    page = (SRC.parent / "docs" / "errors.md").read_text(encoding="utf-8")
+    page = (SRC.parent / "docs/reference/errors-and-warnings.md").read_text(encoding="utf-8")
     section = page.partition("\n## Warnings\n")[2].partition("\n## ")[0]
     assert re.findall(r"^\| \[`([a-z-]+)`\]\(", section, re.MULTILINE) == sorted(NAMES)
 

@@ -148,7 +148,7 @@ def printed_by(command: list[str], folder: Path) -> str:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["docs/tuning.md", "docs/trainers.md"])
+@pytest.mark.parametrize("page", ["docs/python/localsgd.md"])
 def test_a_pages_python_runs_from_top_to_bottom(page: str, tmp_path: Path) -> None:
     blocks = python_blocks((ROOT / page).read_text(encoding="utf-8"))
     assert blocks
@@ -255,9 +255,9 @@ dist.destroy_process_group()
 
 
 @pytest.mark.slow
-def test_the_readmes_three_lines_train_one_model_on_two_ranks(tmp_path: Path) -> None:
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    diff = re.findall(r"^```diff\n(.*?)^```", readme, re.DOTALL | re.MULTILINE)[-1].splitlines()
+def test_the_manuals_three_lines_train_one_model_on_two_ranks(tmp_path: Path) -> None:
+    page = (ROOT / "docs/python/localsgd.md").read_text(encoding="utf-8")
+    diff = re.findall(r"^```diff\n(.*?)^```", page, re.DOTALL | re.MULTILINE)[-1].splitlines()
     assert sum(line.startswith("+") for line in diff) == 3
     program = tmp_path / "train.py"
     program.write_text(BEFORE + "\n".join(x[1:] for x in diff if not x.startswith("-")) + AFTER)

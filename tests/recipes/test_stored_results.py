@@ -5,11 +5,13 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from pathlib import Path
+from statistics import median
 
 import pytest
 
 from bench import ROOT, pages, stored, tuning
 from bench.headline import headline_picture
+from bench.lan import lan_page
 from tests.recipes import RECIPES
 
 
@@ -29,7 +31,7 @@ def test_a_page_is_generated_from_rows_that_name_their_origin(name: str) -> None
     assert all(re.fullmatch("[0-9a-f]{8}", row["commit"]) for row in rows)
     assert all(row["command"] and row["machine"] for row in rows)
     assert not re.search(r"\bnan\b|\| not run ", page)
-    assert f"results/{name}.md" in (ROOT / "docs" / "results.md").read_text(encoding="utf-8")
+    assert f"results/{name}.md" in (ROOT / "docs/reference/results.md").read_text(encoding="utf-8")
 
 
 def test_the_readme_has_the_stored_figures() -> None:
@@ -39,6 +41,15 @@ def test_the_readme_has_the_stored_figures() -> None:
     for claim, page in claims:
         held = set(re.findall(r"\d+(?:\.\d+)?", (ROOT / page).read_text(encoding="utf-8")))
         assert set(re.findall(r"\d+(?:\.\d+)?", claim)) <= held, claim
+    (picture,) = re.findall(r"!\[.*", text)
+    rows = stored.rows_of(lan_page.NAME)
+    runs = (stored.find(rows, machines=8, way=way) for way in ("default", "ddp"))
+    speedups = [f"{median(row['speedup'] for row in each):.2f}" for each in runs]
+    assert re.findall(r"(\d+\.\d+)x", picture) == speedups
+
+
+def test_the_picture_of_the_lora_tutorial_has_the_stored_times() -> None:
+    text = (ROOT / "docs/getting-started/fine-tune-with-lora.md").read_text(encoding="utf-8")
     (picture,) = re.findall(r"!\[.*", text)
     times = (
         headline_picture.seconds_of(stored.rows_of("synchronous"), m)

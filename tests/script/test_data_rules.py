@@ -1,4 +1,4 @@
-"""Scripts that are built from parts keep the four rules of docs/join.md, and save one model."""
+"""Scripts built from parts keep the four guarantees of sharding, and save one model."""
 
 from __future__ import annotations
 

@@ -150,7 +150,7 @@ class Cluster:
         self.troubled_steps |= {each.step for m in self.machines for each in m.scripts[-1:]}
 
     def is_abandoned(self, machine: Machine) -> bool:
-        """Returns whether a machine can no longer learn that the run is over; see docs/port.md."""
+        """Returns whether a machine can no longer learn that the run is over."""
         if self.scenario.listener is None or machine.listens:
             return False
         host = self.machines[self.scenario.listener]

@@ -1,4 +1,4 @@
-"""What docs/windows.md tells a user of Windows to test, and the commands that need no run."""
+"""What the manual tells a user of Windows to test, and the commands that need no run."""
 
 from __future__ import annotations
 
