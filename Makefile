@@ -7,8 +7,8 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest cuda gpu wine dist lint warm table clean
 
-demo: .venv/demo ## a plain script alone, and on two machines over 100 Mbit/s: time, loss and bytes
-	@$(BIN)/python -m thinwire_cli.demos.demo.script examples/train.py
+demo: .venv/demo ## a plain script alone, and on two machines over 1 Gbit/s with thinwire and with DDP
+	@$(BIN)/thinwire demo-lan
 
 demo-hub: .venv/demo ## a hub and three workers, one of each killed and returned; ends with the ledger
 	$(BIN)/thinwire demo-hub
@@ -125,8 +125,6 @@ endef
 .venv/demo: pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	$(install)
-	@echo "Compiling the kernels, once; else that would take a core from the demo."
-	@$(BIN)/thinwire doctor --warm > /dev/null
 
 .venv/ready: EXTRAS := dev
 .venv/ready: pyproject.toml constraints.txt

@@ -11,7 +11,7 @@ from functools import partial
 from bench import optimizers, overhead, stored, stored_tables
 from bench.gradients import gradients_page
 from bench.headline import headline_page, synchronous_page
-from bench.lan import lan_page
+from bench.lan import gpu_jobs_page, lan_page
 from bench.papers import papers_page
 from bench.peers import peers_page
 from bench.suite import budgets_page, fine_tunings_page, jobs_page, suite_page
@@ -20,6 +20,7 @@ OF_RUNS: dict[str, Callable[[list[stored.Row]], list[str]]] = {
     "headline": headline_page.page,
     "synchronous": synchronous_page.page,
     "lan": lan_page.page,
+    "gpu_jobs": gpu_jobs_page.page,
     "peers": peers_page.page,
     "papers": papers_page.page,
     "suite": suite_page.page,

@@ -4,7 +4,10 @@ import argparse
 import json
 import os
 import time
+from collections.abc import Iterator
+from contextlib import nullcontext
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -18,18 +21,49 @@ PARAMETERS = LAYERS * WIDTH**2
 POWER_RANK = 8
 
 
-class PacedModel(nn.ModuleList):
-    """Spends a third of a step's seconds on the forward pass, and the rest layer by layer."""
+class Step(NamedTuple):
+    """One step of the job, on one machine.
 
-    def __init__(self, step_seconds: float) -> None:
-        super().__init__(nn.Linear(WIDTH, WIDTH, bias=False) for _ in range(LAYERS))
-        self.step_seconds = step_seconds
+    Args:
+        seconds: for which it sleeps.
+        tensors: that train.
+        passes: whose gradients it accumulates.
+        fixed: the share of a pass's time that does not shrink with its samples.
+        has_trainer: whether Accelerate accumulates; else the loop itself does.
+    """
+
+    seconds: float
+    tensors: int = LAYERS
+    passes: int = 1
+    fixed: float = 0.0
+    has_trainer: bool = False
+
+
+class Layer(nn.ParameterList):
+    """A linear layer whose weight consists of several tensors."""
+
+    def __init__(self, tensors: int) -> None:
+        weight = nn.Linear(WIDTH, WIDTH, bias=False).weight.detach()
+        super().__init__(part.clone() for part in weight.tensor_split(tensors))
+
+    def weight(self) -> Tensor:
+        return torch.cat(list(self.parameters())) if len(self) > 1 else self[0]
+
+
+class PacedModel(nn.ModuleList):
+    """Spends a third of a pass's seconds on the forward pass, and the rest layer by layer."""
+
+    def __init__(self, step: Step) -> None:
+        super().__init__(Layer(round(step.tensors / LAYERS)) for _ in range(LAYERS))
+        self.step = step
 
     def forward(self, x: Tensor) -> Tensor:
-        third = self.step_seconds * len(x) / BATCH / 3 if self.training else 0.0
+        seconds, _, passes, fixed, _ = self.step
+        share = fixed + (1 - fixed) * len(x) * passes / BATCH
+        third = seconds / passes * share / 3 if self.training else 0.0
         time.sleep(third)
         for layer in self:
-            y = layer(x)
+            y = nn.functional.linear(x, layer.weight())
             if third:
                 y.register_hook(lambda _: time.sleep(2 * third / LAYERS))
             x = x + y.tanh() / LAYERS
@@ -57,27 +91,59 @@ def loss_of(model: nn.Module, x: Tensor) -> Tensor:
     return nn.functional.mse_loss(model(x), x + x.roll(1, 1).tanh() / 2)
 
 
-def train(way: str, steps: int, step_seconds: float, seed: int) -> dict[str, float]:
+def steps_of(model: nn.Module, rows: Tensor, step: Step) -> Iterator[None]:
+    """Yields after each step of a script for one machine."""
+    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=True)
+    loader = torch.utils.data.DataLoader(rows, BATCH // step.passes)
+    if step.has_trainer:
+        from accelerate import Accelerator
+
+        accelerator = Accelerator(cpu=True, gradient_accumulation_steps=step.passes)
+        model, optimizer, loader = accelerator.prepare(model, optimizer, loader)
+        for x in loader:
+            with accelerator.accumulate(model):
+                accelerator.backward(loss_of(model, x))
+                optimizer.step()
+                optimizer.zero_grad()
+            if accelerator.sync_gradients:
+                yield
+        return
+    for number, x in enumerate(loader, 1):
+        (loss_of(model, x) / step.passes).backward()
+        if number % step.passes == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+            yield
+
+
+def steps_of_rank(ddp: nn.Module, rows: Tensor, step: Step) -> Iterator[None]:
+    """The same under DDP, whose ranks take whole passes where there are enough."""
+    optimizer = torch.optim.AdamW(ddp.parameters(), lr=1e-3, fused=True)
+    passes = max(1, step.passes // dist.get_world_size())
+    for batch in rows.split(BATCH):
+        for number, x in enumerate(batch[dist.get_rank() :: dist.get_world_size()].chunk(passes)):
+            with ddp.no_sync() if number < passes - 1 else nullcontext():
+                (loss_of(ddp, x) / passes).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        yield
+
+
+def train(way: str, steps: int, step: Step, seed: int) -> dict[str, float]:
     """Returns the seconds and the bytes of a step in the second half, and the fall of the loss."""
     torch.manual_seed(seed)
-    model = wrapped = PacedModel(step_seconds)
+    model = PacedModel(step)
     rows = torch.randn(BATCH * steps, WIDTH)
     held_out = torch.randn(1024, WIDTH)
     with torch.no_grad():
         first_loss = loss_of(model.eval(), held_out).item()
     model.train()
-    own = slice(None)
     if "RANK" in os.environ:
-        wrapped = under_ddp(model, way)
-        own = slice(dist.get_rank(), None, dist.get_world_size())
-    optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3, fused=True)
+        loop = steps_of_rank(under_ddp(model, way), rows, step)
+    else:
+        loop = steps_of(model, rows, step)
     counter = Path("/sys/class/net/eth0/statistics/tx_bytes")
-    marks = []
-    for x in torch.utils.data.DataLoader(rows, BATCH):
-        optimizer.zero_grad()
-        loss_of(wrapped, x[own]).backward()
-        optimizer.step()
-        marks.append((time.monotonic(), int(counter.read_text()) if step_seconds else 0))
+    marks = [(time.monotonic(), int(counter.read_text()) if step.seconds else 0) for _ in loop]
     torch.save(model.state_dict(), os.devnull)
     with torch.no_grad():
         learned = first_loss - loss_of(model.eval(), held_out).item()
@@ -93,6 +159,6 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("way")
     parser.add_argument("steps", type=int)
-    parser.add_argument("step_seconds", type=float)
+    parser.add_argument("step", type=lambda text: Step(*json.loads(text)))
     parser.add_argument("seed", type=int)
     Path("found.json").write_text(json.dumps(train(**vars(parser.parse_args()))))

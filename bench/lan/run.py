@@ -14,6 +14,7 @@ import sys
 import tempfile
 from itertools import product
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 
@@ -31,11 +32,19 @@ QUEUE_BYTES = 1 << 20
 """Of each port of the switch. Packets keep their size in the model, so their queue does, too."""
 
 
-def run_on_lab(way: str, N: int, seed: int) -> tuple[list[stored.Row], str]:
+class Scaled(NamedTuple):
+    """A run of the small model: its step, how many it takes, and the bits a second of its links."""
+
+    step: paced_script.Step
+    steps: int
+    rate: float
+
+
+def run_on_lab(way: str, N: int, seed: int, scaled: Scaled) -> tuple[list[stored.Row], str]:
     """Returns what each machine has found, and the log of all."""
     options = WAYS[way].options
-    rate = RATE * paced_script.PARAMETERS / PARAMETERS / SLOWDOWNS[N]
-    arguments = way, WAYS[way].steps, STEP_SECONDS * SLOWDOWNS[N], seed
+    rate = scaled.rate
+    arguments = way, scaled.steps, json.dumps(scaled.step), seed
     script = [sys.executable, paced_script.__file__, *map(str, arguments)]
     with tempfile.TemporaryDirectory() as top, Lab(N, None) as lab, jobs.together() as running:
         lab.set_rate(rate, queue_seconds=8 * QUEUE_BYTES / rate)
@@ -59,15 +68,21 @@ def run_on_lab(way: str, N: int, seed: int) -> tuple[list[stored.Row], str]:
         return [json.loads((each / "found.json").read_text()) for each in folders], log.read_text()
 
 
-def measure(way: str, N: int, seed: int) -> stored.Row:
-    alone = paced_script.train("alone", WAYS[way].steps, 0.0, seed)
-    found, log = run_on_lab(way, N, seed)
+def scaled_lora(way: str, N: int) -> Scaled:
+    rate = RATE * paced_script.PARAMETERS / PARAMETERS / SLOWDOWNS[N]
+    return Scaled(paced_script.Step(STEP_SECONDS * SLOWDOWNS[N]), WAYS[way].steps, rate)
+
+
+def measure(way: str, N: int, seed: int, scaled: Scaled) -> stored.Row:
+    alone = paced_script.train("alone", scaled.steps, scaled.step._replace(seconds=0.0), seed)
+    found, log = run_on_lab(way, N, seed, scaled)
     seconds = max(each["seconds"] for each in found)
     return {
-        "speedup": round((STEP_SECONDS * SLOWDOWNS[N] + alone["seconds"]) / seconds, 2),
+        "speedup": round((scaled.step.seconds + alone["seconds"]) / seconds, 2),
         "link_bits": round(8 * max(each["sent"] for each in found) / paced_script.PARAMETERS, 1),
         "learned": round(found[0]["learned"] / alone["learned"], 3),
         "bits": sorted({*map(int, re.findall(r"gradients (?:of|now have) (\d+) bits", log))}),
+        "told": [*map(float, re.findall(r"and was ([\d.]+) times as fast", log))],
         "warnings": jobs.warnings_in(log),
     }
 
@@ -79,7 +94,8 @@ def measure_all(asked: argparse.Namespace) -> None:
     for seed, N, way in product(asked.seeds, asked.machines, asked.ways):
         key = {"way": way, "machines": N, "seed": seed}
         if not stored.find(stored.reusable(NAME, asked.out), **key):
-            stored.store(NAME, "python -m bench.lan.run", key, measure(way, N, seed), asked.out)
+            found = measure(way, N, seed, scaled_lora(way, N))
+            stored.store(NAME, "python -m bench.lan.run", key, found, asked.out)
     print("`python -m bench.pages` writes the page, and its picture")
 
 

@@ -69,11 +69,12 @@ def _whole_app() -> typer.Typer:
     """Returns the command line with all subcommands."""
     # Imported here, so that the launcher of `thinwire run` loads nothing of the hub.
     from thinwire_cli import hub
+    from thinwire_cli.demos.demo.script import demo_lan
     from thinwire_cli.demos.hub import demo_hub
 
     app = _app_with_run()
     # The help keeps this order: what starts a run, what follows it, and what ends it.
-    app.command()(demo.demo)
+    app.command("demo-lan")(demo_lan)
     app.command()(invite)
     app.command()(key)
     app.command()(doctor.doctor)
@@ -88,6 +89,7 @@ def _whole_app() -> typer.Typer:
     app.command("demo-hub", rich_help_panel=HUB)(demo_hub)
     app.command("bucket-status", rich_help_panel=HUB)(bucket_status)
 
+    app.command(rich_help_panel=RESEARCH)(demo.demo)
     app.command(rich_help_panel=RESEARCH)(simulate.simulate)
     app.command(rich_help_panel=RESEARCH)(topology.topology)
     app.add_typer(train.app, name="train", rich_help_panel=RESEARCH)

@@ -78,9 +78,9 @@ def demo(
     if link is not None:
         Link.parse(link)
     native.require_posix("`thinwire demo`", "run it on another machine, or in WSL")
-    _check_installed("sklearn")
+    check_installed("sklearn")
     if picture is not None:
-        _check_installed("matplotlib")
+        check_installed("matplotlib")
     check_writable(json)
     check_picture(picture)
     from thinwire_cli.demos.demo.train import chosen
@@ -190,7 +190,8 @@ def summary(messages: list[Message]) -> dict[str, Any]:
     }
 
 
-def _check_installed(package: str) -> None:
+def check_installed(package: str) -> None:
+    """Raises a ConfigError if a package of the extra `demo` is missing."""
     if importlib.util.find_spec(package) is None:
         raise ConfigError(f'the demo needs {package}: pip install "thinwire[demo]"')
 

@@ -11,7 +11,7 @@ from threading import Lock, Thread
 
 from thinwire.base.link import Link
 
-PIECE = 1 << 14
+PIECE = 1 << 17
 """The most bytes that arrive at once."""
 
 

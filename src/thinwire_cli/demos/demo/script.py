@@ -1,4 +1,4 @@
-"""`make demo`: runs a script alone, then on two joined machines with a slow link between them."""
+"""`thinwire demo-lan`: runs a script alone, then on two machines with thinwire and with DDP."""
 
 from __future__ import annotations
 
@@ -14,12 +14,15 @@ from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Annotated, NamedTuple
+
+import typer
 
 from thinwire.base import units
 from thinwire.base.link import Link
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.port.address import Address
+from thinwire_cli.demos.demo import check_installed
 from thinwire_cli.demos.demo.line import SlowLine
 from thinwire_cli.invitation import VARIABLE
 from thinwire_cli.invite import invitation_in, key_of_listener
@@ -29,25 +32,19 @@ from thinwire_cli.signals import run_program
 if TYPE_CHECKING:
     from torch import Tensor
 
-LINK = Link(bandwidth=100e6, latency=0.001)
+LINK = Link(bandwidth=1e9, latency=0.0001)
 LINE = f"{units.format_rate(LINK.bandwidth or 0)} and a round trip of {2e3 * LINK.latency:g} ms"
+UNDER_DDP = "thinwire_cli.demos.demo.under_ddp"
 GRACE = 10.0
 """Seconds that a machine gets to end its script."""
 RESULT = r"test accuracy (\S+%) after ([\d.]+) s, loss (\S+)"
-SUMMARY = """\
-                        time   accuracy   test loss   bytes on the link
-one machine        {alone.seconds:7.1f} s   {alone.accuracy:>8}   {alone.loss:>9}
-two, thinwire      {joined.seconds:7.1f} s   {joined.accuracy:>8}   {joined.loss:>9}   {sent:>17}
-two, DDP         {ddp_time:>9} s                          {ddp_sent:>17}
-
-Measured: the first two rows. Each machine is a process with one thread, so two cores must be free.
-Limited: the link, to {line}.
-Counted: the bytes of the busier direction, without the packet headers that the log includes.
-Computed: DDP's row, as the bytes of its gradients, and the time that this link needs for them.
-To run it on two real machines, see the commands at the top of README.md.
-
-Rounded gradients leave the two models {apart:.1%} apart in their weights.
-Two machines were {speed_up:.2f} times as fast as one, with {loss:.3f} times its test loss."""
+MAKES_OPTIMIZER = "\noptimizer = "
+"""DDP wraps the script's `model`, and halves its `loader`, before this line."""
+HEAD = f"{'':15}{'time':>8}{'speedup':>10}{'accuracy':>11}{'test loss':>12}{'bytes sent':>13}"
+NOTES = """\
+Each machine is a process with one thread, so two cores must be free. The link is emulated, at
+{line}. Bytes are those of the busier direction, without headers.
+Rounded gradients leave thinwire's weights {apart:.1%} away from one machine's."""
 
 
 class Result(NamedTuple):
@@ -63,27 +60,54 @@ class Result(NamedTuple):
         accuracy, seconds, loss = _found(RESULT, printed, "accuracy and time").groups()
         return Result(accuracy, float(seconds), loss)
 
+    def row(self, name: str, alone: Result, sent: int) -> str:
+        """Returns its line below `HEAD`."""
+        time = f"{self.seconds:6.1f} s{alone.seconds / self.seconds:9.2f}x"
+        size = units.format_size(sent) if sent else ""
+        return f"{name:15}{time}{self.accuracy:>11}{self.loss:>12}{size:>13}".rstrip()
+
+
+def demo_lan(
+    epochs: Annotated[int, typer.Option(min=1, help="Passes over the training images.")] = 10,
+) -> None:
+    """Train a small script alone, then on two emulated machines with thinwire and with DDP.
+
+    The machines are processes on this computer, with an emulated 1 Gbit/s link
+    between them. The demo needs two free cores, and no network.
+    """
+    check_installed("sklearn")
+    # A wheel has a copy of the example, and a clone the example itself.
+    here = Path(__file__)
+    file = here.with_name("examples") / "train.py"
+    if not file.is_file():
+        file = here.parents[4] / "examples" / "train.py"
+    print("Checking the kernels. The first time, compiling them takes a minute or two.", flush=True)
+    _run("", ["-c", "from thinwire.kernels import cpu; cpu.warm()"])
+    compare([str(file), "--epochs", str(epochs)])
+
 
 def compare(script: Sequence[str]) -> None:
-    """Runs a script alone and joined, and prints time, scores and bytes beside DDP's.
+    """Runs a script alone, joined and under DDP, and prints time, scores and bytes.
 
     Args:
         script: its file and its arguments. It must take `--save FILE`, and print "test accuracy
-            98.3% after 21.4 s, loss 0.0712".
+            98.3% after 21.4 s, loss 0.0712". See also `MAKES_OPTIMIZER`.
 
     Raises:
         ThinwireError: there is no such file, or a run has failed.
     """
     if not Path(script[0]).is_file():
-        raise ConfigError(f"there is no file {script[0]}; run `make demo` in a clone of thinwire")
-    command = shlex.join(["python", *script])
+        raise ConfigError(f"there is no file {script[0]}; `thinwire demo-lan` runs its own")
+    command = shlex.join(["python", Path(script[0]).name, *script[1:]])
     with tempfile.TemporaryDirectory() as folder:
         files = [Path(folder, f"{name}.pt") for name in ("alone", "first", "second")]
         saving = [[*script, "--save", str(file)] for file in files]
         alone = _run(f"1. On one machine: {command}", saving[0])
         joined, sent = _run_joined(command, saving[1], saving[2], Path(folder, "run"))
+        ranks = (["-m", UNDER_DDP, rank, str(Path(folder, "store")), *script] for rank in "01")
+        ddp = _run("3. On the same two machines, with DistributedDataParallel", *ranks)
         one, two = map(_weights_in, files[:2])
-    print(summary(alone, joined, sent, one.nbytes, float((two - one).norm() / one.norm())))
+    print(summary(alone, joined, ddp, sent, float((two - one).norm() / one.norm())))
 
 
 def _run_joined(
@@ -96,8 +120,7 @@ def _run_joined(
         listen = Address("127.0.0.1", port)
         key_of_listener(run, listen, None)  # Ahead of the listener, so that both start at once.
         invitation = replace(invitation_in(run), address=replace(listen, port=line.port))
-        # On a very fast host the steps are so short that this link would get local ones.
-        prefix = ["-m", "thinwire_cli", "run", "--sync", "gradients"]
+        prefix = ["-m", "thinwire_cli", "run"]
         listens = ["--listen", listen.target, "--join", str(run), "--machines", "2"]
         joined = _run(
             f"2. On two machines with {LINE}: thinwire run ... {command}",
@@ -114,31 +137,24 @@ def _weights_in(file: Path) -> Tensor:
     return torch.cat([each.flatten() for each in torch.load(file, weights_only=True).values()])
 
 
-def summary(alone: str, joined: str, sent: int, model_bytes: int, apart: float) -> str:
+def summary(alone: str, joined: str, ddp: str, sent: int, apart: float) -> str:
     """Returns the comparison.
 
     Args:
         alone: the output of one machine.
         joined: that of the first of two.
-        sent: the bytes on the link.
-        model_bytes: those of a gradient under DDP.
-        apart: the norm of the difference of both models, over that of the first.
+        ddp: that of DDP's first rank.
+        sent: thinwire's bytes on the link.
+        apart: the norm of the difference of its model and one machine's, over that of the latter.
     """
-    steps = _found(r"after ([\d,]+) synchronous steps", joined, "count of its steps")[1]
-    of_ddp = int(steps.replace(",", "")) * model_bytes
     one = Result.of(alone)
-    two = Result.of(joined)
-    return SUMMARY.format(
-        alone=one,
-        joined=two,
-        sent=units.format_size(sent),
-        ddp_sent=units.format_size(of_ddp),
-        ddp_time=f"over {LINK.seconds(of_ddp):.0f}",
-        line=LINE,
-        speed_up=one.seconds / two.seconds,
-        apart=apart,
-        loss=float(two.loss) / float(one.loss),
-    )
+    of_ddp = int(_found(r"DDP has sent ([\d,]+)", ddp, "count of its bytes")[1].replace(",", ""))
+    rows = [
+        one.row("one machine", one, 0),
+        Result.of(joined).row("two, thinwire", one, sent),
+        Result.of(ddp).row("two, DDP", one, of_ddp),
+    ]
+    return "\n".join([HEAD, *rows, "", NOTES.format(line=LINE, apart=apart)])
 
 
 def _found(pattern: str, printed: str, what: str) -> re.Match[str]:
@@ -149,7 +165,8 @@ def _found(pattern: str, printed: str, what: str) -> re.Match[str]:
 
 def _run(title: str, shown: Sequence[str], beside: Sequence[str] = (), invitation: str = "") -> str:
     """Runs Python, shows its output line by line, and returns that; a second one may run beside."""
-    print(title, flush=True)
+    if title:
+        print(title, flush=True)
     launcher = Launcher()
     lines = []
     env = environment() | {"PYTHONUNBUFFERED": "1"}

@@ -1,4 +1,4 @@
-"""`make demo`: a plain script alone, and on two machines with a slow line between them."""
+"""`make demo`: a plain script alone, and on two machines with thinwire and with DDP."""
 
 from __future__ import annotations
 
@@ -23,29 +23,27 @@ from thinwire_cli.demos.demo.line import SlowLine
 ROOT = Path(__file__).parents[4]
 
 
-def test_make_demo_runs_the_plain_script() -> None:
-    assert f"python -m {script.__name__} examples/train.py\n" in (ROOT / "Makefile").read_text()
+def test_make_demo_runs_the_command() -> None:
+    assert "/thinwire demo-lan\n" in (ROOT / "Makefile").read_text()
 
 
 @pytest.mark.network
-def test_time_accuracy_and_bytes_stand_side_by_side(monkeypatch, capsys) -> None:
-    monkeypatch.chdir(ROOT)
-    script.compare(["examples/train.py", "--epochs", "2"])
+def test_time_accuracy_and_bytes_stand_side_by_side(monkeypatch, tmp_path, capsys) -> None:
+    monkeypatch.chdir(tmp_path)
+    script.demo_lan(epochs=2)
     out = capsys.readouterr().out
     print(out)
-    ((one, alone),) = re.findall(r"^one machine +(\S+) s +\S+% +(\S+)$", out, re.MULTILINE)
-    ((two, joined, sent),) = re.findall(
-        r"^two, thinwire +(\S+) s +\S+ +(\S+) +(\S+) MB$", out, re.M
-    )
-    ((seconds, dense),) = re.findall(r"^two, DDP +over (\d+) s +(\S+) MB$", out, re.MULTILINE)
-    apart, speed_up, loss = re.findall(r"\d+\.\d+", " ".join(out.splitlines()[-2:]))
-    assert float(loss) == pytest.approx(float(joined) / float(alone), abs=0.001)
-    assert float(joined) == pytest.approx(float(alone), rel=0.05)
-    assert float(apart) < 2
-    assert float(speed_up) == pytest.approx(float(one) / float(two), abs=0.01)
-    # 48 gradients of 1.8 MB, or of at most 8 bits an entry.
-    assert 5 < float(sent) < 25
-    assert (float(dense), int(seconds)) == (pytest.approx(86.4, abs=0.2), 7)
+    rows = re.findall(r"^(?:one|two).{12} *(\S+) s +(\S+)x +\S+% +(\S+) *(\S*)", out, re.MULTILINE)
+    alone, joined, ddp = ([float(each or 0) for each in row] for row in rows)
+    for seconds, speed_up, _, _ in (alone, joined, ddp):
+        assert speed_up == pytest.approx(alone[0] / seconds, abs=0.01)
+    assert joined[2] == pytest.approx(alone[2], rel=0.05)
+    assert ddp[2] == pytest.approx(alone[2], rel=0.01)
+    assert float(re.search(r"weights (\S+)% away", out)[1]) < 2
+    assert "the machines take synchronous steps" in out
+    # 48 gradients of 1.8 MB, or of at most 16 bits an entry.
+    assert 5 < joined[3] < 46
+    assert ddp[3] == pytest.approx(86.4, abs=0.2)
 
 
 def test_the_line_delays_by_its_rate_and_counts_both_ways() -> None:
@@ -74,8 +72,8 @@ def test_a_run_that_fails_ends_the_demo_and_shows_its_error(capsys) -> None:
 def test_without_a_script_or_its_figures_nothing_is_compared() -> None:
     with pytest.raises(ThinwireError, match=r"there is no file none\.py"):
         script.compare(["none.py"])
-    with pytest.raises(ThinwireError, match="has printed no count of its steps"):
-        script.summary("test accuracy 50.0%", "test accuracy 50.0%", 0, 0, 0.0)
+    with pytest.raises(ThinwireError, match="has printed no accuracy and time"):
+        script.summary("test accuracy 50.0%", "test accuracy 50.0%", "", 0, 0.0)
 
 
 @pytest.mark.network

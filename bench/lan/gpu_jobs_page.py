@@ -1,0 +1,101 @@
+"""The page that says which GPU jobs gain on a LAN."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from statistics import median
+from typing import NamedTuple
+
+from bench.stored import Row, find, source, table
+
+NAME = "gpu_jobs"
+FIXED = 0.2
+"""The share of a pass's time that does not shrink with its samples."""
+GIGABITS = (1, 10)
+MACHINES = (2, 4)
+
+
+class Job(NamedTuple):
+    """A job on one consumer GPU; see `paced_script.Step` for the last three fields.
+
+    Args:
+        label: on the page.
+        parameters: that train.
+        seconds: of a step.
+        steps: of a run with thinwire; enough to be steady in the second half.
+        pace: the model's steps take so many times as long as the job's, and its link is as slow.
+    """
+
+    label: str
+    parameters: float
+    seconds: float
+    steps: int
+    pace: float
+    tensors: int
+    passes: int = 1
+    has_trainer: bool = False
+
+
+JOBS = {
+    "qlora": Job("QLoRA of an 8B model", 20e6, 13.6, 12, 0.25, 450, 8, has_trainer=True),
+    "yolo": Job("YOLOv8s", 11e6, 0.8, 32, 1.0, 180, 4),
+    "resnet": Job("ResNet-50", 26e6, 0.16, 160, 1.0, 160),
+    "whisper": Job("Whisper-small", 242e6, 0.8, 48, 1.0, 480),
+    "bert": Job("BERT-base", 108e6, 0.125, 192, 1.0, 200),
+}
+ABOUT = f"""\
+**This is a scale model, and no GPU has run it.** The jobs' sizes and step times are rough figures
+for one consumer GPU. The model of [the LAN benchmark](lan.md) plays each: it has the job's number
+of tensors, sleeps for its step time, and has a link that carries as many bits per parameter and
+step as the real one. We assume that {FIXED:.0%} of a pass's time does not shrink with its samples.
+
+thinwire's own time on the host counts in full, and four machines share two cores for it. QLoRA's
+steps are shortened to a quarter, so that time counts fourfold there. The model has only half a
+million parameters, so it does not show the time that a GPU needs to compress a large gradient.
+
+thinwire has default settings. Under DDP, each rank takes whole micro-batches where there are
+enough, and so does thinwire for QLoRA, whose trainer accumulates them. YOLO's loop accumulates by
+hand, so thinwire cuts each of its batches."""
+COLUMNS = """\
+Speedups are over one machine, in the second half of a run. *Learned* is the reduction of the small
+model's held-out loss, as a share of one machine's after the same steps. It is 100% under DDP. With
+local steps it says little about the real job; see [the fine-tunings](fine_tunings.md)."""
+
+
+def speedup(rows: Sequence[Row], **wanted: object) -> str:
+    return f"{median(row['speedup'] for row in find(rows, **wanted)):.2f}"
+
+
+def kind_of_steps(rows: Sequence[Row]) -> str:
+    bits = sorted({each for row in rows for each in row["bits"]})
+    return f"synchronous, {' and '.join(map(str, bits))} bits" if bits else "local"
+
+
+def _lines(rows: Sequence[Row], job: str) -> list[list[str]]:
+    lines = []
+    for gigabits in GIGABITS:
+        for N in MACHINES:
+            cell = find(rows, job=job, gigabits=gigabits, machines=N)
+            if own := find(cell, way="default"):
+                learned = f"{median(row['learned'] for row in own):.0%}"
+                both = speedup(own), speedup(cell, way="ddp")
+                setting = JOBS[job].label, str(gigabits), str(N)
+                lines.append([*setting, *both, kind_of_steps(own), learned, str(len(own))])
+    return lines
+
+
+def page(rows: Sequence[Row]) -> list[str]:
+    """Returns the paragraphs and tables of the page."""
+    jobs = [
+        [job.label, f"{job.parameters / 1e6:g} M", f"{job.seconds:g}", *map(str, job[5:7])]
+        for job in JOBS.values()
+    ]
+    head = "job", "Gbit/s", "machines", "thinwire", "DDP", "steps", "learned", "runs"
+    return [
+        "# Which jobs gain",
+        ABOUT,
+        table(("job", "trained parameters", "seconds per step", "tensors", "passes"), jobs),
+        COLUMNS,
+        table(head, [line for job in JOBS for line in _lines(rows, job)]),
+        source(rows),
+    ]
