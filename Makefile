@@ -121,7 +121,7 @@ define install
 endef
 
 # What the demos need, which is a quarter of what developers do.
-.venv/demo: EXTRAS := demo,hub,port
+.venv/demo: EXTRAS := demo,hub
 .venv/demo: pyproject.toml constraints.txt
 	test -x $(BIN)/python || $(PYTHON) -m venv .venv
 	$(install)
@@ -135,7 +135,7 @@ endef
 
 # The versions of constraints.txt, but for torch and the Triton that it brings.
 CUDA_PIP := .venv-cuda/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
-CUDA_REST := -c .venv-cuda/constraints.txt -r tests/cuda/requirements.txt -e ".[export,hf,lightning,port,test]"
+CUDA_REST := -c .venv-cuda/constraints.txt -r tests/cuda/requirements.txt -e ".[export,hf,lightning,test]"
 .venv-cuda/ready: pyproject.toml constraints.txt tests/cuda/requirements.txt
 	@echo "installing into .venv-cuda, which takes some minutes"
 	$(PYTHON) -m venv --clear .venv-cuda

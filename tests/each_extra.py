@@ -13,7 +13,8 @@ from pathlib import Path
 from zipfile import ZipFile
 
 USES = {
-    "": "import thinwire.names, thinwire.kernels.cpu, thinwire_cli.doctor",
+    "": "import thinwire.names, thinwire.kernels.cpu, thinwire_cli.doctor, "
+    "thinwire.port.listener, thinwire.port.store, cryptography.hazmat.primitives.ciphers.aead",
     "demo": "import sklearn.datasets, matplotlib.pyplot, thinwire_cli.demos.demo.train",
     "elastic": "import thinwire.elastic, torchft.manager, torchft.coordination",
     "export": "import safetensors.torch",

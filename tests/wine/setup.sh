@@ -27,7 +27,7 @@ rm -rf "$home/python/lib" "$home/python/bin" "$home/mamba"
 # pip would follow the markers of the system that it runs on, and ask for NCCL.
 "$uv" pip install --quiet --python-platform windows --python-version 3.11 --only-binary :all: \
   --target "$home/python/Lib/site-packages" --constraints constraints.txt \
-  --requirements pyproject.toml --extra export --extra hf --extra port --extra report --extra test \
+  --requirements pyproject.toml --extra export --extra hf --extra report --extra test \
   peft scikit-learn
 
 # cryptography calls one function that Wine 8 lacks.
