@@ -15,7 +15,7 @@ try:
 except (ImportError, RuntimeError) as error:
     raise SystemExit(
         f"imagenet: torchvision cannot be loaded ({error}); it must be there, and be built for "
-        f"torch {torch.__version__}: pip install 'thinwire[recipes]'"
+        f"torch {torch.__version__}: pip install -e '.[recipes]'"
     ) from None
 
 import thinwire as tw

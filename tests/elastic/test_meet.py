@@ -173,7 +173,7 @@ def test_a_lighthouse_has_an_address_and_ends() -> None:
 
 def test_without_torchft_the_way_out_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
-    with pytest.raises(ConfigError, match=r"thinwire\[elastic\]"):
+    with pytest.raises(ConfigError, match="not installed: pip install torchft"):
         Quorum("http://localhost:1", N=3, name="a")
 
 

@@ -362,7 +362,7 @@ def test_mistakes_are_named(
     monkeypatch.setitem(sys.modules, "grpc", None)
     for module in ("store", "connection"):
         monkeypatch.delitem(sys.modules, f"thinwire.port.{module}")
-    with pytest.raises(ConfigError, match=r'pip install "thinwire\[port\]"'):
+    with pytest.raises(ConfigError, match='pip install "grpcio>='):
         served.client()
 
 

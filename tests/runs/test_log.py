@@ -219,7 +219,7 @@ def test_weights_and_biases_writes_a_run_offline(tmp_path: Path) -> None:
 
 def test_a_logger_that_is_not_installed_says_what_to_install(monkeypatch) -> None:
     monkeypatch.setitem(__import__("sys").modules, "tensorboard", None)
-    with pytest.raises(tw.ConfigError, match=r'pip install "thinwire\[tensorboard\]"'):
+    with pytest.raises(tw.ConfigError, match="pip install tensorboard"):
         TensorBoard("x")
     with pytest.raises(tw.ConfigError, match="offline or online"):
         WeightsAndBiases(mode="away")

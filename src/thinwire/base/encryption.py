@@ -83,7 +83,7 @@ class SharedKey:
     ) -> None:
         if importlib.util.find_spec("cryptography") is None:
             raise ConfigError(
-                'key= needs cryptography, which is not installed: pip install "thinwire[private]"'
+                'encryption needs cryptography, which is missing: pip install "cryptography>=47"'
             )
         self.name, self.random = name, random
         self.secret = secret

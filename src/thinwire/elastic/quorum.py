@@ -439,7 +439,7 @@ def check_installed() -> None:
     if importlib.util.find_spec("torchft") is None:
         raise ConfigError(
             "thinwire.elastic runs over torchft, which is not installed: "
-            'pip install "thinwire[elastic]"'
+            'pip install torchft "opentelemetry-sdk<1.46"'
         )
     try:
         importlib.import_module("torchft")
@@ -447,7 +447,7 @@ def check_installed() -> None:
         raise ConfigError(
             "thinwire.elastic runs over torchft, which is installed but cannot be imported: "
             f"{error}. Install the versions that it needs, such as opentelemetry-sdk below 1.46: "
-            'pip install "thinwire[elastic]"'
+            'pip install torchft "opentelemetry-sdk<1.46"'
         ) from error
 
 

@@ -18,7 +18,7 @@ os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
 
 @contextmanager
 def needs_grpc() -> Iterator[None]:
-    """Turns an ImportError in a `with` block into an error that names the extra to install.
+    """Turns an ImportError in a `with` block into an error that names what to install.
 
     Raises:
         ConfigError: gRPC or protobuf is not installed.
@@ -26,7 +26,10 @@ def needs_grpc() -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        raise ConfigError(f'a hub needs gRPC ({error}): pip install "thinwire[hub]"') from error
+        raise ConfigError(
+            f"a hub needs gRPC and protobuf ({error}): "
+            'pip install "grpcio>=1.76" "protobuf>=6.31.1" prometheus-client'
+        ) from error
 
 
 def is_hub_state(folder: Path) -> bool:

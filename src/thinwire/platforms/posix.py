@@ -31,9 +31,7 @@ GLOO_ON_LOOPBACK: Mapping[str, str] | None = {
 """The environment in which Gloo connects processes of one machine; None if rounds use no Gloo."""
 NO_LINGER = struct.pack("ii", 1, 0)
 """The value of SO_LINGER with which a socket drops what is unsent when it is closed."""
-TRITON_ADVICE = (
-    'pip install "thinwire[gpu]", or a CUDA build of torch for Linux, which brings its own'
-)
+TRITON_ADVICE = "pip install triton, or a CUDA build of torch for Linux, which brings its own"
 """The way out for a GPU without Triton."""
 SENDS_TCP_TIMESTAMPS = True
 """Whether TCP's packets have timestamps by default."""

@@ -35,7 +35,7 @@ def loading_grpc() -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        raise ConfigError(f'a port needs gRPC ({error}): pip install "thinwire[port]"') from error
+        raise ConfigError(f'a port needs gRPC ({error}): pip install "grpcio>=1.76"') from error
 
 
 def open_place(

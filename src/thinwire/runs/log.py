@@ -283,9 +283,7 @@ def _needs(package: str) -> None:
     try:
         importlib.import_module(package)
     except ImportError as error:
-        raise ConfigError(
-            f'this logger needs {package}: pip install "thinwire[{package}]"'
-        ) from error
+        raise ConfigError(f"this logger needs {package}: pip install {package}") from error
 
 
 # Opens the file of a log: a new one, or one to continue; only one process writes it.

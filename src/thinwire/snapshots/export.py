@@ -312,7 +312,7 @@ def write_model(folder: str | Path, model: Model, kind: Kind, about: Mapping[str
         _write_dcp(target, model)
         return
     if importlib.util.find_spec("safetensors") is None:
-        raise ConfigError('safetensors is not installed: pip install "thinwire[export]"')
+        raise ConfigError("safetensors is not installed: pip install safetensors")
     from safetensors.torch import save_file
 
     tensors = {name: value for name, value in model.items() if isinstance(value, Tensor)}

@@ -129,7 +129,7 @@ def _check_matplotlib() -> None:
     import importlib.util
 
     if importlib.util.find_spec("matplotlib") is None:
-        raise ConfigError('the report draws with matplotlib: pip install "thinwire[report]"')
+        raise ConfigError("the report draws with matplotlib: pip install matplotlib")
 
 
 NOTHING = "-"

@@ -181,7 +181,7 @@ def draw(graph: Topology, N: int, seed: int, file: Path) -> None:
     try:
         from matplotlib.figure import Figure
     except ModuleNotFoundError as error:
-        raise ConfigError(f'--picture needs {error.name}: pip install "thinwire[demo]"') from error
+        raise ConfigError(f"--picture needs {error.name}: pip install matplotlib") from error
 
     places = layout(graph, N)
     rounds = rounds_of(graph, N, 4)

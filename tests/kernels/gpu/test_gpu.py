@@ -355,10 +355,10 @@ except tw.ConfigError as error:
 """
     called = [sys.executable, "-c", program]
     done = subprocess.run(called, capture_output=True, text=True, timeout=120, check=True)
-    assert 'pip install "thinwire[gpu]"' in done.stdout
+    assert "pip install triton" in done.stdout
     (warning,) = done.stderr.splitlines()
     assert "rounds run on the host" in warning
-    assert 'pip install "thinwire[gpu]"' in warning
+    assert "pip install triton" in warning
     assert "cuda:0" in warning
 
 

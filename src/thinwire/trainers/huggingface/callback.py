@@ -123,7 +123,7 @@ class ThinwireCallback:
             raise ConfigError(
                 f"transformers {version} passes its callbacks no {missing[0]} when training "
                 "begins, and ThinwireCallback needs it; 4.46 and newer do: pip install -U "
-                "'thinwire[hf]'"
+                "transformers accelerate"
             )
         # Training that ended by an exception has not called on_train_end. This also happens when a
         # trainer looks for a batch size that fits, and starts again with the same optimizer.

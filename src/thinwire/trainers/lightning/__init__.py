@@ -46,13 +46,13 @@ def _strategy_of(package: str) -> type:
     try:
         base = importlib.import_module(f"{package}.strategies").DDPStrategy
     except ModuleNotFoundError as error:
-        way_out = 'pip install "thinwire[lightning]"'
+        way_out = "pip install lightning"
         raise ConfigError(f"{package} cannot be imported ({error}): {way_out}") from error
     if missing := [asked for asked in NEEDED if not hasattr(base, asked)]:
         version = getattr(importlib.import_module(package), "__version__", "of this version")
         raise ConfigError(
             f"{package} {version} has no DDPStrategy.{missing[0]}, and ThinwireStrategy needs it; "
-            "2.4 and newer have it: pip install -U 'thinwire[lightning]'"
+            "2.4 and newer have it: pip install -U lightning"
         )
     held = {"__module__": __name__, "__doc__": Strategy.__doc__, "package": package}
     made = type(name, (Strategy, base), held)

@@ -76,9 +76,10 @@ def chaos(
         check_allowed()
     # First, since no installation would help.
     native.require_posix("`thinwire chaos`", "run it on another machine, or in WSL")
-    for package, extra in (("sklearn", "demo"), ("torchft", "elastic")):
+    needed = {"sklearn": "scikit-learn", "torchft": 'torchft "opentelemetry-sdk<1.46"'}
+    for package, requirements in needed.items():
         if importlib.util.find_spec(package) is None:
-            raise ConfigError(f'chaos needs {package}: pip install "thinwire[{extra}]"')
+            raise ConfigError(f"chaos needs {package}: pip install {requirements}")
     settings = {"stories": stories, "first": first, "kinds": list(kinds), "hosts": namespaces}
     scenarios = [
         draw_scenario(seed, first + number, kinds, namespaces) for number in range(stories)

@@ -477,7 +477,7 @@ BLUE = "#0072B2"
 def check_installed() -> None:
     """Raises a ConfigError unless a picture can be drawn."""
     if importlib.util.find_spec("matplotlib") is None:
-        raise ConfigError('--picture needs matplotlib: pip install "thinwire[demo]"')
+        raise ConfigError("--picture needs matplotlib: pip install matplotlib")
 
 
 def draw(timeline: Timeline, N: int, result: dict[str, Any], line: Link, file: Path) -> None:
