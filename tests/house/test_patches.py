@@ -1,4 +1,4 @@
-"""Every patch of another library is in `internals/patches.py`, and the manual has that list."""
+"""Every patch of another library is in `tests/house/patches.py`, and the manual has that list."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.house.house_source import SRC, files, module_of, nodes_of, room_of, tree_of
-from thinwire.internals.patches import PATCHES
+from tests.house.patches import PATCHES
 
 CALLS = ("setattr", "delattr", "replaced", "patch", "_wrap", "signal", "setsockopt")
 TABLES = ("vars(", "__dict__", "__annotations__", "sys.meta_path", "sys.modules")
