@@ -7,7 +7,9 @@ import pytest
 from thinwire_cli import main
 
 
-@pytest.mark.parametrize(("file", "words"), [("journal-0.twj", "protobuf>=6.31.1"), ("x", "snapshot")])
+@pytest.mark.parametrize(
+    ("file", "words"), [("journal-0.twj", "protobuf>=6.31.1"), ("x", "snapshot")]
+)
 def test_without_protobuf_it_ends_in_one_line(tmp_path, monkeypatch, capsys, file, words) -> None:
     monkeypatch.setitem(sys.modules, "thinwire.hub.reader", None)
     (tmp_path / file).touch()
