@@ -1,7 +1,11 @@
-"""thinwire: training over thin wires. H local steps, then what was learned in few bits.
+"""thinwire: train one PyTorch model on machines with only Ethernet or the internet between them.
 
-Start with `LocalSGD` and a preset. Public are the names that the reference lists (docs/api). The
-folders inside this package are private: their other names may move or change in any release.
+The command `thinwire run` splits each step of an unchanged script across the machines, and
+compresses the gradients that they exchange. In Python, start with `connect` for your own loop,
+`gradient_hook` for a DDP job, or `LocalSGD` for local steps on a slow link.
+
+The names in the manual's API reference are public. The subpackages' other names are private, and
+may move or change in any release.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ from thinwire_cli.signals import Interrupted, interruptible
 from thinwire_cli.status import status, stop
 
 FAILED = 2
-HUB = "For a hub or a bucket of the Python API"
+HUB = "For a hub (stable and frozen) or a bucket of the Python API"
 RESEARCH = "For research: compare methods"
 DEVELOPERS = "For developers of thinwire"
 
@@ -42,7 +42,7 @@ def options(
     context: typer.Context,
     version: Annotated[bool, typer.Option("--version", help="Print the version.")] = False,
 ) -> None:
-    """Train over thin wires: local steps, then what was learned in few bits."""
+    """Handles the options that come before a subcommand."""
     if version:
         typer.echo(f"thinwire {__version__}")
         raise typer.Exit
@@ -54,7 +54,9 @@ def options(
 def _app_with_run() -> typer.Typer:
     """Returns the command line with `run` as its only subcommand."""
     app = typer.Typer(
-        help="Train PyTorch models over slow links.",
+        help="Train one PyTorch model on machines that have only Ethernet or the internet between "
+        "them. thinwire splits each step of your unchanged script across the machines, and "
+        "compresses the gradients that they exchange.",
         invoke_without_command=True,
         add_completion=False,
         pretty_exceptions_enable=False,

@@ -35,71 +35,64 @@ def doctor(
     bucket: Annotated[
         str | None,
         typer.Argument(
-            help="A folder, a bucket's URL or a listener's HOST:PORT: test that, not this machine."
+            help="A folder, a bucket's URL or a listener's HOST:PORT to test instead."
         ),
     ] = None,
     key: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="The key file of that listener.")
+        Path | None, typer.Option(metavar="FILE", help="The listener's key file.")
     ] = None,
     json: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="Also write the findings as JSON.")
+        Path | None, typer.Option(metavar="FILE", help="Also write the results as JSON.")
     ] = None,
     warm: Annotated[
         bool,
-        typer.Option(
-            "--warm", help="Compile all kernels now, so that no training run has to wait for it."
-        ),
+        typer.Option("--warm", help="Compile all kernels now instead of during the first run."),
     ] = False,
     gpu: Annotated[
         bool,
-        typer.Option("--gpu", help="Run the tests that need a GPU; they take about ten minutes."),
+        typer.Option(
+            "--gpu",
+            help="Test the GPUs, which takes about ten minutes. This writes thinwire-gpu.json and "
+            "thinwire-gpu.md, which you can attach to a bug report.",
+        ),
     ] = False,
     node_rank: Annotated[
         int | None,
         typer.Option(
-            help="Test the connection between machines: 0 on the first machine, 1 on the second."
+            help="Test the links between machines. Pass 0 on the first and 1 on the second."
         ),
     ] = None,
     master_addr: Annotated[
         str | None,
-        typer.Option(help="Address of the first machine; give the same on all machines."),
+        typer.Option(help="The address of the first machine. Pass the same on all machines."),
     ] = None,
     master_port: Annotated[
         int,
         typer.Option(
-            min=1, max=65535, help="Port on which the first machine waits for the others."
+            min=1, max=65535, help="The port on which the first machine waits for the others."
         ),
     ] = 29500,
     nnodes: Annotated[int, typer.Option(min=2, max=1024, help="The number of machines.")] = 2,
 ) -> None:
-    """Show what this machine has, and test that two workers on it can train together.
+    """Check the installation, a link or a bucket.
 
-    To test the connection between two machines before training, run the first
-    command on the first machine, whose address is 192.168.1.10, and the second
-    command on the second machine:
+    Without arguments, this lists the versions and devices of this machine, and
+    has two local processes exchange a few updates.
 
-    thinwire doctor --node-rank 0 --master-addr 192.168.1.10
-    thinwire doctor --node-rank 1 --master-addr 192.168.1.10
+    With an invitation in THINWIRE_JOIN, or a listener's HOST:PORT and --key, it
+    measures the latency and bandwidth for `thinwire plan`. This sends up to
+    22 MB each way.
 
-    Each says whether they reach each other, whether the MTU is right, the link's
-    speed, round trip and loss, and how to start training there. These options
-    are torchrun's.
+    With a bucket, such as s3://team/run, it checks the permissions, conditional
+    writes and speed, without disturbing a run that is stored there.
 
-    Under torchrun it tests the same links, and shows the mesh of all ranks:
-    which would be a site, whether they reach each other, and the code for it.
+    To test the link between two machines before a run, start it under torchrun,
+    or run one of these commands on each, with the first machine's address:
 
-    With a bucket, such as s3://bucket/run, it tries whether this machine may
-    write, read, list and delete there, whether the store has conditional
-    writes, and how fast it is. A run that is there notices nothing.
+      thinwire doctor --node-rank 0 --master-addr 192.168.1.10
+      thinwire doctor --node-rank 1 --master-addr 192.168.1.10
 
-    With an invitation in THINWIRE_JOIN, or a listener's HOST:PORT and --key,
-    it measures the round trip and the speed in each direction, for `thinwire
-    plan --join listener`. That moves up to 22 MB each way, beside any rounds.
-
-    With --gpu it writes thinwire-gpu.json, or --json FILE, and a Markdown file
-    beside it: what to send with a report on a GPU.
-
-    Exits with 1 if a test fails, or if --warm leaves kernels uncompiled.
+    The exit code is 1 if a test fails, or if --warm cannot compile all kernels.
     """
     check_writable(json)
     has_options = warm or gpu or master_addr is not None or node_rank is not None

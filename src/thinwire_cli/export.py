@@ -19,30 +19,31 @@ def export(
     snapshots: Annotated[
         str,
         typer.Argument(
-            help="Folder or URL of a joined run, tw.Snapshots or tw.Bucket; a listener's "
-            "HOST:PORT; or a hub's --state."
+            help="The folder or URL of a run, of tw.Snapshots or of a tw.Bucket. A listener's "
+            "HOST:PORT or a hub's --state folder also works."
         ),
     ],
-    folder: Annotated[Path, typer.Argument(help="Folder into which the model is written.")],
+    folder: Annotated[Path, typer.Argument(help="The folder to write the model to.")],
     step: Annotated[
         int | None,
-        typer.Option(min=0, help="Step of the snapshot; by default the newest complete one."),
+        typer.Option(
+            min=0, help="Export the snapshot of this step. The default is the newest complete one."
+        ),
     ] = None,
     kind: Annotated[
         str,
-        typer.Option("--as", help="Format: safetensors, or dcp (torch.distributed.checkpoint)."),
+        typer.Option("--as", help="The format: safetensors or dcp (torch.distributed.checkpoint)."),
     ] = "safetensors",
-    key: Annotated[
-        Path | None, typer.Option(help="Key file of the run, if its bucket is encrypted.")
-    ] = None,
+    key: Annotated[Path | None, typer.Option(help="The run's key file, if it has one.")] = None,
 ) -> None:
-    """Write the model of a run, a snapshot, a bucket or a hub, for other programs.
+    """Export the model of a run, for use without thinwire.
 
-    With local steps this is the global model, the result of the last round,
-    without the steps since then. Its parameters have the names that they have
-    without any wrapper. If it is a model of transformers, from_pretrained loads
-    the folder; if it has adapters, PeftModel.from_pretrained does. A bucket or
-    a hub can be read at any time, also while workers train.
+    You can export while training continues. With synchronous steps, you get the
+    weights that all machines share. With local steps, you get the global model,
+    which is the result of a round and lacks the steps taken since then.
+
+    Parameters keep their original names. Load a transformers model with
+    from_pretrained, and adapters with PeftModel.from_pretrained.
     """
     with place_and_key(snapshots, key) as (place, key_file):
         _export(place, folder, step, kind, key_file)

@@ -32,32 +32,34 @@ from thinwire_cli.shells import command_line, for_any_machine, quoted
 def invite(
     folder: Annotated[
         Path | None,
-        typer.Argument(help="The listener's folder; by default the one thinwire-run-PORT here."),
+        typer.Argument(help="The listener's folder. The default is ./thinwire-run-PORT."),
     ] = None,
     address: Annotated[
         str | None,
         typer.Option(
             metavar="HOST:PORT",
-            help="Where other machines reach the listener, if its port is remapped or tunnelled.",
+            help="Put this address in the invitation, for a port that is remapped or tunneled.",
         ),
     ] = None,
     new_key: Annotated[
         bool,
         typer.Option(
             "--new-key",
-            help="Make a new key, so that earlier invitations open no later run. The listener must "
-            "be stopped. Its run is kept beside the folder, with the old key.",
+            help="Create a new key, so that earlier invitations cannot join later runs. Stop the "
+            "listener first. Its run is moved aside, and keeps the old key.",
         ),
     ] = False,
 ) -> None:
-    """Print the invitation of this machine's run, with which others join it.
+    """Print the invitation with which other machines join this machine's run.
 
-    THINWIRE_JOIN=INVITATION thinwire run python train.py
-    In PowerShell: $env:THINWIRE_JOIN='INVITATION'; thinwire run python train.py
-    In cmd: set "THINWIRE_JOIN=INVITATION" && thinwire run python train.py
+    On another machine, use it in a POSIX shell, in PowerShell or in cmd:
 
-    It holds the run's key: whoever has it can read and change the model.
-    It stays valid for later experiments in this directory, until --new-key.
+      THINWIRE_JOIN=INVITATION thinwire run python train.py
+      $env:THINWIRE_JOIN='INVITATION'; thinwire run python train.py
+      set "THINWIRE_JOIN=INVITATION" && thinwire run python train.py
+
+    Keep the invitation secret: anyone who has it can read and change the model.
+    It stays valid for later runs in this directory, until you pass --new-key.
     """
     folder = folder or _run_folder_here()
     public = None if address is None else Address.of(address)

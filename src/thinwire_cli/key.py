@@ -9,15 +9,16 @@ import typer
 
 
 def key(
-    file: Annotated[Path, typer.Argument(help="File to write, such as run.key.")],
+    file: Annotated[Path, typer.Argument(help="The file to create, such as run.key.")],
 ) -> None:
-    """Make a key file, with which workers encrypt what they send.
+    """Create a key file that encrypts the traffic between machines.
 
-    Copy it to each worker over a channel that you trust, such as scp, and
-    give its path to `thinwire run --key`, or in Python to
-    tw.Private(None, key=...) or Quorum(..., key=...).
-    Whoever has the file can read and change what workers send. A file that
-    exists is never overwritten.
+    Copy the file to each machine over a secure channel, such as scp, and pass
+    it to `thinwire run --key`. In Python, pass it as key= to tw.Private or to
+    a group. You don't need a key file if you use an invitation.
+
+    Anyone who has the file can read and change what the machines send. An
+    existing file is never overwritten.
     """
     from thinwire.base.encryption import make_key_file
     from thinwire_cli.output import echo

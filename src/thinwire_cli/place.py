@@ -25,8 +25,8 @@ Place = Annotated[
     typer.Argument(
         metavar="PLACE",
         envvar=VARIABLE,
-        help="What the machines give to --join: a folder, a URL, or a listener's HOST:PORT. "
-        "Or an invitation, which is safer in the variable.",
+        help="The run's folder, its bucket's URL, or its listener's HOST:PORT. An invitation also "
+        "works, but is safer in the environment variable.",
     ),
 ]
 Key = Annotated[Path | None, typer.Option(help="The run's key file, if it has one.")]

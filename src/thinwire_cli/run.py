@@ -43,16 +43,136 @@ LAUNCHERS = {
 }
 """Commands whose ranks may not inherit the environment, each with the way out."""
 
+# The panels of `--help`. Options without one are those that most runs need, and come first.
+TRAINING = "Sharing the work (join mode)"
+MACHINE = "This machine (join mode)"
+NETWORK = "Network"
+METHOD = "Local steps and advanced settings"
+
 
 def run(
     command: Annotated[
         list[str],
-        typer.Argument(metavar="COMMAND", help="Your command, with its arguments."),
+        typer.Argument(metavar="COMMAND", help="Your training command, with its arguments."),
     ],
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            metavar="PORT",
+            help="Let other machines join at this PORT or HOST:PORT, and print their invitation. "
+            "The run is stored in the folder thinwire-run-PORT, or in the one that --join names.",
+        ),
+    ] = None,
+    join: Annotated[
+        str | None,
+        typer.Option(
+            metavar="PLACE",
+            help="Meet the other machines in a shared folder, in a bucket such as s3://team/run, "
+            "or at a listener's HOST:PORT. This overrides the address in an invitation.",
+        ),
+    ] = None,
+    machines: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            help="Wait for N machines, and start them together. Pass this on the first machine. "
+            "It is required if the script's steps cannot be split, and the data is then sharded.",
+        ),
+    ] = None,
+    log: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Record each synchronous step or round in this file, for `thinwire report`.",
+        ),
+    ] = None,
+    sync: Annotated[
+        str | None,
+        typer.Option(
+            metavar="gradients|updates",
+            help="Exchange gradients in every step (synchronous steps), or updates every few "
+            "steps (local steps). By default, the run measures the link and chooses.",
+            rich_help_panel=TRAINING,
+        ),
+    ] = None,
+    batch: Annotated[
+        str | None,
+        typer.Option(
+            metavar="split|keep",
+            help="Split each of the script's steps across the machines, or keep whole batches and "
+            "shard the data. The default is keep for numbered machines, and split otherwise.",
+            rich_help_panel=TRAINING,
+        ),
+    ] = None,
+    own_data: Annotated[
+        bool,
+        typer.Option(
+            "--own-data",
+            help="Do not shard the data. Each machine reads all of its own data, in its own order.",
+            rich_help_panel=TRAINING,
+        ),
+    ] = False,
+    restart: Annotated[
+        bool,
+        typer.Option(
+            "--restart",
+            help="Restart the command if it fails or hangs. Give up after a signal, or after five "
+            "failures in a row without progress.",
+            rich_help_panel=MACHINE,
+        ),
+    ] = False,
+    machine: Annotated[
+        str | None,
+        typer.Option(
+            metavar="I/N",
+            help="Run as machine I of a fixed N, counting from 0. The default comes from Slurm. "
+            "Without numbers, up to 16 machines can join and leave.",
+            rich_help_panel=MACHINE,
+        ),
+    ] = None,
+    speed: Annotated[
+        float | None,
+        typer.Option(
+            metavar="NUMBER",
+            help="Set this machine's relative speed, such as 0.25 if its steps take four times as "
+            "long. Machines without a value then count as 1. By default, speeds are measured.",
+            rich_help_panel=MACHINE,
+        ),
+    ] = None,
+    key: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Encrypt the traffic with this file from `thinwire key`. An invitation already "
+            "contains a key.",
+            rich_help_panel=NETWORK,
+        ),
+    ] = None,
+    max_bandwidth: Annotated[
+        str | None,
+        typer.Option(
+            metavar="RATE",
+            help="Limit this machine's traffic in each direction, such as to 20mbit or 5GB/h. The "
+            "run then trains as it would on a link of that speed.",
+            rich_help_panel=NETWORK,
+        ),
+    ] = None,
+    no_peer_port: Annotated[
+        bool,
+        typer.Option(
+            "--no-peer-port",
+            help="Do not open a port for other machines. With three or more machines, each opens "
+            "one by default, so that their traffic can bypass the listener.",
+            rich_help_panel=NETWORK,
+        ),
+    ] = False,
     preset: Annotated[
         str | None,
         typer.Option(
-            metavar="NAME", help='The method, with its own H. By default isoloco with H="auto".'
+            metavar="NAME",
+            help="Take local steps with this method and its own H. The default method is isoloco "
+            "with --H auto.",
+            rich_help_panel=METHOD,
         ),
     ] = None,
     H: Annotated[
@@ -60,7 +180,9 @@ def run(
         typer.Option(
             "--H",
             metavar="STEPS",
-            help="Local steps in a round: a number, auto, or the schedule that a run has logged.",
+            help="Take this many local steps in each round. Pass a number, auto, or a schedule "
+            "that a run has logged.",
+            rich_help_panel=METHOD,
         ),
     ] = None,
     values: Annotated[
@@ -68,9 +190,9 @@ def run(
         typer.Option(
             "--set",
             metavar="NAME=VALUE",
-            help="Another argument of the preset, such as density=0.02 or without=lookahead, "
-            "or one of "
-            f"{', '.join(SETTINGS)}. May be repeated.",
+            help="Set an argument of the preset, such as density=0.02 or without=lookahead, or "
+            f"one of {', '.join(SETTINGS)}. This option can be repeated.",
+            rich_help_panel=METHOD,
         ),
     ] = None,
     ranks_per_worker: Annotated[
@@ -78,129 +200,26 @@ def run(
         typer.Option(
             min=1,
             metavar="RANKS",
-            help="How many ranks are one worker, with DDP among them. By default those of a "
-            "machine; on a single machine 1.",
-        ),
-    ] = None,
-    key: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FILE", help="A file from `thinwire key`, with which the rounds are encrypted."
-        ),
-    ] = None,
-    log: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="FILE",
-            help="A file that gets a line for each synchronous step or round, for `thinwire "
-            "report`. The screen then also shows each change of H.",
-        ),
-    ] = None,
-    join: Annotated[
-        str | None,
-        typer.Option(
-            metavar="PLACE",
-            help="Join machines that each run their own command. They meet in a folder, at a URL "
-            "such as s3://team/run, or at a listener's HOST:PORT, which replaces the address of "
-            "an invitation.",
-        ),
-    ] = None,
-    listen: Annotated[
-        str | None,
-        typer.Option(
-            metavar="PORT",
-            help="Let other machines join at this PORT or HOST:PORT, by the invitation that it "
-            "prints. The run is kept in the folder thinwire-run-PORT, or in the one that --join "
-            "names.",
-        ),
-    ] = None,
-    machine: Annotated[
-        str | None,
-        typer.Option(
-            metavar="I/N",
-            help="This is machine I, counted from 0, of a fixed N. By default Slurm's numbers; "
-            "without any, up to 16 machines may come and go.",
-        ),
-    ] = None,
-    machines: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            help="On the first machine: wait until N machines are there, and begin together. A "
-            "script whose steps cannot be split needs this, and its data is then sharded.",
-        ),
-    ] = None,
-    sync: Annotated[
-        str | None,
-        typer.Option(
-            metavar="gradients|updates",
-            help="With gradients, joined machines exchange those in every step, and train the "
-            "model of one machine. With updates, they take local steps, which a slow link needs. "
-            "By default the run chooses; --H and --preset mean updates.",
-        ),
-    ] = None,
-    batch: Annotated[
-        str | None,
-        typer.Option(
-            metavar="split|keep",
-            help="With split, joined machines take the script's own steps, and divide the samples "
-            "of each. With keep, each takes whole batches of its shard of the data. The default "
-            "is keep for numbered machines, and else split.",
-        ),
-    ] = None,
-    own_data: Annotated[
-        bool,
-        typer.Option(
-            "--own-data",
-            help="Shard no data among joined machines: each reads all that it has, in an order of "
-            "its own.",
-        ),
-    ] = False,
-    speed: Annotated[
-        float | None,
-        typer.Option(
-            metavar="NUMBER",
-            help="This joined machine's speed, such as 0.25 if its steps take four times as long. "
-            "By default it is measured; once one is given, machines without one count as 1.",
-        ),
-    ] = None,
-    restart: Annotated[
-        bool,
-        typer.Option(
-            "--restart",
-            help="Start a joined machine's command again if it fails or hangs, until the run is "
-            "done. Five failures in a row without progress end it, and so does a signal.",
-        ),
-    ] = False,
-    no_peer_port: Annotated[
-        bool,
-        typer.Option(
-            "--no-peer-port",
-            help="Open no port for other joined machines. From three machines on, each otherwise "
-            "opens one, so that gradients need not pass through the listener.",
-        ),
-    ] = False,
-    max_bandwidth: Annotated[
-        str | None,
-        typer.Option(
-            metavar="RATE",
-            help="The most that this machine sends, and the most that it receives, such as 20mbit "
-            "or 5GB/h. The run then trains as on a link of that speed.",
+            help="In DDP mode, group this many ranks into one worker, which uses plain DDP "
+            "internally. The default is the ranks of one machine, or 1 on a single machine.",
+            rich_help_panel=METHOD,
         ),
     ] = None,
 ) -> None:
-    """Train an unchanged script on several machines with a slow link between them.
+    """Train an unchanged script on several machines.
 
-    Join mode (--join, --listen): each machine runs what works on it alone.
-    thinwire run --listen 7077 python train.py
-    THINWIRE_JOIN=INVITATION thinwire run python train.py
+    In join mode, each machine runs the command that works on it alone. The
+    first machine prints an invitation, with which others can join at any time:
 
-    DDP mode: put it before a command that already runs DDP across machines.
-    thinwire run torchrun --nnodes 2 ... train.py
+      thinwire run --listen 7077 python train.py
+      THINWIRE_JOIN=INVITATION thinwire run python train.py
 
-    Both work with the trainers of Hugging Face and Lightning. Exit code,
-    signals and output are the command's own. But a joined machine exits with 0
-    only if the run is done, or after `thinwire stop`.
+    In DDP mode, a job that already runs DDP across machines takes local steps:
+
+      thinwire run torchrun --nnodes 2 ... train.py
+
+    The output and the exit code are your command's. In join mode, the exit code
+    is 0 only if the run has finished, or after `thinwire stop`.
     """
     given = _once([*map(_named_value, values or ()), *([] if H is None else [("H", _steps(H))])])
     settings = {name: given.pop(name) for name in SETTINGS if name in given}

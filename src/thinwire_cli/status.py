@@ -28,17 +28,19 @@ def status(
     place: Place,
     key: Key = None,
     watch: Annotated[
-        bool, typer.Option("--watch", help="Show it again every few seconds, until the run ends.")
+        bool, typer.Option("--watch", help="Refresh every few seconds until the run ends.")
     ] = False,
     as_json: Annotated[
-        bool, typer.Option("--json", help="Print one line of JSON in place of the table.")
+        bool, typer.Option("--json", help="Print one line of JSON instead of the table.")
     ] = False,
 ) -> None:
     """Show what each machine of a run is doing, and when the run will end.
 
-    The machines notice nothing. It takes a few seconds to see which of them are
-    alive. The exit code is 3 if a machine of an unfinished run has failed, hangs
-    or is away; in a run without --machine or --machines, only if none is left.
+    This takes a few seconds, and does not disturb the training.
+
+    The exit code is 3 if no machine of an unfinished run is working. In a run
+    with --machine or --machines, it is 3 if any machine has failed, is hung or
+    is away.
     """
     from thinwire_cli.join.registry import HEARTBEAT_INTERVAL
 
@@ -69,10 +71,10 @@ def status(
 
 
 def stop(place: Place, key: Key = None) -> None:
-    """Stop all machines of a run after a last exchange, and wait for them.
+    """Stop all machines of a run, and wait until they have stopped.
 
-    Each script then gets SIGTERM, so that it can save, and each `thinwire run`
-    exits with 0. The same commands continue the run.
+    After a last exchange, each script receives SIGTERM so that it can save, and
+    each `thinwire run` exits with 0. To resume, run the same commands again.
     """
     from thinwire_cli.join.heartbeat import BY_REQUEST, ENDED
     from thinwire_cli.join.registry import HEARTBEAT_INTERVAL, TAKEOVER_TIMEOUT

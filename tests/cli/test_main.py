@@ -75,6 +75,14 @@ def test_help_lists_a_newcomers_commands_first_and_the_others_apart(run):
     assert developers == ["chaos", "bench"]
 
 
+def test_help_of_run_lists_the_common_options_first_and_the_others_in_panels(run):
+    panels = re.split(r"^[╭┌]", run("run", "--help")[1], flags=re.MULTILINE)
+    options = [re.findall(r"^│ (--[\w-]+)", panel, re.MULTILINE) for panel in panels]
+    common, *others = filter(None, options)
+    assert common == ["--listen", "--join", "--machines", "--log", "--help"]
+    assert [panel[0] for panel in others] == ["--sync", "--restart", "--key", "--preset"]
+
+
 def test_version_is_the_packages(run):
     assert run("--version") == (0, f"thinwire {__version__}\n", "")
 

@@ -1,4 +1,7 @@
-"""Rounds over torchft: workers may die, return and join, and nothing is lost or counted twice."""
+"""Rounds over torchft: workers may die, return and join, and nothing is lost or counted twice.
+
+Elastic groups are stable and frozen: they keep working, but get no new features.
+"""
 
 from thinwire.elastic.attempts import Elastic, Mean
 from thinwire.elastic.quorum import Lighthouse, Quorum

@@ -57,6 +57,8 @@ HEARTBEAT = 1.0
 class Quorum(Elastic):
     """A group over torchft whose workers may die, stop, return and join: `LocalSGD(group=...)`.
 
+    Elastic groups are stable and frozen: they keep working, but get no new features.
+
     Ranks that hold one replica together are one worker, and all need the same arguments.
 
     Args:

@@ -1,4 +1,7 @@
-"""The hub: asynchronous training over the internet; workers join and leave as they like."""
+"""The hub: asynchronous training over the internet; workers join and leave as they like.
+
+The hub is stable and frozen: it keeps working, but gets no new features.
+"""
 
 from __future__ import annotations
 

@@ -58,6 +58,8 @@ if TYPE_CHECKING:
 class HubGroup(HubConnection):
     """A group whose workers send to a hub and wait for nobody else: `LocalSGD(group=...)`.
 
+    The hub is stable and frozen: it keeps working, but gets no new features.
+
     The hub has the model and the settings. A worker adopts those that its program leaves out, or
     leaves at the default preset's; all others must be the hub's. `H=Timed(...)` is each worker's
     own. When the connection breaks, or the hub is restarted, `step` waits and sends the same update

@@ -46,6 +46,8 @@ def join(
 ) -> LocalSGD:
     """Joins a hub and returns the optimizer to train with; the parameters become the hub's.
 
+    The hub is stable and frozen: it keeps working, but gets no new features.
+
     It is `LocalSGD(..., group=HubGroup(address, ...))`, which trainers take, too.
 
     The hub has the settings: leave them out to adopt them, or give the same ones. At the end,

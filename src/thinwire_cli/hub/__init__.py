@@ -196,6 +196,8 @@ def hub(
 ) -> None:
     """Run the hub that asynchronous workers join with thinwire.join.
 
+    The hub is stable and frozen: it keeps working, but gets no new features.
+
     The hub writes each update to the disk before it replies. After a crash, start
     it again with the same --state, and the workers continue by themselves. On
     SIGTERM it replies to the updates that it has received, then exits. You can

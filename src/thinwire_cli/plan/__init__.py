@@ -33,84 +33,81 @@ def plan(
     params: Annotated[
         str,
         typer.Option(
-            help="How many parameters are trained: 1.1e9, 350M, 70B. Frozen ones are never sent; "
-            "with LoRA, count the adapters."
+            help="The number of trained parameters, such as 350M or 1.1e9. With LoRA, count only "
+            "the adapters."
         ),
     ],
     step_time: Annotated[
         str | None,
         typer.Option(
-            help="Time that one machine computes in a step: 0.8s, 350ms. If two machines split "
-            "each step, that is half of a step alone."
+            help="The time that each machine computes in a step, such as 0.8s or 350ms. If two "
+            "machines split each step, pass half of the time that one machine needs."
         ),
     ] = None,
     steps: Annotated[
         str | None,
         typer.Option(
-            help="How many steps each machine trains in all, or with --speeds the fastest: 936, "
-            "50k. Without it the plan is for a run of 10,000."
+            help="The number of steps that each machine takes, such as 936 or 50k. With --speeds, "
+            "count those of the fastest machine. The default is 10,000."
         ),
     ] = None,
     tokens: Annotated[
         str,
-        typer.Option(help="Tokens in one step of a worker, for the cost of orthogonalization."),
+        typer.Option(
+            help="The number of tokens in one machine's step. It is used to estimate the cost of "
+            "orthogonalization in local steps."
+        ),
     ] = "4096",
     workers: Annotated[
         str | None,
-        typer.Option(
-            help="Number of machines; each is one worker. With --measure it is taken from torchrun."
-        ),
+        typer.Option(help="The number of machines. With --measure, it comes from torchrun."),
     ] = None,
     shards: Annotated[
         int,
         typer.Option(
             "--gpus",
             "--shards",
-            help="How many GPUs each machine has. They form one worker, and each sends its share "
-            "of the update over the machine's link.",
+            help="The number of GPUs in each machine. They share the machine's link.",
         ),
     ] = 1,
     bandwidth: Annotated[
-        str | None, typer.Option(help="Speed of each machine's link, each way: 200mbit, 25MB/s.")
+        str | None,
+        typer.Option(help="The speed of each link in each direction, such as 200mbit or 25MB/s."),
     ] = None,
     latency: Annotated[
         str | None,
-        typer.Option(
-            help="Time between two machines, one way: 40ms. Without it the plan assumes 20ms."
-        ),
+        typer.Option(help="The one-way latency between two machines. The default is 20ms."),
     ] = None,
     loss: Annotated[
         str | None,
-        typer.Option(help="Share of packets that the link loses, as the doctor reports it: 0.1%."),
+        typer.Option(help="The packet loss that `thinwire doctor` reports, such as 0.1%."),
     ] = None,
     batchnorm: Annotated[
         str | None,
         typer.Option(
             metavar="CHANNELS",
-            help="How many channels the model's BatchNorm layers have together: 26560. Each round "
-            "sends their statistics uncompressed.",
+            help="The total number of channels in the model's BatchNorm layers, whose statistics "
+            "are sent uncompressed.",
         ),
     ] = None,
     utilisation: Annotated[
-        str, typer.Option(help="Fraction of the time that the machines should spend computing.")
+        str, typer.Option(help="The fraction of time that the machines should spend computing.")
     ] = "0.9",
     measure: Annotated[
         bool,
-        typer.Option(
-            "--measure", help="Measure the links between the machines first, under torchrun."
-        ),
+        typer.Option("--measure", help="Measure the links first. Run this under torchrun."),
     ] = False,
     step_from: Annotated[
         str | None,
         typer.Option(
             metavar="MODULE:FUNCTION",
-            help="With --measure: a function to time as one training step.",
+            help="With --measure, time this function as one training step.",
         ),
     ] = None,
     coding: Annotated[
         bool,
         typer.Option(
-            help="Measure how long compressing takes: here, or with --measure on all machines."
+            help="Measure the time of compression on this machine, or with --measure on all."
         ),
     ] = True,
     cores: Annotated[
@@ -119,41 +116,39 @@ def plan(
             min=1,
             max=65536,
             help=(
-                "Number of cores, if all workers run on one machine. --step-time is then the time "
-                "of a step while all workers train."
+                "The number of cores, if all workers run on one machine. --step-time is then the "
+                "time of a step while all workers train."
             ),
         ),
     ] = None,
     speeds: Annotated[
         str | None,
         typer.Option(
-            help="How fast the machines are compared with each other: 1,2,8. --step-time is then "
-            "the time of a step at speed 1."
+            help="The relative speeds of the machines, such as 1,2,8. --step-time is then the "
+            "time of a step at speed 1."
         ),
     ] = None,
     join: Annotated[
         str | None,
         typer.Option(
             metavar="listener|bucket",
-            help="Plan for `thinwire run --listen` or `--join`, with machines that meet there.",
+            help="Plan a run in join mode, whose machines meet at a listener or in a bucket.",
         ),
     ] = None,
     json: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Also write the plan as JSON.")
     ] = None,
 ) -> None:
-    """Estimate a run's time and bytes over a link, and show how to start it.
+    """Estimate the speedup and the traffic of a run before you start it.
 
-    With --join it gives the forecast of such a run: its speed-up over one
-    machine, the traffic on each link, the time to the first step, and the size
-    of the store. Through a listener it forecasts both synchronous steps and
-    local steps, and says which of them the run would choose.
+    With --join listener, this forecasts both synchronous steps and local steps,
+    and says which the run would choose. Without --join, it compares the methods
+    of DDP mode.
 
-    With --measure run it on the real machines, as one process each: torchrun
-    --nnodes 4 ... -m thinwire_cli plan --measure --params 1.1e9 ...; it then
-    measures the links between the first machine and each of the others, the
-    step if --step-from names one, and how long compressing takes. It plans for
-    the slowest link and the slowest step.
+    With --measure, it measures the real links and plans for the slowest. Start
+    one process on each machine:
+
+      torchrun --nnodes 4 ... -m thinwire_cli plan --measure --params 1.1e9 ...
     """
     check_writable(json)
     through = None if join is None else meeting_place(join, measure, cores)

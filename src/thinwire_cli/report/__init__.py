@@ -34,22 +34,24 @@ def report(
         typer.Argument(
             envvar=VARIABLE,
             metavar="RUN...",
-            help="Logs (.jsonl), or folders of logs; or the PLACE of a run of joined machines.",
+            help="Log files (.jsonl) or folders of logs. For a run in join mode, you can pass its "
+            "folder, its bucket's URL or its listener's HOST:PORT instead.",
         ),
     ],
     output: Annotated[
         Path,
         typer.Option(
-            "--output", "-o", metavar="FILE", help="File to write: a .html page or a .png picture."
+            "--output", "-o", metavar="FILE", help="The .html page or .png picture to write."
         ),
     ] = Path("report.html"),
     key: Key = None,
 ) -> None:
-    """Draw runs: quality against epochs, bytes and seconds, and a table that compares them.
+    """Plot the progress of a run, or compare the logs of several runs.
 
-    Runs of one method that differ only in their seed become one curve with a
-    band. For a PLACE, it draws each machine's step, share, loss, speed and waits
-    over time. The page can be read offline, without scripts, and without colours.
+    For a run in join mode, the report shows each machine's step, share, loss,
+    speed and waiting time. For log files, it plots quality against epochs,
+    bytes and time, and merges runs that differ only in their seed into one
+    curve. The page can be read offline.
     """
     from thinwire.base.files import check_writable, write_atomically
     from thinwire.runs import read_runs
