@@ -5,12 +5,15 @@
 
 from __future__ import annotations
 
+import ast
 import importlib.util
+import re
 from pathlib import Path
 
 import pytest
 
 import thinwire as tw
+from tests.house import house_source
 
 ROOT = Path(__file__).parents[2].resolve()
 
@@ -32,6 +35,22 @@ def repository(root: Path, files: dict[str, str]) -> Path:
 
 def test_every_link_of_the_manual_leads_to_a_file(site) -> None:
     assert site.collect(ROOT)[1] == []
+
+
+def test_every_page_that_the_source_names_is_in_the_manual(site) -> None:
+    texts = "\n".join(
+        node.value
+        for path in house_source.files()
+        for node in house_source.nodes_of(house_source.tree_of(path))
+        if isinstance(node, ast.Constant) and isinstance(node.value, str)
+    )
+    paths = set(re.findall(r"\b(?:docs|bench)/[\w/-]+\.md\b", texts))
+    assert paths
+    assert [path for path in paths if not (ROOT / path).is_file()] == []
+    named = set(re.findall(r'manual\'s page "(.+?)"', texts))
+    pages = [text for text in site.collect(ROOT)[0].values() if isinstance(text, str)]
+    assert named
+    assert named <= {text.partition("\n")[0].removeprefix("# ") for text in pages}
 
 
 def test_every_public_name_has_an_entry(site) -> None:

@@ -90,7 +90,8 @@ That is an estimate for a GPU; a CPU takes a shortcut, and needs less (bench/res
 COPIES = 6
 """Temporaries of evening, each of the size of a batch of matrices."""
 
-CIFAR = "a ResNet on CIFAR-10, beside DDP: bench/results/papers.md"
+CIFAR = 'a ResNet on CIFAR-10, beside DDP; see the manual\'s page "The two papers"'
+SUITE = "see the manual's page \"Thirteen tasks with DDP's own settings\""
 DEFAULT = "isoloco, default"
 """The row of `isoloco`, the method of `thinwire run`."""
 NOTHING = "not measured here"
@@ -575,13 +576,13 @@ def options() -> tuple[Option, ...]:
             DEFAULT,
             "tw.isoloco(H={H})",
             isoloco(),
-            "all tasks of the suite, beside DDP: bench/results/suite.md",
+            f"all tasks of the suite, beside DDP; {SUITE}",
         ),
         Option(
             "Qsparse 5 %",
             "tw.qsparse_local_sgd(H={H})",
             qsparse_local_sgd(),
-            "a higher loss than the default on most tasks: bench/results/suite.md",
+            f"a higher loss than the default on most tasks; {SUITE}",
         ),
         Option(
             "Qsparse 5 %, gather",
@@ -607,13 +608,13 @@ def options() -> tuple[Option, ...]:
             "tw.QSGD(bits=4), "
             "exchange=tw.Gather())",
             qsparse_local_sgd(compressor=four, exchange=Gather(Feedback())),
-            "digits MLP, H = 8: as good as DDP (docs/reference/results.md)",
+            'digits MLP, H = 8: as good as DDP; see the manual\'s page "Results"',
         ),
         Option(
             "DiLoCo, ring",
             "tw.diloco(H={H})",
             diloco(),
-            "torchft's, on a GPT: bench/results/peers.md",
+            'torchft\'s, on a GPT; see the manual\'s page "Beside DiLoCo, PowerSGD and Muon"',
         ),
         Option(
             "8-bit ring",
