@@ -34,9 +34,7 @@ ROUNDS = 20
 def doctor(
     bucket: Annotated[
         str | None,
-        typer.Argument(
-            help="A folder, a bucket's URL or a listener's HOST:PORT to test instead."
-        ),
+        typer.Argument(help="A folder, a bucket's URL or a listener's HOST:PORT to test instead."),
     ] = None,
     key: Annotated[
         Path | None, typer.Option(metavar="FILE", help="The listener's key file.")

@@ -14,8 +14,8 @@ def key(
     """Create a key file that encrypts the traffic between machines.
 
     Copy the file to each machine over a secure channel, such as scp, and pass
-    it to `thinwire run --key`. In Python, pass it as key= to tw.Private or to
-    a group. You don't need a key file if you use an invitation.
+    it to `thinwire run --key`. In Python, pass it as key= to tw.Private,
+    tw.Bucket or Quorum. You don't need a key file if you use an invitation.
 
     Anyone who has the file can read and change what the machines send. An
     existing file is never overwritten.

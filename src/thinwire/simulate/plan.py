@@ -614,7 +614,7 @@ def options() -> tuple[Option, ...]:
             "DiLoCo, ring",
             "tw.diloco(H={H})",
             diloco(),
-            'torchft\'s, on a GPT; see the manual\'s page "Beside DiLoCo, PowerSGD and Muon"',
+            "torchft's, on a GPT; see the manual's page \"Beside DiLoCo, PowerSGD and Muon\"",
         ),
         Option(
             "8-bit ring",
