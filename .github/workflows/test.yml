@@ -27,6 +27,9 @@ jobs:
         with:
           python-version: "3.11"
       - run: make test
+        env:
+          # On GitHub, Typer would color the help texts, which the tests read as plain text.
+          _TYPER_FORCE_DISABLE_TERMINAL: "1"
 
   platforms:
     name: Platform tests on ${{ matrix.os }}
