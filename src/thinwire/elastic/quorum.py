@@ -57,6 +57,8 @@ HEARTBEAT = 1.0
 class Quorum(Elastic):
     """A group over torchft whose workers may die, stop, return and join: `LocalSGD(group=...)`.
 
+    Elastic groups are stable and frozen: they keep working, but get no new features.
+
     Ranks that hold one replica together are one worker, and all need the same arguments.
 
     Args:
@@ -439,7 +441,7 @@ def check_installed() -> None:
     if importlib.util.find_spec("torchft") is None:
         raise ConfigError(
             "thinwire.elastic runs over torchft, which is not installed: "
-            'pip install "thinwire[elastic]"'
+            'pip install torchft "opentelemetry-sdk<1.46"'
         )
     try:
         importlib.import_module("torchft")
@@ -447,7 +449,7 @@ def check_installed() -> None:
         raise ConfigError(
             "thinwire.elastic runs over torchft, which is installed but cannot be imported: "
             f"{error}. Install the versions that it needs, such as opentelemetry-sdk below 1.46: "
-            'pip install "thinwire[elastic]"'
+            'pip install torchft "opentelemetry-sdk<1.46"'
         ) from error
 
 
