@@ -110,14 +110,16 @@ def measure(
             return scores
         seconds = max(each["saved"] for each in found) - min(each["began"] for each in found)
         forecasts = jobs.forecasts_in(log.read_text())
-        told = re.findall(r"and was ([\d.]+) times as fast", log.read_text())
+        told = jobs.speedups_in(log.read_text())
         if "losses" in found[0]:
             halves = zip(*(each["losses"] for each in found), strict=True)
             scores["losses"] = [round(fmean(each), 5) for each in halves]
-            bits = re.findall(r"gradients (?:of|now have) (\d+) bits", log.read_text())
+            bits = re.findall(
+                r"(?:synchronous steps with|gradients now have) (\d+).bit", log.read_text()
+            )
             scores["bits"] = sorted({*map(int, bits)})
         return {
-            **({"told": float(told[0])} if told else {}),
+            **({"told": told[0]} if told else {}),
             **({"forecast": float(forecasts[0])} if forecasts else {}),
             **scores,
             "seconds": round(seconds, 1),

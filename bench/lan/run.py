@@ -81,8 +81,10 @@ def measure(way: str, N: int, seed: int, scaled: Scaled) -> stored.Row:
         "speedup": round((scaled.step.seconds + alone["seconds"]) / seconds, 2),
         "link_bits": round(8 * max(each["sent"] for each in found) / paced_script.PARAMETERS, 1),
         "learned": round(found[0]["learned"] / alone["learned"], 3),
-        "bits": sorted({*map(int, re.findall(r"gradients (?:of|now have) (\d+) bits", log))}),
-        "told": [*map(float, re.findall(r"and was ([\d.]+) times as fast", log))],
+        "bits": sorted(
+            {*map(int, re.findall(r"(?:synchronous steps with|gradients now have) (\d+).bit", log))}
+        ),
+        "told": sorted({*jobs.speedups_in(log)}),
         "warnings": jobs.warnings_in(log),
     }
 

@@ -100,6 +100,17 @@ def forecasts_in(log: str) -> list[float]:
     return [float(each) for each in re.findall(r"forecast.*? ([\d.]+) times as fast", log)]
 
 
+def speedups_in(log: str) -> list[float]:
+    """Returns the speed-ups that thinwire's log has reported at its end."""
+    return [float(each) for each in re.findall(r"and was ([\d.]+) times as fast", log)]
+
+
+def bits_in(log: str) -> list[int]:
+    """Returns the bits that synchronous steps have had; none after only local steps."""
+    found = re.findall(r"(?:synchronous steps with|gradients now have) (\d+).bit", log)
+    return sorted({*map(int, found)})
+
+
 def compile_kernels() -> None:
     """Compiles thinwire's kernels, which an installation does once, so that no run times it."""
     with together() as running:

@@ -68,10 +68,10 @@ def test_help_lists_a_newcomers_commands_first_and_the_others_apart(run):
         re.findall(r"^. ([a-z][a-z-]+)  ", part, re.MULTILINE)
         for part in re.split("For a hub|For research|For developers", run("--help")[1])
     )
-    assert users[:2] == ["run", "demo"]
+    assert users[:2] == ["run", "demo-lan"]
     assert {"key", "doctor", "plan", "status", "export"} <= set(users)
     assert hub == ["hub", "hub-status", "demo-hub", "bucket-status"]
-    assert research == ["simulate", "topology", "train"]
+    assert research == ["demo", "simulate", "topology", "train"]
     assert developers == ["chaos", "bench"]
 
 

@@ -118,6 +118,13 @@ PATCHES = {
             "script.libraries.lightning:_patch_loops",
         ),
         Patch(
+            "the trainer's `evaluation_loop`, and meanwhile its `prediction_step`, "
+            "`preprocess_logits_for_metrics` and the loader's `end_of_dataloader`",
+            "share an evaluation among the machines",
+            "script.libraries.trainer_evaluation:evaluation_loop "
+            "script.libraries.trainer_evaluation:__iter__",
+        ),
+        Patch(
             "a stream's `_next_index` and `fetch`; the trainer's `get_batch_samples`; Accelerate's "
             "`__init__`, `accumulate`, `backward` and loaders; Lightning's `advance`, `run` and "
             "`backward`",

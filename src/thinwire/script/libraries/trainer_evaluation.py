@@ -10,6 +10,7 @@ import inspect
 from collections.abc import Iterator
 from contextlib import ExitStack
 from functools import cache
+from importlib import import_module
 from itertools import islice
 from typing import Any
 
@@ -102,7 +103,7 @@ class _SharedLoader:
 
     def prediction_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """Returns the loss, the reduced logits and the labels of the batch that was yielded."""
-        from accelerate.utils import send_to_device
+        send_to_device = import_module("accelerate.utils").send_to_device
 
         def compute(batch: Any) -> Any:
             loss, logits, labels = self._step(model, batch, *args, **kwargs)

@@ -193,7 +193,8 @@ def summary(messages: list[Message]) -> dict[str, Any]:
 def check_installed(package: str) -> None:
     """Raises a ConfigError if a package of the extra `demo` is missing."""
     if importlib.util.find_spec(package) is None:
-        raise ConfigError(f'the demo needs {package}: pip install "thinwire[demo]"')
+        name = "scikit-learn" if package == "sklearn" else package
+        raise ConfigError(f"the demo needs {package}: pip install {name}")
 
 
 def _announce(drawn: Bars, names: list[str], epochs: int) -> None:

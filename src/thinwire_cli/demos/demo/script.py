@@ -104,8 +104,8 @@ def compare(script: Sequence[str]) -> None:
         saving = [[*script, "--save", str(file)] for file in files]
         alone = _run(f"1. On one machine: {command}", saving[0])
         joined, sent = _run_joined(command, saving[1], saving[2], Path(folder, "run"))
-        ranks = (["-m", UNDER_DDP, rank, str(Path(folder, "store")), *script] for rank in "01")
-        ddp = _run("3. On the same two machines, with DistributedDataParallel", *ranks)
+        ranks = [["-m", UNDER_DDP, rank, str(Path(folder, "store")), *script] for rank in "01"]
+        ddp = _run("3. On the same two machines, with DistributedDataParallel", ranks[0], ranks[1])
         one, two = map(_weights_in, files[:2])
     print(summary(alone, joined, ddp, sent, float((two - one).norm() / one.norm())))
 

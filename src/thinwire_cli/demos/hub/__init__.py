@@ -173,9 +173,10 @@ def check_installed() -> None:
     """Raises a ConfigError unless the demo's packages are there."""
     import importlib.util
 
-    for package, extra in (("sklearn", "demo"), ("grpc", "hub")):
+    needed = {"sklearn": "scikit-learn", "prometheus_client": "protobuf prometheus-client"}
+    for package, names in needed.items():
         if importlib.util.find_spec(package) is None:
-            raise ConfigError(f'this command needs {package}: pip install "thinwire[{extra}]"')
+            raise ConfigError(f"this command needs {package}: pip install {names}")
 
 
 def show(result: dict[str, Any]) -> None:

@@ -215,13 +215,7 @@ class StepSplitter:
             self._leave_to_one_machine(cut.why)
         elif cut not in self._logged and self.applies(cut) and is_first_rank():
             self._logged.add(cut)
-            is_batch = cut.unit == "sample"
-            when = "before it is collated" if is_batch else "which a trainer accumulates"
-            LOG.info(
-                "the machines split %s, %s. The script keeps its own steps and learning rates",
-                cut.in_words,
-                when,
-            )  # fmt: skip
+            LOG.info("the machines split %s", cut.in_words)
 
     def _leave_to_one_machine(self, why: str) -> None:
         if self.one_machine is None:

@@ -49,13 +49,10 @@ class StepSummary:
     def exchange_begins(self, bits: int) -> None:
         """Logs the way of training, and other bits than before."""
         if not self._bits:
-            LOG.info(
-                "the machines take synchronous steps: they exchange gradients of %d bits in every "
-                "step", bits,
-            )  # fmt: skip
+            LOG.info("the machines take synchronous steps with %d-bit gradients", bits)
             warn_of_unused_settings()
         elif bits != self._bits:
-            LOG.info("by the measured link, the gradients now have %d bits", bits)
+            LOG.info("the gradients now have %d bits, to suit the measured link", bits)
         self._bits = bits
 
     def step_ends(self, frames: Mapping[int, StepFrame], plan: int, now: float) -> None:
@@ -107,7 +104,7 @@ class StepSummary:
         speed_up = self._speed_up.whole / seconds
         text = self._speed_up.ratio_in_words(speed_up)
         if speed_up >= MIN_SPEEDUP:
-            LOG.info("forecast: %s, with %s a step", text, format_seconds(seconds))
+            LOG.info("forecast: %s, at %s per step", text, format_seconds(seconds))
         else:
             log_warning(
                 "slow-rounds",
