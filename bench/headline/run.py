@@ -114,10 +114,7 @@ def measure(
         if "losses" in found[0]:
             halves = zip(*(each["losses"] for each in found), strict=True)
             scores["losses"] = [round(fmean(each), 5) for each in halves]
-            bits = re.findall(
-                r"(?:synchronous steps with|gradients now have) (\d+).bit", log.read_text()
-            )
-            scores["bits"] = sorted({*map(int, bits)})
+            scores["bits"] = jobs.bits_in(log.read_text())
         return {
             **({"told": told[0]} if told else {}),
             **({"forecast": float(forecasts[0])} if forecasts else {}),

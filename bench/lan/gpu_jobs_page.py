@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import product
 from statistics import median
 from typing import NamedTuple
 
@@ -82,6 +83,21 @@ def _lines(rows: Sequence[Row], job: str) -> list[list[str]]:
                 setting = JOBS[job].label, str(gigabits), str(N)
                 lines.append([*setting, *both, kind_of_steps(own), learned, str(len(own))])
     return lines
+
+
+def overview(rows: Sequence[Row]) -> str:
+    """Returns the README's table, whose cells have thinwire's speedup, its steps, and DDP's."""
+    settings = list(product(GIGABITS, MACHINES))
+    lines = []
+    for name, job in JOBS.items():
+        cells = [f"{job.label}, {job.seconds:g} s per step"]
+        for gigabits, N in settings:
+            cell = find(rows, job=name, gigabits=gigabits, machines=N)
+            own = find(cell, way="default")
+            kind = kind_of_steps(own).partition(",")[0].replace("synchronous", "sync")
+            cells.append(f"**{speedup(own)}x** {kind}; DDP {speedup(cell, way='ddp')}x")
+        lines.append(cells)
+    return table(["Job", *(f"{N} machines, {rate} Gbit/s" for rate, N in settings)], lines)
 
 
 def page(rows: Sequence[Row]) -> list[str]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import re
 import sys
 import tempfile
 from itertools import product
@@ -81,9 +80,7 @@ def measure(way: str, N: int, seed: int, scaled: Scaled) -> stored.Row:
         "speedup": round((scaled.step.seconds + alone["seconds"]) / seconds, 2),
         "link_bits": round(8 * max(each["sent"] for each in found) / paced_script.PARAMETERS, 1),
         "learned": round(found[0]["learned"] / alone["learned"], 3),
-        "bits": sorted(
-            {*map(int, re.findall(r"(?:synchronous steps with|gradients now have) (\d+).bit", log))}
-        ),
+        "bits": jobs.bits_in(log),
         "told": sorted({*jobs.speedups_in(log)}),
         "warnings": jobs.warnings_in(log),
     }

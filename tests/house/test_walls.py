@@ -221,7 +221,7 @@ def test_the_follower_of_scripts_has_no_circle_and_no_arrow_up() -> None:
 
 ROOMS_OF_JOIN_MODE = {
     "join_mode": ("machine", "plans", "state", "membership", "model", "rounds"),
-    "sync": ("reducer", "costs", "group", "state", "membership", "manager"),
+    "sync": ("reducer", "costs", "group", "state", "membership", "manager", "shared_map"),
     "script.joined": (
         "launcher", "watch", "split", "data", "process", "progress", "optimizers", "synchronous",
         "stepping", "world",

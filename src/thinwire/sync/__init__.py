@@ -9,6 +9,7 @@ simulator. Each part imports only those above it:
     state/        weights and optimizer state: stores, compares and repairs them
     membership/   how machines find each other, and who gives whom its state
     manager.py    composes these for one machine
+    shared_map.py shares out work that needs no gradient
 
 Gradients are messages between the members. The listener's store serves only their rendezvous, under
 steps/, and the stored states. Only thinwire.peers touches a socket or a clock.
