@@ -48,6 +48,11 @@ def test_the_readme_has_the_stored_figures() -> None:
     assert re.findall(r"(\d+\.\d+)x", picture) == speedups
 
 
+def test_the_readme_has_the_stored_table_of_jobs() -> None:
+    table = pages.gpu_jobs_page.overview(stored.rows_of("gpu_jobs"))
+    assert table in (ROOT / "README.md").read_text(encoding="utf-8")
+
+
 def test_the_picture_of_the_lora_tutorial_has_the_stored_times() -> None:
     text = (ROOT / "docs/getting-started/fine-tune-with-lora.md").read_text(encoding="utf-8")
     (picture,) = re.findall(r"!\[.*", text)
