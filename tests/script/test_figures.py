@@ -7,7 +7,10 @@ from torch import Tensor, nn
 
 from tests.script.test_split_losses import plain_tensors  # noqa: F401
 from thinwire.script.joined.split import figures
+from thinwire.script.joined.split.methods import patch_scalars
 from thinwire.script.joined.split.others import OtherParts
+from thinwire.script.joined.split.reads import LossReads
+from thinwire.script.joined.split.terms import LossGraph
 from thinwire.script.joined.watch.activity import Activity
 
 pytestmark = pytest.mark.usefixtures("plain_tensors")
@@ -18,6 +21,7 @@ for _ in range(4):
     out = model(x.view(x.size(0), -1))
     loss = F.cross_entropy(out, y)
     {}
+    reads.pass_begins(LossGraph(loss))
     loss.backward()
     watch.backward_ended()
     {}
@@ -31,8 +35,15 @@ OF_PART = [
     "total += (torch.max(out, 1)[1] == y).sum()",
     "total += ((out[:, 0] > 0) == y).float().mean().item()",
     "total += torch.sum(torch.max(out, 1)[1] == y.data)",
+    "total += torch.sum((torch.argmax(out, 1) == y).float()).item()",
+    "total += torch.sum(torch.abs(out[:, 0].detach() - y)).item()",
 ]
-OF_STEP = ["pass", "total += loss.item()", "total += loss.detach()"]
+OF_STEP = ["pass", "total += loss.item()", "total += loss.detach()", "total += (2 * loss).item()"]
+SUMS_WITH_GRAPH = [
+    "total += F.cross_entropy(out, y, reduction='sum').item()",
+    "total += (out[:, 0] - y).abs().sum().item()",
+    "total += torch.sum(out**2).detach()",
+]
 
 
 def warnings_of(monkeypatch, before, after, wrap=lambda model: model) -> int:
@@ -43,6 +54,7 @@ def warnings_of(monkeypatch, before, after, wrap=lambda model: model) -> int:
     activity.has_new_optimizer = False
     names = {"torch": torch, "F": F, "x": torch.randn(6, 3), "y": torch.arange(6) % 2}
     names |= {"model": wrap(nn.Linear(3, 2)), "watch": figures.FigureWatch(activity, OtherParts())}
+    names |= {"reads": LossReads(OtherParts(), lambda: None), "LossGraph": LossGraph}
     attributes = dict(vars(Tensor))
     exec(LOOP.format(before, after), names)
     assert dict(vars(Tensor)) == attributes
@@ -55,6 +67,32 @@ def test_only_a_figure_of_the_part_is_warned_of(line, order, monkeypatch) -> Non
     assert warnings_of(monkeypatch, *(line, "pass")[::order]) == (line in OF_PART)
 
 
+@pytest.mark.parametrize("line", SUMS_WITH_GRAPH)
+def test_a_sum_after_the_backward_pass_is_warned_of(line, monkeypatch) -> None:
+    assert warnings_of(monkeypatch, "pass", line) == 1
+
+
+def test_a_summed_loss_is_no_such_figure(monkeypatch) -> None:
+    summed = "loss = F.cross_entropy(out, y, reduction='sum')"
+    assert not warnings_of(monkeypatch, summed, "total += (loss / 2).item()")
+
+
+def test_a_count_is_seen_after_the_loss_has_become_the_whole_steps(monkeypatch) -> None:
+    found = []
+    monkeypatch.setattr(figures, "log_warning", lambda *args: found.append(args))
+    activity = Activity(None)
+    activity.has_new_optimizer = False
+    watch = figures.FigureWatch(activity, OtherParts())
+    watch.part_begins((), 6)
+    patch_scalars("item", lambda method, scalar: method(scalar))
+    watch.part_ends()
+    watch.part_begins((), 6)
+    watch.backward_ended()
+    torch.count_nonzero(torch.ones(6)).item()
+    watch.part_ends()
+    assert len(found) == 1
+
+
 def test_the_norm_of_the_gradient_is_no_such_figure(monkeypatch) -> None:
     line = "torch.nn.utils.clip_grad_norm_(model.parameters(), 1).item()"
     assert not warnings_of(monkeypatch, "pass", line)
@@ -64,7 +102,8 @@ def test_the_norm_of_the_gradient_is_no_such_figure(monkeypatch) -> None:
 def test_a_watched_model_compiles_as_one_graph(monkeypatch) -> None:
     def compiled(model):
         def run(x):
-            return model(x).view(x.shape[0], -1) * len(x) / x.size(0) + x.sum() / x.numel()
+            shift = x.sum() / x.numel() - (x.detach() == x).eq(x - x).sum()
+            return model(x).view(x.shape[0], -1) * len(x) / x.size(0) + shift
 
         return torch.compile(run, backend="aot_eager", fullgraph=True)
 

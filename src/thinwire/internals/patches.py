@@ -138,7 +138,7 @@ PATCHES = {
         Patch(
             "a tensor's sizes, sums and conversions, during a loop's first 128 parts",
             "warn of a figure that covers only a part",
-            "script.joined.split.figures:__init__ script.joined.split.figures:remove",
+            "script.joined.split.figures:install script.joined.split.figures:remove",
         ),
         Patch(
             "the state of a learning rate scheduler",

@@ -4,7 +4,8 @@ No value of such a count is right for all scripts: some divide it by the samples
 received, and others by the dataset's size. A Python number has no history, so this watches where
 one is read from a tensor. It does so only during the first parts, and then leaves `Tensor` alone.
 
-    after the backward pass    the size or the values of a tensor with a row for each sample
+    after the backward pass    the size or the values of a tensor with a row for each sample,
+                               or a sum over the samples that is no term of the loss
     before it                  a prediction, a scalar without a gradient, or a size that the loop
                                keeps in a variable or reads after its loss
 """
@@ -25,7 +26,9 @@ from torch import Tensor
 from thinwire.base.warning import log_warning
 from thinwire.internals.python import names_of
 from thinwire.script.joined.split.others import OtherParts
+from thinwire.script.joined.split.reads import has_had_pass
 from thinwire.script.joined.split.script_frames import TRAINERS, frames_outside, is_of_library
+from thinwire.script.joined.split.terms import Factor, LossGraph
 from thinwire.script.joined.split.values import SEARCHED_FRAMES
 from thinwire.script.joined.watch.activity import Activity
 from thinwire.script.joined.watch.content import tensors_of
@@ -37,7 +40,10 @@ COUNT_THEIR_SAMPLES = (*TRAINERS, "keras")
 SIZES = ("__len__", "size", "shape", "numel")
 PREDICTIONS = ("argmax", "topk", "numpy", "tolist", "cpu")
 REDUCTIONS = ("sum", "mean")
-SCALARS = ("item", "__float__", "__int__", "__radd__", "__iadd__")
+COMPARISONS = ("__eq__", "eq", "__sub__")
+"""A prediction meets its labels in these, also if a function such as `torch.sum` then adds up."""
+READS = ("item", "__float__", "detach")
+SCALARS = (*READS, "__int__", "__radd__", "__iadd__")
 PARTIAL_FIGURE = (
     "%s, of which this machine has only a part. So len(x), a count of hits and a sum over samples "
     "are too small, and a figure is wrong if it compares one of them with the size of the dataset "
@@ -53,6 +59,13 @@ class _Watched:
     def __init__(self, name: str, report: Callable[[str, Tensor, FrameType], None]) -> None:
         self._name = name
         self._report = report
+        self._was_own = False
+        self._before: Any = None
+
+    def install(self) -> None:
+        name = self._name
+        if vars(Tensor).get(name) is self:
+            return
         self._was_own = name in vars(Tensor)
         self._before = next(vars(each)[name] for each in Tensor.__mro__ if name in vars(each))
         setattr(Tensor, name, self)
@@ -93,8 +106,10 @@ class FigureWatch:
         if not self._parts_left:
             return
         if not self._watched:
-            names = (*SIZES, *PREDICTIONS, *REDUCTIONS, *SCALARS)
+            names = (*SIZES, *PREDICTIONS, *REDUCTIONS, *COMPARISONS, *SCALARS)
             self._watched = [_Watched(name, self._is_used) for name in names]
+        for each in self._watched:
+            each.install()  # The patches in reads.py displace some, once other machines have come.
         self._parts_left -= 1
         tokens = (each for each in tensors_of(batch) if not each.is_floating_point())
         self._lengths |= {samples, *(prod(each.shape[:2]) for each in tokens)}
@@ -148,7 +163,7 @@ class FigureWatch:
         elif name in SIZES:
             self._sizes_read[frame.f_code] = len(tensor), finding
             is_figure = self._has_had_pass or self._has_loss or is_metric
-        elif name in REDUCTIONS:
+        elif name in (*REDUCTIONS, *COMPARISONS):
             is_figure = self._has_had_pass and not tensor.requires_grad
         else:
             is_figure = True
@@ -158,11 +173,29 @@ class FigureWatch:
     def _is_count(self, name: str, scalar: Tensor) -> bool:
         if scalar.dim():
             return False
+        if self._has_had_pass and name in READS and scalar.grad_fn is not None:
+            return _is_further_sum(scalar)
+        if name == "detach":
+            return False
         # A float may be a loss that is added up, or the norm of the whole step's gradient.
         if self._has_had_pass or name in ("__radd__", "__iadd__"):
             return scalar.dtype == torch.int64
         self._has_loss |= scalar.requires_grad
         return not scalar.requires_grad
+
+
+def _is_further_sum(scalar: Tensor) -> bool:
+    """Returns whether it adds up the part's samples, and is no loss, which has the whole step's."""
+    graph = LossGraph(scalar)
+    if any(map(has_had_pass, graph.scalars)):
+        return False
+    sums = (term for term in graph.of_samples if term.entries is None)
+    # A divisor that is a tensor, such as a mask's sum, makes it a mean.
+    return any(not any(map(_is_counted_divisor, term.factors)) for term in sums)
+
+
+def _is_counted_divisor(factor: Factor) -> bool:
+    return factor.divides and isinstance(factor.value, Tensor)
 
 
 def _is_inside_torch(frame: FrameType | None) -> bool:

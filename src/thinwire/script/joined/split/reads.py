@@ -84,7 +84,7 @@ class LossReads:
         self._compare_factors(graph)
         self._passes += 1
         self._reads = 0
-        for node in graph.scalars if self._is_watching else ():
+        for node in graph.scalars:
             node.metadata[_HAS_HAD_PASS] = True
 
     def _compare_factors(self, graph: LossGraph) -> None:
@@ -117,7 +117,7 @@ class LossReads:
     def _whole(self, scalar: Tensor) -> float | None:
         """Returns the whole step's value of a scalar; None if it keeps its own."""
         node: Any = scalar.grad_fn
-        if not self._others.shares_losses or _has_had_pass(node):
+        if not self._others.shares_losses or has_had_pass(node):
             return None
         if _WHOLE not in node.metadata:
             node.metadata[_WHOLE] = self._ask(scalar)
@@ -130,7 +130,7 @@ class LossReads:
         if present is None or self._reads >= MAX_READS:
             return None
         graph = LossGraph(scalar)
-        if not graph.is_of_samples or any(map(_has_had_pass, graph.scalars)):
+        if not graph.is_of_samples or any(map(has_had_pass, graph.scalars)):
             return None
         part, counts = present
         ask = self._of_micro_batch if part.shape is None else self._of_batch
@@ -175,5 +175,6 @@ class LossReads:
         return len(values) * mean - before if math.isfinite(before) else mean
 
 
-def _has_had_pass(node: Any) -> bool:
+def has_had_pass(node: Any) -> bool:
+    """Returns whether a scalar's node belongs to a loss whose backward pass has begun."""
     return _HAS_HAD_PASS in node.metadata
