@@ -134,8 +134,8 @@ def run(
         str | None,
         typer.Option(
             metavar="gradients|updates",
-            help="With gradients, joined machines exchange those in every step, and train the "
-            "model of one machine. With updates, they take local steps, which a slow link needs. "
+            help="With gradients, joined machines exchange those in every step, as under DDP. "
+            "With updates, they take local steps, which a slow link needs. "
             "By default the run chooses; --H and --preset mean updates.",
         ),
     ] = None,
