@@ -107,6 +107,7 @@ def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines,
         Script("plain", "global seed", "mean", "steps", skip="out of memory", figure="hits"),
         Script("plain", "global seed", "mean", "steps", skip="NaN", is_late=True),
         Script("plain", "in order", "an optional term"),
+        Script("plain", "in order", "an optional term", reads_early=True, skip="NaN"),
     ],
 )
 def test_a_chosen_script_ends_with_the_weights_of_one_machine(script, machines, monkeypatch):  # noqa: F811

@@ -16,6 +16,7 @@ from thinwire.script.joined.split.coupling import BatchShape, couples_samples
 from thinwire.script.joined.split.divisors import LossDivisors
 from thinwire.script.joined.split.others import OtherParts
 from thinwire.script.joined.split.reads import TESTS
+from thinwire.script.joined.split.scalars import ScalarPart, whole_scalar
 from thinwire.script.joined.split.shares import REGULAR_PASSES
 from thinwire.script.joined.split.terms import LossGraph, mark_loss_scale
 
@@ -206,6 +207,23 @@ OPTIONAL = {
     "over all samples": f"({EACH} * mask).mean()",
     "summed": "out[mask].square().sum()",
 }
+
+
+@pytest.mark.parametrize("name", OPTIONAL)
+@pytest.mark.parametrize("order", [1, -1])
+def test_a_read_of_a_loss_has_the_term_that_one_part_lacks(name, order) -> None:
+    watch_sums()
+    text = " + ".join([LOSSES["mean"], f"({OPTIONAL[name]} if mask.any() else 0)"][::order])
+    model, (x, y, _) = made(0, 12)
+    rows = torch.arange(12)
+    batch = x, y, rows < 3
+    notes = []
+    for part in rows.tensor_split([5]):
+        loss = loss_of(text, model, *(each[part] for each in batch))
+        notes.append(LossDivisors().of_value(LossGraph(loss), loss.item(), len(part), 12).numbers())
+    assert len(notes[0]) == len(notes[1])
+    whole = loss_of(text, model, *batch).item()
+    assert whole_scalar([*map(ScalarPart.of, notes)]) == pytest.approx(whole, rel=1e-5)
 
 
 @pytest.mark.parametrize("name", OPTIONAL)

@@ -11,6 +11,7 @@
     identities.py tells terms apart, if only some parts have them
     values.py     gives the script the loss of the whole step
     reads.py      also if it reads that before the backward pass
+    scalars.py    puts such a loss together, also from parts with different terms
     addends.py    what each term adds to that loss
     decisions.py  finds a script that decides by it
     script_frames.py  the script's running calls, and their scalars

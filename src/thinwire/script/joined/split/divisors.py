@@ -10,6 +10,7 @@ machines then tell each other their divisors before each pass, and scale each te
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -24,7 +25,8 @@ from thinwire.script.joined.split.addends import addends_of, is_watching_sums, w
 from thinwire.script.joined.split.graph import operands_of
 from thinwire.script.joined.split.identities import TermNames
 from thinwire.script.joined.split.others import OtherParts
-from thinwire.script.joined.split.shares import DivisorShares, are_close
+from thinwire.script.joined.split.scalars import ScalarPart
+from thinwire.script.joined.split.shares import DivisorShares, LossPart, are_close
 from thinwire.script.joined.split.terms import LossGraph, Term, has_normalized_weights
 
 CHECKED_PASSES = 32
@@ -158,19 +160,29 @@ class LossDivisors:
         nodes = [term.node for term in terms]
         return Weighing(divisor, dict(zip(nodes, scales, strict=True)))
 
-    def of_value(
-        self, graph: LossGraph, value: float, samples: int, whole: int
-    ) -> list[tuple[float, float]]:
-        """Returns the weight and the whole batch's estimate of each addend of a scalar."""
+    def of_value(self, graph: LossGraph, value: float, samples: int, whole: int) -> ScalarPart:
+        """Returns what the other machines need of a scalar with this value."""
         terms = graph.of_samples
         divisors, scales = self._read_all(terms, samples, whole)
         weights = [float(each) for each in divisors]
+        identities = map(partial(self._names.identify, samples=samples), terms, divisors)
         nodes = [term.node for term in terms]
         addends = addends_of(graph.scalars[0], value, nodes)
         if addends is None:
-            return [(_common(weights, float(samples)), _common(scales, 1.0) * value)]
-        values = [scale * addends.get(node, 0.0) for node, scale in zip(nodes, scales, strict=True)]
-        return [(samples, addends.get(None, 0.0)), *zip(weights, values, strict=True)]
+            values = [0.0] * len(terms)
+            rest = _common(scales, 1.0) * value
+        else:
+            pairs = zip(nodes, scales, strict=True)
+            values = [scale * addends.get(node, 0.0) for node, scale in pairs]
+            rest = addends.get(None, 0.0)
+        return ScalarPart(
+            kind=zlib.crc32(repr(graph.kind).encode()),
+            loss=LossPart(samples, list(identities), weights),
+            values=values,
+            rest=rest,
+            weight=_common(weights, float(samples)),
+            has_values=addends is not None,
+        )
 
     def _read_all(
         self, terms: Sequence[Term], samples: int, whole: int

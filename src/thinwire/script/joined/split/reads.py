@@ -10,6 +10,7 @@ import inspect
 import math
 from collections import defaultdict
 from collections.abc import Callable
+from functools import partial
 from threading import current_thread, main_thread
 from typing import Any
 
@@ -17,10 +18,13 @@ import torch
 from torch import Tensor
 
 from thinwire.internals.torch import in_backward, is_capturing
+from thinwire.script.joined.split.addends import watch_sums
 from thinwire.script.joined.split.divisors import LossDivisors
+from thinwire.script.joined.split.identities import TermNames
 from thinwire.script.joined.split.methods import patch_function, patch_scalars
 from thinwire.script.joined.split.others import OtherParts, weighted_mean
 from thinwire.script.joined.split.part import StepPart
+from thinwire.script.joined.split.scalars import ScalarPart, have_same_terms, whole_scalar
 from thinwire.script.joined.split.script_frames import is_of_library
 from thinwire.script.joined.split.terms import LossGraph
 
@@ -49,10 +53,14 @@ class LossReads:
     Args:
         others: have the other parts.
         present_part: returns this machine's, and whether it counts; None while nothing trains.
+        names: tells terms apart.
     """
 
     def __init__(
-        self, others: OtherParts, present_part: Callable[[], tuple[StepPart, bool] | None]
+        self,
+        others: OtherParts,
+        present_part: Callable[[], tuple[StepPart, bool] | None],
+        names: TermNames | None = None,
     ) -> None:
         self._others = others
         self._present_part = present_part
@@ -63,7 +71,9 @@ class LossReads:
         self._may_feed_loss = False
         self._reads = 0
         self._earlier: defaultdict[int, list[float]] = defaultdict(list)
-        self._divisors: defaultdict[int, LossDivisors] = defaultdict(LossDivisors)
+        self._divisors: defaultdict[int, LossDivisors] = defaultdict(
+            partial(LossDivisors, names=names)
+        )
 
     def part_begins(self) -> None:
         """Runs before the script gets a part."""
@@ -144,17 +154,15 @@ class LossReads:
         samples = part.shape.samples
         whole = round(samples / part.fraction)
         divisors = self._divisors[self._reads]
-        addends = divisors.of_value(graph, own, samples, whole)
-        if self._passes and abs(sum(each for _, each in addends) - own) > 0.01 * abs(own):
+        told = divisors.of_value(graph, own, samples, whole)
+        if self._passes and abs(told.rest + sum(told.values) - own) > 0.01 * abs(own):
             return None  # It has a sum, which may be over other samples, as of a validation.
-        numbers = [number for addend in addends for number in addend]
-        rows = self._others.rows(f"loss {graph.kind}", numbers, fraction)
-        if not rows:
+        parts = [*map(ScalarPart.of, self._others.rows("loss", told.numbers(), fraction))]
+        if not parts:
             return None
-        columns = list(zip(*rows, strict=True))
-        weights = columns[::2]
-        values = columns[1::2]
-        return sum(map(weighted_mean, values, weights))
+        if not have_same_terms(parts):
+            watch_sums()  # Each term then counts by its own divisor, and needs its own value.
+        return whole_scalar(parts)
 
     def _of_micro_batch(
         self, graph: LossGraph, own: float, part: StepPart, fraction: float

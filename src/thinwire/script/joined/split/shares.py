@@ -19,7 +19,7 @@ TERMS_OF_NOTE = 16
 MIN_TERMS_OF_LOOP = 4
 
 
-class _Part(NamedTuple):
+class LossPart(NamedTuple):
     """What a machine tells of its loss."""
 
     samples: float
@@ -27,16 +27,18 @@ class _Part(NamedTuple):
     divisors: list[float]
 
     def numbers(self) -> list[float]:
+        """Returns its note."""
         numbers = [self.samples]
         for term, divisor in zip(self.terms, self.divisors, strict=True):
             numbers += [term.key, term.counts_all, divisor]
         return numbers + [0, 0, 0] * (-len(self.terms) % TERMS_OF_NOTE)
 
     @staticmethod
-    def of(numbers: Sequence[float]) -> _Part:
+    def of(numbers: Sequence[float]) -> LossPart:
+        """Reads a note."""
         starts = [n for n in range(1, len(numbers), 3) if numbers[n]]
         terms = [TermId(int(numbers[n]), bool(numbers[n + 1])) for n in starts]
-        return _Part(numbers[0], terms, [numbers[n + 2] for n in starts])
+        return LossPart(numbers[0], terms, [numbers[n + 2] for n in starts])
 
     def by_name(self) -> dict[tuple[int, int], int]:
         """Returns each term's index, by its key and the number of earlier terms with that key."""
@@ -114,8 +116,8 @@ class DivisorShares:
         self._has_several_terms |= len(divisors) > 1
         parts = []
         if self._asks and (self._accumulates or self._has_several_terms or not by_divisor):
-            own = _Part(samples, list(identities), [*map(float, divisors)])
-            parts = [*map(_Part.of, self._others.rows("divisors", own.numbers(), fraction))]
+            own = LossPart(samples, list(identities), [*map(float, divisors)])
+            parts = [*map(LossPart.of, self._others.rows("divisors", own.numbers(), fraction))]
         if not parts:
             if not _has_term_per_sample(len(divisors), samples):
                 self._unshared_terms += len(divisors)
@@ -127,8 +129,8 @@ class DivisorShares:
             self.expect_other_terms()
         if self._has_other_terms:
             by_divisor = False  # The first divisor may be another one in each part.
-            self.is_ambiguous |= _is_ambiguous(parts)
-            totals = [_total_of(name, parts) for name in own.by_name()]
+            self.is_ambiguous |= are_ambiguous(parts)
+            totals = [total_of(name, parts) for name in own.by_name()]
         else:
             totals = self._totals_of_same_terms(parts, by_divisor)
         if len(parts) < 2 or not 0 < fraction < 1:
@@ -138,12 +140,12 @@ class DivisorShares:
             unit = totals[0] if by_divisor else all_samples
             self._weight = share * (unit or all_samples), share
         weight, share = self._weight
-        if self._has_other_terms and _is_ambiguous(parts):
+        if self._has_other_terms and are_ambiguous(parts):
             return weight, [1.0] * len(divisors)
         pairs = zip(own.divisors, totals, strict=True)
         return weight, [each / total / share if total else 0.0 for each, total in pairs]
 
-    def _totals_of_same_terms(self, parts: Sequence[_Part], by_divisor: bool) -> list[float]:
+    def _totals_of_same_terms(self, parts: Sequence[LossPart], by_divisor: bool) -> list[float]:
         rows = [[part.samples, *part.divisors] for part in parts]
         totals = [sum(column) for column in zip(*rows, strict=True)]
         keys = [{term.key for term in part.terms} for part in parts]
@@ -162,7 +164,7 @@ def _has_term_per_sample(terms: int, samples: float) -> bool:
     return terms >= MIN_TERMS_OF_LOOP and terms % samples == 0
 
 
-def _total_of(name: tuple[int, int], parts: Sequence[_Part]) -> float:
+def total_of(name: tuple[int, int], parts: Sequence[LossPart]) -> float:
     """Returns the divisor that a term has in the whole batch."""
     having = [(part, part.by_name()[name]) for part in parts if name in part.by_name()]
     total = sum(part.divisors[index] for part, index in having)
@@ -171,7 +173,7 @@ def _total_of(name: tuple[int, int], parts: Sequence[_Part]) -> float:
     return total
 
 
-def _is_ambiguous(parts: Sequence[_Part]) -> bool:
+def are_ambiguous(parts: Sequence[LossPart]) -> bool:
     """Returns whether a part has only some of several terms alike, or none in common."""
     counts = [Counter(term.key for term in part.terms) for part in parts]
     if not set.intersection(*map(set, counts)):

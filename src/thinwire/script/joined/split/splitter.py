@@ -135,7 +135,7 @@ class StepSplitter:
         self.one_machine: Cut | None = None
         self.losses = LossValues()
         self.others = OtherParts()
-        self._reads = LossReads(self.others, self._present_part)
+        self._reads = LossReads(self.others, self._present_part, TermNames(activity.models))
         self.decision = ""
         self.on_part: Callable[[], None] = lambda: None
         self.on_batch_end: Callable[[tuple[int, ...]], None] = lambda _: None
