@@ -50,7 +50,10 @@ PARTIAL_FIGURE = (
     "or of a whole batch%s. You can trust any evaluation%s. A count over the samples that the loop "
     "has counted itself is this machine's estimate. For exact figures, use thinwire.connect"
 )
-WITH_WHOLE_LOSS = ", or with a summed loss", ", and loss.item(), which is the whole step's"
+WITH_WHOLE_LOSS = (
+    ", or with a summed loss",
+    ", and loss.item(), which is the whole step's from the second step on",
+)
 
 
 class _Watched:
