@@ -52,13 +52,13 @@ def figures_in(printed: str) -> list[float]:
     return [float(each) for each in re.findall(r"figure (\S+)", printed)]
 
 
-def assert_one_training(script: Script, machines, monkeypatch, ranks=1) -> None:  # noqa: F811
+def assert_one_training(script: Script, machines, monkeypatch, ranks=1, may_differ=True):  # noqa: F811
     torchrun = "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"
     command = sys.executable, *torchrun * (ranks > 1), "train.py"
     first, second = start_both(script, machines, monkeypatch, command)
     printed, log = first.communicate(timeout=200)
     log = " ".join(log.split())
-    if any(reason in log for reason in script.true_reasons):
+    if may_differ and any(reason in log for reason in script.true_reasons):
         return
     said = script, log, second.communicate(timeout=200)[1]
     assert (first.returncode, second.returncode) == (0, 0), said
@@ -107,11 +107,16 @@ def test_a_generated_script_ends_with_the_weights_of_one_machine(seed, machines,
         Script("plain", "global seed", "mean", "steps", skip="out of memory", figure="hits"),
         Script("plain", "global seed", "mean", "steps", skip="NaN", is_late=True),
         Script("plain", "in order", "an optional term"),
-        Script("plain", "in order", "an optional term", reads_early=True, skip="NaN"),
     ],
 )
 def test_a_chosen_script_ends_with_the_weights_of_one_machine(script, machines, monkeypatch):  # noqa: F811
     assert_one_training(script, machines, monkeypatch)
+
+
+@pytest.mark.exhaustive
+def test_an_optional_term_is_exact_also_if_the_loss_is_tested_first(machines, monkeypatch):  # noqa: F811
+    script = Script("plain", "in order", "an optional term", skip="NaN")
+    assert_one_training(script, machines, monkeypatch, may_differ=False)
 
 
 @pytest.mark.exhaustive

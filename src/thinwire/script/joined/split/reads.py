@@ -24,7 +24,7 @@ from thinwire.script.joined.split.identities import TermNames
 from thinwire.script.joined.split.methods import patch_function, patch_scalars
 from thinwire.script.joined.split.others import OtherParts, weighted_mean
 from thinwire.script.joined.split.part import StepPart
-from thinwire.script.joined.split.scalars import ScalarPart, have_same_terms, whole_scalar
+from thinwire.script.joined.split.scalars import ScalarPart, whole_scalar
 from thinwire.script.joined.split.script_frames import is_of_library
 from thinwire.script.joined.split.terms import LossGraph
 
@@ -154,15 +154,12 @@ class LossReads:
         samples = part.shape.samples
         whole = round(samples / part.fraction)
         divisors = self._divisors[self._reads]
+        watch_sums()  # A later loss may have a term that another part lacks, and needs its value.
         told = divisors.of_value(graph, own, samples, whole)
         if self._passes and abs(told.rest + sum(told.values) - own) > 0.01 * abs(own):
             return None  # It has a sum, which may be over other samples, as of a validation.
         parts = [*map(ScalarPart.of, self._others.rows("loss", told.numbers(), fraction))]
-        if not parts:
-            return None
-        if not have_same_terms(parts):
-            watch_sums()  # Each term then counts by its own divisor, and needs its own value.
-        return whole_scalar(parts)
+        return whole_scalar(parts) if parts else None
 
     def _of_micro_batch(
         self, graph: LossGraph, own: float, part: StepPart, fraction: float

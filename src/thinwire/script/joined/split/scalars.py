@@ -48,7 +48,7 @@ class ScalarPart(NamedTuple):
         return ScalarPart(int(kind), loss, values, rest, weight, bool(has_values))
 
 
-def have_same_terms(parts: Sequence[ScalarPart]) -> bool:
+def _have_same_terms(parts: Sequence[ScalarPart]) -> bool:
     """Returns whether all machines have computed their scalars by the same operations."""
     return len({(part.kind, len(part.values)) for part in parts}) == 1
 
@@ -56,19 +56,19 @@ def have_same_terms(parts: Sequence[ScalarPart]) -> bool:
 def whole_scalar(parts: Sequence[ScalarPart]) -> float | None:
     """Returns the whole batch's value; None if the machines seem to have read different scalars."""
     losses = [part.loss for part in parts]
-    if not have_same_terms(parts) and are_ambiguous(losses):
+    if not _have_same_terms(parts) and are_ambiguous(losses):
         return None
     rests = [part.rest for part in parts]
     samples = [loss.samples for loss in losses]
     if all(part.has_values for part in parts):
         return weighted_mean(rests, samples) + _sum_of_terms(parts)
-    if have_same_terms(parts) and not any(part.has_values for part in parts):
+    if _have_same_terms(parts) and not any(part.has_values for part in parts):
         return weighted_mean(rests, [part.weight for part in parts])
     return weighted_mean([part.rest + sum(part.values) for part in parts], samples)
 
 
 def _sum_of_terms(parts: Sequence[ScalarPart]) -> float:
-    if have_same_terms(parts):
+    if _have_same_terms(parts):
         values = zip(*(part.values for part in parts), strict=True)
         divisors = zip(*(part.loss.divisors for part in parts), strict=True)
         return sum(map(weighted_mean, values, divisors))
