@@ -35,6 +35,17 @@ APART = (
     "another place in its data. Skip by the loss, as by torch.isnan(loss), and resume the loader "
     "with the model; or take the steps yourself, with thinwire.connect"
 )
+OTHER_STEPS = (
+    "machines %s have left out an optimizer step that the others have taken, so the models differ "
+    "from now on. The script has skipped it after the backward pass, and on those machines only. "
+    "Skip before that pass, or by the norm that clip_grad_norm_ returns; or take the steps "
+    "yourself, with thinwire.connect"
+)
+OTHER_PASSES = (
+    "machines %s have run more backward passes in a step than the others, as under `if "
+    "mask.any():`, and miss that step. So the models differ from now on. Add up the terms, and "
+    "call backward() once; or take the steps yourself, with thinwire.connect"
+)
 
 
 class BatchDrops:
@@ -53,6 +64,7 @@ class BatchDrops:
         self._notices = 0
         self._has_skipped = False
         self._logged = 0
+        self._are_models_apart = False
 
     def _place(self, trained: Trained) -> tuple[int, ...]:
         if self._data.has_trainer:  # It counts a step for each batch, also for a skipped one.
@@ -124,6 +136,9 @@ class BatchDrops:
         """Returns what `follow` takes, and warns if a machine loses a gradient."""
         headers = [frame.header for frame in frames.values()]
         furthest = furthest_batch(headers)
+        if late := self._with_further_pass(frames, furthest):
+            self._warn_of_models(OTHER_PASSES, late)
+            return furthest
         behind = (each for each in headers if each.batch.place < furthest.place)
         # A newcomer has run through the earlier steps without seeing which batches they skip.
         if not all(each.batch.is_empty or each.is_newcomer for each in behind):
@@ -132,6 +147,39 @@ class BatchDrops:
             if math.log10(self._logged).is_integer():
                 log_warning("machines-differ", DROPPED, step, ahead, self._logged)
         return furthest
+
+    def _with_further_pass(self, frames: Frames, furthest: BatchLabel) -> list[int]:
+        """Returns the machines that repeat an exchange, after which the others have stepped."""
+        if self._data.has_trainer or len(self._replica.trained) > 1:
+            return []  # There a later exchange of one batch is no repetition.
+        return [
+            machine
+            for machine, label in _labels_in(frames).items()
+            if label.place < furthest.place and label.step < furthest.step
+            if not (label.batches or label.is_empty)
+        ]
+
+    def check_same_step(self, frames: Frames) -> None:
+        """Warns if machines are at one batch, but some have taken fewer steps."""
+        labels = _labels_in(frames)
+        if len({label.place for label in labels.values()}) != 1:
+            return
+        most = max(label.step for label in labels.values())
+        if behind := [machine for machine, label in labels.items() if label.step < most]:
+            self._warn_of_models(OTHER_STEPS, behind)
+
+    def _warn_of_models(self, text: str, machines: list[int]) -> None:
+        if not self._are_models_apart:
+            self._are_models_apart = True
+            log_warning("machines-differ", text, machines)
+
+
+def _labels_in(frames: Frames) -> dict[int, BatchLabel]:
+    """Returns those that name a batch, of the machines that have trained together."""
+    headers = {machine: frame.header for machine, frame in sorted(frames.items())}
+    return {
+        m: each.batch for m, each in headers.items() if each.batch.place and not each.is_newcomer
+    }
 
 
 def check_same_batch(frames: Frames) -> bool:

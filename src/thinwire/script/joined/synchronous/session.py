@@ -579,6 +579,7 @@ class SyncSession:
         frames = exchanged.frames
         if is_void(frames):
             return _Exchanged(furthest=self._drops.furthest_in(frames, trained.steps() + 1))
+        self._drops.check_same_step(frames)
         has_statistics = self._averages_statistics and write_statistics(
             self.replica.statistics(trained), frames
         )
