@@ -293,6 +293,13 @@ class ScriptReplica:
         """Returns how many steps of an optimizer the script must still run through."""
         return max(0, self._targets.get(trained.number, 0) - trained.steps())
 
+    def is_before_later_steps(self, trained: Trained) -> bool:
+        """Returns whether the script has caught up with one optimizer, but not with a later one."""
+        steps = self.steps
+        later = (number for number in self._targets if number > trained.number)
+        is_due = any(n not in steps or steps[n] < self._targets[n] for n in later)
+        return is_due and not self.steps_behind(trained)
+
     def idle_step_ends(self, trained: Trained) -> None:
         """Undoes what a step without training may have changed in the model."""
         optimizer = trained.optimizer()

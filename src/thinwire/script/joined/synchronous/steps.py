@@ -105,6 +105,11 @@ class SynchronousSteps(CountedSteps, Synchronous):
 
     def gradient_is_needed(self, optimizer: Optimizer) -> None:
         """Runs before the script clips or unscales its gradients."""
+        # The gradient may be for a later optimizer, while no other machine sends this one's.
+        if not self._session.replica.is_before_later_steps(self._trained):
+            self._average(optimizer)
+
+    def _average(self, optimizer: Optimizer) -> None:
         # A scaler may have skipped the last step, which counts, too.
         if (
             self._begun_at is not None
@@ -145,7 +150,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
         return args, {**kwargs, "closure": with_mean}
 
     def _prepare_step(self, optimizer: Optimizer) -> None:
-        self.gradient_is_needed(optimizer)
+        self._average(optimizer)
         # The hooks of a subclass and of its base may both run.
         if not self._is_skipping and self._must_skip(optimizer):
             self._is_skipping = True
