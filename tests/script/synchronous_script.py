@@ -110,6 +110,20 @@ def in_turns():
         optimizers[step % 2].step()
 
 
+def copies():
+    """Its optimizer steps copies of the weights."""
+    own = [p.detach().clone() for p in model.parameters()]
+    optimizer = torch.optim.SGD(own, 0.1)
+    for batch in loader():
+        model.zero_grad()
+        loss_of(model, batch).backward()
+        for copy, p in zip(own, model.parameters(), strict=True):
+            copy.grad = p.grad
+        optimizer.step()
+        for copy, p in zip(own, model.parameters(), strict=True):
+            p.data.copy_(copy)
+
+
 def ranks():
     torch.distributed.init_process_group("gloo")
     wrapped = nn.parallel.DistributedDataParallel(model)
@@ -155,7 +169,7 @@ def lightning():
     trainer.fit(Module(), loader(12))
 
 
-styles = (by_hand, resumes, in_turns, ranks, accelerate, lightning)
+styles = (by_hand, resumes, in_turns, copies, ranks, accelerate, lightning)
 {each.__name__: each for each in styles}.get(style, plain)()
 if rank == 0:
     torch.save({"first": first, "last": model.state_dict()}, f"{out}.pt")

@@ -181,12 +181,34 @@ def test_a_checkpoint_of_another_run_is_refused_unless_the_run_begins_from_it(ru
     assert all(SYNCHRONOUS in log for log in logs), logs
 
 
-def test_optimizers_that_take_turns_are_refused_in_the_first_steps(run) -> None:
+def test_optimizers_that_take_turns_take_a_newcomer(run) -> None:
     run.style = "in_turns"
-    first = run.listen()
-    output, log = first.communicate(timeout=200)
-    assert "SGD and SGD take turns on the same parameters" in log
-    assert (first.returncode, samples_in(output)) == (1, 5 * 24)
+    run.steps = 250
+    Path("held").touch()
+    first = run.listen("--sync gradients --speed 1")
+    for _ in range(12):
+        line_with("computed 24", first.stdout)
+    second = run.join("--speed 1")
+    line_with("computed 12", first.stdout)
+    Path("held").unlink()
+    _, logs = ended(first, second)
+    assert warnings_in(logs) == set(), logs
+    assert run.distance(0, 1) < 0.02
+
+
+@pytest.mark.parametrize(
+    ("style", "options", "reason"),
+    [
+        ("in_turns", "--sync updates", "SGD and SGD take turns on the same parameters"),
+        pytest.param("copies", "", "If the optimizer holds copies", marks=pytest.mark.exhaustive),
+    ],
+)
+def test_a_first_machine_trains_what_no_other_could_share(run, style, options, reason) -> None:
+    run.style = style
+    _, (log,) = ended(run.listen(options))
+    assert " ".join(log.split()).count(reason) == 1, log
+    assert "whole-steps" in warnings_in([log])
+    assert run.distance(0) == 0
 
 
 def test_a_run_changes_to_local_steps_amid_its_training(run) -> None:

@@ -89,6 +89,14 @@ class World(ABC):
     def trains_alone(self, optimizer: Optimizer) -> None:  # noqa: B027
         """Runs once for an optimizer that keeps stepping tensors which no workers share."""
 
+    def cannot_share(self, why: str) -> None:
+        """Takes the reason why workers could not train together; returns if one may train alone.
+
+        Raises:
+            ConfigError: with that reason.
+        """
+        raise ConfigError(why)
+
     def ending(self) -> AbstractContextManager[None]:
         """Returns the context in which the follower ends all rounds."""
         return nullcontext()
@@ -163,6 +171,8 @@ class ScriptFollower:
         self._without_rounds = WithoutRounds()
         self._replaced: WeakSet[Optimizer] = WeakSet()
         self._times_replaced: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
+        # Why each optimizer that takes turns with another on the same parameters has no rounds.
+        self._taking_turns: WeakKeyDictionary[Optimizer, str] = WeakKeyDictionary()
         self._finder = ManualStepFinder()
         self._manual: list[ManualSteps] = []
         FETCHES.before_fetch.append(self.end_manual_steps)
@@ -299,7 +309,7 @@ class ScriptFollower:
             block.first_step_begins()
         for old in older:
             if optimizer in self._replaced:
-                raise _take_turns(optimizer, old.inner, "the rounds of each would undo the other's")
+                raise ConfigError(_take_turns(optimizer, old.inner))
             self._replaced.add(old.inner)
             self.release(old, finish=True, leaves=self.world.has_run_for_each_optimizer)
         if optimizer not in self.plain:
@@ -310,12 +320,21 @@ class ScriptFollower:
         self.world.attach(optimizer, models)
 
     def _replace_plain(self, optimizer: Optimizer) -> None:
-        """Ends the optimizers without rounds whose parameters another one is about to train."""
+        """Ends the optimizers without rounds whose parameters another one is about to train.
+
+        Optimizers that take turns stay side by side. Otherwise each turn would begin a training,
+        and a machine that joins could never catch up.
+        """
         params = set(map(id, params_of(optimizer)))
-        for old in self._plain_on(params):
-            # One return may be a last phase of training.
-            if self._times_replaced.get(optimizer, 0) > 1:
-                raise _take_turns(optimizer, old, "a machine that joins could never catch up")
+        older = self._plain_on(params)
+        # One return may be a last phase of training.
+        if older and self._times_replaced.get(optimizer, 0) > 1:
+            why = _take_turns(optimizer, older[0])
+            self._taking_turns.update(dict.fromkeys([optimizer, *older], why))
+            if any(old in self.deferred for old in older):
+                self.world.cannot_share(why)
+            return
+        for old in older:
             self._times_replaced[old] = self._times_replaced.get(old, 0) + 1
         self.end_plain(params)
 
@@ -331,7 +350,10 @@ class ScriptFollower:
 
     def turn_to_rounds(self, optimizer: Optimizer) -> None:
         """Gives rounds to an optimizer that has taken plain steps."""
-        self._attach(optimizer, [])
+        if optimizer in self._taking_turns:
+            self.world.cannot_share(self._taking_turns[optimizer])
+        else:
+            self._attach(optimizer, [])
 
     def _plain_on(self, params: set[int] | None) -> list[Optimizer]:
         if params is None:
@@ -384,7 +406,8 @@ class ScriptFollower:
         """Counts a backward pass, and detects a script that trains without an optimizer.
 
         Raises:
-            ConfigError: the script's optimizer steps copies of the weights.
+            ConfigError: the script's optimizer steps copies of the weights, and this worker may
+                not train alone.
         """
         self.passes += 1
         with OWN_TIME:
@@ -403,7 +426,9 @@ class ScriptFollower:
         if not models:
             return
         if self._finder.other_optimizer_stepped:
-            raise ConfigError(f"{next(models[0].named_parameters())[0]!r} and {STEPS_COPIES_ERROR}")
+            name, _ = next(models[0].named_parameters())
+            self.world.cannot_share(f"{name!r} and {STEPS_COPIES_ERROR}")
+            return
         # Take the parameters in the model's order, including those that this pass has not used.
         all_params = dict.fromkeys(p for m in models for p in m.parameters())
         followed = trained_with_rounds() | {id(p) for each in self.plain for p in params_of(each)}
@@ -621,8 +646,9 @@ class ScriptFollower:
             self.release(rounds, finish)
 
 
-def _take_turns(one: Optimizer, other: Optimizer, harm: str) -> ConfigError:
-    return ConfigError(
+def _take_turns(one: Optimizer, other: Optimizer) -> str:
+    return (
         f"{type(one).__name__} and {type(other).__name__} take turns on the same parameters, and "
-        f"{harm}. Give each parameter to one optimizer"
+        "with local steps each would undo the other's exchanges. Give each parameter to one "
+        "optimizer"
     )

@@ -62,6 +62,7 @@ FAILED_ON_CUT_BATCH = (
     "the script has failed at its first batches, which were cut to this machine's part. If it "
     "needs batches of exactly %d samples, start a new run with %s"
 )
+TRAINS_ALONE = "this machine trains alone, and no other one can take a part of its steps: %s"
 MAX_WATCHED_OPTIMIZERS = 8
 """The most optimizers whose models are watched before the first step. Each one costs a search."""
 
@@ -257,6 +258,15 @@ class JoinedWorld(World):
                 f"shape {tuple(params_of(optimizer)[0].shape)}, so each machine trains its own. "
                 "To share them, put them into an nn.Module, as nn.Parameter",
             )
+
+    def cannot_share(self, why: str) -> None:
+        """Lets the first machine train alone, unless it must begin together with others."""
+        data = self._data
+        if data.machine or not data.is_elastic:
+            raise ConfigError(why)
+        data.splitter.trains_alone()
+        if is_first_rank():
+            warn_once("whole-steps", TRAINS_ALONE % why)
 
     def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
         """Gives an optimizer the first kind of steps that it can take."""

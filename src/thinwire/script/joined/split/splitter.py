@@ -248,6 +248,11 @@ class StepSplitter:
         self._keeps_batches = True
         self.warn_of_whole_steps(why)
 
+    def trains_alone(self) -> None:
+        """Cuts no further batch, since no other machine could take the rest of it."""
+        self._keeps_batches = True
+        self._has_warned = True
+
     def keep_windows(self, why: str) -> None:
         """Cuts batches in place of micro-batches, if it can; `accelerated` knows the reason."""
         if self.fall_back is not None:
