@@ -136,7 +136,7 @@ class StepSplitter:
         self.one_machine: Cut | None = None
         self.losses = LossValues()
         self.others = OtherParts()
-        self._reads = LossReads(self.others, self._present_part)
+        self._reads = LossReads(self.others, self._present_part, TermNames(activity.models))
         self.decision = ""
         self.on_part: Callable[[], None] = lambda: None
         self.on_batch_end: Callable[[tuple[int, ...]], None] = lambda _: None
@@ -243,6 +243,11 @@ class StepSplitter:
             self.fall_back(why)
         self._keeps_batches = True
         self.warn_of_whole_steps(why)
+
+    def trains_alone(self) -> None:
+        """Cuts no further batch, since no other machine could take the rest of it."""
+        self._keeps_batches = True
+        self._has_warned = True
 
     def keep_windows(self, why: str) -> None:
         """Cuts batches in place of micro-batches, if it can; `accelerated` knows the reason."""
