@@ -135,6 +135,19 @@ def ranks():
         optimizer.step()
 
 
+def fsdp1_ranks():
+    from torch.distributed.fsdp import FullyShardedDataParallel
+
+    torch.distributed.init_process_group("gloo")
+    wrapped = FullyShardedDataParallel(model, device_id=torch.device("cpu"))
+    optimizer = torch.optim.SGD(wrapped.parameters(), 0.01)
+    for batch in loader(12, sampler=torch.utils.data.DistributedSampler(data)):
+        optimizer.zero_grad()
+        loss_of(wrapped, batch).backward()
+        optimizer.step()
+    sys.exit()
+
+
 def accelerate():
     from accelerate import Accelerator
 
@@ -169,7 +182,7 @@ def lightning():
     trainer.fit(Module(), loader(12))
 
 
-styles = (by_hand, resumes, in_turns, copies, ranks, accelerate, lightning)
+styles = (by_hand, resumes, in_turns, copies, ranks, fsdp1_ranks, accelerate, lightning)
 {each.__name__: each for each in styles}.get(style, plain)()
 if rank == 0:
     torch.save({"first": first, "last": model.state_dict()}, f"{out}.pt")

@@ -100,8 +100,9 @@ def test_two_machines_take_the_steps_of_one(run, style) -> None:
     outputs, logs = run.together("--sync gradients --speed 1", "--speed 1")
     assert all(SYNCHRONOUS in log for log in logs), logs
     assert warnings_in(logs) == set(), logs
-    # Each may have taken the whole first step.
-    assert {samples_in(each) for each in outputs} <= {40 * 12, 41 * 12}
+    # Each may have taken the whole first step, and times three more unless it has micro-batches.
+    halves = 40 if style in ("accelerate", "lightning") else 43
+    assert {samples_in(each) for each in outputs} <= {halves * 12, (halves + 1) * 12}
     assert run.distance(0, 1) < 0.02
     assert not {"steps", "rounds"} & {each.name for each in Path("run").iterdir()}
 
@@ -211,6 +212,15 @@ def test_a_first_machine_trains_what_no_other_could_share(run, style, options, r
     assert run.distance(0) == 0
 
 
+@pytest.mark.exhaustive
+def test_a_first_machine_with_fsdp1_trains_alone(run) -> None:
+    run.style = "fsdp1_ranks"
+    (output,), logs = ended(run.listen())
+    assert samples_in(output) == 40 * 24
+    assert "Use FSDP2" in logs[0]
+    assert warnings_in(logs) == {"whole-steps"}
+
+
 def test_a_run_changes_to_local_steps_amid_its_training(run) -> None:
     run.steps = 80
     Path("train.py").write_text(SLOWS_DOWN + SCRIPT.read_text())
@@ -219,7 +229,7 @@ def test_a_run_changes_to_local_steps_amid_its_training(run) -> None:
         assert 0 < log.find(SYNCHRONOUS) < log.find("the machines take local steps, since even"), (
             log
         )
-    assert sum(map(samples_in, outputs)) in (80 * 24, 81 * 24)
+    assert sum(map(samples_in, outputs)) in (83 * 24, 84 * 24)
     assert run.distance(0, 1) < 1
 
 

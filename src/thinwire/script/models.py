@@ -29,6 +29,10 @@ class LooseParameters(nn.ParameterList):
     """The parameters of an optimizer that belong to no module."""
 
 
+class FlatWeights(ConfigError):
+    """An optimizer trains a model under FSDP1."""
+
+
 def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
     """Returns the outermost modules that hold an optimizer's parameters, in parameter order.
 
@@ -57,7 +61,7 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
 
     fsdp1 = getattr(sys.modules.get("torch.distributed.fsdp"), "FullyShardedDataParallel", ())
     if any(isinstance(m, fsdp1) and trained_indices(m) for m in modules):
-        raise ConfigError(FSDP1_ERROR)
+        raise FlatWeights(FSDP1_ERROR)
     wrappers: list[nn.Module] = [
         m for m in modules if isinstance(m, Wrapper) and trained_indices(m)
     ]

@@ -43,7 +43,7 @@ from thinwire.script.joined.watch.roles import is_first_rank
 from thinwire.script.joined.watch.train_mode import TrainModeWatch
 from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY, WAS_LOADED
 from thinwire.script.manual_steps import MAX_PASSES_WITHOUT_STEP
-from thinwire.script.models import models_of
+from thinwire.script.models import FlatWeights, models_of
 from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.follow import Skipper
 from thinwire.trainers.rollouts import callers
@@ -100,6 +100,7 @@ class JoinedWorld(World):
                 self.roster, channel, self.script_steps
             ).part_begins
         self._optimizers = 0
+        self._has_flat_weights = False
         # Call sites that step no module, as in an adversarial attack with an optimizer per batch.
         self._without_model: set[object] = set()
         if not data.is_elastic:
@@ -114,7 +115,7 @@ class JoinedWorld(World):
         self._optimizers += 1
         has_begun = bool(follower.passes or follower.has_trained or follower.ignores_steps)
         if self._optimizers <= MAX_WATCHED_OPTIMIZERS and not has_begun and params_of(optimizer):
-            for model in models_of(optimizer):
+            for model in self._find_models(optimizer):
                 follower.evaluation.watch_early(model)
                 self._activity.models.add(unwrapped_module(model))
         # An attack creates an optimizer for its inputs, and our probes create one for a tiny model.
@@ -217,7 +218,7 @@ class JoinedWorld(World):
         if self._without_model:
             attempts += 1
         has_tried = least <= attempts <= MAX_PASSES_WITHOUT_STEP + 1
-        if has_tried and not (self.roster.numbers or has_failed()):
+        if has_tried and not (self.roster.numbers or self._has_flat_weights or has_failed()):
             log_warning("no-rounds", NO_STEP)
 
     def models_of(self, optimizer: Optimizer) -> list[nn.Module]:
@@ -229,7 +230,7 @@ class JoinedWorld(World):
         call_site = (*(p.shape for p in params), *callers(inspect.currentframe()))
         if call_site in self._without_model and not is_shared:
             return []
-        models = models_of(optimizer)
+        models = self._find_models(optimizer)
         if not models:
             self._without_model.add(call_site)
             return []
@@ -249,9 +250,18 @@ class JoinedWorld(World):
             return []
         return models
 
+    def _find_models(self, optimizer: Optimizer) -> list[nn.Module]:
+        try:
+            return models_of(optimizer)
+        except FlatWeights as error:
+            self.cannot_share(str(error))
+            self._has_flat_weights = True
+            return []
+
     def trains_alone(self, optimizer: Optimizer) -> None:
         """Warns of tensors outside any module; `models_of` has named an unshared module."""
-        if self._data.machines > 1 and is_first_rank() and not models_of(optimizer):
+        is_alone = self._data.machines == 1 or self._has_flat_weights
+        if not is_alone and is_first_rank() and not models_of(optimizer):
             warn_once(
                 "per-rank-tensors",
                 f"{type(optimizer).__name__} keeps stepping tensors of no module, the first of "
