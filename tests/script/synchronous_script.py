@@ -44,7 +44,8 @@ def loader(batch=24, **more):
 
 def loss_of(module, batch):
     print(f"computed {len(batch[0])}", flush=True)
-    time.sleep(0.2 if Path("held").exists() else 0.0005 * len(batch[0]))
+    samples = len(batch[0])
+    time.sleep(0.2 * min(1, samples / 12) if Path("held").exists() else 0.0005 * samples)
     return cross_entropy(module(batch[0]), batch[1])
 
 

@@ -182,12 +182,14 @@ def test_a_checkpoint_of_another_run_is_refused_unless_the_run_begins_from_it(ru
     assert all(SYNCHRONOUS in log for log in logs), logs
 
 
-def test_optimizers_that_take_turns_take_a_newcomer(run) -> None:
+@pytest.mark.parametrize("ahead", [12, pytest.param(100, marks=pytest.mark.exhaustive)])
+def test_optimizers_that_take_turns_take_a_newcomer(run, ahead) -> None:
+    """Half of a batch takes as long as a whole one, so the run must pause for one far behind."""
     run.style = "in_turns"
-    run.steps = 250
+    run.steps = 250 + 3 * ahead
     Path("held").touch()
     first = run.listen("--sync gradients --speed 1")
-    for _ in range(12):
+    for _ in range(ahead):
         line_with("computed 24", first.stdout)
     second = run.join("--speed 1")
     line_with("computed 12", first.stdout)

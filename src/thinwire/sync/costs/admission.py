@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from thinwire.algorithm.waits import Wait
 from thinwire.base.warning import log_warning
+from thinwire.join_mode.plans.dealer import MAX_READ_AHEAD
 from thinwire.sync.costs.choice import LOCAL, MIN_GAIN, HiddenTransfer, StepCosts, best_bits
 from thinwire.sync.reducer.frames import LinkReport, StepHeader
 
@@ -22,6 +23,8 @@ MAX_RETRY = 3600.0
 """A machine that stands by asks again after so many seconds, and doubles that up to the second."""
 RETRY_SHARE = 0.05
 """Its tries may hold up the others for this share of their time."""
+MIN_PROGRESS = 0.25
+"""A newcomer gains on the run if one pass through its missed steps closes this share of the gap."""
 WEIGHT_BYTES = 4
 STATE_BYTES = 16
 """What a newcomer receives for each parameter: with local steps, and with synchronous ones."""
@@ -79,6 +82,19 @@ def local_steps_gain(costs: StepCosts, without: StepCosts, steps_left: int | Non
     if steps_left is not None:
         seconds += WEIGHT_BYTES * costs.entries * costs.link.per_byte / max(1, steps_left)
     return without.seconds(bits) > MIN_GAIN * seconds
+
+
+def needs_a_pause(gap: int, gap_before: float, optimizers: int) -> bool:
+    """Returns whether a newcomer that is so many steps behind can join only if the run waits.
+
+    Its last `MAX_READ_AHEAD` steps have parts of the usual size. If it is half as fast as the run,
+    those take as long as the run's new steps, so that it would stay behind for ever.
+
+    Example:
+        >>> needs_a_pause(34, 36, 1), needs_a_pause(17, 34, 1), needs_a_pause(900, 900, 1)
+        (True, False, False)
+    """
+    return (1 - MIN_PROGRESS) * gap_before < gap <= 2 * MAX_READ_AHEAD * optimizers
 
 
 def seconds_to_retry(tries: int, cost: float = 0.0) -> float:

@@ -45,6 +45,11 @@ BID_TIMEOUT = 60.0
 FIRST_BID_TIMEOUT = 600.0
 """Seconds for which it waits for the bid of a machine that runs: later, and before any step."""
 HAS_ROUNDS = "the run has taken local steps before"
+MAX_STALLS = 2
+STAYS_BEHIND = (
+    "this machine is %d steps behind, and its script runs through them no faster than the run "
+    "takes new ones, so it has not joined. To add it, stop the run and start both machines again"
+)
 
 
 class CatchUp(NamedTuple):
@@ -82,6 +87,7 @@ class Retry:
         trains_meanwhile: whether it has been refused, and keeps a model of its own.
         slow_probes: the tries in a row that its link has failed.
         gap: the steps by which its script was behind at the last offer.
+        stalls: the offers in a row at which that gap had not shrunk.
     """
 
     tries: int = 0
@@ -90,6 +96,7 @@ class Retry:
     trains_meanwhile: bool = False
     slow_probes: int = 0
     gap: int = 0
+    stalls: int = 0
 
 
 class Candidate:
@@ -266,7 +273,11 @@ class Candidate:
         retry = self.retry
         before = retry.gap
         retry.gap = sum(offer.steps.values()) - sum(self._replica.steps.values())
-        return retry.tries > 0 and not (offer.view or offer.state) and retry.gap >= before
+        has_stalled = not (offer.view or offer.state) and retry.gap >= before
+        retry.stalls = retry.stalls + 1 if has_stalled else 0
+        if retry.stalls == MAX_STALLS and not retry.tries:
+            log_warning("slow-machine", STAYS_BEHIND, retry.gap)
+        return retry.tries > 0 and has_stalled
 
     def _be_refused(self, offer: Offer) -> StoreCoroutine[None]:
         """Ends a newcomer. A machine that has trained keeps its model, which may be the better."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Mapping, Sequence
 
@@ -62,6 +63,8 @@ class Leader:
         # The bids that it has waited for in vain.
         self._ignored: set[Bid] = set()
         self._has_served_export = False
+        # The steps by which each newcomer was behind when it last asked.
+        self._gaps: dict[int, int] = {}
 
     def lead(self, admits: bool) -> StoreCoroutine[Orders | None]:
         """Returns what the members must know in this step; None if a better bid has come."""
@@ -183,8 +186,8 @@ class Leader:
         replica = self._replica
         costs = self._costs_with([*wants.values()])
         position = sum(replica.steps.values())
-        gap = max(MIN_GAP, MAX_GAP_SECONDS / max(costs.step, 1e-3))
-        near = {n: w for n, w in wants.items() if w.can_skip or position - w.position <= gap}
+        near = {name: want for name, want in wants.items() if self._waits_for(want, costs)}
+        self._gaps |= {want.machine: position - want.position for want in wants.values()}
         # Machines that begin together are equal, and need nothing.
         digest = replica.digest() if member.group is None else None
         equal = {n for n, w in near.items() if (w.position, w.digest) == (position, digest)}
@@ -213,6 +216,15 @@ class Leader:
             own = offer._replace(state="") if name in equal else offer
             if not (yield from post_offer(name, own)):  # It has withdrawn.
                 yield Create(f"{group.view.folder()}/{want.machine}.{LEFT}", b"")
+
+    def _waits_for(self, want: Want, costs: StepCosts) -> bool:
+        """Returns whether the run pauses while a newcomer's script comes to its step."""
+        steps = self._replica.steps
+        gap = sum(steps.values()) - want.position
+        if want.can_skip or gap <= max(MIN_GAP, MAX_GAP_SECONDS / max(costs.step, 1e-3)):
+            return True
+        before = self._gaps.get(want.machine, math.inf)
+        return want.has_state and admission.needs_a_pause(gap, before, len(steps))
 
     def _found_group(self, costs: StepCosts) -> StoreCoroutine[StepGroup]:
         member = self._member
