@@ -3,6 +3,7 @@
 import pytest
 
 from thinwire.algorithm.step_report import StepReport
+from thinwire.join_mode.plans.timer import StepTimes, TimedStep
 from thinwire.script.joined.optimizers.speed_up import Clock, SpeedUp
 from thinwire.script.joined.split.whole_steps import WholeSteps
 
@@ -70,6 +71,15 @@ def test_three_steps_are_whole_and_none_is_mixed(batches, was_whole, read_ahead,
     assert steps.first_step_ends(1000, batches, was_whole)
     found = (steps.takes_whole("loader", read_ahead) for _ in expected)
     assert "".join("W" if each else "." for each in found) == expected
+
+
+def test_neither_our_work_nor_one_slow_step_lengthens_the_few_whole_steps() -> None:
+    times = StepTimes()
+    for seconds, own in ((0.11, 0.0), (0.24, 0.18), (0.06, 0.0)):
+        times.add(TimedStep(1.0, seconds=seconds, own=own))
+    for _ in range(3):
+        times.add(TimedStep(0.5, seconds=0.04))
+    assert times.whole() == (pytest.approx(0.06), True)
 
 
 def test_only_another_model_is_timed_again() -> None:

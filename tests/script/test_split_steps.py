@@ -9,6 +9,7 @@ import pytest
 
 from tests.groups.ways import Job, Run
 from tests.script import split_jobs
+from thinwire.join_mode.plans.timer import MIN_STEPS
 
 pytestmark = pytest.mark.network
 slow = pytest.mark.slow
@@ -21,7 +22,11 @@ def of_trainers(name: str) -> Job:
 
 def together(ranks) -> list[list[int]]:
     """Returns the rows that these ranks have had in each step."""
-    return [sorted(chain(*step)) for step in zip(*(each["seen"] for each in ranks), strict=True)]
+    steps = [[*chain(*step)] for step in zip(*(each["seen"] for each in ranks), strict=True)]
+    repeated = [rows for rows in steps if len({*rows}) < len(rows)]
+    assert len(repeated) <= MIN_STEPS, "machines share rows only in the steps that are timed whole"
+    assert all(len({*map(rows.count, rows)}) == 1 for rows in repeated)
+    return [sorted({*rows}) for rows in steps]
 
 
 def assert_one_training(ranks, alone) -> None:
@@ -41,7 +46,9 @@ def test_a_plain_loop_trains_and_evaluates_as_alone(tmp_path, speeds, workers) -
     for machine, speed in zip(machines, speeds, strict=True):
         assert (machine["length"], machine["scored"]) == (alone["length"], alone["scored"])
         assert machine["ratio"] == 1
-        share = sum(map(len, machine["seen"])) / (2 * split_jobs.SIZE)
+        pairs = zip(machine["seen"], alone["seen"], strict=True)
+        own, whole = zip(*((len(a), len(b)) for a, b in pairs if a != b), strict=True)
+        share = sum(own) / sum(whole)
         assert share == pytest.approx(speed / sum(speeds), abs=0.02)
     assert run.logs[0].count("the machines split the 15 samples of each batch") == 1
 
@@ -146,11 +153,14 @@ def test_shares_follow_the_speeds_and_each_sample_trains_once(tmp_path) -> None:
 
 
 @slow
-def test_without_steps_alone_the_last_line_estimates_and_advises(tmp_path) -> None:
+def test_the_first_steps_stay_whole_so_the_last_line_is_measured(tmp_path) -> None:
     run = Run("bucket", 2, tmp_path)
-    first, _ = run.values(split_jobs.paced, fixed=0.06, each=(0, 0), steps=40)
-    assert {len(rows) for rows in first["seen"][1:]} == {8}, "no step serves only to be timed"
-    assert re.search(r"was about [\d.]+ times.*give --batch keep", first["last"])
+    first, _ = run.values(split_jobs.paced, fixed=0.06, each=(0, 0), steps=60)
+    assert [len(rows) for rows in first["seen"]] == [8, *[16] * MIN_STEPS, *[8] * (59 - MIN_STEPS)]
+    # Half of a batch sleeps as long as a whole one, so doubling its time would claim nearly 2.
+    assert float(re.search(r"was ([\d.]+) times as fast", first["last"])[1]) < 1.3
+    assert "have trained on 960 samples" in run.logs[0]
+    assert re.search(r"saves almost none.*--batch keep", run.logs[0], re.DOTALL)
 
 
 @exhaustive

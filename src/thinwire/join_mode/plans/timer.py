@@ -21,6 +21,8 @@ from thinwire.base.system import REAL
 KEPT_STEPS = 32
 MIN_STEPS = 3
 """Fewer steps say too little."""
+MIN_STEPS_OF_MEAN = 8
+"""Among fewer, one step with a cost that comes only once would spoil the mean."""
 PAUSE_FACTOR = 2.5
 """A step that takes so many times as long as usual has had a pause, as for a checkpoint."""
 NEARLY_WHOLE = 0.9
@@ -76,7 +78,7 @@ class StepTimes:
         """Takes a step whose times are known."""
         has_new_plan = bool(self.steps) and self.steps[-1].plan != step.plan
         if (has_new_plan or step.fraction < 1) and self._has_only_whole_steps():
-            self.alone = self.usual_seconds()
+            self.alone = self.seconds_alone()
             self.steps.clear()  # They would make this machine seem faster at its part.
         elif has_new_plan:
             self.steps.clear()
@@ -100,7 +102,11 @@ class StepTimes:
 
     def seconds_alone(self) -> float:
         """Returns the script's seconds for its last whole steps; 0 if it has had too few."""
-        return self.usual_seconds() if self._has_only_whole_steps() else self.alone
+        if not self._has_only_whole_steps():
+            return self.alone
+        if len(self.steps) < MIN_STEPS_OF_MEAN:
+            return median(each.seconds - each.own for each in self.steps)
+        return self.usual_seconds()
 
     def quick(self) -> tuple[float, float]:
         """Returns the seconds of a step that no other program holds up, and its fraction."""
@@ -145,13 +151,12 @@ def _typical(steps: Iterable[TimedStep]) -> list[TimedStep]:
 
 
 def _mean_of(steps: Sequence[TimedStep]) -> TimedStep:
-    """Returns it without thinwire's work, which on a GPU may have cost no time."""
-    seconds = [max(each.seconds - each.own, each.seconds / 2) for each in steps]
-    inner = [(each.in_micro_batches, each.own_in_micro_batches) for each in steps]
+    """Returns it without thinwire's work."""
+    inner = [each.in_micro_batches - each.own_in_micro_batches for each in steps]
     return TimedStep(
         fraction=fmean([each.fraction for each in steps]),
-        seconds=fmean(seconds),
-        in_micro_batches=fmean([max(total - own, total / 2) for total, own in inner]),
+        seconds=fmean([each.seconds - each.own for each in steps]),
+        in_micro_batches=fmean(inner),
     )
 
 
@@ -215,13 +220,17 @@ class StepTimer:
     def _timed(self, marked: _Marked) -> TimedStep:
         step, waited, gaps, (began, *passes, ended), own = marked
         if passes:
-            step = step._replace(
-                in_micro_batches=max(0.0, self._between(passes[0], passes[-1]) - waited),
-                own_in_micro_batches=max(0.0, own[-2] - own[1] - waited),
-            )
+            inner = max(0.0, self._between(passes[0], passes[-1]) - waited)
+            own_inner = self._cost_of(own[-2] - own[1] - waited, inner)
+            step = step._replace(in_micro_batches=inner, own_in_micro_batches=own_inner)
         waited += sum(map(self._between, gaps[::2], gaps[1::2]))
         seconds = max(MIN_SECONDS, self._between(began, ended) - waited)
-        return step._replace(seconds=seconds, own=max(0.0, own[-1] - own[0] - waited))
+        return step._replace(seconds=seconds, own=self._cost_of(own[-1] - own[0] - waited, seconds))
+
+    def _cost_of(self, own: float, seconds: float) -> float:
+        """Returns what thinwire's work on the host has added to so many seconds."""
+        # A GPU computes meanwhile, so there it may have cost no time.
+        return max(0.0, min(own, seconds / 2 if self._has_events else seconds - MIN_SECONDS))
 
     def _now(self) -> Any:
         return mark(self._device, timed=True) if self._has_events else REAL.monotonic()

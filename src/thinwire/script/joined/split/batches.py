@@ -81,7 +81,8 @@ class BatchCutter:
             return None
         select, plan = self._splitter.dealer.deal(self._cut, slot)
         if self._stays_whole(plan):
-            self._loading.append(StepPart(1.0, samples, plan, place=place))
+            is_copy = self._splitter.dealer.machine != min(plan.takers)
+            self._loading.append(StepPart(1.0, samples, plan, place=place, is_copy=is_copy))
             return None
         own = len(select(samples))
         self._loading.append(StepPart(own / samples, own, plan, place=place))
@@ -106,7 +107,7 @@ class BatchCutter:
         return _picked(batch, own)
 
     def arrives(self, batch: Any) -> int:
-        """Records a loaded batch, or None for one that is lost, and returns its samples."""
+        """Records a loaded batch, or None for one that is lost, and returns its new samples."""
         part = self._loading.popleft() if self._loading else StepPart(weight=self._cut.items)
         if part.fraction < 1:
             self.cut_batches += 1
@@ -120,7 +121,7 @@ class BatchCutter:
             self._splitter.record(self._arrived.popleft())
         if part.fraction < 1 and not self._is_of_trainer:
             self._splitter.watch_counts(batch, int(part.weight))
-        return int(part.weight)
+        return 0 if part.is_copy else int(part.weight)
 
     def pass_ends(self) -> None:
         """Records the batches that Accelerate has read ahead, and the script gets only now."""

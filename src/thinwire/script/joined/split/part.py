@@ -20,6 +20,7 @@ class StepPart(NamedTuple):
         shape: of this rank's part of a batch; None for micro-batches.
         passes: the micro-batches that it has.
         place: the epoch and the index of its batch, or of its last one; empty if that is not known.
+        is_copy: whether its batch stays whole to be timed, and another machine counts the samples.
     """
 
     fraction: float = 1.0
@@ -28,3 +29,4 @@ class StepPart(NamedTuple):
     shape: BatchShape | None = None
     passes: int = 1
     place: tuple[int, ...] = ()
+    is_copy: bool = False
