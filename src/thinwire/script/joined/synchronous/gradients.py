@@ -72,10 +72,11 @@ class PassCounter:
 def marks_of(optimizer: Optimizer) -> list[Tensor]:
     """Returns numbers that change with an optimizer's gradients, without waiting for a GPU."""
     alike = defaultdict(list)
-    for p in params_of(optimizer):
-        if type(p.grad) is Tensor and p.grad.layout == torch.strided and p.grad.is_floating_point():
-            alike[p.grad.device, p.grad.dtype].append(p.grad.detach())
-    return [norm_each(grads) for grads in alike.values()]
+    for grad in (p.grad for p in params_of(optimizer)):
+        if type(grad) is Tensor and grad.layout == torch.strided and grad.is_floating_point():
+            alike[grad.device, grad.dtype].append(grad)
+    with torch.no_grad():
+        return [norm_each(grads) for grads in alike.values()]
 
 
 def have_changed(marks: Sequence[Tensor], optimizer: Optimizer) -> bool:
