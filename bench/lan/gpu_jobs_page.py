@@ -53,6 +53,8 @@ step as the real one. We assume that {FIXED:.0%} of a pass's time does not shrin
 thinwire's own time on the host counts in full, and four machines share two cores for it. QLoRA's
 steps are shortened to a quarter, so that time counts fourfold there. The model has only half a
 million parameters, so it does not show the time that a GPU needs to compress a large gradient.
+These runs last less than a minute, and a run waits ten before it turns from synchronous steps that
+do not pay to local ones.
 
 thinwire has default settings. Under DDP, each rank takes whole micro-batches where there are
 enough, and so does thinwire for QLoRA, whose trainer accumulates them. YOLO's loop accumulates by
