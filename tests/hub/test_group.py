@@ -222,7 +222,8 @@ def test_without_grpc_one_line_says_what_to_install(monkeypatch, capsys, call: s
     for name in ("client", "endpoint"):  # Imported anew, and in vain.
         monkeypatch.delitem(sys.modules, f"thinwire.hub.{name}")
     monkeypatch.setitem(sys.modules, "grpc", None)
-    words = r'a hub needs gRPC and protobuf \(.*grpc.*\): pip install "grpcio>=.*" "protobuf>='
+    packages = '"grpcio>=.*" "protobuf>=.*" prometheus-client'
+    words = rf"a hub needs gRPC and protobuf \(.*grpc.*\): pip install {packages}"
     if call == "join":
         with pytest.raises(ConfigError, match=words):
             join("127.0.0.1:1")
