@@ -220,7 +220,7 @@ def test_a_token_is_not_shown() -> None:
 @pytest.mark.parametrize("call", ["status", "join"])
 def test_without_grpc_one_line_says_what_to_install(monkeypatch, capsys, call: str) -> None:
     for name in ("client", "endpoint"):  # Imported anew, and in vain.
-        monkeypatch.delitem(sys.modules, f"thinwire.hub.{name}")
+        monkeypatch.delitem(sys.modules, f"thinwire.hub.{name}", raising=False)
     monkeypatch.setitem(sys.modules, "grpc", None)
     packages = '"grpcio>=.*" "protobuf>=.*" prometheus-client'
     words = rf"a hub needs gRPC and protobuf \(.*grpc.*\): pip install {packages}"
