@@ -7,6 +7,7 @@ from importlib.machinery import PathFinder
 AFTER = {
     "torch": "tests.cuda.mock.operations",
     "thinwire.kernels.gpu": "tests.cuda.mock.kernels",
+    "thinwire.script.joined.split.script_frames": "tests.cuda.mock.frames",
     "trl.kernels.chunked_logprob": "tests.cuda.mock.trl_loss",
 }
 """Modules, and the part of the mock that is installed once each is imported."""
