@@ -376,9 +376,20 @@ class SyncSession:
         parts = self._new_parts()
         if self._data.dealer.is_idle(parts[0].plan) or self._drops.is_dropping:
             return
-        factor = quotient(self._data.splitter.weight_of(parts), self._loss_scale())
+        weight = self._shared_out(self._data.splitter.weight_of(parts), parts)
+        factor = quotient(weight, self._loss_scale())
         is_whole = all(part.fraction == 1 for part in parts)
         manager.backward_begins(mean, Contribution(factor, is_whole))
+
+    def _shared_out(self, weight: float | Tensor, parts: Sequence[StepPart]) -> float | Tensor:
+        """Divides the weight of a whole step among the machines that all compute it.
+
+        Residuals are in the unit of the weights. If those added up to N steps, the next split step
+        would get N times the rounding error.
+        """
+        copies = len(self._data.dealer.valid_plan(parts[0].plan).takers)
+        is_copied = copies > 1 and all(part.fraction == 1 for part in parts)
+        return weight / copies if is_copied else weight
 
     def _loss_scale(self) -> float | Tensor:
         return scale_of(self.replica.scaler(), self._device)
@@ -503,7 +514,7 @@ class SyncSession:
         plan = parts[0].plan
         number = self._data.dealer.valid_plan(plan).number
         if passes:
-            self._weight = splitter.take_weight(parts)
+            self._weight = self._shared_out(splitter.take_weight(parts), parts)
         weight = self._weight
         return _StepTotal(
             fmean(part.fraction for part in parts), weight, plan, number, has_evaluated
