@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from torch import Tensor
@@ -30,3 +31,19 @@ class StepPart(NamedTuple):
     passes: int = 1
     place: tuple[int, ...] = ()
     is_copy: bool = False
+
+
+def weight_in_mean(
+    weight: float | Tensor, parts: Sequence[StepPart], takers: int
+) -> float | Tensor:
+    """Returns a step's weight, which is divided among the machines if each computes all of it.
+
+    Residuals are in the unit of the weights. If those added up to N steps, the next split step
+    would get N times the rounding error.
+
+    Example:
+        >>> weight_in_mean(6, [StepPart(1 / 8)], takers=8), weight_in_mean(48, [StepPart()], 8)
+        (6, 6.0)
+    """
+    is_copied = takers > 1 and all(part.fraction == 1 for part in parts)
+    return weight / takers if is_copied else weight

@@ -53,7 +53,7 @@ from thinwire.script.joined.optimizers.state import training_in
 from thinwire.script.joined.process.broadcast import broadcast_tensors, broadcast_value
 from thinwire.script.joined.process.machine import bytes_on_link, own_identity, own_ranks
 from thinwire.script.joined.process.store import TRAFFIC, of_first_rank, open_driver, own_training
-from thinwire.script.joined.split.part import StepPart
+from thinwire.script.joined.split.part import StepPart, weight_in_mean
 from thinwire.script.joined.synchronous.drops import BatchDrops, check_same_batch
 from thinwire.script.joined.synchronous.equalizer import Equalizer
 from thinwire.script.joined.synchronous.evaluation import SharedEvaluation
@@ -382,14 +382,8 @@ class SyncSession:
         manager.backward_begins(mean, Contribution(factor, is_whole))
 
     def _shared_out(self, weight: float | Tensor, parts: Sequence[StepPart]) -> float | Tensor:
-        """Divides the weight of a whole step among the machines that all compute it.
-
-        Residuals are in the unit of the weights. If those added up to N steps, the next split step
-        would get N times the rounding error.
-        """
-        copies = len(self._data.dealer.valid_plan(parts[0].plan).takers)
-        is_copied = copies > 1 and all(part.fraction == 1 for part in parts)
-        return weight / copies if is_copied else weight
+        plan = self._data.dealer.valid_plan(parts[0].plan)
+        return weight_in_mean(weight, parts, len(plan.takers))
 
     def _loss_scale(self) -> float | Tensor:
         return scale_of(self.replica.scaler(), self._device)
