@@ -18,12 +18,14 @@ import re
 import shutil
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from statistics import fmean
 
 from bench import stored
 from bench.headline.headline_page import ALONE, DDP, MUON, NAME, RATE, THINWIRE, TRIP, UNTRAINED
+from bench.headline.synchronous_page import HALVES
 from bench.netlab import jobs
 from bench.netlab.lab import PORT, Lab
 from thinwire.port.address import Address
@@ -47,7 +49,7 @@ NANOGPT = {THINWIRE: [], ALONE: []}
 BANKING = {THINWIRE: [], ALONE: [], UNTRAINED: ["--untrained"]}
 METHODS = {"lora": LORA, "banking": BANKING, "unequal": BANKING, "nanogpt": NANOGPT}
 """What each method adds to its script's arguments."""
-SCORES = ("loss", "printed", "accuracy")
+SCORES = ("loss", "printed", "accuracy", "evaluating")
 NANOGPT_ON_CPU = {
     "device": "cpu", "compile": False, "eval_iters": 20, "log_interval": 1, "block_size": 64,
     "n_layer": 4, "n_head": 4, "n_embd": 128, "max_iters": 2000, "lr_decay_iters": 2000,
@@ -79,10 +81,11 @@ def measure(
 
     The second host gets the variables `on_second`, and `meanwhile` runs beside the scripts.
     """
-    hosts = range(2 if method in (THINWIRE, DDP) else 1)
+    hosts = range(2 if method in (THINWIRE, DDP, HALVES) else 1)
     with tempfile.TemporaryDirectory() as top, Lab(2, rate, trip=trip) as lab:
         folders = [Path(top, str(host)) for host in hosts]
         log = Path(top, "log")
+        launched = time.monotonic()
         with jobs.together() as running:
             for host, folder in enumerate(folders):
                 folder.mkdir()
@@ -103,6 +106,7 @@ def measure(
                 jobs.wait(running)
             finally:
                 sys.stderr.write(log.read_text())
+        until_exit = time.monotonic() - launched
         found = [json.loads((folder / "found.json").read_text()) for folder in folders]
         assert len({each["model"] for each in found if "model" in each}) == 1, "the models differ"
         scores = {name: round(found[0][name], 4) for name in SCORES if name in found[0]}
@@ -120,6 +124,7 @@ def measure(
             **({"forecast": float(forecasts[0])} if forecasts else {}),
             **scores,
             "seconds": round(seconds, 1),
+            "until_exit": round(until_exit, 1),
             "bytes": sum(lab.counters(lab.names[0])),
             "warnings": jobs.warnings_in(log.read_text()),
         }

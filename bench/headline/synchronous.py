@@ -15,17 +15,21 @@ from pathlib import Path
 from bench import stored
 from bench.headline.headline_page import ALONE, DDP, THINWIRE
 from bench.headline.run import measure, script_of
-from bench.headline.synchronous_page import FAST_DDP, FAST_LINK, LINKS, METHODS, NAME
+from bench.headline.synchronous_page import FAST_DDP, FAST_LINK, HALVES, LINKS, METHODS, NAME
 from bench.netlab import jobs
 from thinwire_cli.signals import run_program
 
 FOR_DDP = {"lora": ["--accumulation=1", "--ddp"], "banking": ["--batch=16"]}
 """With these, two ranks together have one machine's step."""
+HALF_OF_LORA = ["--accumulation=1", "--samples=96"]
+OF_JOB = {"lora": "--each-step", "banking": "--eval-steps=50"}
 
 
 def measure_one(method: str, script: list[str], job: str) -> stored.Row:
     if method == ALONE:
         return measure(ALONE, script, None, "split")
+    if method == HALVES:
+        return measure(HALVES, [*script, *HALF_OF_LORA], None, "split")
     if method == FAST_DDP:
         return measure(DDP, [*script, *FOR_DDP[job]], None, "split", *LINKS[FAST_LINK])
     return measure(THINWIRE, script, None, "split", *LINKS[method])
@@ -38,8 +42,7 @@ def measure_all(asked: argparse.Namespace) -> None:
     command = f"python -m bench.headline.synchronous {job}"
     for seed in asked.seeds:
         script = script_of(argparse.Namespace(job=job, samples=None, data=asked.data), seed)
-        if job == "lora":
-            script.append("--each-step")
+        script.append(OF_JOB[job])
         for method in METHODS[job]:
             found = measure_one(method, script, job)
             stored.store(NAME, command, {"job": job, "method": method, "seed": seed}, found)

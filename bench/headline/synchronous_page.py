@@ -13,9 +13,10 @@ from thinwire.base.units import format_size
 NAME = "synchronous"
 FAST_LINK = "two machines, 1 Gbit/s"
 FAST_DDP = "DDP, 1 Gbit/s"
+HALVES = "two unconnected halves"
 LINKS = {FAST_LINK: (1e9, 0.0), "two machines, 50 Mbit/s and 50 ms": (RATE, TRIP)}
 """The rate and the round trip of each."""
-METHODS = {"lora": (ALONE, *LINKS, FAST_DDP), "banking": (ALONE, FAST_LINK, FAST_DDP)}
+METHODS = {"lora": (ALONE, *LINKS, FAST_DDP, HALVES), "banking": (ALONE, FAST_LINK, FAST_DDP)}
 ABOUT = """\
 The machines have the README's commands, with default settings. They are timed and counted as in
 [the runs with local steps](headline.md), which also have DDP on the slower link. A cell has the

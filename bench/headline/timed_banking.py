@@ -84,6 +84,8 @@ if not given.untrained:
     trainer.train()
 trainer.save_model("model")
 found = {"began": trainer.began, "saved": time.time()}
+if given.eval_steps:
+    found["evaluating"] = sum(each.get("eval_runtime", 0) for each in trainer.state.log_history)
 scores = trainer.evaluate()
 found |= {"loss": scores["eval_loss"], "accuracy": scores["eval_accuracy"]}
 file = Path("model/model.safetensors")
