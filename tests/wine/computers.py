@@ -19,6 +19,9 @@ ROOT = Path(__file__).parents[2]
 HOME = Path(os.environ.get("TEST_WINE", ""))
 """The folder of setup.sh."""
 THINWIRE = ("-m", "thinwire_cli")
+CPP_RUNTIME = "msvcp140,vcruntime140,vcruntime140_1,concrt140"
+"""NumPy needs Microsoft's C runtime, and torch its C++ runtime. With Wine's, an exception in a hook
+of the backward pass, such as a Ctrl-C, crashes even a plain script."""
 
 
 def windows_path(path: Path) -> str:
@@ -31,8 +34,7 @@ def wine_environment() -> dict[str, str]:
         WINEPREFIX=str(HOME / "prefix"),
         WINEDEBUG="-all",
         WINEPATH=";".join(map(windows_path, (python, python / "Library" / "bin"))),
-        # NumPy needs Microsoft's C runtime, and not Wine's.
-        WINEDLLOVERRIDES="mscoree,mshtml=;winedbg.exe=;ucrtbase=n,b",
+        WINEDLLOVERRIDES=f"mscoree,mshtml=;winedbg.exe=;ucrtbase=n,b;{CPP_RUNTIME}=n",
         KMP_AFFINITY="disabled",  # Else torch's OpenMP aborts.
         PYTHONPATH=";".join(map(windows_path, (ROOT / "src", ROOT))),
     )
