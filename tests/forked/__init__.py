@@ -5,8 +5,8 @@ command in place of `sys.executable`. The program gets the command's arguments, 
 open files, network namespace and signals, and the command ends as the program does.
 
 Keep `sys.executable` for what happens during imports or depends on variables that they read, and
-where a test needs the program's process id or sends it SIGSTOP. That holds for tests of
-`thinwire run` itself: a fork gets its patches only after the server's imports.
+where a test needs the program's process id or sends it SIGSTOP. Tests of the import hook and of
+the manual keep it, too: under `thinwire run` a fork is patched only after the server's imports.
 """
 
 from __future__ import annotations
@@ -51,6 +51,12 @@ def python(*modules: str) -> str:
     atexit.register(server.communicate)
     assert b"ready\n" in server.stdout, "the server of forks has failed: see its standard error"
     return str(path)
+
+
+def script(has_trainer: bool = False, ranks: int = 1) -> list[str]:
+    """Returns the start of a machine's command."""
+    modules = TRAINERS if has_trainer else ()
+    return torchrun(ranks, *modules) if ranks > 1 else [python(*modules)]
 
 
 def torchrun(ranks: int, *modules: str) -> list[str]:

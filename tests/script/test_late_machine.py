@@ -2,11 +2,11 @@
 
 import json
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
+from tests import forked
 from tests.cli.test_run_join import line_with, machines  # noqa: F401
 from tests.ports import free_port
 from thinwire.script.checks.verdict import LAST_FILE, Saved, difference, read_saves
@@ -33,7 +33,7 @@ def test_a_late_trainer_ends_as_the_first_does(machines, monkeypatch, kind, opti
     monkeypatch.setenv("XDG_CACHE_HOME", str(Path("cache").resolve()))
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     Path("train.py").write_text(SCRIPT.read_text())
-    command = sys.executable, "train.py", kind
+    command = *forked.script(has_trainer=True), "train.py", kind
     options += " --speed 1"
     place = f"--listen 127.0.0.1:{free_port()} --join run"
     started = [machines.start(f"{place} {options}", *command, "machine-0")]

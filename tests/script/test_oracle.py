@@ -2,13 +2,13 @@
 
 import re
 import subprocess
-import sys
 import time
 from pathlib import Path
 
 import pytest
 import torch
 
+from tests import forked
 from tests.cli.test_run_join import line_with, machines  # noqa: F401
 from tests.port.forwarder import Forwarder
 from tests.ports import free_port
@@ -17,14 +17,14 @@ from thinwire_cli.invite import invitation_in
 
 pytestmark = pytest.mark.network
 IN_CI = 4
+LIBRARIES = {"Accelerate": "accelerate", "Trainer": "transformers", "Lightning": "lightning"}
 TOLERANCE = 0.01
 """Of the whole move of the weights."""
 
 
 def start_both(script: Script, machines, monkeypatch, command, sync="gradients"):  # noqa: F811
     pytest.importorskip("grpc")
-    libraries = {"Accelerate": "accelerate", "Trainer": "transformers", "Lightning": "lightning"}
-    pytest.importorskip(libraries.get(script.loop, "torch"))
+    pytest.importorskip(LIBRARIES.get(script.loop, "torch"))
     monkeypatch.setenv("XDG_CACHE_HOME", str(Path("cache").resolve()))
     monkeypatch.setenv("OMP_NUM_THREADS", "1")
     Path("train.py").write_text(script.source)
@@ -53,8 +53,7 @@ def figures_in(printed: str) -> list[float]:
 
 
 def assert_one_training(script: Script, machines, monkeypatch, ranks=1, may_differ=True):  # noqa: F811
-    torchrun = "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={ranks}"
-    command = sys.executable, *torchrun * (ranks > 1), "train.py"
+    command = *forked.script(script.loop in LIBRARIES, ranks), "train.py"
     first, second = start_both(script, machines, monkeypatch, command)
     printed, log = first.communicate(timeout=200)
     log = " ".join(log.split())
@@ -147,7 +146,7 @@ def test_machines_with_two_ranks_end_with_the_weights_of_one(script, machines, m
     ],
 )
 def test_machines_with_local_steps_decide_alike_by_their_loss(script, machines, monkeypatch):  # noqa: F811
-    started = start_both(script, machines, monkeypatch, (sys.executable, "train.py"), "updates")
+    started = start_both(script, machines, monkeypatch, [*forked.script(), "train.py"], "updates")
     logs = [" ".join(each.communicate(timeout=200)[1].split()) for each in started]
     assert [each.returncode for each in started] == [0, 0], logs
     first, second = (torch.load(f"machine-{n}.pt") for n in range(2))

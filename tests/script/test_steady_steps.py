@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests import forked
 from tests.cli.test_run_join import machines  # noqa: F401
 from tests.script.test_synchronous import SCRIPT, ended, run  # noqa: F401
 from thinwire.base.system import REAL
@@ -73,6 +74,7 @@ def test_a_trainer_shares_out_its_evaluations(run, style) -> None:  # noqa: F811
     pytest.importorskip("transformers")
     Path("train.py").write_text(EVALUATES.read_text())
     run.style = style
+    run.python = forked.script(has_trainer=True)
     first = run.listen("--machines 2 --sync gradients --speed 1")
     second = run.join("--speed 1")
     (output,), (log,) = ended(first)
