@@ -111,6 +111,47 @@ def in_turns():
         optimizers[step % 2].step()
 
 
+def misses():
+    """Each machine leaves out a step after its backward pass, and one runs a further pass."""
+    optimizers = [torch.optim.SGD(model[n].parameters(), 0.03, momentum=0.5) for n in (0, 3)]
+    for step, batch in enumerate(loader()):
+        model.zero_grad()
+        loss_of(model, batch).backward()
+        if (step, out) == (24, "machine-1"):
+            (1e-9 * loss_of(model, batch)).backward()
+        for number, optimizer in enumerate(optimizers):
+            if (step, number, out) not in ((8, 0, "machine-1"), (16, 1, "machine-0")):
+                optimizer.step()
+
+
+def fails_amid_accumulation():
+    """One machine fails at the first batch of a step, and the other at the last of another."""
+    optimizer = torch.optim.SGD(model.parameters(), 0.03, momentum=0.5)
+    schedule = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, steps)
+    for number, batch in enumerate(loader(12), 1):
+        if (number, out) in ((21, "machine-0"), (42, "machine-1")):
+            continue
+        (loss_of(model, batch) / 2).backward()
+        if number % 2 == 0:
+            optimizer.step()
+            optimizer.zero_grad()
+            schedule.step()
+    print("the last rate is", optimizer.param_groups[0]["lr"])
+
+
+def own_rounds():
+    import thinwire as tw
+
+    store = torch.distributed.HashStore()
+    torch.distributed.init_process_group("gloo", store=store, rank=0, world_size=1)
+    optimizer = tw.LocalSGD(model, torch.optim.SGD(model.parameters(), 0.1), H=4)
+    for batch in loader():
+        optimizer.zero_grad()
+        loss_of(model, batch).backward()
+        optimizer.step()
+    optimizer.finish()
+
+
 def copies():
     """Its optimizer steps copies of the weights."""
     own = [p.detach().clone() for p in model.parameters()]
@@ -183,7 +224,8 @@ def lightning():
     trainer.fit(Module(), loader(12))
 
 
-styles = (by_hand, resumes, in_turns, copies, ranks, fsdp1_ranks, accelerate, lightning)
+styles = (by_hand, resumes, in_turns, misses, fails_amid_accumulation, own_rounds, copies)
+styles += (ranks, fsdp1_ranks, accelerate, lightning)
 {each.__name__: each for each in styles}.get(style, plain)()
 if rank == 0:
     torch.save({"first": first, "last": model.state_dict()}, f"{out}.pt")

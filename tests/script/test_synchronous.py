@@ -9,11 +9,12 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests import forked
 from tests.cli.test_run_join import kill_group, line_with, machines  # noqa: F401
 from tests.groups.test_versions import source_of
 from tests.house.house_source import SRC
 from tests.ports import free_port
-from tests.script.test_come_and_go import TWO_RANKS, thinwire
+from tests.script.test_come_and_go import thinwire
 from thinwire_cli.invite import invitation_in
 
 pytestmark = pytest.mark.network
@@ -31,10 +32,12 @@ class Run:
         self.port = free_port()
         self.style = "plain"
         self.steps = 40
+        self.python = []
         Path("train.py").write_text(SCRIPT.read_text())
 
     def command(self, out):
-        python = TWO_RANKS if "ranks" in self.style else [sys.executable]
+        has_trainer = self.style in ("accelerate", "lightning")
+        python = self.python or forked.script(has_trainer, 2 if "ranks" in self.style else 1)
         return [*python, "train.py", self.style, out, str(self.steps)]
 
     def listen(self, options=""):
@@ -214,6 +217,44 @@ def test_a_first_machine_trains_what_no_other_could_share(run, style, options, r
     assert run.distance(0) == 0
 
 
+@pytest.mark.in_ci("own_rounds")
+@pytest.mark.parametrize(
+    ("style", "options"), [("own_rounds", ""), ("in_turns", "--sync updates"), ("copies", "")],
+    ids=["own_rounds", "in_turns", "copies"],
+)  # fmt: skip
+def test_a_second_machine_stands_by_if_no_model_can_be_shared(run, style, options) -> None:
+    run.style = style
+    run.steps = 200
+    Path("held").touch()
+    first = run.listen(options)
+    line_with("[whole-steps]", first.stderr)
+    second = run.join()
+    line_with("this machine stands by", second.stderr)
+    Path("held").unlink()
+    ended(first)
+    assert "machine 0 has finished the training" in " ".join(
+        second.communicate(timeout=200)[1].split()
+    )
+    assert not Path("machine-1.pt").exists()
+    assert run.distance(0) == 0
+
+
+def test_a_machine_that_has_missed_a_step_gets_the_state_of_the_others(run) -> None:
+    run.style = "misses"
+    _, logs = run.together("--sync gradients --speed 1", "--speed 1")
+    for log in logs:
+        assert re.findall(r"machine (\d) gets a new state, since it has missed", log) == [*"101"]
+    assert run.distance(0, 1) < 0.1
+
+
+def test_a_skip_amid_an_accumulation_leaves_one_model_and_one_rate(run) -> None:
+    run.style = "fails_amid_accumulation"
+    outputs, logs = run.together("--sync gradients --speed 1", "--speed 1")
+    assert warnings_in(logs) == {"machines-differ"}, logs
+    assert len({each.split()[-1] for each in outputs}) == 1
+    assert run.distance(0, 1) < 0.1
+
+
 @pytest.mark.exhaustive
 def test_a_first_machine_with_fsdp1_trains_alone(run) -> None:
     run.style = "fsdp1_ranks"
@@ -248,6 +289,7 @@ def test_one_machine_that_asks_for_local_steps_gets_them_for_all(run) -> None:
 @pytest.mark.parametrize("role", ["listens", "joins"])
 def test_a_release_without_peer_connections_gets_local_steps(run, role, tmp_path) -> None:
     sources = [source_of(LAST_WITH_STORED_GRADIENTS, tmp_path), SRC]
+    run.python = [sys.executable]
     run.monkeypatch.setenv("MEET", "2")
     run.monkeypatch.setenv("PYTHONPATH", str(sources[role == "joins"]))
     first = run.listen()

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from thinwire.base.log import LOG
 from thinwire.bucket.calls import Pause, StoreCoroutine, now
+from thinwire.errors import ConfigError
 from thinwire.join_mode.machine.channel import RUNNING, Channel
 from thinwire.join_mode.machine.ending import refuse_after_end
 from thinwire.join_mode.machine.identity import MachineId
@@ -98,7 +99,10 @@ class Arrival:
             waited = (yield Pause(LONG_POLL_INTERVAL if has_logged else POLL_INTERVAL)) - began
             if waited > 4 * FIRST_REMINDER and not has_logged:
                 has_logged = True
-                LOG.info("waiting for the next step of machine %d, which has the model", min(alone))
+                LOG.info(
+                    "this machine stands by until machine %d shares its model. If that takes more "
+                    "than one step, the log of that machine says why", min(alone),
+                )  # fmt: skip
 
     def _wait(
         self, awaited: Callable[[Peers], list[int]], timeout: float, why: str
@@ -112,3 +116,37 @@ class Arrival:
             if waited > reminder:
                 reminder = math.inf
                 LOG.info("waiting up to %.0f s for machine %d, which %s", timeout, machines[0], why)
+
+
+def stand_by(machine: int, channel: Channel, why: str, timeout: float) -> StoreCoroutine[None]:
+    """Waits while an earlier machine trains a script whose model no other machine can get.
+
+    Args:
+        machine: this one's number.
+        channel: to the launcher.
+        why: the reason for the log.
+        timeout: the seconds without the store after which the others count as gone.
+
+    Raises:
+        ConfigError: another machine has finished the training.
+    """
+    connected_at = yield from now()
+    has_logged = False
+    while True:
+        view = channel.view()
+        if finishers := [m for m, peer in view.peers.items() if peer.state == "finished"]:
+            raise ConfigError(
+                f"machine {finishers[0]} has finished the training, so this one ends without a "
+                "model. Take the one that the script has saved there"
+            )
+        active = (m for m, peer in view.peers.items() if peer.state in (*RUNNING, "stopping"))
+        if min(active, default=machine) >= machine:
+            return
+        if not has_logged:
+            has_logged = True
+            LOG.info("this machine stands by, and trains if the first one is gone: %s", why)
+        time = yield Pause(LONG_POLL_INTERVAL)
+        if view.is_connected:
+            connected_at = time
+        elif time - connected_at > timeout:
+            return

@@ -18,6 +18,8 @@ from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning, warn, warn_once
 from thinwire.errors import OWN_ROUNDS, ConfigError, ThinwireError
+from thinwire.join_mode.membership.arrival import stand_by
+from thinwire.optimizer import LocalSGD
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import unwrapped_module
 from thinwire.replica.site import is_sharded
@@ -33,6 +35,7 @@ from thinwire.script.joined.process.machine import (
     own_ranks,
     stop_threads,
 )
+from thinwire.script.joined.process.store import OFFLINE_AFTER, of_first_rank, training_driver
 from thinwire.script.joined.split.terms import mark_loss_scale
 from thinwire.script.joined.stepping.kind import Stepping
 from thinwire.script.joined.stepping.local import LocalStepping
@@ -100,12 +103,12 @@ class JoinedWorld(World):
                 self.roster, channel, self.script_steps
             ).part_begins
         self._optimizers = 0
-        self._has_flat_weights = False
+        self._is_unshared = False
         # Call sites that step no module, as in an adversarial attack with an optimizer per batch.
         self._without_model: set[object] = set()
         if not data.is_elastic:
             data.splitter.fall_back = partial(fall_back, data)
-        ON_ROUNDS.append(_refuse_others)
+        ON_ROUNDS.append(self._rounds_begin)
         atexit.register(self._warn_if_untrained, 1)
         atexit.register(self._explain_early_failure)
 
@@ -218,7 +221,7 @@ class JoinedWorld(World):
         if self._without_model:
             attempts += 1
         has_tried = least <= attempts <= MAX_PASSES_WITHOUT_STEP + 1
-        if has_tried and not (self.roster.numbers or self._has_flat_weights or has_failed()):
+        if has_tried and not (self.roster.numbers or self._is_unshared or has_failed()):
             log_warning("no-rounds", NO_STEP)
 
     def models_of(self, optimizer: Optimizer) -> list[nn.Module]:
@@ -255,12 +258,11 @@ class JoinedWorld(World):
             return models_of(optimizer)
         except FlatWeights as error:
             self.cannot_share(str(error))
-            self._has_flat_weights = True
             return []
 
     def trains_alone(self, optimizer: Optimizer) -> None:
         """Warns of tensors outside any module; `models_of` has named an unshared module."""
-        is_alone = self._data.machines == 1 or self._has_flat_weights
+        is_alone = self._data.machines == 1 or self._is_unshared
         if not is_alone and is_first_rank() and not models_of(optimizer):
             warn_once(
                 "per-rank-tensors",
@@ -272,11 +274,23 @@ class JoinedWorld(World):
     def cannot_share(self, why: str) -> None:
         """Lets the first machine train alone, unless it must begin together with others."""
         data = self._data
-        if data.machine or not data.is_elastic:
+        channel = launcher_channel()
+        if not data.is_elastic or (data.machine and channel is None):
             raise ConfigError(why)
+        if data.machine and channel is not None and not self._is_unshared:
+            waiting = partial(stand_by, data.machine, channel, why, OFFLINE_AFTER)
+            of_first_rank(lambda: training_driver().drive(waiting()), *own_ranks())
+        self._is_unshared = True
         data.splitter.trains_alone()
         if is_first_rank():
             warn_once("whole-steps", TRAINS_ALONE % why)
+
+    def _rounds_begin(self, rounds: LocalSGD) -> None:
+        if isinstance(rounds, ScriptRounds):
+            return
+        if not rounds.worker.members.fixed:  # It has other machines already, by a hub or a bucket.
+            raise ConfigError(OWN_ROUNDS)
+        self.cannot_share(OWN_ROUNDS)
 
     def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
         """Gives an optimizer the first kind of steps that it can take."""
@@ -303,8 +317,3 @@ class JoinedWorld(World):
             self.reporter.script_has_finished()
         self.follower.saves.post()
         self.follower.saves.compare()
-
-
-def _refuse_others(rounds: object) -> None:
-    if not isinstance(rounds, ScriptRounds):
-        raise ConfigError(OWN_ROUNDS)

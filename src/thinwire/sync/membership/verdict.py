@@ -20,7 +20,7 @@ from thinwire.sync.costs.choice import MIN_STEPS, why_local
 from thinwire.sync.membership.candidate import Candidate, Freshness
 from thinwire.sync.membership.meeting import Standing, declare_local
 from thinwire.sync.membership.member import Member
-from thinwire.sync.reducer.frames import Frames, Orders, StepHeader, is_void
+from thinwire.sync.reducer.frames import Frames, Orders, StepHeader, is_void, missed_steps
 from thinwire.sync.state.drift import drift_in
 from thinwire.sync.state.repair import Repairs
 
@@ -28,6 +28,12 @@ MAX_BREAKS = 4
 BREAK_SECONDS = 3600.0
 """A machine that needs a new state so often in so many seconds leaves the run."""
 WRITES_BUFFERS = "the model's forward pass writes buffers that depend on its samples"
+MISSED_STEP = (
+    "it has missed a step that the others have taken. Its script has skipped optimizer.step() "
+    "after the backward pass, or has run a further such pass. Decide by the loss, and call "
+    "backward() once; or take the steps yourself, with thinwire.connect"
+)
+CHECK_PRECISION = "Give it the precision of the others, and try it with `thinwire doctor`"
 Headers = Mapping[int, StepHeader]
 
 
@@ -122,11 +128,14 @@ class Verdicts:
         if drift is not None and self._repairs.writes_buffers(drift) and _may_be_local(headers):
             self._member.fall_back(WRITES_BUFFERS)
         self._repairs.exchange_ends(drift, has_newcomers)
-        if drift is None or self._member.fallback is not None:
+        if self._member.fallback is not None:
             return {}
-        for machine, why in drift.broken.items():
+        broken = dict.fromkeys(missed_steps(headers), MISSED_STEP) or (
+            drift.broken if drift else {}
+        )
+        for machine, why in broken.items():
             log_warning("machines-differ", "machine %d gets a new state, since %s", machine, why)
-        return drift.broken
+        return broken
 
     def _count_break(self, why: str) -> StoreCoroutine[None]:
         times = self._broken_at
@@ -135,7 +144,7 @@ class Verdicts:
             yield from self._member.bidder.withdraw()
             raise ConfigError(
                 f"this machine leaves the run, since it has needed a new state {MAX_BREAKS} times: "
-                f"{why}. Give it the precision of the others, and try it with `thinwire doctor`"
+                + (why if why == MISSED_STEP else f"{why}. {CHECK_PRECISION}")
             )
 
 

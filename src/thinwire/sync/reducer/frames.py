@@ -136,6 +136,7 @@ class BatchLabel(NamedTuple):
         is_empty: whether it has no gradient, and only says that all before `place` is skipped.
         schedule: in such a frame, the steps of the script's schedulers.
         terms: those in its loss, unless the machines have told each other theirs; else 0.
+        is_repeat: whether its optimizer has had an exchange of this batch, and no step since.
     """
 
     place: tuple[int, ...] = ()
@@ -145,6 +146,7 @@ class BatchLabel(NamedTuple):
     is_empty: bool = False
     schedule: int = 0
     terms: int = 0
+    is_repeat: bool = False
 
 
 class StepHeader(NamedTuple):
@@ -262,6 +264,16 @@ def furthest_batch(headers: Sequence[StepHeader]) -> BatchLabel:
     # A running training gives up no data for a machine that joins it.
     labels = (each.batch for each in headers if not (each.is_newcomer and each.batch.step))
     return max(labels, default=BatchLabel())
+
+
+def missed_steps(headers: Mapping[int, StepHeader]) -> dict[int, int]:
+    """Returns how many steps some machines have left out, if all are at one batch."""
+    labels = {m: each.batch for m, each in headers.items() if not each.is_newcomer}
+    places = {label.place for label in labels.values()}
+    if len(places) != 1 or () in places or _are_apart([*headers.values()]):
+        return {}
+    most = max(label.step for label in labels.values())
+    return {machine: most - label.step for machine, label in labels.items() if label.step < most}
 
 
 def counted_in(frames: Frames) -> list[int]:

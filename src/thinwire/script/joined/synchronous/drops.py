@@ -5,6 +5,8 @@ furthest batch repeat it. The others take their steps up to that batch without a
 
 A machine that sees its script skip a batch says so at once, in a frame without a gradient. So the
 others do not wait for its next batch, of which there may be none.
+
+A step that the others have taken cannot be dropped. A machine that has missed it gets their state.
 """
 
 from __future__ import annotations
@@ -35,17 +37,6 @@ APART = (
     "another place in its data. Skip by the loss, as by torch.isnan(loss), and resume the loader "
     "with the model; or take the steps yourself, with thinwire.connect"
 )
-OTHER_STEPS = (
-    "machines %s have left out an optimizer step that the others have taken, so the models differ "
-    "from now on. The script has skipped it after the backward pass, and on those machines only. "
-    "Skip before that pass, or by the norm that clip_grad_norm_ returns; or take the steps "
-    "yourself, with thinwire.connect"
-)
-OTHER_PASSES = (
-    "machines %s have run more backward passes in a step than the others, as under `if "
-    "mask.any():`, and miss that step. So the models differ from now on. Add up the terms, and "
-    "call backward() once; or take the steps yourself, with thinwire.connect"
-)
 
 
 class BatchDrops:
@@ -64,7 +55,8 @@ class BatchDrops:
         self._notices = 0
         self._has_skipped = False
         self._logged = 0
-        self._are_models_apart = False
+        # The batch and the steps of each optimizer at its last gradient.
+        self._last_gradients: dict[int, tuple[tuple[int, ...], int]] = {}
 
     def _place(self, trained: Trained) -> tuple[int, ...]:
         if self._data.has_trainer:  # It counts a step for each batch, also for a skipped one.
@@ -81,12 +73,15 @@ class BatchDrops:
         place = self._place(trained)
         # A script that has loaded a checkpoint may begin its data anywhere.
         is_near = not trained.first_step if self._was_together is None else self._was_together
+        is_repeat = self._last_gradients.get(trained.number) == (place, trained.steps())
+        self._last_gradients[trained.number] = place, trained.steps()
         limit = MAX_ACCUMULATED_DROPS if batches > 1 else MAX_DROPS
         return BatchLabel(
             place=place,
             batches=0 if self._data.has_trainer else batches,
             step=sum(self._replica.steps.values()),
             may_drop=bool(place) and is_near and self._drops < limit,
+            is_repeat=is_repeat,
         )
 
     def notice_of_skip(self, trained: Trained, place: tuple[int, ...]) -> BatchLabel | None:
@@ -98,7 +93,10 @@ class BatchDrops:
             return None
         epoch, index = place
         return self.take_label(trained)._replace(
-            place=(epoch, index + 1), is_empty=True, schedule=self._schedules.steps()
+            place=(epoch, index + 1),
+            is_empty=True,
+            schedule=self._schedules.steps(),
+            is_repeat=False,
         )
 
     @property
@@ -118,6 +116,9 @@ class BatchDrops:
             return False
         self._drops += 1
         trained.is_dropped = True
+        if _has_missed_step(label, self._furthest):
+            trained.is_counted = False  # So the next exchange shows it.
+            return True
         trained.is_counted = label.step < self._furthest.step
         if self._furthest.is_empty or not trained.is_counted:
             self._schedules.save()
@@ -136,8 +137,7 @@ class BatchDrops:
         """Returns what `follow` takes, and warns if a machine loses a gradient."""
         headers = [frame.header for frame in frames.values()]
         furthest = furthest_batch(headers)
-        if late := self._with_further_pass(frames, furthest):
-            self._warn_of_models(OTHER_PASSES, late)
+        if any(_has_missed_step(each.batch, furthest) for each in headers):
             return furthest
         behind = (each for each in headers if each.batch.place < furthest.place)
         # A newcomer has run through the earlier steps without seeing which batches they skip.
@@ -148,38 +148,10 @@ class BatchDrops:
                 log_warning("machines-differ", DROPPED, step, ahead, self._logged)
         return furthest
 
-    def _with_further_pass(self, frames: Frames, furthest: BatchLabel) -> list[int]:
-        """Returns the machines that repeat an exchange, after which the others have stepped."""
-        if self._data.has_trainer or len(self._replica.trained) > 1:
-            return []  # There a later exchange of one batch is no repetition.
-        return [
-            machine
-            for machine, label in _labels_in(frames).items()
-            if label.place < furthest.place and label.step < furthest.step
-            if not (label.batches or label.is_empty)
-        ]
 
-    def check_same_step(self, frames: Frames) -> None:
-        """Warns if machines are at one batch, but some have taken fewer steps."""
-        labels = _labels_in(frames)
-        if len({label.place for label in labels.values()}) != 1:
-            return
-        most = max(label.step for label in labels.values())
-        if behind := [machine for machine, label in labels.items() if label.step < most]:
-            self._warn_of_models(OTHER_STEPS, behind)
-
-    def _warn_of_models(self, text: str, machines: list[int]) -> None:
-        if not self._are_models_apart:
-            self._are_models_apart = True
-            log_warning("machines-differ", text, machines)
-
-
-def _labels_in(frames: Frames) -> dict[int, BatchLabel]:
-    """Returns those that name a batch, of the machines that have trained together."""
-    headers = {machine: frame.header for machine, frame in sorted(frames.items())}
-    return {
-        m: each.batch for m, each in headers.items() if each.batch.place and not each.is_newcomer
-    }
+def _has_missed_step(label: BatchLabel, furthest: BatchLabel) -> bool:
+    """Returns whether the others have stepped with the gradient that a further pass has changed."""
+    return label.is_repeat and label.place < furthest.place and label.step < furthest.step
 
 
 def check_same_batch(frames: Frames) -> bool:

@@ -56,6 +56,7 @@ class Trained:
 
     Attributes:
         steps: returns those that the script has taken with it.
+        add_steps: counts so many more.
         first_step: those that it had when this process began.
         mean: exists on the first rank while its machine is in a group.
         is_unscaled: whether a scaler has already divided the gradient under way by its scale.
@@ -71,10 +72,12 @@ class Trained:
         optimizer: Optimizer,
         models: Sequence[nn.Module],
         steps: Callable[[], int],
+        add_steps: Callable[[int], None],
     ) -> None:
         self.number = number
         self.optimizer = ref(optimizer)
         self.steps = steps
+        self.add_steps = add_steps
         self.first_step = steps()
         self.is_unscaled = False
         self.is_skipped = False
@@ -288,6 +291,13 @@ class ScriptReplica:
             self._write_tensors(self.trained.values(), with_weights=True)
         reached = self._targets if self._state is None else self._state.steps
         self.lacking = sum(self._targets.values()) - sum(reached.values())
+
+    def count_missed(self, targets: Steps, missed: int) -> None:
+        """Counts as taken up to so many steps that the script has left out."""
+        for number, each in self.trained.items():
+            steps = max(0, min(missed, targets.get(number, 0) - each.steps()))
+            each.add_steps(steps)
+            missed -= steps
 
     def steps_behind(self, trained: Trained) -> int:
         """Returns how many steps of an optimizer the script must still run through."""

@@ -79,6 +79,7 @@ from thinwire.sync.reducer.frames import (
     counted_in,
     is_void,
     mean_of_losses,
+    missed_steps,
     missing_in,
 )
 from thinwire.sync.reducer.mean import GradientMean, prepare_gradients
@@ -137,6 +138,7 @@ class _Exchanged(NamedTuple):
         is_together: whether all machines are at the same batch.
         terms_differ: whether their losses have unequally many terms, and were not weighted for it.
         furthest: a `BatchLabel` if the exchange was void; else empty.
+        missed: the steps of the others that this machine has left out.
     """
 
     missing: Sequence[int] = ()
@@ -146,6 +148,7 @@ class _Exchanged(NamedTuple):
     is_together: bool = True
     terms_differ: bool = False
     furthest: Sequence[Any] = ()
+    missed: int = 0
 
 
 class SyncSession:
@@ -206,6 +209,7 @@ class SyncSession:
         # Whether `meet` has run for the step under way, and whether its gradient still counts.
         self._is_met = False
         self._has_gradient = True
+        self._missed_steps = 0
         self._stored_at = -1
         self._has_warned_of_change = False
         self._manager: Manager | None = None
@@ -281,6 +285,9 @@ class SyncSession:
         if result is None:
             return False
         steps, steps_of_state = result
+        # Its script has had the batches of those steps, so it must not run through further ones.
+        self.replica.count_missed(steps_in(steps), self._missed_steps)
+        self._missed_steps = 0
         state = None
         if steps_of_state:
             entries = found[0].state.entries if found and found[0].state else {}
@@ -558,6 +565,7 @@ class SyncSession:
             self._drops.follow(BatchLabel(*exchanged.furthest))
             return True
         self._drops.step_is_averaged(exchanged.is_together)
+        self._missed_steps = exchanged.missed
         if exchanged.terms_differ:
             self._data.splitter.terms_have_differed()
         trained.is_skipped = exchanged.is_skipped
@@ -593,7 +601,6 @@ class SyncSession:
         frames = exchanged.frames
         if is_void(frames):
             return _Exchanged(furthest=self._drops.furthest_in(frames, trained.steps() + 1))
-        self._drops.check_same_step(frames)
         has_statistics = self._averages_statistics and write_statistics(statistics, frames)
         self._losses.write(mean_of_losses(frames))
         self._summarize(frames, manager.member.assignment.newest.number)
@@ -603,9 +610,11 @@ class SyncSession:
         if skips.why_leave:
             raise ConfigError(skips.why_leave)
         self._logged[trained.number] = LoggedStep(trained.number, len(frames), bits, is_skipped)
+        missed = missed_steps({machine: frame.header for machine, frame in frames.items()})
         return _Exchanged(
             missing_in(frames), _rates_of_step(frames), has_statistics, is_skipped,
             is_together=check_same_batch(frames), terms_differ=_have_other_terms(frames),
+            missed=missed.get(self._data.machine, 0),
         )  # fmt: skip
 
     def _log_differences(self, bits: int) -> None:

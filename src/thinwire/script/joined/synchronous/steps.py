@@ -55,11 +55,15 @@ class SynchronousSteps(CountedSteps, Synchronous):
         self._own_rates: list[tuple[dict[str, Any], Any]] = []
         self._is_idle = False
         self._during_step = ExitStack()
-        self._trained = Trained(self.phase.optimizer, optimizer, models, lambda: self.steps)
+        number = self.phase.optimizer
+        self._trained = Trained(number, optimizer, models, lambda: self.steps, self._add_steps)
         self._trained.is_unscaled = is_unscaled
         self._hooks.append(optimizer.register_step_pre_hook(never_compiled(self._before_step)))
         session.add(self._trained, params_of(optimizer)[0].device)
         session.meet(self._trained)
+
+    def _add_steps(self, steps: int) -> None:
+        self.steps += steps
 
     @property
     def steps_behind(self) -> int:
