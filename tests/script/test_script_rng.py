@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests.cli.test_run_join import machines  # noqa: F401
+from tests.cli.test_run_join import line_with, machines  # noqa: F401
 from tests.ports import free_port
 from thinwire.script.joined.watch.activity import Activity
 from thinwire.script.joined.watch.generators import seed_all, states_as_text, states_in
 from thinwire.script.joined.watch.script_rng import ScriptRNG
+from thinwire_cli.invite import invitation_in
 
 SCRIPT = """
 import random, sys, torch
@@ -94,3 +95,35 @@ def test_a_first_machine_prints_the_bits_of_any_plain_script(sizes, machines, mo
     printed, log = first.communicate(timeout=200)
     assert (first.returncode, printed) == (0, plain.stdout), log
     assert "add --machines 2" in " ".join(log.split())
+
+
+KEEPS_ITERATOR = """
+import sys, torch
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(4, 8), torch.nn.Dropout(), torch.nn.Linear(8, 1))
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+
+def train(batches):
+    for step, x in enumerate(batches):
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        optimizer.step()
+        if step == 20:
+            raise KeyboardInterrupt
+
+train(iter(torch.utils.data.DataLoader(torch.randn(400, 4), 8, shuffle=True)))
+"""
+
+
+@pytest.mark.network
+def test_a_script_exits_though_its_traceback_keeps_a_loader_open(machines, monkeypatch) -> None:  # noqa: F811
+    """Python frees that loader when no thread can start any more."""
+    pytest.importorskip("grpc")
+    monkeypatch.setenv("XDG_CACHE_HOME", str(Path("cache").resolve()))
+    command = sys.executable, "-c", KEEPS_ITERATOR
+    options = f"--listen 127.0.0.1:{free_port()} --join run --sync updates"
+    first = machines.start(options, *command)
+    line_with("this is machine", first.stderr)
+    monkeypatch.setenv("THINWIRE_JOIN", invitation_in(Path("run")).text)
+    for each in (machines.start("--sync updates", *command), first):
+        assert "KeyboardInterrupt" in each.communicate(timeout=120)[1]

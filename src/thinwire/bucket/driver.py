@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import math
+import sys
 from collections.abc import Callable
 from concurrent.futures import Future, wait
 from functools import partial
@@ -147,6 +148,9 @@ class Driver:
             ConfigError: the store refuses a call, or cannot be reached at the first one.
             TransportError: it has failed for `timeout` seconds.
         """
+        if sys.is_finalizing():  # A finalizer has called. It would wait for threads that are gone.
+            coroutine.close()
+            raise Stopped("Python is shutting down")
         answer_to: Callable[[StoreOp], Any] = self._answer
         if self._launcher is not None:
             deadline = _StopDeadline(self._launcher, self.system)

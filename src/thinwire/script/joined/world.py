@@ -19,6 +19,7 @@ from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning, warn, warn_once
 from thinwire.errors import OWN_ROUNDS, ConfigError, ThinwireError
 from thinwire.join_mode.membership.arrival import stand_by
+from thinwire.join_mode.membership.waits import OFFLINE_AFTER
 from thinwire.optimizer import LocalSGD
 from thinwire.replica.held import params_of
 from thinwire.replica.parameters import unwrapped_module
@@ -35,7 +36,7 @@ from thinwire.script.joined.process.machine import (
     own_ranks,
     stop_threads,
 )
-from thinwire.script.joined.process.store import OFFLINE_AFTER, of_first_rank, training_driver
+from thinwire.script.joined.process.store import of_first_rank, training_driver
 from thinwire.script.joined.split.terms import mark_loss_scale
 from thinwire.script.joined.stepping.kind import Stepping
 from thinwire.script.joined.stepping.local import LocalStepping
