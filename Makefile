@@ -23,9 +23,8 @@ test: .venv/ready ## lint, types, every law, golden frame and kind of fault, wha
 	$(MAKE) -j 2 lint warm
 	$(BIN)/python -m pytest -n 2 -m "$(QUICK)"
 
-# Many of these tests wait for a timeout or for each other, so three of them share two cores.
 test-all: test ## then the long ones: whole enumerations, training, chaos, load, processes that talk over loopback
-	$(BIN)/python -m pytest -n 3 --dist loadgroup -m "(slow or network) and not exhaustive"
+	$(BIN)/python -m pytest -n 2 --dist loadgroup -m "(slow or network) and not exhaustive"
 
 fast: .venv/ready ## the tests of `make test` alone
 	$(BIN)/python -m pytest -n 2 -m "$(QUICK)"
