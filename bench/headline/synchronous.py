@@ -2,6 +2,7 @@
 
     sudo python -m bench.headline.synchronous lora --seeds 0 1 2
     sudo python -m bench.headline.synchronous banking --data BANKING77
+    sudo python -m bench.headline.synchronous evaluations --data BANKING77
 
 BANKING77 holds that dataset's train.csv and test.csv. Run nothing beside this. Needs root on Linux.
 """
@@ -22,7 +23,7 @@ from thinwire_cli.signals import run_program
 FOR_DDP = {"lora": ["--accumulation=1", "--ddp"], "banking": ["--batch=16"]}
 """With these, two ranks together have one machine's step."""
 HALF_OF_LORA = ["--accumulation=1", "--samples=96"]
-OF_JOB = {"lora": "--each-step", "banking": "--eval-steps=50"}
+OF_JOB = {"lora": ["--each-step"], "banking": [], "evaluations": ["--eval-steps=50"]}
 
 
 def measure_one(method: str, script: list[str], job: str) -> stored.Row:
@@ -40,9 +41,10 @@ def measure_all(asked: argparse.Namespace) -> None:
     stored.origin()
     job = asked.job
     command = f"python -m bench.headline.synchronous {job}"
+    model = "lora" if job == "lora" else "banking"
+    of_script = argparse.Namespace(job=model, samples=None, data=asked.data)
     for seed in asked.seeds:
-        script = script_of(argparse.Namespace(job=job, samples=None, data=asked.data), seed)
-        script.append(OF_JOB[job])
+        script = [*script_of(of_script, seed), *OF_JOB[job]]
         for method in METHODS[job]:
             found = measure_one(method, script, job)
             stored.store(NAME, command, {"job": job, "method": method, "seed": seed}, found)
@@ -55,8 +57,8 @@ def main() -> int:
     parser.add_argument("--data", type=Path, help="the folder of Banking77")
     parser.add_argument("--seeds", type=int, nargs="+", default=[0])
     asked = parser.parse_args()
-    if asked.job == "banking" and asked.data is None:
-        parser.error("banking needs --data DIR")
+    if asked.job != "lora" and asked.data is None:
+        parser.error(f"{asked.job} needs --data DIR")
     return run_program(NAME, lambda: measure_all(asked), "start it again")
 
 

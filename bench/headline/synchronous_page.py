@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from statistics import median
 
@@ -16,7 +16,11 @@ FAST_DDP = "DDP, 1 Gbit/s"
 HALVES = "two unconnected halves"
 LINKS = {FAST_LINK: (1e9, 0.0), "two machines, 50 Mbit/s and 50 ms": (RATE, TRIP)}
 """The rate and the round trip of each."""
-METHODS = {"lora": (ALONE, *LINKS, FAST_DDP, HALVES), "banking": (ALONE, FAST_LINK, FAST_DDP)}
+METHODS = {
+    "lora": (ALONE, *LINKS, FAST_DDP, HALVES),
+    "banking": (ALONE, FAST_LINK, FAST_DDP),
+    "evaluations": (ALONE, FAST_LINK),
+}
 ABOUT = """\
 The machines have the README's commands, with default settings. They are timed and counted as in
 [the runs with local steps](headline.md), which also have DDP on the slower link. A cell has the
@@ -25,6 +29,8 @@ of one seed were timed one after the other."""
 BANKING = """\
 A `Trainer` fine-tunes all 22.7 M weights of all-MiniLM-L6-v2 for one epoch of Banking77, in 313
 steps of 32 samples."""
+EVALUATIONS = """\
+The same job evaluates 3,080 samples after every 50 steps, and the machines share that work."""
 NOTES = """\
 On both links the run chose gradients of 4 bits. A step's loss on two machines is the mean of what
 they have logged. The limit is a speed-up of 2, but both machines share one processor, which is
@@ -54,6 +60,10 @@ def _line(rows: Sequence[Row], method: str) -> list[str]:
         str(len(runs)),
         f"{median(run['seconds'] for run in runs):.0f}",
         f"{median(one['seconds'] / run['seconds'] for run, one in pairs):.2f}",
+    ]
+    if method == HALVES:  # They train another model.
+        return [*cells, "", "", "", ""]
+    cells += [
         "" if is_alone else format_size(median(run["bytes"] for run in runs)),
         f"{median(run['loss'] for run in runs):.4f}",
         f"{median(run['loss'] / one['loss'] for run, one in pairs):.4f}",
@@ -73,6 +83,24 @@ def _table(rows: Sequence[Row], job: str, last: str) -> list[str]:
     head = ["", "runs", "seconds", "speed-up", "traffic", "held-out loss", "over one machine's"]
     lines = [_line(rows, method) for method in METHODS[job] if find(rows, method=method)]
     return [table([*head, last], lines), source(rows)]
+
+
+def _table_of_times(rows: Sequence[Row]) -> str:
+    """Returns the other spans of runs with evaluations, each with its speed-up."""
+    spans: dict[str, Callable[[Row], float]] = {
+        "from the command to its exit": lambda run: run["until_exit"],
+        "the evaluations": lambda run: run["evaluating"],
+        "the steps": lambda run: run["seconds"] - run["evaluating"],
+    }
+    lines = []
+    for method in METHODS["evaluations"]:
+        runs = find(rows, method=method)
+        cells = [method]
+        for span in spans.values():
+            gains = (span(find(rows, method=ALONE, seed=r["seed"])[0]) / span(r) for r in runs)
+            cells.append(f"{median(map(span, runs)):.0f} s, {median(gains):.2f}x")
+        lines.append(cells)
+    return table(["", *spans], lines)
 
 
 def _table_of_drift(rows: Sequence[Row]) -> list[str]:
@@ -96,6 +124,10 @@ def page(rows: Sequence[Row]) -> list[str]:
         BANKING,
         *_table(rows, "banking", "accuracy"),
         NOTES_ON_BANKING,
+        "## MiniLM with evaluations",
+        EVALUATIONS,
+        _table_of_times(find(rows, job="evaluations")),
+        *_table(rows, "evaluations", "accuracy"),
         "## Drift by rounding",
         DRIFT,
         *_table_of_drift(find(rows, job="drift")),
