@@ -44,6 +44,10 @@ SUMS_WITH_GRAPH = [
     "total += (out[:, 0] - y).abs().sum().item()",
     "total += torch.sum(out**2).detach()",
 ]
+SUMS_WITHOUT_GRAPH = [
+    "total += F.cross_entropy(out.detach(), y, reduction='sum').item()",
+    "with torch.no_grad(): total += F.cross_entropy(out, y, reduction='sum').item()",
+]
 
 
 def warnings_of(monkeypatch, before, after, wrap=lambda model: model) -> int:
@@ -67,9 +71,13 @@ def test_only_a_figure_of_the_part_is_warned_of(line, order, monkeypatch) -> Non
     assert warnings_of(monkeypatch, *(line, "pass")[::order]) == (line in OF_PART)
 
 
-@pytest.mark.parametrize("line", SUMS_WITH_GRAPH)
+@pytest.mark.parametrize("line", SUMS_WITH_GRAPH + SUMS_WITHOUT_GRAPH)
 def test_a_sum_after_the_backward_pass_is_warned_of(line, monkeypatch) -> None:
     assert warnings_of(monkeypatch, "pass", line) == 1
+
+
+def test_the_loss_may_be_read_without_gradients(monkeypatch) -> None:
+    assert not warnings_of(monkeypatch, "pass", "with torch.no_grad(): total += loss.item()")
 
 
 def test_a_summed_loss_is_no_such_figure(monkeypatch) -> None:

@@ -98,6 +98,7 @@ class FigureWatch:
         self._is_open = False
         self._has_loss = False
         self._has_had_pass = False
+        self._has_detached = False  # A tensor of the samples, since the last backward pass.
         # The samples and the tokens of the parts so far, since a loader may be read ahead.
         self._lengths: set[int] = set()
         self._sizes_read: dict[CodeType, tuple[int, str]] = {}
@@ -119,6 +120,7 @@ class FigureWatch:
         self._is_open = True
         self._has_loss = False
         self._has_had_pass = False
+        self._has_detached = False
         self._sizes_read = {}
 
     def part_ends(self) -> None:
@@ -139,6 +141,7 @@ class FigureWatch:
     def backward_ended(self) -> None:
         """Looks whether the loop has kept a size, and has not only shaped a tensor with it."""
         self._has_had_pass = True
+        self._has_detached = False
         if not (self._is_open and self._sizes_read):
             return
         for frame in islice(frames_outside(()), SEARCHED_FRAMES):
@@ -175,11 +178,16 @@ class FigureWatch:
 
     def _is_count(self, name: str, scalar: Tensor) -> bool:
         if scalar.dim():
+            self._has_detached |= name == "detach" and len(scalar) in self._lengths
             return False
         if self._has_had_pass and name in READS and scalar.grad_fn is not None:
             return _is_further_sum(scalar)
         if name == "detach":
             return False
+        # It has no graph that would show what it sums, as in a loss of detached outputs.
+        is_without_graph = self._has_detached or not torch.is_grad_enabled()
+        if self._has_had_pass and name in READS and is_without_graph:
+            return True
         # A float may be a loss that is added up, or the norm of the whole step's gradient.
         if self._has_had_pass or name in ("__radd__", "__iadd__"):
             return scalar.dtype == torch.int64
