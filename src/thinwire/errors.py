@@ -13,11 +13,6 @@ ThinwireError
 
 from __future__ import annotations
 
-OWN_ROUNDS = (
-    "this script runs rounds of thinwire itself, so --join and --listen cannot add theirs. Use the "
-    "script without thinwire, or give it group=tw.Bucket(...)"
-)
-
 
 class ThinwireError(Exception):
     """The root: catch this to catch everything thinwire raises on purpose."""

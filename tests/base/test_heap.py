@@ -21,12 +21,14 @@ def test_frozen_objects_are_found_and_stay_frozen() -> None:
     young = Sought()
     assert objects_of(Sought, made_after=young) == [young]
     assert set(objects_of(Sought, made_after=Sought)) == {old, young}
+    assert set(objects_of(Sought, made_after=None)) == {old, young}
     assert not any(held is old for held in gc.get_objects())
 
 
 def test_nothing_is_frozen_for_a_program_that_has_frozen_nothing() -> None:
     gc.unfreeze()
     objects_of(nn.Module, made_after=nn.Module)
+    objects_of(nn.Module, made_after=None)
     assert gc.get_freeze_count() == 0
 
 

@@ -27,7 +27,10 @@ import torch
 from thinwire.kernels import cpu
 from thinwire.script.startup import thinwire_startup
 
-ALWAYS = ("torch._dynamo", "torch.distributed.run", "thinwire.optimizer")
+ALWAYS = (
+    "torch._dynamo", "torch.distributed.run", "thinwire.optimizer", "thinwire.script.joined.world",
+    "thinwire.script.joined.data.passes", "thinwire.script.shared.world",
+)  # fmt: skip
 
 
 def serve(listener: socket.socket) -> tuple[bytes, list[int]]:

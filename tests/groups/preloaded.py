@@ -16,6 +16,8 @@ with suppress(ImportError):
 with suppress(ImportError):
     import thinwire.hub.client
 import thinwire.bucket
+import thinwire.script.joined.data.passes
+import thinwire.script.joined.world
 import thinwire.snapshots.keeper
 from tests.groups import (
     loop_jobs,  # noqa: F401

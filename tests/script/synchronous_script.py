@@ -152,6 +152,44 @@ def own_rounds():
     optimizer.finish()
 
 
+def own_bucket():
+    import thinwire as tw
+
+    group = tw.Bucket(f"bucket-{out}", rank=0, N=1)
+    optimizer = tw.LocalSGD(model, torch.optim.SGD(model.parameters(), 0.1), H=4, group=group)
+    for batch in loader():
+        optimizer.zero_grad()
+        loss_of(model, batch).backward()
+        optimizer.step()
+    optimizer.finish()
+
+
+def wrapped_ranks():
+    import thinwire as tw
+
+    torch.distributed.init_process_group("gloo")
+    wrapped = tw.DistributedDataParallel(model, H=4)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    for batch in loader(12, sampler=torch.utils.data.DistributedSampler(data)):
+        optimizer.zero_grad()
+        loss_of(wrapped, batch).backward()
+        optimizer.step()
+    assert wrapped.rounds
+    wrapped.finish()
+
+
+def prints():
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    for batch in loader():
+        optimizer.zero_grad()
+        loss = loss_of(model, batch)
+        loss.backward()
+        if out == "machine-1":
+            print("before the step:", loss.item())
+        optimizer.step()
+        print("loss", loss.item())
+
+
 def copies():
     """Its optimizer steps copies of the weights."""
     own = [p.detach().clone() for p in model.parameters()]
@@ -225,7 +263,7 @@ def lightning():
 
 
 styles = (by_hand, resumes, in_turns, misses, fails_amid_accumulation, own_rounds, copies)
-styles += (ranks, fsdp1_ranks, accelerate, lightning)
+styles += (own_bucket, wrapped_ranks, prints, ranks, fsdp1_ranks, accelerate, lightning)
 {each.__name__: each for each in styles}.get(style, plain)()
 if rank == 0:
     torch.save({"first": first, "last": model.state_dict()}, f"{out}.pt")

@@ -206,6 +206,8 @@ def test_optimizers_that_take_turns_take_a_newcomer(run, ahead) -> None:
     ("style", "options", "reason"),
     [
         ("in_turns", "--sync updates", "SGD and SGD take turns on the same parameters"),
+        ("wrapped_ranks", "", "this script runs rounds of thinwire itself"),
+        pytest.param("own_bucket", "", "by its own group=", marks=pytest.mark.exhaustive),
         pytest.param("copies", "", "If the optimizer holds copies", marks=pytest.mark.exhaustive),
     ],
 )
@@ -219,8 +221,9 @@ def test_a_first_machine_trains_what_no_other_could_share(run, style, options, r
 
 @pytest.mark.in_ci("own_rounds")
 @pytest.mark.parametrize(
-    ("style", "options"), [("own_rounds", ""), ("in_turns", "--sync updates"), ("copies", "")],
-    ids=["own_rounds", "in_turns", "copies"],
+    ("style", "options"),
+    [("own_rounds", ""), ("wrapped_ranks", ""), ("in_turns", "--sync updates"), ("copies", "")],
+    ids=["own_rounds", "wrapped_ranks", "in_turns", "copies"],
 )  # fmt: skip
 def test_a_second_machine_stands_by_if_no_model_can_be_shared(run, style, options) -> None:
     run.style = style
@@ -237,6 +240,32 @@ def test_a_second_machine_stands_by_if_no_model_can_be_shared(run, style, option
     )
     assert not Path("machine-1.pt").exists()
     assert run.distance(0) == 0
+
+
+def test_a_machine_that_stands_by_trains_once_the_first_is_gone(run) -> None:
+    run.style = "own_rounds"
+    run.steps = 200
+    Path("held").touch()
+    first = run.listen()
+    line_with("[whole-steps]", first.stderr)
+    second = run.join()
+    line_with("this machine stands by", second.stderr)
+    first.terminate()
+    first.communicate(timeout=200)
+    Path("held").unlink()
+    ended(second)
+    assert run.distance(1) == 0
+
+
+def test_machines_that_start_together_print_the_first_loss_of_one(run) -> None:
+    run.style = "prints"
+    outputs, logs = run.together("--sync gradients --machines 2")
+    run.monkeypatch.delenv("MEET")
+    alone = subprocess.check_output(run.command("alone"), text=True)
+    expected, *found = (float(re.search(r"loss (\S+)", each)[1]) for each in (alone, *outputs))
+    assert [each.splitlines()[0] for each in outputs] == ["computed 12"] * 2
+    assert found == [pytest.approx(expected, rel=1e-5)] * 2
+    assert [log.count("the first step's loss is that of") for log in logs] == [0, 1]
 
 
 def test_a_machine_that_has_missed_a_step_gets_the_state_of_the_others(run) -> None:

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import gc
+import sys
 from collections.abc import Sequence
 from itertools import compress, repeat
+from operator import is_
 from typing import TypeVar
 
 import torch.distributed as dist
@@ -59,7 +61,9 @@ def objects_of(kind: type[T], made_after: object) -> list[T]:
             objects that exist now, so that cycles among these are never freed.
     """
     everything = gc.get_objects()
-    if gc.get_freeze_count() and not any(held is made_after for held in everything):
+    # Not gc.get_freeze_count(), which visits every frozen object. Any freeze includes sys.modules.
+    oldest = made_after if gc.is_tracked(made_after) else sys.modules
+    if not any(map(is_, everything, repeat(oldest))):
         # Frozen objects cannot be listed, and only all objects together can be frozen again.
         gc.unfreeze()
         everything = gc.get_objects()

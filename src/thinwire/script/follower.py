@@ -97,6 +97,9 @@ class World(ABC):
         """
         raise ConfigError(why)
 
+    def has_own_rounds(self, reaches_others: bool) -> None:  # noqa: B027
+        """Runs if the script uses thinwire itself; a hub or a bucket `reaches_others`."""
+
     def ending(self) -> AbstractContextManager[None]:
         """Returns the context in which the follower ends all rounds."""
         return nullcontext()
@@ -149,7 +152,7 @@ class ScriptFollower:
         saves: follows what the script saves.
         passes: the number of backward passes so far.
         has_trained: whether any optimizer has had rounds.
-        ignores_steps: whether a library is stepping optimizers only to initialize their state.
+        ignores_steps: whether steps only initialize a state, or belong to another follower.
         is_ending: whether the script has reached its end, perhaps on this rank alone.
     """
 

@@ -9,9 +9,10 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.join import Joinable, JoinHook
 
-from thinwire.errors import OWN_ROUNDS, ConfigError
+from thinwire.errors import ConfigError
 from thinwire.internals.torch import WithoutReducer, ignored_by_ddp
-from thinwire.script.libraries.torch import follower
+from thinwire.runtime.group import Group
+from thinwire.script.libraries.torch import follower, shared_world
 from thinwire.script.rounds import ScriptRounds
 from thinwire.script.shared.options import complete_options
 from thinwire.script.shared.world import ReplacedModel, SharedWorld
@@ -67,12 +68,14 @@ class DistributedDataParallel(WithoutReducer, TORCHS):
         init_sync = ddp_args.get("init_sync", True)
         self._wrapped: ReplacedModel | None = None
         world = follower().world
-        if isinstance(world, SharedWorld):
-            self._wrapped = world.add(self, options, init_sync)
-            self._before_forward = world.before_forward
-            put_inside(self, self._wrapped.site, {n: ddp_args[n] for n in TUNING if n in ddp_args})
-        elif ReplacedModel(self, options).has_others:
-            raise ConfigError(OWN_ROUNDS)
+        if not isinstance(world, SharedWorld):
+            if not ReplacedModel(self, options).has_others:
+                return  # Join mode follows it like any other module.
+            world.has_own_rounds(reaches_others=isinstance(options["group"], Group))
+            world = shared_world()
+        self._wrapped = world.add(self, options, init_sync)
+        self._before_forward = world.before_forward
+        put_inside(self, self._wrapped.site, {n: ddp_args[n] for n in TUNING if n in ddp_args})
 
     @property
     def rounds(self) -> list[ScriptRounds]:
@@ -97,7 +100,7 @@ class DistributedDataParallel(WithoutReducer, TORCHS):
         """Sets the training mode. After `eval()`, the parameters hold the global model."""
         nn.Module.train(self, mode)
         if not mode and self.rounds:
-            follower().evaluation.mode_is_eval(self.module)
+            shared_world().follower.evaluation.mode_is_eval(self.module)
         return self
 
     def join_hook(self, **kwargs: Any) -> JoinHook:

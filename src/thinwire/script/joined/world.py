@@ -17,7 +17,7 @@ from thinwire.base.ending import ending_error, has_failed
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning, warn, warn_once
-from thinwire.errors import OWN_ROUNDS, ConfigError, ThinwireError
+from thinwire.errors import ConfigError, ThinwireError
 from thinwire.join_mode.membership.arrival import stand_by
 from thinwire.join_mode.membership.waits import OFFLINE_AFTER
 from thinwire.optimizer import LocalSGD
@@ -65,6 +65,14 @@ CHECKPOINT_OF_ONE = (
 FAILED_ON_CUT_BATCH = (
     "the script has failed at its first batches, which were cut to this machine's part. If it "
     "needs batches of exactly %d samples, start a new run with %s"
+)
+OWN_ROUNDS = (
+    "this script runs rounds of thinwire itself, so --join and --listen cannot add theirs. Use the "
+    "script without thinwire, or give it group=tw.Bucket(...)"
+)
+OWN_GROUP = (
+    "this script reaches its other workers by its own group=, so --join and --listen add nothing. "
+    "Run it without them"
 )
 TRAINS_ALONE = "this machine trains alone, and no other one can take a part of its steps: %s"
 MAX_WATCHED_OPTIMIZERS = 8
@@ -287,11 +295,21 @@ class JoinedWorld(World):
             warn_once("whole-steps", TRAINS_ALONE % why)
 
     def _rounds_begin(self, rounds: LocalSGD) -> None:
-        if isinstance(rounds, ScriptRounds):
+        if not isinstance(rounds, ScriptRounds):
+            self.has_own_rounds(reaches_others=not rounds.worker.members.fixed)
+
+    def has_own_rounds(self, reaches_others: bool) -> None:
+        """Leaves the script to its own rounds."""
+        if not reaches_others:
+            self.cannot_share(OWN_ROUNDS)
             return
-        if not rounds.worker.members.fixed:  # It has other machines already, by a hub or a bucket.
-            raise ConfigError(OWN_ROUNDS)
-        self.cannot_share(OWN_ROUNDS)
+        if not self._data.is_elastic:
+            raise ConfigError(OWN_GROUP)
+        # No machine stands by, since the script's group would wait for it.
+        self._is_unshared = True
+        self._data.splitter.trains_alone()
+        if is_first_rank():
+            warn_once("whole-steps", OWN_GROUP)
 
     def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
         """Gives an optimizer the first kind of steps that it can take."""

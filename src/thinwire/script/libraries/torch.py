@@ -44,8 +44,11 @@ if TYPE_CHECKING:
     from thinwire.script.joined.optimizers.step_counter import StepCounter
     from thinwire.script.joined.world import JoinedWorld
     from thinwire.script.rounds import ScriptRounds
+    from thinwire.script.shared.world import SharedWorld
 
 Call = Callable[..., Any]
+_FOLLOWERS: list[ScriptFollower] = []
+"""That of the process, and in join mode perhaps that of `shared_world`."""
 
 
 class _Patches:
@@ -89,21 +92,36 @@ def after_init(cls: type, callback: Callable[[Any], None]) -> None:
 def follower() -> ScriptFollower:
     """Returns this process's follower.
 
-    The first call creates it, and installs the hooks that both DDP mode and join mode need. So
-    `follower.cache_info().currsize` tells whether it exists, without creating it.
+    The first call creates it. So `follower.cache_info().currsize` tells whether it exists, without
+    creating it.
     """
-    from thinwire.script.ending import DESTROY_TIMEOUT, EXIT_TIMEOUT
-    from thinwire.script.lost import install_excepthook
-
     if command_options().get("join"):
         from thinwire.script.joined.world import JoinedWorld
 
-        instance = JoinedWorld(machine_data()).follower
-    else:
-        from thinwire.script.shared.world import SharedWorld
+        return _hooked(JoinedWorld(machine_data()).follower)
+    from thinwire.script.shared.world import SharedWorld
 
-        instance = SharedWorld().follower
-        count_batches(BatchCount, FETCHES.fetch)
+    count_batches(BatchCount, FETCHES.fetch)
+    return _hooked(SharedWorld().follower)
+
+
+@functools.cache
+def shared_world() -> SharedWorld:
+    """Returns the world of thinwire's DDP wrappers. Join mode leaves the script's steps to it."""
+    from thinwire.script.shared.world import SharedWorld
+
+    if isinstance(world := follower().world, SharedWorld):
+        return world
+    follower().ignores_steps = True
+    return cast(SharedWorld, _hooked(SharedWorld().follower).world)
+
+
+def _hooked(instance: ScriptFollower) -> ScriptFollower:
+    """Installs the hooks that both DDP mode and join mode need."""
+    from thinwire.script.ending import DESTROY_TIMEOUT, EXIT_TIMEOUT
+    from thinwire.script.lost import install_excepthook
+
+    _FOLLOWERS.append(instance)
     step_begins = never_compiled(instance.step_begins)
     scaler_steps = never_compiled(instance.world.scaler_steps)
     step_is_called = never_compiled(instance.step_is_called)
@@ -200,13 +218,14 @@ def _watch_backward() -> None:
         takeover.backward_begins(torch.distributed)
         if not (is_join_mode or follower.cache_info().currsize):
             return run(tensors, *args, **kwargs)
-        _uncompiled()(follower().backward_begins, tensors)
+        newest = _FOLLOWERS[-1] if _FOLLOWERS else follower()
+        _uncompiled()(newest.backward_begins, tensors)
         try:
             result = run(tensors, *args, **kwargs)
         except BaseException:
-            _uncompiled()(follower().backward_failed)
+            _uncompiled()(newest.backward_failed)
             raise
-        _uncompiled()(follower().backward_ended)
+        _uncompiled()(newest.backward_ended)
         return result
 
 

@@ -52,7 +52,7 @@ PARTIAL_FIGURE = (
 )
 WITH_WHOLE_LOSS = (
     ", or with a summed loss",
-    ", and loss.item(), which is the whole step's from the second step on",
+    ", and loss.item(), which is the whole step's once the first step has ended",
 )
 
 
@@ -88,9 +88,14 @@ class _Watched:
 
 
 class FigureWatch:
-    """Follows the script's own loop, and warns at most once."""
+    """Follows the script's own loop, and warns at most once.
+
+    Attributes:
+        has_read_loss: whether the loop has taken the value of a scalar with a graph.
+    """
 
     def __init__(self, activity: Activity, others: OtherParts) -> None:
+        self.has_read_loss = False
         self._activity = activity
         self._others = others
         self._watched: list[_Watched] = []
@@ -180,6 +185,7 @@ class FigureWatch:
         if scalar.dim():
             self._has_detached |= name == "detach" and len(scalar) in self._lengths
             return False
+        self.has_read_loss |= name in READS and scalar.requires_grad
         if self._has_had_pass and name in READS and scalar.grad_fn is not None:
             return _is_further_sum(scalar)
         if name == "detach":

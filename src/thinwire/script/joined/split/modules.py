@@ -48,9 +48,9 @@ class Modules(NamedTuple):
     has_backward_hooks: bool = False
 
 
-def inspect_modules() -> Modules:
-    """Searches all modules that exist now; the script has not said which of them train."""
-    modules = objects_of(nn.Module, None)
+def inspect_modules(made_after: object) -> Modules:
+    """Searches all modules, since the script has not said which train; see `objects_of`."""
+    modules = objects_of(nn.Module, made_after)
     coupled = (type(each).__name__ for each in modules if _couples_samples(each))
     has_batch_norm = any(isinstance(each, BATCH_NORMS) and _may_train(each) for each in modules)
     has_hooks = any(SHARDED_CLASSES.match(name) for name in {type(m).__name__ for m in modules})

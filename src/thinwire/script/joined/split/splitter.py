@@ -200,7 +200,7 @@ class StepSplitter:
             return cut
         # The search takes long, so it is repeated only where the model may be another one.
         if self._modules is None or self._activity.has_new_optimizer:
-            self._modules = inspect_modules()
+            self._modules = inspect_modules(made_after=self)
         recipe = recipe._replace(
             coupled_by=loop.coupled_by or self._modules.coupled_by,
             has_batch_norm=self._modules.has_batch_norm,
@@ -321,7 +321,9 @@ class StepSplitter:
             warn_once("inexact-split", OTHER_TERMS)
 
     def _add_loss(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
-        if self.others.group:
+        # Machines that start together cut their first step, but meet only in its exchange.
+        will_meet = self.fall_back is not None and local_ranks() == 1
+        if self.others.group or will_meet:
             self.losses.add(loss, graph, weighing)
 
     def _share_losses(self) -> None:
@@ -387,6 +389,11 @@ class StepSplitter:
         fractions, *columns = zip(*rows, strict=True)
         return {n: weighted_mean(each, fractions) for n, each in zip(names, columns, strict=True)}
 
+    @property
+    def has_read_loss(self) -> bool:
+        """Whether the script's own loop has read a loss of one of its first parts."""
+        return self._figures.has_read_loss
+
     def watch_counts(self, batch: Any, samples: int) -> None:
         """Takes a part of a batch or of a step, before the script gets it."""
         if (name := self._counts.counter_before(batch, samples)) and is_first_rank():
@@ -410,6 +417,8 @@ class StepSplitter:
             self.batch_ends()
         self._open_place = part.place
         self.parts.append(part)
+        if self.fall_back is None and not self.others.group:
+            self.losses.clear()  # The first step may have had no exchange.
         self.on_part()
         self._reads.part_begins()
         self.count += 1

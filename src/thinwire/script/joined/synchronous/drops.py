@@ -46,7 +46,7 @@ class BatchDrops:
         self._data = data
         self._splitter = data.splitter
         self._replica = replica
-        self._schedules = Schedules(replica)
+        self._schedules = Schedules(replica, made_after=data)
         self._furthest = BatchLabel()
         self._trained_batches = 0
         # Whether the last step had the same batch on all machines; None before the first.

@@ -15,10 +15,16 @@ from thinwire.trainers.hooked import innermost
 
 
 class Schedules:
-    """Those of a replica's optimizers. They are searched only once a batch is skipped."""
+    """Those of a replica's optimizers. They are searched only once a batch is skipped.
 
-    def __init__(self, replica: ScriptReplica) -> None:
+    Args:
+        replica: has the optimizers.
+        made_after: see `objects_of`.
+    """
+
+    def __init__(self, replica: ScriptReplica, made_after: object) -> None:
         self._replica = replica
+        self._made_after = made_after
         self._searched_for = 0
         self._found: WeakSet[LRScheduler] = WeakSet()
         self._saved: list[tuple[LRScheduler, dict[str, Any], list[float]]] = []
@@ -28,7 +34,8 @@ class Schedules:
         if self._searched_for != len(trained):
             self._searched_for = len(trained)
             optimizers = [each.optimizer() for each in trained if not each.is_released]
-            every = (each for each in objects_of(LRScheduler, None) if hasattr(each, "optimizer"))
+            made = objects_of(LRScheduler, self._made_after)
+            every = (each for each in made if hasattr(each, "optimizer"))
             self._found = WeakSet(each for each in every if innermost(each.optimizer) in optimizers)
         return list(self._found)
 

@@ -101,6 +101,9 @@ NOT_FINITE = (
     "the training has ended with weights that are not finite, so its model is of no use. Resume "
     "an earlier checkpoint with a lower learning rate, or with a wider precision"
 )
+FIRST_LOSS = (
+    "the first step's loss is that of this machine's part, and later ones are the whole step's"
+)
 LOST_STEPS = (
     "the machines that had the run's state are gone, so this one continues from an earlier state, "
     "which lacks %d steps"
@@ -433,6 +436,8 @@ class SyncSession:
         if self._in_group:
             if part.fraction < 1 and have_changed(marks, optimizer):
                 self._warn_of_change(trained)
+            if part.fraction < 1 and self._size == 1 and not self.has_trained:
+                self._log_first_loss(trained)
             counts = self._has_gradient and not self._data.dealer.is_idle(part.plan)
             divisor, scale = read_together([part.weight if counts else 0.0, self._loss_scale()])
             info = GradientInfo(divisor=divisor, is_whole=part.fraction == 1, is_scaled=scale > 1)
@@ -535,6 +540,12 @@ class SyncSession:
             self._tracker.trains(folder, is_alone)
         if self._in_group and self._rank == 0:
             self._tracker.status.traffic = bytes_on_link()
+
+    def _log_first_loss(self, trained: Trained) -> None:
+        has_read = self._data.has_trainer or self._data.splitter.has_read_loss
+        # A newcomer's first steps have not counted.
+        if has_read and trained.steps() == trained.first_step:
+            LOG.info(FIRST_LOSS)
 
     def _warn_of_change(self, trained: Trained) -> None:
         if self._rank == 0 and not self._has_warned_of_change:

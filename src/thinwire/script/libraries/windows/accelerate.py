@@ -93,13 +93,13 @@ class LoopWindows:
         # The calls of `accumulate`: all so far, and those before the present window.
         self._calls = 0
         self._calls_before = 0
-        self._check: FirstWindow | None = FirstWindow()
+        self._check: FirstWindow | None = FirstWindow(made_after=data)
         self._why_no_window = ""
 
     def follow(self, accelerator: Any) -> None:
         """Takes the accelerator that the script has made last."""
         self._accelerator = ref(accelerator)
-        self._check = FirstWindow()
+        self._check = FirstWindow(made_after=self._data)
         self._why_no_window = ""
         self._window = None
 

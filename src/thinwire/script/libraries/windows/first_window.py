@@ -30,9 +30,14 @@ _FOLLOWED: list[Tensor] = []
 
 
 class FirstWindow:
-    """Judges by what the loop does with each micro-batch of its first step."""
+    """Judges by what the loop does with each micro-batch of its first step.
 
-    def __init__(self) -> None:
+    Args:
+        made_after: is older than the script's schedulers; see `objects_of`.
+    """
+
+    def __init__(self, made_after: object) -> None:
+        self._made_after = made_after
         self._schedulers: list[LRScheduler] | None = None
         self._counts: list[int] = []
         self._largest: Tensor | None = None
@@ -40,7 +45,7 @@ class FirstWindow:
     def hands_out(self, batch: Any) -> None:
         """Takes the micro-batch that the script gets next."""
         if self._schedulers is None:
-            self._schedulers = objects_of(LRScheduler, None)
+            self._schedulers = objects_of(LRScheduler, self._made_after)
         self._counts = self._counts_now()
         self._largest = max(tensors_of(batch), key=Tensor.numel, default=None)
         # The compiler would trace the class.
