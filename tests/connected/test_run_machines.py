@@ -62,7 +62,7 @@ class Machines:
 
     def start(self, name, words, prefix=None, **variables):
         (disk := self.root / name).mkdir(exist_ok=True)
-        python = [forked.python("thinwire.connected.run", "thinwire.names")]
+        python = [forked.python()]
         if prefix is not None:
             python = [sys.executable, "-m", "thinwire_cli", "run", *prefix, sys.executable]
         own = {"XDG_CACHE_HOME": disk, "OMP_NUM_THREADS": 1, **variables}

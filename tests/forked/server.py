@@ -29,7 +29,8 @@ from thinwire.script.startup import thinwire_startup
 
 ALWAYS = (
     "torch._dynamo", "torch.distributed.run", "thinwire.optimizer", "thinwire.script.joined.world",
-    "thinwire.script.joined.data.passes", "thinwire.script.shared.world",
+    "thinwire.script.joined.data.passes", "thinwire.script.shared.world", "thinwire.connected.run",
+    "thinwire.names",
 )  # fmt: skip
 
 

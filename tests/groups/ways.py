@@ -34,6 +34,11 @@ from thinwire.trainers.sites import with_sites
 
 H = 2
 PRELOADED = ["tests.groups.preloaded"]
+WITH_TRAINERS = [
+    "tests.groups.shard_jobs", "tests.groups.trainer_jobs", "tests.script.join_trainer_jobs",
+    "tests.script.speed_jobs", "tests.script.split_trainer_jobs", "tests.trainers.finetuning_jobs",
+]  # fmt: skip
+"""These are imported together, since each new server of forks imports the trainers again."""
 
 
 def net(seed: int = 0) -> nn.Module:
@@ -170,7 +175,7 @@ class Run:
         """
         context = multiprocessing.get_context("forkserver")
         if isinstance(job, Job) and job.module not in PRELOADED:
-            PRELOADED.append(job.module)
+            PRELOADED.extend(WITH_TRAINERS if job.module in WITH_TRAINERS else [job.module])
             multiprocessing.forkserver._forkserver._stop()
         context.set_forkserver_preload(PRELOADED)
         multiprocessing.forkserver.ensure_running()

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
 import thinwire as tw
+from tests import forked
 from tests.released.promises import EXTRAS, RELEASED, breaks, core, module_lines
 
 CHECK = Path(__file__).parents[3] / "shared" / "released" / "check.py"
-PARTS = 3
-"""The archive is checked in so many calls, since all of it nears the time limit of one."""
+FORKING = """
+import os, runpy, sys
+sys.executable, *sys.argv = sys.argv[1:]
+sys.path[0] = os.path.dirname(sys.argv[0])
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+"""Runs a program whose new Pythons are forks. The check starts over fifty."""
 
 
 def released_in(module: str) -> set[str]:
@@ -49,9 +54,7 @@ def test_the_default_preset_has_its_released_keys() -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not CHECK.is_file(), reason=f"the archive of releases is not here: no {CHECK}")
-@pytest.mark.parametrize("part", range(PARTS))
-def test_every_sample_in_the_archive_of_releases_opens(part: int) -> None:
-    releases = sorted(folder.parent for folder in CHECK.parent.glob("*/settings"))
-    command = [sys.executable, CHECK, *releases[part::PARTS]]
+def test_every_sample_in_the_archive_of_releases_opens() -> None:
+    command = [forked.python(), "-c", FORKING, forked.python(), CHECK]
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=900)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from tests import forked
 from tests.cli.test_run_join import kill_group, line_with, machines  # noqa: F401
 from tests.ports import free_port
 from thinwire_cli.invite import invitation_in
@@ -124,14 +125,13 @@ def test_a_script_without_a_loader_takes_whole_steps_on_each_machine(machines, m
     assert float(re.search(r"saved (\d\.\d+)", outputs[0])[1]) == pytest.approx(1, abs=0.05)
 
 
-@pytest.mark.in_ci("command0-gradients")
+@pytest.mark.in_ci("1-gradients")
 @pytest.mark.parametrize("sync", ["gradients", "updates"])
-@pytest.mark.parametrize(
-    "command", [PYTHON, pytest.param((*TWO_RANKS, "train.py"), marks=pytest.mark.exhaustive)]
-)
-def test_a_late_machine_finishes_alone(machines, monkeypatch, command, sync) -> None:  # noqa: F811
+@pytest.mark.parametrize("ranks", [1, 2])
+def test_a_late_machine_finishes_alone(machines, monkeypatch, ranks, sync) -> None:  # noqa: F811
     pytest.importorskip("grpc")
     options = f"--listen 127.0.0.1:{free_port()} --join run --speed 1 --sync {sync}"
+    command = *forked.script(ranks=ranks), "train.py"
     first = machines.start(options, *command, "8", "0.2")
     line_with("stepped on 8", first.stdout)
     monkeypatch.setenv("THINWIRE_JOIN", invitation_in(Path("run")).text)
@@ -149,9 +149,8 @@ def test_a_late_machine_finishes_alone(machines, monkeypatch, command, sync) -> 
 @pytest.mark.parametrize("options", ["", "--sync updates"])
 def test_a_machine_alone_is_stopped_and_leaves_its_model(machines, monkeypatch, options) -> None:  # noqa: F811
     pytest.importorskip("grpc")
-    first = machines.start(
-        f"--listen 127.0.0.1:{(port := free_port())} {options}", *PYTHON, "8", "0.2"
-    )
+    command = forked.python(), "train.py", "8", "0.2"
+    first = machines.start(f"--listen 127.0.0.1:{(port := free_port())} {options}", *command)
     line_with("stepped on 8", first.stdout)
     monkeypatch.setenv("THINWIRE_JOIN", thinwire("invite"))
     assert "the run is stopped" in thinwire("stop")
@@ -165,7 +164,8 @@ def test_a_machine_alone_is_stopped_and_leaves_its_model(machines, monkeypatch, 
     "sync", ["gradients", pytest.param("updates", marks=pytest.mark.exhaustive)]
 )
 def test_a_changed_script_begins_with_its_own_weights(machines, monkeypatch, sync) -> None:  # noqa: F811
-    first, start = invited(machines, monkeypatch, f"--sync {sync}", (*PYTHON, "8", "0.02"))
+    command = forked.python(), "train.py", "8", "0.02"
+    first, start = invited(machines, monkeypatch, f"--sync {sync}", command)
     invitation = invitation_in(Path("run"))
     options = f"--listen {invitation.address.target} --join run --sync {sync}"
     for each in (first, second := start()):
@@ -176,7 +176,7 @@ def test_a_changed_script_begins_with_its_own_weights(machines, monkeypatch, syn
     Path("train.py").write_text(SCRIPT.replace("0.02)", "0.0)").replace("300 *", "20 *"))
     torch.manual_seed(0)
     own = torch.nn.Linear(8, 1).weight[0, 0].item()
-    outputs, logs = ended(machines.start(options, *PYTHON, "8", "0.02"))
+    outputs, logs = ended(machines.start(options, *command))
     assert outputs[0].splitlines()[-1] == f"saved {own}."
     assert "The old run is kept in" in logs[0]
     assert invitation_in(Path("run")) == invitation

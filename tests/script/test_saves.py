@@ -10,6 +10,7 @@ from itertools import cycle, product
 
 import pytest
 
+from tests import forked
 from tests.groups.ways import Job, Run
 from tests.script import save_jobs as jobs
 from tests.script.ddp_runs import THINWIRE_RUN
@@ -145,7 +146,7 @@ print(model.state_dict()["bias"].mean().round().item())
 
 def test_a_second_process_of_a_command_is_a_new_training(tmp_path) -> None:
     (script := tmp_path / "train.py").write_text(TRAINING)
-    both = f"{sys.executable} {script} 1 && {sys.executable} {script} -1"
+    both = f"{forked.python()} {script} 1 && {forked.python()} {script} -1"
     prefix = [*THINWIRE_RUN, "--H", "8", "--join", tmp_path / "run"]
     commands = [[*prefix, "--machine", f"{m}/2", "sh", "-c", both] for m in (0, 1)]
     run = partial(subprocess.run, capture_output=True, text=True, timeout=240)

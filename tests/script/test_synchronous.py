@@ -242,6 +242,7 @@ def test_a_second_machine_stands_by_if_no_model_can_be_shared(run, style, option
     assert run.distance(0) == 0
 
 
+@pytest.mark.exhaustive
 def test_a_machine_that_stands_by_trains_once_the_first_is_gone(run) -> None:
     run.style = "own_rounds"
     run.steps = 200
