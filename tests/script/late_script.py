@@ -23,7 +23,7 @@ optimizer = torch.optim.AdamW(model.parameters(), 0.002)
 # No score counts as better than the first, so both depend on all evaluations so far.
 plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, "min", 0.7, 2, 0.9)
 PATIENCE = 24
-found = {"loaded": 0, "evaluations": 0, "steps": []}
+found = {"loaded": 0, "evaluations": 0, "steps": [], "epochs": {}}
 
 
 class Rows(torch.utils.data.Dataset):
@@ -60,6 +60,7 @@ def with_trainer():
 
     class Own(hf.Trainer):
         def compute_loss(self, model, inputs, **_):
+            found["epochs"][self.state.global_step] = self.state.epoch
             return loss_of(inputs["input"], self.state.global_step)
 
         def evaluate(self, *_, **__):

@@ -53,6 +53,7 @@ def test_a_late_trainer_ends_as_the_first_does(machines, monkeypatch, kind, opti
     assert 45 <= arrival < 200, logs
     assert late["loaded"] <= 10 * 8, "only a few batches beside those of its first steps"
     assert late["evaluations"] <= 25 - arrival // 10
+    assert late["epochs"].items() <= alone["epochs"].items()
     parts = [dict(each["steps"]) for each in (alone, first, late)]
     for step in range(230, 250):
         assert sorted(parts[1][step] + parts[2][step]) == sorted(parts[0][step])

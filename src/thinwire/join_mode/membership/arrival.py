@@ -71,9 +71,9 @@ class Arrival:
 
         is_new = self.identity.is_elastic and not (yield from self.has_run())
         if is_new:
-            # Machines that begin together need no model from each other. So a wait pays for about
-            # as long as sending one would take.
-            timeout = min(START_TIMEOUT, max(MIN_WAIT, model_bytes / ASSUMED_LINK))
+            # Machines that begin together need no model from each other. So a further wait pays for
+            # about as long as sending one would take.
+            timeout = min(START_TIMEOUT, MIN_WAIT + model_bytes / ASSUMED_LINK)
             yield from self._wait(coming, timeout, "is about to begin, too")
         if awaits_models:
             yield from self.await_models()

@@ -78,6 +78,8 @@ class JoinedCallback:
         self._pace: Pace | None = None
         self._skipper: Skipper | None = None
         self._steps_of_epoch = 0.0
+        self._batches_of_epoch = 0
+        self._has_skipped = False
         self._windows: TrainerWindows | None = None
 
     def __getattr__(self, name: str) -> Any:
@@ -134,6 +136,8 @@ class JoinedCallback:
         data = machine_data()
         self._windows = None
         self._steps_of_epoch = 0.0
+        self._batches_of_epoch = 0
+        self._has_skipped = False
         prepared = loader
         loader = getattr(loader, "base_dataloader", loader)
         if isinstance(loader, DataLoader):
@@ -143,7 +147,8 @@ class JoinedCallback:
                 steps_of_epoch = inf
                 with suppress(TypeError):  # A stream may have no length.
                     window = self._trainer.args.gradient_accumulation_steps
-                    steps_of_epoch = ceil(len(prepared) / window)
+                    self._batches_of_epoch = len(prepared)
+                    steps_of_epoch = ceil(self._batches_of_epoch / window)
                 windows = TrainerWindows(self._trainer, data, role, steps_of_epoch, self._undo)
                 self._windows = windows
                 self._steps_of_epoch = inf if windows.passes_epochs else steps_of_epoch
@@ -171,6 +176,7 @@ class JoinedCallback:
         # The trainer has not yet counted the step that it has just taken.
         self._pace.skip(control, taken=1)
         if self._windows is not None and state.global_step > step_before:
+            self._has_skipped = True
             self._windows.skipped += state.global_step - step_before
             # After a missed round, what was due in it is made up for. So is a run's last save.
             is_arrival = not (isinstance(skipper, StepSkipper) and machine_data().is_member)
@@ -183,6 +189,11 @@ class JoinedCallback:
         """Runs the final round before the last evaluation and checkpoint."""
         if self._pace is not None:
             self._pace.set_rate()
+        if self._has_skipped and self._batches_of_epoch:
+            # The trainer counts only the batches that it has read itself.
+            window = args.gradient_accumulation_steps
+            epochs, steps = divmod(state.global_step, ceil(self._batches_of_epoch / window))
+            state.epoch = epochs + steps * window / self._batches_of_epoch
         if state.global_step >= state.max_steps:
             follower().sync()
 
