@@ -33,14 +33,13 @@ EVALUATIONS = """\
 The same job evaluates 3,080 samples after every 50 steps, and the machines share that work."""
 NOTES = """\
 On both links the run chose gradients of 4 bits. A step's loss on two machines is the mean of what
-they have logged. The limit is a speed-up of 2, but both machines share one processor, which is
-slower with two busy cores than with one. Those two cores also compress the gradients, and run the
-listener and the emulated link.
+they have logged. The two unconnected halves show the limit of this host. Its cores are shared, and
+each switches between two speeds, 1.5 times apart. Connected machines wait for the slower core in
+every step, also under DDP, and differences of a tenth between two rows mean nothing.
 
-On the slower link, four bits take 210 ms, and TCP starts slowly in every step. The backward pass
-hides part of that, and a step waits for about 130 ms. The probe and the first exchange take 4 s.
-Local steps, by `--sync updates`, have [a higher speed-up](headline.md#lora-on-smollm2-135m) there,
-and a slightly higher loss."""
+On the slower link, four bits take 210 ms. The backward pass hides most of that, and the slower
+machine waits for about 25 ms in a step. The first step, with the meeting and the probe of the link,
+and the saving take about 18 s together."""
 DRIFT = """\
 Two copies of AdamW clip and apply the same random gradients, and nothing repairs them. A cell has
 the distance between their weights, as a share of how far those have moved."""
