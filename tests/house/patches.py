@@ -74,7 +74,7 @@ PATCHES = {
             "notices a read outside the training loop",
             "internals.parameters:start internals.parameters:stop",
         ),
-        Patch("`GradScaler.step`", "finds the optimizer", "script.libraries.torch:follower"),
+        Patch("`GradScaler.step`", "finds the optimizer", "script.libraries.torch:_hooked"),
         Patch(
             "`torch.autograd.backward`",
             "notices training, also without DDP or an optimizer",

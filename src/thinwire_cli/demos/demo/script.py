@@ -44,7 +44,7 @@ HEAD = f"{'':15}{'time':>8}{'speedup':>10}{'accuracy':>11}{'test loss':>12}{'byt
 NOTES = """\
 Each machine is a process with one thread, so two cores must be free. The link is emulated, at
 {line}. Bytes are those of the busier direction, without headers.
-The log's speedup rests on three early steps, so it differs if this computer's speed varies.
+The log's speedup is higher than the table's if this computer's two cores slow each other down.
 Rounded gradients leave thinwire's weights {apart:.1%} away from one machine's."""
 
 
