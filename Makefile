@@ -18,16 +18,18 @@ proto: .venv/ready ## write the generated code of hub.proto anew
 		src/thinwire/hub/hub.proto
 
 QUICK := not slow and not network and not exhaustive
+# The simulator's tests come late and take long, so one process would otherwise run them alone.
+IN_TWO := -n 2 --dist worksteal
 
 test: .venv/ready ## lint, types, every law, golden frame and kind of fault, what releases wrote
 	$(MAKE) -j 2 lint warm
-	$(BIN)/python -m pytest -n 2 -m "$(QUICK)"
+	$(BIN)/python -m pytest $(IN_TWO) -m "$(QUICK)"
 
 test-all: test ## then the long ones: whole enumerations, training, chaos, load, processes that talk over loopback
 	$(BIN)/python -m pytest -n 2 --dist loadgroup -m "(slow or network) and not exhaustive"
 
 fast: .venv/ready ## the tests of `make test` alone
-	$(BIN)/python -m pytest -n 2 -m "$(QUICK)"
+	$(BIN)/python -m pytest $(IN_TWO) -m "$(QUICK)"
 
 exhaustive: .venv/ready ## what CI has no time for: every fault at every yield of every exchange, all presets and GPUs
 	$(BIN)/python -m pytest -n 2 --dist loadgroup -m exhaustive
@@ -40,12 +42,12 @@ minio: .venv/ready ## the bucket's contract and stores against a real MinIO on l
 # torchft asks for a newer torch, and atheris for a newer Python: their tests are skipped, as are those of trainers.
 oldest: .venv-oldest/ready ## the quick tests with the oldest versions allowed, on the oldest Python that is here
 	.venv-oldest/bin/thinwire doctor --warm
-	.venv-oldest/bin/python -m pytest -n 2 -m "$(QUICK)" -W default
+	.venv-oldest/bin/python -m pytest $(IN_TWO) -m "$(QUICK)" -W default
 
 # About 6 GB. No constraints: this is what a user's pip takes today. Warnings are shown, and fail nothing.
 newest: .venv-newest/ready ## each extra alone from the wheel, then the quick tests, with the newest versions
 	.venv-newest/bin/thinwire doctor --warm
-	.venv-newest/bin/python -m pytest -n 2 -m "$(QUICK)" -W default
+	.venv-newest/bin/python -m pytest $(IN_TWO) -m "$(QUICK)" -W default
 
 # About 6 GB, once. It needs Linux, a C compiler and no GPU. TESTS="-k zero" chooses among the tests.
 cuda: .venv-cuda/ready ## what people run, on torch's CUDA build and a mock of the GPUs: tests/cuda/README.md

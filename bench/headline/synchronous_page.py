@@ -28,7 +28,8 @@ median of the runs. Each has another seed, and is compared with one machine's of
 of one seed were timed one after the other."""
 BANKING = """\
 A `Trainer` fine-tunes all 22.7 M weights of all-MiniLM-L6-v2 for one epoch of Banking77, in 313
-steps of 32 samples."""
+steps of 32 samples. This table is the only comparison of that job with DDP. It has a quieter host
+and an older commit than the other tables."""
 EVALUATIONS = """\
 The same job evaluates 3,080 samples after every 50 steps, and the machines share that work."""
 NOTES = """\
