@@ -40,7 +40,7 @@ every step, also under DDP, and differences of a tenth between two rows mean not
 
 On the slower link, four bits take 210 ms. The backward pass hides most of that, and the slower
 machine waits for about 25 ms in a step. The first step, with the meeting and the probe of the link,
-and the saving take about 18 s together."""
+and the saving take about 18 s together. That row was timed half an hour after one machine's."""
 DRIFT = """\
 Two copies of AdamW clip and apply the same random gradients, and nothing repairs them. A cell has
 the distance between their weights, as a share of how far those have moved."""

@@ -18,7 +18,7 @@ sys.executable, *sys.argv = sys.argv[1:]
 sys.path[0] = os.path.dirname(sys.argv[0])
 runpy.run_path(sys.argv[0], run_name="__main__")
 """
-"""Runs a program whose new Pythons are forks. The check starts over fifty."""
+"""Runs a program whose new Pythons are forks. The check starts dozens."""
 
 
 def released_in(module: str) -> set[str]:

@@ -97,8 +97,8 @@ class World(ABC):
         """
         raise ConfigError(why)
 
-    def has_own_rounds(self, reaches_others: bool) -> None:  # noqa: B027
-        """Runs if the script uses thinwire itself; a hub or a bucket `reaches_others`."""
+    def leave_to_own_rounds(self, reaches_others: bool) -> None:  # noqa: B027
+        """Runs if the script has rounds of its own, which may reach other machines already."""
 
     def ending(self) -> AbstractContextManager[None]:
         """Returns the context in which the follower ends all rounds."""

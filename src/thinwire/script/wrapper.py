@@ -71,7 +71,7 @@ class DistributedDataParallel(WithoutReducer, TORCHS):
         if not isinstance(world, SharedWorld):
             if not ReplacedModel(self, options).has_others:
                 return  # Join mode follows it like any other module.
-            world.has_own_rounds(reaches_others=isinstance(options["group"], Group))
+            world.leave_to_own_rounds(reaches_others=isinstance(options["group"], Group))
             world = shared_world()
         self._wrapped = world.add(self, options, init_sync)
         self._before_forward = world.before_forward

@@ -296,9 +296,9 @@ class JoinedWorld(World):
 
     def _rounds_begin(self, rounds: LocalSGD) -> None:
         if not isinstance(rounds, ScriptRounds):
-            self.has_own_rounds(reaches_others=not rounds.worker.members.fixed)
+            self.leave_to_own_rounds(reaches_others=not rounds.worker.members.fixed)
 
-    def has_own_rounds(self, reaches_others: bool) -> None:
+    def leave_to_own_rounds(self, reaches_others: bool) -> None:
         """Leaves the script to its own rounds."""
         if not reaches_others:
             self.cannot_share(OWN_ROUNDS)
