@@ -36,7 +36,7 @@ exhaustive: .venv/ready ## what CI has no time for: every fault at every yield o
 
 # MINIO=path names the server's program, if it is not on the PATH.
 minio: .venv/ready ## the bucket's contract and stores against a real MinIO on loopback, which it starts and ends
-	$(BIN)/python -m tests.bucket.with_minio $(MINIO)
+	$(BIN)/python -m tests.local_steps.store_rounds.with_minio $(MINIO)
 
 # About 3 GB, once: PyPI's old torch for Linux brings CUDA. What warns here are old versions, of each other.
 # torchft asks for a newer torch, and atheris for a newer Python: their tests are skipped, as are those of trainers.
@@ -50,23 +50,23 @@ newest: .venv-newest/ready ## each extra alone from the wheel, then the quick te
 	.venv-newest/bin/python -m pytest $(IN_TWO) -m "$(QUICK)" -W default
 
 # About 6 GB, once. It needs Linux, a C compiler and no GPU. TESTS="-k zero" chooses among the tests.
-cuda: .venv-cuda/ready ## what people run, on torch's CUDA build and a mock of the GPUs: tests/cuda/README.md
+cuda: .venv-cuda/ready ## what people run, on torch's CUDA build and a mock of the GPUs: tests/integration/cuda/README.md
 	.venv-cuda/bin/thinwire doctor --warm
-	TEST_CARDS=mock .venv-cuda/bin/python -m pytest tests/cuda $(TESTS)
+	TEST_CARDS=mock .venv-cuda/bin/python -m pytest tests/integration/cuda $(TESTS)
 
 # The doctor needs no more than thinwire itself, and writes thinwire-gpu.json and thinwire-gpu.md.
 # The scripts run even if it fails. pytest names those that need more GPUs than there are.
 gpu: .venv-cuda/ready ## on real GPUs: the kernels and their speed, then the scripts of `make cuda`
 	.venv-cuda/bin/thinwire doctor --gpu; doctor=$$?; \
-	TEST_CARDS=real .venv-cuda/bin/python -m pytest -rs tests/gpu tests/cuda $(TESTS) && exit $$doctor
+	TEST_CARDS=real .venv-cuda/bin/python -m pytest -rs tests/integration/gpu tests/integration/cuda $(TESTS) && exit $$doctor
 
 # About 2 GB, once. It needs wine, wineserver, micromamba and ld, and names those that are missing.
 WINE_HOME ?= .wine
 wine: $(WINE_HOME)/ready ## a Windows Python under Wine: golden frames, the launcher, and runs with this Linux
-	TEST_WINE=$(abspath $(WINE_HOME)) $(BIN)/python -m pytest tests/wine $(TESTS)
+	TEST_WINE=$(abspath $(WINE_HOME)) $(BIN)/python -m pytest tests/integration/wine $(TESTS)
 
-$(WINE_HOME)/ready: .venv/ready tests/wine/setup.sh
-	tests/wine/setup.sh $(WINE_HOME) $(BIN)/uv
+$(WINE_HOME)/ready: .venv/ready tests/integration/wine/setup.sh
+	tests/integration/wine/setup.sh $(WINE_HOME) $(BIN)/uv
 	touch $@
 
 dist: .venv/ready ## build the wheel, install it in a new environment, and have two workers talk there
@@ -135,12 +135,12 @@ endef
 
 # The versions of constraints.txt, but for torch and the Triton that it brings.
 CUDA_PIP := .venv-cuda/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
-CUDA_REST := -c .venv-cuda/constraints.txt -r tests/cuda/requirements.txt -e ".[export,hf,lightning,test]"
-.venv-cuda/ready: pyproject.toml constraints.txt tests/cuda/requirements.txt
+CUDA_REST := -c .venv-cuda/constraints.txt -r tests/integration/cuda/requirements.txt -e ".[export,hf,lightning,test]"
+.venv-cuda/ready: pyproject.toml constraints.txt tests/integration/cuda/requirements.txt
 	@echo "installing into .venv-cuda, which takes some minutes"
 	$(PYTHON) -m venv --clear .venv-cuda
 	grep -v -E '^(torch|triton)==' constraints.txt > .venv-cuda/constraints.txt
-	$(CUDA_PIP) -c tests/cuda/requirements.txt torch uv
+	$(CUDA_PIP) -c tests/integration/cuda/requirements.txt torch uv
 	.venv-cuda/bin/uv pip install --quiet --python .venv-cuda $(CUDA_REST) || $(CUDA_PIP) $(CUDA_REST)
 	touch $@
 
@@ -159,6 +159,6 @@ OLDEST ?= $(firstword $(foreach p,python3.10 $(wildcard $(HOME)/.pyenv/versions/
 	$(PYTHON) -m venv --clear .venv-newest
 	.venv-newest/bin/python -m pip install --quiet --disable-pip-version-check uv
 	.venv-newest/bin/uv build --quiet --wheel --out-dir .venv-newest/wheel
-	.venv-newest/bin/python tests/each_extra.py .venv-newest/wheel/*.whl
+	.venv-newest/bin/python tests/helpers/each_extra.py .venv-newest/wheel/*.whl
 	.venv-newest/bin/uv pip install --python .venv-newest --compile-bytecode peft trl "moto[s3]" flask flask-cors \
 		-e ".[demo,elastic,export,fuzz,gpu,hf,hub,lightning,recipes,s3,tensorboard,test,wandb]"

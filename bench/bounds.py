@@ -25,15 +25,15 @@ from torch import nn
 
 import thinwire as tw
 from bench import stored_tables
+from thinwire.algorithm.serialization.body import pack
+from thinwire.algorithm.serialization.frame import Address, Kind, seal
 from thinwire.base.flat import Spans
 from thinwire.base.rng import Key
+from thinwire.cli.research.train.mnist import load_mnist
 from thinwire.hub.core import Core, UpdateRequest, UpdateResult
 from thinwire.hub.influence import Influence
 from thinwire.hub.settings import HubSettings
 from thinwire.hub.state import first_state
-from thinwire.wire.body import pack
-from thinwire.wire.frame import Address, Kind, seal
-from thinwire_cli.research.train.mnist import load_mnist
 
 N, H, SEEDS = 8, 8, 3
 BAD = 5

@@ -1,6 +1,7 @@
 """Runs over a bucket in virtual time, whose workers and store fail at random; a story is its seed.
 
-The stories and their checks are those of tests/bucket/bucket_stories.py; here they are long.
+The stories and their checks are those of tests/local_steps/store_rounds/bucket_stories.py; here
+they are long.
 
     python -m bench.bucket_weeks --stories 12 --rounds 2016
 """
@@ -18,7 +19,7 @@ KINDS = ("pause", "death", "leave", "twin", "paused twin", "outage", "expired", 
 
 
 def main() -> None:
-    from tests.bucket.bucket_stories import played
+    from tests.local_steps.store_rounds.bucket_stories import played
 
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--stories", type=int, default=12)

@@ -13,15 +13,15 @@ from torch import Tensor
 
 from bench import stored
 from bench.stored_tables import record
+from thinwire.algorithm.baselines import DPSGD
+from thinwire.algorithm.compress import QSGD, Compressor, Identity
+from thinwire.algorithm.exchange import Exchange, Gossip, RoundContext
+from thinwire.algorithm.topology import Hypercube, RingGraph, Star, Topology
 from thinwire.base.flat import Spans
 from thinwire.base.rng import Key
-from thinwire.compress import QSGD, Compressor, Identity
 from thinwire.errors import NonFiniteError
-from thinwire.exchange import Exchange, Gossip, RoundContext
-from thinwire.research import DPSGD
-from thinwire.topology import Hypercube, RingGraph, Star, Topology
-from thinwire.transport.base import CommOp, CommResult
-from thinwire.transport.network import Network
+from thinwire.transport.ranks.base import CommOp, CommResult
+from thinwire.transport.ranks.network import Network
 
 D, N, H, STEP_SIZE, BEFORE, AFTER = 256, 8, 5, 0.1, 150, 50
 OPERATORS: dict[str, Compressor] = {

@@ -30,10 +30,10 @@ from isal.isal_zlib import crc32
 
 import thinwire as tw
 from bench import stored_tables
-from tests.groups import card_jobs, room_jobs
-from tests.groups.contract import variant
-from tests.groups.ways import run_of
-from tests.runtime.impostor import (
+from tests.integration.groups import card_jobs, room_jobs
+from tests.integration.groups.contract import variant
+from tests.integration.groups.ways import run_of
+from tests.local_steps.runtime.impostor import (
     OneOnDevice,
     as_large_models,
     impostor,
@@ -41,13 +41,13 @@ from tests.runtime.impostor import (
     rounds_of_the_default,
 )
 from thinwire import kernels
+from thinwire.algorithm.compress import slices
+from thinwire.algorithm.serialization.body import Reader, pack
+from thinwire.algorithm.serialization.update import read_places, write_mask
 from thinwire.base import host
 from thinwire.base.flat import Spans
-from thinwire.compress import slices
 from thinwire.kernels import cpu
 from thinwire.kernels.conventions import LLOYD_ROUNDS
-from thinwire.wire.body import Reader, pack
-from thinwire.wire.update import read_places, write_mask
 
 D, N = 100_000_000, 8
 SHAPES = language_model(width=144, layers=12, words=9423)

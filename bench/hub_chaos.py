@@ -21,11 +21,11 @@ from statistics import mean
 from typing import Any
 
 from bench import stored, stored_tables
+from thinwire.cli.demos.demo.train import save_digits
+from thinwire.cli.demos.hub import accuracy_of, demo_settings, final_model
+from thinwire.cli.demos.hub.processes import HubJob, LocalHub, WorkerJob
 from thinwire.errors import TransportError
 from thinwire.hub.endpoint import HubEndpoint
-from thinwire_cli.demos.demo.train import save_digits
-from thinwire_cli.demos.hub import accuracy_of, demo_settings, final_model
-from thinwire_cli.demos.hub.processes import HubJob, LocalHub, WorkerJob
 
 N, SEEDS, KILLS = 4, range(3), 200
 HUB_SHARE = 0.2

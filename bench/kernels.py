@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any
 
 from bench import stored_tables
-from thinwire_cli.dev.bench.kernels import measure
+from thinwire.cli.dev.bench.kernels import measure
 
 SEED, REPEATS = 0, 7
 

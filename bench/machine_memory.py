@@ -1,6 +1,6 @@
 """Measures what a machine of eight ranks takes on its host, in a bucket as under `--join`.
 
-    .venv-cuda/bin/python -m tests.cuda.mock python -m bench.machine_memory
+    .venv-cuda/bin/python -m tests.integration.cuda.mock python -m bench.machine_memory
 
 `make cuda` sets up that environment. It needs 16 GB and some minutes. The mock keeps the
 cards' memory apart from a process's own, which is read whenever bytes reach or leave the host.
@@ -30,15 +30,15 @@ from torch.distributed.fsdp import fully_shard
 
 import thinwire as tw
 from bench import stored_tables
-from tests.cuda import mock
-from tests.runtime.impostor import language_model
-from tests.waiting import until
+from tests.helpers.waiting import until
+from tests.integration.cuda import mock
+from tests.local_steps.runtime.impostor import language_model
+from thinwire.algorithm.default_method.update import BATCH
 from thinwire.base import host
 from thinwire.base.encryption import SharedKey, make_key_file
 from thinwire.base.store import FolderStore
 from thinwire.kernels import cpu
-from thinwire.method.update import BATCH
-from thinwire.transport import DistributedTransport
+from thinwire.transport.ranks import DistributedTransport
 
 RANKS = 8
 WATCHED = (
@@ -47,7 +47,7 @@ WATCHED = (
 )  # fmt: skip
 """All that brings bytes to the host, or takes them away. No kernel of the mock runs meanwhile."""
 PHASES = ("a blocking round", "an overlapped round", "storing a state", "loading one, at the start")
-COMMAND = "python -m tests.cuda.mock python -m bench.machine_memory"
+COMMAND = "python -m tests.integration.cuda.mock python -m bench.machine_memory"
 
 
 def own_bytes() -> int:

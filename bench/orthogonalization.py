@@ -22,10 +22,10 @@ import thinwire as tw
 from bench import stored
 from bench.real_size import shapes_of
 from bench.stored_tables import record
+from thinwire.algorithm.default_method import orthogonalize
+from thinwire.algorithm.default_method.matrices import TILE
+from thinwire.algorithm.default_method.update import Coefficients, Trained, shaped_update
 from thinwire.base.flat import Spans, pieces
-from thinwire.method import orthogonalize
-from thinwire.method.matrices import TILE
-from thinwire.method.update import Coefficients, Trained, shaped_update
 
 COMMAND = "python -m bench.orthogonalization"
 PRODUCT = "one plain matrix product"

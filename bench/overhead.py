@@ -23,7 +23,7 @@ from statistics import median
 
 from bench import stored
 
-THINWIRE = [sys.executable, "-m", "thinwire_cli"]
+THINWIRE = [sys.executable, "-m", "thinwire.cli"]
 SCRIPT = Path(__file__).with_name("overhead_script.py")
 TIMEOUT = 900
 JOBS = {

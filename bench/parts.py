@@ -158,7 +158,7 @@ PARTS = {
         "gpu_model",
         5,
         "the environment of `make cuda`, 16 GB",
-        ["tests.cuda.mock python -m bench.machine_memory"],
+        ["tests.integration.cuda.mock python -m bench.machine_memory"],
         python=".venv-cuda/bin/python",
     ),
     "kernels": Part("kernels", 2, QUIET, ["bench.kernels"]),

@@ -30,7 +30,7 @@ import thinwire as tw
 from bench import stored_tables
 from bench.netlab.lab import NET, Lab, own_counters
 from thinwire.base.encryption import make_key_file
-from thinwire_cli.signals import run_program
+from thinwire.cli.signals import run_program
 
 ADDRESS = f"{NET}.1:7077"
 RATE, TRIP, PAUSE = 1e8, 0.05, 1.0
@@ -78,7 +78,7 @@ def in_lab(lab: Lab, job: Callable[[Host], Any]) -> list[Any]:
     """Starts a listener, and returns the result of a job on each host."""
     with tempfile.TemporaryDirectory() as folder, lab:
         make_key_file(key := Path(folder, "key"))
-        command = ["ip", "netns", "exec", lab.names[0], sys.executable, "-m", "thinwire_cli", "run"]
+        command = ["ip", "netns", "exec", lab.names[0], sys.executable, "-m", "thinwire.cli", "run"]
         command += ["--listen", ADDRESS, "--key", str(key), "--machine", "0/1", "cat"]
         with subprocess.Popen(command, stdin=subprocess.PIPE, cwd=folder) as listener:
             meet = FORKS.Barrier(lab.hosts, timeout=120).wait

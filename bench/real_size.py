@@ -31,11 +31,11 @@ from torch import Tensor, nn
 
 import thinwire as tw
 from bench import stored_tables
+from thinwire.algorithm.exchange.traffic import Sizes
 from thinwire.base import flat
-from thinwire.exchange.traffic import Sizes
 from thinwire.kernels import cpu
-from thinwire.simulate.run import Method, run_sizes
-from thinwire.simulate.virtual_time import Compute
+from thinwire.local_steps.simulate.run import Method, run_sizes
+from thinwire.local_steps.simulate.virtual_time import Compute
 
 H, FIRST, SETTLED, LATER = 8, 4, 100, 5
 """Local steps; how many first rounds are timed; the first later one that is, and how many."""

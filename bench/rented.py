@@ -33,7 +33,7 @@ from typing import NamedTuple
 from thinwire.base.encryption import make_key_file
 
 SCRIPT = Path(__file__).with_name("rented_script.py")
-THINWIRE = (sys.executable, "-m", "thinwire_cli")
+THINWIRE = (sys.executable, "-m", "thinwire.cli")
 ROWS, BATCH = 7680, 16
 KINDS = ("kill", "preempt", "preempt", "crash", "evaluate", "lose listener", "leave")
 NEAR = 1.25
@@ -173,7 +173,7 @@ class Run:
     def stored_model(self) -> str:
         """Returns the checksum that the script prints, of the model in the run's folder."""
         from thinwire.base.store import open_store
-        from thinwire.bucket.reader import newest_model
+        from thinwire.local_steps.store_rounds.reader import newest_model
 
         model = newest_model(open_store(self.folder, key=self.key))[1]
         tensors = (tensor.numpy().tobytes() for tensor in model.values())

@@ -19,9 +19,9 @@ from pathlib import Path
 
 from bench import ROOT, pages, stored
 from bench.parts import DATA, PARTS, Part
+from thinwire.cli.launcher import end_processes
+from thinwire.cli.signals import run_program
 from thinwire.errors import ConfigError, ThinwireError
-from thinwire_cli.launcher import end_processes
-from thinwire_cli.signals import run_program
 
 GRACE = 15.0
 """Seconds in which an interrupted command may remove its hosts."""

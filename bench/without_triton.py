@@ -24,7 +24,7 @@ import torch
 
 import thinwire as tw
 from bench.stored_tables import record
-from tests.runtime.impostor import (
+from tests.local_steps.runtime.impostor import (
     CUDA,
     MPS,
     Far,
@@ -34,7 +34,7 @@ from tests.runtime.impostor import (
     without_kernels,
 )
 from thinwire.kernels import cpu
-from thinwire.simulate import lockstep
+from thinwire.local_steps.simulate import lockstep
 from thinwire.sync.reducer.mean import GradientMean
 
 COMMAND = "python -m bench.without_triton"

@@ -3,7 +3,7 @@
 import torch
 
 import thinwire as tw
-from thinwire.wire.body import pack
+from thinwire.algorithm.serialization.body import pack
 
 u = torch.randn(100_000, generator=torch.Generator().manual_seed(0)).pow(3)
 for C in (

@@ -13,8 +13,8 @@ import pytest
 import torch
 from hypothesis import settings
 
-from tests import forked
-from tests.listed_cases import mark_unlisted
+from tests.helpers import forked
+from tests.helpers.listed_cases import mark_unlisted
 
 gc.set_threshold(50_000)  # Collecting the tests makes a million objects that all stay.
 
@@ -26,9 +26,9 @@ settings.load_profile("seeded")
 if not torch.cuda.is_available():
     os.environ["TRITON_INTERPRET"] = "1"
 
-# Programs that tests start can import `tests`, and start sooner: see programs/sitecustomize.py.
+# Programs that tests start can import `tests`, and start sooner: see helpers/programs/.
 TESTS = Path(__file__).parent
-FOLDERS = [str(TESTS / "programs"), str(TESTS.parent), os.environ.get("PYTHONPATH")]
+FOLDERS = [str(TESTS / "helpers" / "programs"), str(TESTS.parent), os.environ.get("PYTHONPATH")]
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, FOLDERS))
 
 # A background job ignores Ctrl-C, and so would the programs to which tests send it.
@@ -59,7 +59,7 @@ def _own_log(request: pytest.FixtureRequest) -> None:
 
 @pytest.fixture
 def forked_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Has `LocalGroup` fork its ranks; see `tests.forked`."""
+    """Has `LocalGroup` fork its ranks; see `tests.helpers.forked`."""
     monkeypatch.setattr("sys.executable", forked.python())
 
 

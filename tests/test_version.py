@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from packaging.version import Version
 
-from tests.house.house_source import SRC
+from tests.repository.house.house_source import SRC
 from thinwire.version import COMMIT_FORMAT, RELEASE
 
 pytestmark = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")

@@ -48,4 +48,4 @@ jobs:
           python-version: "3.11"
       - run: python -m pip install -c constraints.txt ".[test]"
       - run: thinwire doctor --warm
-      - run: python -m pytest tests/golden tests/platforms
+      - run: python -m pytest tests/compatibility/golden tests/base/platforms

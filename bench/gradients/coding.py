@@ -16,9 +16,9 @@ import torch
 
 from bench import stored
 from bench.gradients.gradients_page import NAME
-from thinwire.gradients.codec import BITS
-from thinwire.gradients.padded import PaddedGradients
 from thinwire.kernels import cpu
+from thinwire.sync.gradients.codec import BITS
+from thinwire.sync.gradients.padded import PaddedGradients
 
 COMMAND = "python -m bench.gradients.coding"
 TENSORS = 448

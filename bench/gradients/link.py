@@ -24,7 +24,7 @@ from bench.peers.contest import train
 from bench.peers.contestants import Setting
 from bench.peers.peers_page import SEEDS
 from bench.peers.run import FIRST_RATES, POWER_SGD_RANK, QUIET, task_with
-from thinwire_cli.signals import run_program
+from thinwire.cli.signals import run_program
 
 COMMAND = "python -m bench.gradients.link"
 LR = FIRST_RATES["AdamW"]

@@ -23,7 +23,7 @@ from bench.suite.fine_tuning_jobs import Recipe, recipes, trained
 from bench.suite.fine_tunings import WARM_UP, batches_of
 from bench.suite.fine_tunings_page import JOBS
 from tests.sync.in_memory import Exchange
-from thinwire.gradients.codec import BITS
+from thinwire.sync.gradients.codec import BITS
 from thinwire.sync.reducer.frames import GradientInfo
 from thinwire.sync.reducer.mean import GradientMean
 

@@ -28,10 +28,10 @@ from bench.headline.headline_page import ALONE, DDP, MUON, NAME, RATE, THINWIRE,
 from bench.headline.synchronous_page import HALVES
 from bench.netlab import jobs
 from bench.netlab.lab import PORT, Lab
-from thinwire.port.address import Address
-from thinwire_cli.invitation import VARIABLE
-from thinwire_cli.invite import invitation_in, key_of_listener
-from thinwire_cli.signals import run_program
+from thinwire.cli.invitation import VARIABLE
+from thinwire.cli.invite import invitation_in, key_of_listener
+from thinwire.cli.signals import run_program
+from thinwire.transport.listener.address import Address
 
 MODELS = {
     "lora": "HuggingFaceTB/SmolLM2-135M",
@@ -62,7 +62,7 @@ def launcher_of(host: int, batch: str) -> list[str]:
     readme = (stored.ROOT / "README.md").read_text(encoding="utf-8")
     options = re.findall(r"thinwire (run .*?)python train.py +#", readme)[host].split()
     numbers = ["--machine", f"{host}/2"] if batch == "keep" else []
-    return [sys.executable, "-m", "thinwire_cli", *options, *numbers]
+    return [sys.executable, "-m", "thinwire.cli", *options, *numbers]
 
 
 def invitation_of(folder: Path, host: str) -> str:

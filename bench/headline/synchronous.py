@@ -18,7 +18,7 @@ from bench.headline.headline_page import ALONE, DDP, THINWIRE
 from bench.headline.run import measure, script_of
 from bench.headline.synchronous_page import FAST_DDP, FAST_LINK, HALVES, LINKS, METHODS, NAME
 from bench.netlab import jobs
-from thinwire_cli.signals import run_program
+from thinwire.cli.signals import run_program
 
 FOR_DDP = {"lora": ["--accumulation=1", "--ddp"], "banking": ["--batch=16"]}
 """With these, two ranks together have one machine's step."""

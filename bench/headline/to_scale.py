@@ -12,10 +12,10 @@ import torch
 
 from bench import stored
 from bench.headline.headline_page import FLOPS, MBITS, NAME, STEPS, TOKENS, TRIP
-from tests.simulator.cluster import play
-from tests.simulator.invariants import check
-from tests.simulator.scenario import Hardware, Scenario
-from thinwire.runtime.pacer import CODING_ON_GPU
+from tests.integration.simulator.cluster import play
+from tests.integration.simulator.invariants import check
+from tests.integration.simulator.scenario import Hardware, Scenario
+from thinwire.local_steps.runtime.pacer import CODING_ON_GPU
 
 COMMAND = "python -m bench.headline.to_scale"
 ADAPTERS = {135e6: 4.9e6, 1e9: 11e6, 7e9: 40e6}

@@ -16,7 +16,7 @@ from bench.headline.headline_page import ALONE, THINWIRE
 from bench.headline.run import measure, script_of
 from bench.netlab import jobs
 from bench.netlab.lab import Lab
-from thinwire_cli.signals import run_program
+from thinwire.cli.signals import run_program
 
 RATE = 1e9
 SLOW_RATE = 3e6

@@ -19,7 +19,7 @@ from bench.lan import paced_script
 from bench.lan.gpu_jobs_page import FIXED, GIGABITS, JOBS, MACHINES, NAME, Job
 from bench.lan.run import Scaled, measure
 from bench.netlab import jobs
-from thinwire_cli.signals import run_program
+from thinwire.cli.signals import run_program
 
 DDP_SECONDS = 4.0
 MIN_DDP_STEPS = 4

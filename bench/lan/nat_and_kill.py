@@ -19,8 +19,8 @@ from bench.headline.headline_page import ALONE
 from bench.headline.run import invitation_of, launcher_of, measure, script_of
 from bench.netlab import jobs
 from bench.netlab.lab import Lab, clear
-from thinwire_cli.invitation import VARIABLE
-from thinwire_cli.signals import run_program
+from thinwire.cli.invitation import VARIABLE
+from thinwire.cli.signals import run_program
 
 MACHINES = 4
 BEHIND_NAT = 2
@@ -64,7 +64,7 @@ def train_together(script: list[str], top: Path, lab: Lab) -> list[dict[str, obj
                 if steps >= KILLED_AFTER_STEPS or running[0].poll() is not None:
                     break
                 time.sleep(1)
-            status = [*on_host(lab, 0), sys.executable, "-m", "thinwire_cli", "status"]
+            status = [*on_host(lab, 0), sys.executable, "-m", "thinwire.cli", "status"]
             jobs.start(status, invitation).wait()
             clear(lab.names[KILLED])
             jobs.wait(running[:KILLED], TIMEOUT)

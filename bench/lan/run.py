@@ -23,8 +23,8 @@ from bench.lan import paced_script
 from bench.lan.lan_page import NAME, PARAMETERS, RATE, SLOWDOWNS, STEP_SECONDS, WAYS
 from bench.netlab import jobs
 from bench.netlab.lab import PORT, Lab
-from thinwire_cli.invitation import VARIABLE
-from thinwire_cli.signals import run_program
+from thinwire.cli.invitation import VARIABLE
+from thinwire.cli.signals import run_program
 
 TIMEOUT = 900.0
 QUEUE_BYTES = 1 << 20
@@ -56,7 +56,7 @@ def run_on_lab(way: str, N: int, seed: int, scaled: Scaled) -> tuple[list[stored
             if options is None:
                 environment |= jobs.variables(host, N, lab.address(0), PORT)
             else:
-                command += [sys.executable, "-m", "thinwire_cli", "run", *options]
+                command += [sys.executable, "-m", "thinwire.cli", "run", *options]
                 command += [] if host else ["--listen", "7077", "--machines", str(N)]
                 environment[VARIABLE] = invitation_of(folders[0], lab.address(0))
             running.append(jobs.start([*command, *script], environment, log))

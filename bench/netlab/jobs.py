@@ -13,8 +13,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from bench import package_environment
+from thinwire.cli.launcher import end_processes
 from thinwire.errors import ThinwireError
-from thinwire_cli.launcher import end_processes
 
 GRACE = 1.0
 """Seconds that a process is given to end before it is killed, and to be gone after."""

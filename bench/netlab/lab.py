@@ -36,8 +36,8 @@ from typing import Any
 from bench.netlab import jobs
 from bench.netlab.relay import Relay
 from thinwire.base import units
+from thinwire.cli.signals import run_program, signals_deferred
 from thinwire.errors import ConfigError, ThinwireError
-from thinwire_cli.signals import run_program, signals_deferred
 
 PREFIX = "twlab"
 NET = "10.77.0"

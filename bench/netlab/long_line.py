@@ -32,7 +32,7 @@ import thinwire as tw
 from bench import stored_tables
 from bench.netlab.lab import NET, Lab
 from thinwire.base import units
-from thinwire_cli.signals import run_program
+from thinwire.cli.signals import run_program
 
 STREAMS = "| hosts | rate | round trip | loss | MB a host | ideal | plain TCP | round | ratio |"
 TRIPS = "| workers | start | `Snapshots.resume` | a round | a round with `late=3` |"

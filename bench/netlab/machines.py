@@ -88,7 +88,7 @@ def main() -> None:
                 f"{asked.steps}",
                 f"{asked.width}",
             ]
-            command = ["-m", "thinwire_cli", "run", "--preset", "qsparse_local_sgd", *script]
+            command = ["-m", "thinwire.cli", "run", "--preset", "qsparse_local_sgd", *script]
             try:
                 traffic = lab.job(command, {}, torchrun=False, log=log, each=each)
             except jobs.JobFailed:

@@ -29,10 +29,10 @@ from bench.netlab.lab import PORT, Lab
 from bench.netlab.rounds import Weights
 from thinwire.base import units
 from thinwire.base.link import Link
+from thinwire.cli.signals import run_program
 from thinwire.errors import ConfigError
-from thinwire.simulate.plan import DEFAULT, Cost, Job, cost, options
-from thinwire.simulate.tcp import TIMEOUT
-from thinwire_cli.signals import run_program
+from thinwire.local_steps.simulate.plan import DEFAULT, Cost, Job, cost, options
+from thinwire.local_steps.simulate.tcp import TIMEOUT
 
 LINES = (
     "2:20mbit,10ms", "2:20mbit,150ms", "2:100mbit,40ms", "2:100mbit,40ms,loss=0.1%",

@@ -24,10 +24,10 @@ from torch import nn
 
 import thinwire as tw
 from bench.netlab.lab import own_counters, report
+from thinwire.algorithm.compress import QSGD
+from thinwire.algorithm.exchange.traffic import Sizes
 from thinwire.algorithm.stats import Stats
-from thinwire.compress import QSGD
-from thinwire.exchange.traffic import Sizes
-from thinwire_cli.plan.measure import Work, agreed_coding, measured_link
+from thinwire.cli.plan.measure import Work, agreed_coding, measured_link
 
 EIGHT = QSGD(bits=8, norm="max", bucket=1024, coding="fixed")
 METHODS: dict[str, Any] = {

@@ -20,7 +20,7 @@ from bench import stored_tables
 from bench.netlab import jobs
 from bench.netlab.lab import PORT, Lab
 from thinwire.base.units import format_size
-from thinwire_cli.signals import run_program
+from thinwire.cli.signals import run_program
 
 STEP = 0.5
 TRIP = 0.05
@@ -28,7 +28,7 @@ TRIP = 0.05
 BUDGET = 0.02
 PYTHIA = 14_067_712
 """Its parameters."""
-THINWIRE = [sys.executable, "-m", "thinwire_cli"]
+THINWIRE = [sys.executable, "-m", "thinwire.cli"]
 COMMAND = "python -m bench.netlab.slow_link"
 
 

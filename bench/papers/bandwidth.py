@@ -28,9 +28,9 @@ from bench import stored
 from bench.netlab.lab import Lab
 from bench.papers import scaling, task
 from bench.papers.settings import COMPARED, DDP, MBITS, NAME, SEEDS, TRIP, USUAL_WORKERS, Point
+from thinwire.cli.research.train.mnist import Digits, load_mnist
+from thinwire.cli.signals import run_program
 from thinwire.errors import ConfigError
-from thinwire_cli.research.train.mnist import Digits, load_mnist
-from thinwire_cli.signals import run_program
 
 COMMAND = "python -m bench.papers.bandwidth --data DIR"
 SEED = SEEDS[0]

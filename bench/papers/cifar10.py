@@ -30,8 +30,8 @@ from bench.papers.settings import NAME
 from bench.tuning import climb
 from recipes.cifar10 import cifar_data, cifar_model
 from thinwire.base.busiest import ddp_link
-from thinwire.gradients.codec import encoded_bytes
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
+from thinwire.sync.gradients.codec import encoded_bytes
 
 COMMAND = "python -m bench.papers.cifar10 --data DIR"
 BITS = 4
@@ -94,7 +94,7 @@ def decode(data: Path, folder: Path) -> None:
 def measure(method: str, epochs: int, lr: float, seed: int, images: Path) -> stored.Row:
     """Returns the accuracy of a run's saved model, and after each epoch accuracy and bytes."""
     options = METHODS[method]
-    prefix = [] if options is None else [sys.executable, "-m", "thinwire_cli", "run"]
+    prefix = [] if options is None else [sys.executable, "-m", "thinwire.cli", "run"]
     train, test = (cifar_data.Images(*torch.load(images / name)) for name in ("train", "test"))
     model = cifar_model.ResNet(classes=len(test.classes))
     with tempfile.TemporaryDirectory() as folder:

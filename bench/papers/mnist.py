@@ -14,7 +14,7 @@ import torch
 
 from bench import stored
 from bench.papers.settings import NAME
-from thinwire_cli.research.train.mnist import Setting, load_mnist, train
+from thinwire.cli.research.train.mnist import Setting, load_mnist, train
 
 SCHEMES = {
     "SGD": {"preset": "vanilla", "H": 1},

@@ -29,8 +29,8 @@ from bench.papers.settings import (
     at_target,
 )
 from bench.papers.task import Run, train, tuned_rate
-from thinwire_cli.research.train.mnist import Digits, load_mnist
-from thinwire_cli.signals import run_program
+from thinwire.cli.research.train.mnist import Digits, load_mnist
+from thinwire.cli.signals import run_program
 
 COMMAND = "python -m bench.papers.scaling --data DIR"
 

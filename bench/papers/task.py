@@ -31,8 +31,8 @@ from bench.papers.settings import (
     at_target,
 )
 from bench.tuning import climb
-from thinwire.presets import Preset
-from thinwire_cli.research.train.mnist import Digits
+from thinwire.algorithm.presets import Preset
+from thinwire.cli.research.train.mnist import Digits
 
 LEARNING_RATES = (0.0125, 0.025, 0.05, 0.1, 0.2, 0.4, 0.8, 1.6)
 SCORE_EVERY = 10

@@ -38,8 +38,8 @@ from bench.peers.peers_page import (
 )
 from bench.suite.suite_tasks import GPT, Shape, Task, code, language
 from bench.tuning import climb
+from thinwire.cli.signals import run_program
 from thinwire.kernels import cpu
-from thinwire_cli.signals import run_program
 
 COMMAND = "python -m bench.peers.run"
 RATES = tuple(0.0005 * 2**n for n in range(8))

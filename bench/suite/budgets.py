@@ -20,14 +20,14 @@ from bench.suite.budgets_page import BESIDE_ONE, BUDGETS, CODING, EPOCH, LATENCY
 from bench.suite.suite_page import COSTLY, TASKS
 from bench.suite.suite_tasks import Task
 from thinwire.algorithm import pacing
+from thinwire.algorithm.compress import SPARSE
+from thinwire.algorithm.compress.staged import in_stage
 from thinwire.algorithm.forecast import forecast, planned_rounds
 from thinwire.algorithm.waits import Wait
 from thinwire.base.flat import Spans
 from thinwire.base.schedules import FIRST_STAGE, Stages
 from thinwire.base.traffic import HEADERS
-from thinwire.compress import SPARSE
-from thinwire.compress.staged import in_stage
-from thinwire.replica.summary import expected_bytes
+from thinwire.local_steps.worker.summary import expected_bytes
 
 NAME, COMMAND = "budgets", "python -m bench.suite.budgets"
 BESIDE_DDP = [name for name in TASKS if name not in (*COSTLY, *BESIDE_ONE)]

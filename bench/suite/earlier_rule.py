@@ -24,9 +24,9 @@ from bench import stored
 from bench.suite import jobs, run
 from bench.suite.jobs_page import EARLIER, EARLIER_JOBS, MACHINES, page
 from bench.suite.other_jobs import NAME, with_thinwire
-from thinwire.method import damping, orthogonalize, step_size, update
-from thinwire.method.missing_steps import limit_of_earlier_releases
-from thinwire.method.rule import Method, State
+from thinwire.algorithm.default_method import damping, orthogonalize, step_size, update
+from thinwire.algorithm.default_method.missing_steps import limit_of_earlier_releases
+from thinwire.algorithm.default_method.rule import Method, State
 
 COMMAND = "python -m bench.suite.earlier_rule"
 

@@ -31,7 +31,7 @@ from bench.suite.fine_tuning_jobs import Recipe, recipes, trained
 from bench.suite.fine_tunings_page import BUDGETS, JOBS, MACHINES, ON_CPUS, SPECIAL_CASES, page
 from bench.suite.heuristics import logged_warnings
 from bench.suite.special_case_jobs import special_recipes
-from thinwire.method.rule import PARTS
+from thinwire.algorithm.default_method.rule import PARTS
 
 NAME = "fine_tunings"
 COMMAND = "python -m bench.suite.fine_tunings"

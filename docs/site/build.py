@@ -28,7 +28,7 @@ UNSEARCHED = "---\nsearch:\n  exclude: true\n---\n\n"
 PICTURES = (".png", ".svg")
 COMMANDS, NAMES = "<!-- commands -->", "<!-- names -->"
 PUBLIC = {
-    "thinwire": "names.py",
+    "thinwire": "_api.py",
     "thinwire.accelerate": "accelerate.py",
     "thinwire.elastic": "elastic/__init__.py",
     "thinwire.huggingface": "huggingface.py",
@@ -118,7 +118,7 @@ def collect(root: Path) -> tuple[dict[Path, str | bytes], list[str]]:
 def commands() -> str:
     """Returns the reference of all commands, as Typer writes it."""
     # Typer does not find `app` by itself, since that is made when it is first read.
-    typer = [sys.executable, "-m", "typer", "--app", "app", "thinwire_cli"]
+    typer = [sys.executable, "-m", "typer", "--app", "app", "thinwire.cli"]
     typer += ["utils", "docs", "--name", "thinwire"]
     environment = {**os.environ, "PYTHONPATH": str(ROOT / "src"), "PYTHONUTF8": "1"}
     text = subprocess.check_output(typer, env=environment, encoding="utf-8")

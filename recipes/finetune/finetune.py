@@ -27,8 +27,8 @@ from transformers import (
 )
 
 import thinwire as tw
+from thinwire.algorithm.compress import compressor_of
 from thinwire.base.busiest import ddp_link
-from thinwire.compress import compressor_of
 from thinwire.huggingface import ThinwireCallback
 
 MODEL = "distilbert/distilgpt2"

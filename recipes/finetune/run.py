@@ -22,13 +22,13 @@ from typing import Any
 from finetune import METHOD, MODEL
 
 import thinwire as tw
+from thinwire.algorithm.exchange.traffic import Sizes
 from thinwire.base.busiest import times_fewer
 from thinwire.base.flat import Spans
-from thinwire.exchange.traffic import Sizes
+from thinwire.cli.output import echo
+from thinwire.local_steps.simulate.run import Method, run_sizes
+from thinwire.local_steps.simulate.virtual_time import Compute
 from thinwire.runs import ran_on
-from thinwire.simulate.run import Method, run_sizes
-from thinwire.simulate.virtual_time import Compute
-from thinwire_cli.output import echo
 
 N, STEPS = 4, 48
 """Workers, local steps."""

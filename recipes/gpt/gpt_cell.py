@@ -22,7 +22,7 @@ from torch import nn
 import thinwire as tw
 from thinwire.base import flat
 from thinwire.base.busiest import ddp_link, ring_bytes, times_fewer
-from thinwire_cli.research.train.snapshots import LockstepSnapshots
+from thinwire.cli.research.train.snapshots import LockstepSnapshots
 
 BETA_2, WEIGHT_DECAY, CLIP = 0.95, 0.1, 1.0
 RISE, FALL = 0.04, 0.1

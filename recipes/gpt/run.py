@@ -31,9 +31,9 @@ from gpt_methods import METHODS, Method, grid, variants
 
 import thinwire as tw
 from thinwire.base.busiest import fewer_or_more
+from thinwire.cli.output import Board, RunProgress, board
 from thinwire.kernels import cpu
 from thinwire.runs import ran_on
-from thinwire_cli.output import Board, RunProgress, board
 
 TUNED_ON = 4
 """Tuning sees one token in so many."""

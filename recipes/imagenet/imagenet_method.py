@@ -7,7 +7,7 @@ Sources: arXiv 1906.02367, and its authors' public code.
 from __future__ import annotations
 
 import thinwire as tw
-from thinwire.optimizer import LocalSGD
+from thinwire.local_steps.optimizer import LocalSGD
 
 K = 1000
 LR, LR_BATCH = 0.128, 1024

@@ -36,7 +36,7 @@ from torchvision.models import get_model
 
 import thinwire as tw
 from thinwire.base import flat
-from thinwire_cli.output import board
+from thinwire.cli.output import board
 
 AMP = {"off": None, "bf16": torch.bfloat16, "fp16": torch.float16}
 

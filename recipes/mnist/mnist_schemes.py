@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
 from hashlib import sha256
 
-from thinwire_cli.research.train.mnist import D, K, Setting
+from thinwire.cli.research.train.mnist import D, K, Setting
 
 STEP_SIZES = (0.3, 0.75, 1.0, 1.5)
 TOPK_KS = (10, 20, 80, 160)

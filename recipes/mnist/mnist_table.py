@@ -9,7 +9,7 @@ from typing import Any
 
 from mnist_schemes import SGD, TOPK, Scheme, protocol_a, protocol_b
 
-from thinwire_cli.research.train.mnist import Setting
+from thinwire.cli.research.train.mnist import Setting
 
 Result = dict[str, Any]
 TUNED_BY = 2

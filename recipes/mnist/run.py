@@ -50,10 +50,10 @@ from mnist_table import (
 )
 
 import thinwire as tw
+from thinwire.cli.output import Board, RunProgress, board, write_atomically
+from thinwire.cli.research.train.mnist import LINK, D, Digits, Progress, Setting, load_mnist, train
 from thinwire.kernels import cpu
 from thinwire.runs import ran_on, read_runs
-from thinwire_cli.output import Board, RunProgress, board, write_atomically
-from thinwire_cli.research.train.mnist import LINK, D, Digits, Progress, Setting, load_mnist, train
 
 TASK = "MNIST, softmax regression"
 Runs = dict[str, tuple[str, Setting]]
@@ -189,9 +189,9 @@ def _begin(data: Path, told: Any) -> None:
 
 def draw(c: argparse.Namespace) -> None:
     """Draws each figure from the logs, and one page of them all."""
-    from thinwire_cli.report import page
-    from thinwire_cli.report.figures import picture
-    from thinwire_cli.report.series import tasks_of
+    from thinwire.cli.report import page
+    from thinwire.cli.report.figures import picture
+    from thinwire.cli.report.series import tasks_of
 
     (c.results.parent / "figures").mkdir(parents=True, exist_ok=True)
     by_name = {s.name: s for s in SCHEMES}

@@ -26,7 +26,7 @@ COMPATIBILITY = 2
 
 Raise it when a change would let replicas of two releases drift apart: other frames, other
 arithmetic, another order of messages, or a hub.proto that older hubs misread.
-tests/golden/test_golden_compatibility.py ties it to the golden frames and results.
+tests/compatibility/golden/test_golden_compatibility.py ties it to the golden frames and results.
 """
 
 COMMIT_FORMAT = "%ct %H %(describe:tags=true,match=v[0-9]*)"

@@ -14,7 +14,7 @@ import torch
 from torch import nn
 
 import thinwire as tw
-from tests.whole_vectors import use_whole_vectors
+from tests.helpers.whole_vectors import use_whole_vectors
 from thinwire import QSGD, Feedback, Gather, Levels, NoFeedback, Sign, TopK
 from thinwire.algorithm.in_place import apply
 from thinwire.base.flat import Difference
@@ -249,7 +249,7 @@ def test_a_late_result_outlives_the_next_round_that_overwrites_the_anchor(monkey
         # H falls below `late`, so that two rounds of the whole model are on their way at once.
         own = Cluster(compressor=TopK(density=0.2), exchange=Gather(), H=3, late=3)
         draws = torch.Generator().manual_seed(0)
-        monkeypatch.setattr("thinwire.runtime.runner.steps_of", lambda *_: 1)
+        monkeypatch.setattr("thinwire.local_steps.runtime.runner.steps_of", lambda *_: 1)
         for _ in range(6):
             for p in (p for model in own.models for p in model.parameters()):
                 p.grad = torch.randn(p.shape, generator=draws)

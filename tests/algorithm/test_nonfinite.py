@@ -8,7 +8,14 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.runtime.runtime_cases import Run, momentum, replicas_agree, same_bits, sgd, vector
+from tests.local_steps.runtime.runtime_cases import (
+    Run,
+    momentum,
+    replicas_agree,
+    same_bits,
+    sgd,
+    vector,
+)
 
 SIGNTOPK = tw.TopK(density=0.1) >> tw.Sign()
 EXCHANGES = [

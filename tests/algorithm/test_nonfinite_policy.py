@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.runtime.runtime_cases import (
+from tests.local_steps.runtime.runtime_cases import (
     Run,
     backward,
     close,
@@ -20,7 +20,7 @@ from tests.runtime.runtime_cases import (
     sgd,
     vector,
 )
-from thinwire_cli.local_group import LocalGroup
+from thinwire.cli.local_group import LocalGroup
 
 SIGNTOPK = tw.TopK(k=4) >> tw.Sign()
 SITTING_OUT = {

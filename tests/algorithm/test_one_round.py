@@ -15,15 +15,15 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.exchange.talks import contexts, update_frames
-from tests.exchange.talks import one_round as talk
+from tests.algorithm.exchange.talks import contexts, update_frames
+from tests.algorithm.exchange.talks import one_round as talk
 from thinwire import QSGD, Key, Levels, RandK, Rotated, Sign, Ternary, TopK
+from thinwire.algorithm.compress import Codes, Compressor
+from thinwire.algorithm.compress.base import ROTATION
+from thinwire.algorithm.serialization.body import Reader, unpack
+from thinwire.algorithm.serialization.frame import HEADER
 from thinwire.base.flat import Spans
-from thinwire.compress import Codes, Compressor
-from thinwire.compress.base import ROTATION
 from thinwire.kernels import reference
-from thinwire.wire.body import Reader, unpack
-from thinwire.wire.frame import HEADER
 
 N, H, ROUNDS, ETA = 4, 3, 100, 0.1
 SPANS = Spans(("w", "b"), ((3, 4), (8,)))

@@ -10,7 +10,10 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.method.test_update import cluster_of
+from tests.algorithm.default_method.test_update import cluster_of
+from thinwire.algorithm.compress import SPARSE
+from thinwire.algorithm.compress.staged import in_stage
+from thinwire.algorithm.exchange.beside import largest_of
 from thinwire.algorithm.forecast import forecast, planned_rounds
 from thinwire.algorithm.pacing import (
     Budget,
@@ -24,12 +27,9 @@ from thinwire.algorithm.pacing import (
 from thinwire.algorithm.waits import Wait
 from thinwire.base.flat import Spans
 from thinwire.base.schedules import Stage, Stages, staged
-from thinwire.compress import SPARSE
-from thinwire.compress.staged import in_stage
-from thinwire.exchange.beside import largest_of
-from thinwire.replica.summary import expected_bytes
-from thinwire.runtime.clock import Stopwatch
-from thinwire.runtime.pacer import Pacer, Times
+from thinwire.local_steps.runtime.clock import Stopwatch
+from thinwire.local_steps.runtime.pacer import Pacer, Times
+from thinwire.local_steps.worker.summary import expected_bytes
 
 START = Stage(0, 8, 0)
 NEEDS = (0.01, 0.3, 1, 2.5, 7, 8, 11, 30, 100, 5000)

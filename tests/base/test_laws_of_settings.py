@@ -9,7 +9,7 @@ from dataclasses import FrozenInstanceError, fields
 import pytest
 
 import thinwire as tw
-from tests.exchange.law_cases import (
+from tests.algorithm.exchange.law_cases import (
     COMPRESSORS,
     EVENED,
     EXCHANGES,
@@ -23,8 +23,8 @@ from tests.exchange.law_cases import (
     WITHOUT,
     concrete,
 )
+from thinwire.algorithm.compress import Compressor
 from thinwire.base.value import Value
-from thinwire.compress import Compressor
 
 settings = pytest.mark.parametrize("setting", SETTINGS, ids=repr)
 

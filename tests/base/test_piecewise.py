@@ -9,10 +9,10 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.runtime.runtime_cases import Run, net, put, same_bits, sgd, vector
+from tests.local_steps.runtime.runtime_cases import Run, net, put, same_bits, sgd, vector
+from thinwire.algorithm.exchange import chain
 from thinwire.base import host, piecewise
-from thinwire.exchange import chain
-from thinwire.runtime.finish import take_written
+from thinwire.local_steps.runtime.finish import take_written
 
 IN_PLACE = {"compressor": tw.TopK(k=5), "exchange": tw.Gather(), "H": 2}
 

@@ -14,8 +14,8 @@ import fsspec
 import pytest
 
 import thinwire as tw
-from tests.bucket.like_s3 import LikeS3
-from tests.bucket.with_minio import ENDPOINT, bucket_for
+from tests.local_steps.store_rounds.like_s3 import LikeS3
+from tests.local_steps.store_rounds.with_minio import ENDPOINT, bucket_for
 from thinwire.base.store import Store, open_store
 
 

@@ -15,7 +15,7 @@ import pytest
 import torch
 from torch import nn
 
-from tests.house.house_source import SRC
+from tests.repository.house.house_source import SRC
 from thinwire.base import tensor_file, torch_archive
 
 both_formats = pytest.mark.parametrize("save", [tensor_file.save, torch.save], ids=["raw", "torch"])

@@ -11,9 +11,9 @@ from matplotlib.cbook import is_math_text
 from rich.console import Console
 
 from thinwire.base.text import brief, for_figure, for_html, for_rich, one_line
-from thinwire_cli import main
-from thinwire_cli.hub import OneLine
-from thinwire_cli.output import Bars
+from thinwire.cli import main
+from thinwire.cli.hub import OneLine
+from thinwire.cli.output import Bars
 
 ODD = (
     "[/bold] [red]x",

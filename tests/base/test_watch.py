@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 import thinwire as tw
-from tests.runtime.runtime_cases import Run
-from tests.waiting import until
-from thinwire.transport.waits import Watchdog
-from thinwire_cli.local_group import LocalGroup
+from tests.helpers.waiting import until
+from tests.local_steps.runtime.runtime_cases import Run
+from thinwire.cli.local_group import LocalGroup
+from thinwire.transport.ranks.waits import Watchdog
 
 
 class Clock:

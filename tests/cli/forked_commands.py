@@ -1,12 +1,12 @@
-"""Commands that start at once, with the workers that they start; see `tests.forked`."""
+"""Commands that start at once, with the workers that they start; see `tests.helpers.forked`."""
 
 from __future__ import annotations
 
-from tests import forked
+from tests.helpers import forked
 
 
 def thinwire(*arguments: str) -> list[str]:
     """Returns the command `thinwire` with these arguments."""
     python = forked.python()
-    program = f"import sys, thinwire_cli; sys.executable = {python!r}; thinwire_cli.main()"
+    program = f"import sys, thinwire.cli; sys.executable = {python!r}; thinwire.cli.main()"
     return [python, "-c", program, *arguments]

@@ -11,12 +11,12 @@ from types import SimpleNamespace
 import psutil
 import pytest
 
-from tests.ports import free_port
+from tests.helpers.ports import free_port
 from thinwire.base.encryption import make_key_file
+from thinwire.cli import addresses, reach
 from thinwire.errors import ConfigError
-from thinwire.port import loading_grpc, open_place
-from thinwire.port.address import Address
-from thinwire_cli import addresses, reach
+from thinwire.transport.listener import loading_grpc, open_place
+from thinwire.transport.listener.address import Address
 
 ANY = Address("0.0.0.0", 7077)
 VAST = {"PUBLIC_IPADDR": "203.0.113.5\n", "VAST_TCP_PORT_7077": "40122"}
@@ -107,7 +107,7 @@ def test_each_failure_has_its_likely_cause(monkeypatch, host, failure, cause) ->
 def listen(tmp_path, monkeypatch):
     pytest.importorskip("grpc")
     with loading_grpc():
-        from thinwire.port.listener import Listener
+        from thinwire.transport.listener.listener import Listener
     monkeypatch.chdir(tmp_path)
     key = make_key_file(Path("key"))
     return lambda: closing(Listener(Path("run"), Address("127.0.0.1", 0), key))
@@ -128,7 +128,7 @@ def test_a_name_resolves_as_it_does_for_other_programs(listen) -> None:
     # In a new process, since gRPC chooses its resolver once. Only the C library knows this form.
     with listen() as listener:
         program = (
-            "from thinwire.port import open_place; "
+            "from thinwire.transport.listener import open_place; "
             f"open_place('thinwire://127.1:{listener.port}', key='key').names('')"
         )
         own = {

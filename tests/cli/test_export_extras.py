@@ -4,7 +4,7 @@ import sys
 
 import pytest
 
-from thinwire_cli import main
+from thinwire.cli import main
 
 
 @pytest.mark.parametrize(

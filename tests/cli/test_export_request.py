@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.waiting import until
-from thinwire.port import open_place
-from thinwire_cli import main
-from thinwire_cli.join import registry
-from thinwire_cli.join.heartbeat import Heartbeat
+from tests.helpers.waiting import until
+from thinwire.cli import main
+from thinwire.cli.join import registry
+from thinwire.cli.join.heartbeat import Heartbeat
+from thinwire.transport.listener import open_place
 
 pytest.importorskip("safetensors")
-SAMPLE = Path(__file__).parents[1] / "released/samples/55f16b4/machines/run"
+SAMPLE = Path(__file__).parents[1] / "compatibility/released/samples/55f16b4/machines/run"
 
 
 def run_without_model(folder: Path, state: str) -> Path:

@@ -25,8 +25,8 @@ import multiprocessing, os, signal, time
 from multiprocessing import reduction
 
 import served_jobs as jobs
-from thinwire_cli.forking import ForkingLauncher
-from thinwire_cli.launcher import wait_for
+from thinwire.cli.forking import ForkingLauncher
+from thinwire.cli.launcher import wait_for
 
 def die(*_):
     os.kill(os.getpid(), signal.SIGKILL)

@@ -10,12 +10,12 @@ import pytest
 
 from thinwire.base.encryption import read_key_file
 from thinwire.base.store import open_store
+from thinwire.cli.invitation import VARIABLE, Invitation, take_from_environment
+from thinwire.cli.invite import invitation_in, invite, key_of_listener, show_invitation
+from thinwire.cli.join.registry import Registry
+from thinwire.cli.place import place_and_key, place_of
 from thinwire.errors import ConfigError
-from thinwire.port.address import Address
-from thinwire_cli.invitation import VARIABLE, Invitation, take_from_environment
-from thinwire_cli.invite import invitation_in, invite, key_of_listener, show_invitation
-from thinwire_cli.join.registry import Registry
-from thinwire_cli.place import place_and_key, place_of
+from thinwire.transport.listener.address import Address
 
 LISTEN = Address("127.0.0.1", 7077)
 ONE = Invitation(LISTEN, bytes(range(32)))
@@ -114,7 +114,7 @@ def test_a_new_key_holds_for_later_runs_and_the_old_run_keeps_its_own(capsys) ->
 
 def test_a_listener_that_runs_keeps_its_key() -> None:
     pytest.importorskip("grpc")
-    from thinwire.port.listener import Listener
+    from thinwire.transport.listener.listener import Listener
 
     first = invited_by("run")
     listener = Listener(Path("run"), Address("127.0.0.1", 0), read_key_file("run/.key"))

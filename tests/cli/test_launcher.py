@@ -7,8 +7,8 @@ import time
 import pytest
 
 from tests.cli.launcher_jobs import alive
+from thinwire.cli.local_group import LocalGroup
 from thinwire.errors import ConfigError, ThinwireError
-from thinwire_cli.local_group import LocalGroup
 
 pytestmark = pytest.mark.network
 
@@ -60,7 +60,7 @@ def test_leaving_a_launcher_early_ends_workers_even_those_that_are_stopped(jobs)
 def test_workers_whose_parent_is_killed_end_by_themselves(jobs, tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     program = f"""if True:
-        from thinwire_cli.local_group import LocalGroup
+        from thinwire.cli.local_group import LocalGroup
         with LocalGroup(2, {jobs("sleep")!r}, {{}}) as gang:
             talk = gang.messages()
             next(talk), next(talk)

@@ -14,15 +14,15 @@ from dataclasses import asdict, replace
 
 import pytest
 
-from tests.netlab.netlab_hosts import needs_relay
+from tests.integration.netlab.netlab_hosts import needs_relay
+from thinwire.cli import line, meeting, probes
+from thinwire.cli.line import Machine, too_large
+from thinwire.cli.line_report import command, loss, notes
 from thinwire.errors import ThinwireError, TransportError
-from thinwire_cli import line, meeting, probes
-from thinwire_cli.line import Machine, too_large
-from thinwire_cli.line_report import command, loss, notes
 
 FINDINGS = """
 import json, sys
-from thinwire_cli import line, meeting
+from thinwire.cli import line, meeting
 
 number, address, meeting.DEAD = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
 with meeting.Meeting(number, 2, address, 29500) as met:
@@ -99,7 +99,7 @@ def test_under_a_launcher_the_findings_cross_a_line_that_drops_full_packets(Lab,
     with Lab(2, None, trip=0.0) as hosts:
         hosts.relay.drop_above(600)
         with pytest.raises(ThinwireError):
-            hosts.job(["-m", "thinwire_cli", "doctor"], {}, True, 200, tmp_path / "log")
+            hosts.job(["-m", "thinwire.cli", "doctor"], {}, True, 200, tmp_path / "log")
     assert "packets of up to 600 bytes pass" in (tmp_path / "log").read_text()
 
 

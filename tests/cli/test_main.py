@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 import thinwire
+from thinwire.cli import app, main
 from thinwire.errors import ConfigError
 from thinwire.version import __version__
-from thinwire_cli import app, main
 
 
 @pytest.fixture
@@ -94,7 +94,7 @@ def test_help_imports_neither_torch_nor_numba_beyond_the_packages_door():
         door = types.ModuleType("thinwire")
         door.__path__ = [sys.argv[1]]
         sys.modules["thinwire"] = door
-        from thinwire_cli import main
+        from thinwire.cli import main
         try:
             main(["--help"])
         except SystemExit:
@@ -181,9 +181,10 @@ def test_ctrl_c_ends_with_130_and_one_line(run, monkeypatch):
     assert (code, err) == (130, "thinwire: interrupted\n")
 
 
-def test_python_m_thinwire_cli_is_the_same_program():
+@pytest.mark.parametrize("module", ["thinwire.cli", "thinwire_cli"])
+def test_python_m_is_the_same_program(module):
     ended = subprocess.run(
-        [sys.executable, "-m", "thinwire_cli", "--version"],
+        [sys.executable, "-m", module, "--version"],
         check=False,
         capture_output=True,
         text=True,
@@ -207,7 +208,7 @@ def test_doctor_finds_two_workers_that_end_in_equal_bits(run, tmp_path):
 
 
 def test_doctor_exits_1_when_the_self_test_fails(run, monkeypatch):
-    module = sys.modules["thinwire_cli.doctor"]
+    module = sys.modules["thinwire.cli.doctor"]
     failed = {"ok": False, "kernels": "cpu", "error": "rank 1 is silent", "round_trip_ms": None}
     monkeypatch.setattr(module, "self_test", lambda kernels: failed)
     code, out, _ = run("doctor")
@@ -222,7 +223,7 @@ def no_folder(monkeypatch, tmp_path):
 
     (tmp_path / "file").touch()
     monkeypatch.setattr(cache, "folders", lambda home: (tmp_path / "file" / "cache",))
-    module = sys.modules["thinwire_cli.doctor"]
+    module = sys.modules["thinwire.cli.doctor"]
     fine = {"ok": True, "kernels": "reference", "error": None, "round_trip_ms": 1.0}
     monkeypatch.setattr(module, "self_test", lambda kernels: fine)
 
@@ -238,7 +239,7 @@ def test_doctor_says_where_compiled_kernels_cannot_be_kept(run, no_folder, optio
 
 
 def test_doctor_shows_what_fails_of_the_kernels_on_a_device(run, no_folder, monkeypatch):
-    module = sys.modules["thinwire_cli.doctor"]
+    module = sys.modules["thinwire.cli.doctor"]
     monkeypatch.setattr(module, "cuda", lambda: "Some GPU")
     monkeypatch.setattr(module, "cuda_failure", lambda: "words fails: no C compiler")
     _, out, _ = run("doctor")

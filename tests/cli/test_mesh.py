@@ -11,11 +11,11 @@ from datetime import timedelta
 import pytest
 from torch.distributed import HashStore
 
-from tests import forked
 from tests.cli.forked_commands import thinwire
+from tests.helpers import forked
+from thinwire.cli import mesh
+from thinwire.cli.mesh import Mesh, launched, mesh_of
 from thinwire.errors import ConfigError
-from thinwire_cli import mesh
-from thinwire_cli.mesh import Mesh, launched, mesh_of
 
 
 @pytest.mark.parametrize(

@@ -4,10 +4,10 @@ import socket
 
 import pytest
 
+from thinwire.cli.output import bars, document, size, write_json
+from thinwire.cli.signals import Interrupted
 from thinwire.errors import ConfigError
 from thinwire.runs import RunLog, machine
-from thinwire_cli.output import bars, document, size, write_json
-from thinwire_cli.signals import Interrupted
 
 
 def lines(file):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rich.console import Console
 from rich.progress import Progress, TextColumn
 
-from thinwire_cli.output import Board, board
+from thinwire.cli.output import Board, board
 
 
 def test_without_a_terminal_a_run_says_ten_lines(capsys) -> None:

@@ -4,8 +4,8 @@ from dataclasses import replace
 
 import pytest
 
-from thinwire_cli.join.heartbeat import BY_REQUEST, Heartbeat
-from thinwire_cli.overview import Overview
+from thinwire.cli.join.heartbeat import BY_REQUEST, Heartbeat
+from thinwire.cli.overview import Overview
 
 TRAINS = Heartbeat("training", step=800, round=100, has_rounds=True, since_step=0, since_round=1)
 BEHIND = {"round": 60, "since_step": 400, "since_round": 400}

@@ -4,9 +4,9 @@ import os
 
 import pytest
 
+from thinwire.cli import main
+from thinwire.cli.place import place_of
 from thinwire.errors import ConfigError
-from thinwire_cli import main
-from thinwire_cli.place import place_of
 
 MISTYPED = [
     "10.0.0.1", "10.0.0.1/7077", "10.0.0.1.7077", "10.0.0.1;7077", "10.0.0.1 7077", "localhost",

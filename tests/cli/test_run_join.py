@@ -17,21 +17,21 @@ from pathlib import Path
 
 import pytest
 
-from tests.ports import free_port
-from tests.waiting import until
+from tests.helpers.ports import free_port
+from tests.helpers.waiting import until
 from thinwire.base.encryption import make_key_file
+from thinwire.cli import main
+from thinwire.cli.join import registry, slurm
+from thinwire.cli.join.heartbeat import Heartbeat
+from thinwire.cli.join.options import JoinOptions, check, parse_join_options
+from thinwire.cli.join.resize import settle_size
 from thinwire.errors import ConfigError
-from thinwire.port import open_place
-from thinwire_cli import main
-from thinwire_cli.join import registry, slurm
-from thinwire_cli.join.heartbeat import Heartbeat
-from thinwire_cli.join.options import JoinOptions, check, parse_join_options
-from thinwire_cli.join.resize import settle_size
+from thinwire.transport.listener import open_place
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="looks at processes in /proc")
 QUICK = (
-    "import sys; sys.modules['torch'] = None; from thinwire_cli import main; "
-    "from thinwire_cli.join import registry; registry.HEARTBEAT_INTERVAL = 0.1; "
+    "import sys; sys.modules['torch'] = None; from thinwire.cli import main; "
+    "from thinwire.cli.join import registry; registry.HEARTBEAT_INTERVAL = 0.1; "
     "registry.TAKEOVER_TIMEOUT, registry.RESTORE_TIMEOUT = 20, 0.2; main()"
 )
 """The command with quick records, where an import of torch fails."""

@@ -9,11 +9,11 @@ from types import SimpleNamespace
 import pytest
 
 from thinwire.base.traffic import Traffic
-from thinwire.join_mode.machine.channel import ClusterView, FolderChannel, Peer
-from thinwire_cli.invitation import VARIABLE
-from thinwire_cli.join import machine
-from thinwire_cli.join.options import parse_join_options
-from thinwire_cli.shells import for_any_machine
+from thinwire.cli.invitation import VARIABLE
+from thinwire.cli.join import machine
+from thinwire.cli.join.options import parse_join_options
+from thinwire.cli.shells import for_any_machine
+from thinwire.coordination.machine.channel import ClusterView, FolderChannel, Peer
 
 
 def test_the_invitation_comes_for_each_shell() -> None:

@@ -10,7 +10,7 @@ import time
 
 import pytest
 
-from thinwire_cli.signals import Interrupted, interruptible, signals_deferred
+from thinwire.cli.signals import Interrupted, interruptible, signals_deferred
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from thinwire.port import open_place
-from thinwire_cli import main
-from thinwire_cli.join import registry
-from thinwire_cli.join.heartbeat import Heartbeat
-from thinwire_cli.status import UNHEALTHY
+from thinwire.cli import main
+from thinwire.cli.join import registry
+from thinwire.cli.join.heartbeat import Heartbeat
+from thinwire.cli.status import UNHEALTHY
+from thinwire.transport.listener import open_place
 
 HOSTILE = "\x1b[2J<script>alert(1)</script>\n$x^$"
 

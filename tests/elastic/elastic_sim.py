@@ -22,9 +22,9 @@ from thinwire.elastic import Elastic
 from thinwire.elastic.history import TermId
 from thinwire.elastic.meet import ElasticCoroutine, QuorumRank, QuorumRequest
 from thinwire.errors import RoundTimeout
-from thinwire.runtime.round import Round
-from thinwire.transport.base import CommStep
-from thinwire.transport.network import Mail, Network
+from thinwire.local_steps.runtime.round import Round
+from thinwire.transport.ranks.base import CommStep
+from thinwire.transport.ranks.network import Mail, Network
 
 D = 9
 ROUNDS = 3
@@ -321,9 +321,9 @@ class Group:
 
     def plain(self, state: Any, params: Tensor, rank: int, n: int, like: Life) -> Any:
         s = self.setting
+        from thinwire.algorithm.exchange import RoundContext
         from thinwire.algorithm.one_round import one_round
         from thinwire.base.rng import Key
-        from thinwire.exchange import RoundContext
 
         outer = s.outer
         if s.mean == "configured" and n < self.N:

@@ -17,8 +17,8 @@ from tests.elastic.elastic_sim import ROUNDS, D, Fault, Group, Life, Setting, Si
 from thinwire.algorithm.ledger import Ledger
 from thinwire.elastic.meet import QuorumRank, QuorumRequest
 from thinwire.errors import RoundTimeout, TransportError
-from thinwire.transport.base import CommStep, SiteOp
-from thinwire.transport.network import Mail
+from thinwire.transport.ranks.base import CommStep, SiteOp
+from thinwire.transport.ranks.network import Mail
 
 KINDS = [
     *((what, sends) for what in ("returns", "sleeps", "errs") for sends in (0, 1, None)),

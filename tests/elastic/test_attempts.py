@@ -17,7 +17,7 @@ import thinwire as tw
 from tests.elastic.elastic_sim import KINDS, ROUNDS, Fault, Group, Setting, every_fault, told
 from thinwire.elastic import attempts as rounds
 from thinwire.elastic.history import AttemptLog
-from thinwire.runtime import catch_up
+from thinwire.local_steps.runtime import catch_up
 
 SPARSE = tw.TopK(k=3)
 CODES = tw.QSGD(bits=8, norm="max", scale="none")

@@ -19,10 +19,10 @@ from tests.elastic.test_meet import with_torchft
 from thinwire.algorithm.stats import Stats
 from thinwire.elastic import Quorum
 from thinwire.errors import ConfigError, PeerLost, ThinwireError
-from thinwire.replica.site import Site
-from thinwire.replica.worker import Worker
-from thinwire.transport.base import CommStep, SiteOp
-from thinwire.transport.network import Network
+from thinwire.local_steps.worker.site import Site
+from thinwire.local_steps.worker.worker import Worker
+from thinwire.transport.ranks.base import CommStep, SiteOp
+from thinwire.transport.ranks.network import Network
 
 GATHER = SETTINGS["gather"]
 

@@ -6,9 +6,9 @@ import pytest
 import torch
 
 import thinwire as tw
+from tests.algorithm.exchange.talks import contexts
 from tests.elastic.elastic_sim import Fault, Group, Setting
-from tests.exchange.talks import contexts
-from tests.stage import Stage
+from tests.helpers.stage import Stage
 from thinwire.algorithm.one_round import RoundState, exchange_updates
 from thinwire.base.flat import ALL, Difference, Spans
 from thinwire.elastic.history import Sent

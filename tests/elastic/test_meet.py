@@ -16,7 +16,7 @@ from thinwire.elastic import Lighthouse, Quorum
 from thinwire.elastic.history import History
 from thinwire.elastic.meet import decide
 from thinwire.errors import ConfigError, FrameError
-from thinwire.runtime.catch_up import StateTransfer
+from thinwire.local_steps.runtime.catch_up import StateTransfer
 
 with_torchft = pytest.mark.skipif(
     find_spec("torchft") is None, reason="torchft is not installed (the elastic extra)"

@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from tests import forked
-from tests.ports import free_port
+from tests.helpers import forked
+from tests.helpers.ports import free_port
 from thinwire.base.encryption import make_key_file
+from thinwire.cli.launcher import environment
 from thinwire.elastic import Lighthouse
-from thinwire_cli.launcher import environment
 
 PROGRAM = Path(__file__).parent / "elastic_program.py"
 SITE_PROGRAM = Path(__file__).parent / "elastic_site_program.py"

@@ -8,16 +8,16 @@ from pathlib import Path
 import torch
 
 import thinwire as tw
+from thinwire.algorithm.exchange import RoundContext
 from thinwire.algorithm.one_round import RoundState, one_round
 from thinwire.algorithm.stats import Stats
 from thinwire.base.flat import Spans
 from thinwire.base.rng import Key
-from thinwire.exchange import RoundContext
 from thinwire.hub.core import Core
 from thinwire.hub.journal import Journal
 from thinwire.hub.state import first_state
-from thinwire.transport.base import CommStep
-from thinwire.transport.run import Observer
+from thinwire.transport.ranks.base import CommStep
+from thinwire.transport.ranks.run import Observer
 
 SPANS = Spans(("w", "b"), ((4, 8), (9,)))
 RUN, SEED = 0xBEE, 5

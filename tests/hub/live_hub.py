@@ -23,7 +23,7 @@ from thinwire.hub.access import AccessControl
 from thinwire.hub.hub_pb2 import Down, Hello, Up
 from thinwire.hub.server import HubServer, Limits
 from thinwire.hub.settings import HubSettings
-from thinwire.replica.parameters import named_parameters
+from thinwire.local_steps.worker.parameters import named_parameters
 from thinwire.version import COMPATIBILITY
 
 SETTINGS = HubSettings(

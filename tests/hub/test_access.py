@@ -16,12 +16,12 @@ import pytest
 import torch
 from cryptography import x509
 
+from tests.helpers.waiting import until
 from tests.hub.live_hub import AccessControl, certificates, join, live, net, train
-from tests.waiting import until
+from thinwire.cli.hub import LogFile
 from thinwire.errors import ConfigError
 from thinwire.hub.access import end_of
 from thinwire.hub.endpoint import HubEndpoint, HubRefused
-from thinwire_cli.hub import LogFile
 
 HUB = "thinwire.hub"
 
@@ -162,7 +162,7 @@ def test_signals_of_renewal_hooks_do_not_end_a_hub(tmp_path: Path) -> None:
     log = tmp_path / "hub.log"
     process = subprocess.Popen(
         [
-            sys.executable, "-m", "thinwire_cli", "hub", "--model-from", tmp_path / "model.pt",
+            sys.executable, "-m", "thinwire.cli", "hub", "--model-from", tmp_path / "model.pt",
             "--state", tmp_path / "state", "--listen", "127.0.0.1:0", "--H", "2", "--log", log,
         ],
         stderr=subprocess.DEVNULL,

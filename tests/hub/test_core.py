@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 import thinwire as tw
-from tests.exchange.law_cases import same_bits
+from tests.algorithm.exchange.law_cases import same_bits
 from tests.hub.hub_cases import (
     PER_WORKER,
     RUN,
@@ -26,13 +26,13 @@ from tests.hub.hub_cases import (
     same_state,
     told,
 )
+from thinwire.algorithm.serialization.body import pack
+from thinwire.algorithm.serialization.frame import Address, Kind, seal
 from thinwire.base.flat import Spans
 from thinwire.errors import ConfigError
 from thinwire.hub.core import Core, UpdateRequest
 from thinwire.hub.protocol import RejectCode, Rejected
 from thinwire.hub.state import Ring, Stretch, first_state
-from thinwire.wire.body import pack
-from thinwire.wire.frame import Address, Kind, seal
 
 HUBS = [
     tw.Hub(downlink=tw.Exact()),

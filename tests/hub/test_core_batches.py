@@ -24,13 +24,13 @@ from tests.hub.hub_cases import (
     first_model,
     same_state,
 )
+from thinwire.algorithm.serialization.body import pack
+from thinwire.algorithm.serialization.frame import Address, Kind, seal
 from thinwire.hub.core import TOGETHER, Core, UpdateRequest, UpdateResult
 from thinwire.hub.executor import CoreExecutor, GroupCommit
 from thinwire.hub.journal import Joined, Journal, Record
 from thinwire.hub.protocol import RejectCode, Rejected
 from thinwire.hub.state import first_state
-from thinwire.wire.body import pack
-from thinwire.wire.frame import Address, Kind, seal
 
 HUBS = [
     tw.Hub(downlink=tw.Exact()),

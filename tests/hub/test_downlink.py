@@ -9,14 +9,14 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.exchange.law_cases import same_bits
+from tests.algorithm.exchange.law_cases import same_bits
 from tests.hub.hub_cases import PER_WORKER, SIGNTOPK, SPANS, Worker, core, first_model, told
 from tests.hub.live_hub import join, live, train
+from thinwire.algorithm.exchange.hub import Form, Head
+from thinwire.algorithm.serialization.body import Reader
 from thinwire.errors import ConfigError, FrameError
-from thinwire.exchange.hub import Form, Head
 from thinwire.hub.core import Core
 from thinwire.hub.settings import HubSettings
-from thinwire.wire.body import Reader
 
 EXCHANGE = tw.Hub(downlink=PER_WORKER)
 BODY = 26 + 18

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.helpers.waiting import until
 from tests.hub.live_hub import AccessControl, Live, certificates, join, live, train
-from tests.waiting import until
 from thinwire.errors import TransportError
 from thinwire.hub.endpoint import proxy_for
 

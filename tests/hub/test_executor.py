@@ -14,14 +14,14 @@ import pytest
 import thinwire as tw
 from tests.hub.hub_cases import RUN, SEED, SIGNTOPK, SPANS, STREAM, begun, core, first_model
 from tests.hub.live_hub import SETTINGS, AccessControl, certificates, live, net
+from thinwire.algorithm.serialization.body import pack
+from thinwire.algorithm.serialization.frame import Address, Kind, seal
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.hub import server as server_module
 from thinwire.hub.core import Core, UpdateRequest
 from thinwire.hub.executor import CoreExecutor, GroupCommit
 from thinwire.hub.journal import Journal, Record
 from thinwire.hub.server import HubServer
-from thinwire.wire.body import pack
-from thinwire.wire.frame import Address, Kind, seal
 
 NAMES = "abcd"
 LOST = MemoryError("no room")

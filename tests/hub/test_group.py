@@ -16,6 +16,7 @@ import torch
 from rich.console import Console
 
 import thinwire as tw
+from tests.helpers.waiting import until
 from tests.hub.live_hub import (
     SETTINGS,
     AccessControl,
@@ -26,13 +27,12 @@ from tests.hub.live_hub import (
     live,
     train,
 )
-from tests.waiting import until
+from thinwire.cli import main
+from thinwire.cli.hub import table
 from thinwire.errors import ConfigError, TransportError
 from thinwire.hub.endpoint import HubEndpoint, HubRefused
 from thinwire.hub.hub_pb2 import Up
 from thinwire.hub.settings import HubSettings
-from thinwire_cli import main
-from thinwire_cli.hub import table
 
 
 @pytest.mark.network

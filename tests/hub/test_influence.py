@@ -10,6 +10,7 @@ import thinwire as tw
 from tests.hub.hub_cases import SIGNTOPK, STREAM, Worker, core, first_model, same_state
 from tests.hub.live_hub import certificates, join, live
 from tests.hub.live_hub import train as train_live
+from thinwire.cli.hub import chosen_bound
 from thinwire.errors import ConfigError
 from thinwire.hub.access import AccessControl
 from thinwire.hub.core import UpdateRequest, UpdateResult
@@ -17,7 +18,6 @@ from thinwire.hub.influence import Influence
 from thinwire.hub.server import HubServer, Limits
 from thinwire.hub.settings import HubSettings
 from thinwire.hub.state import decode, encode
-from thinwire_cli.hub import chosen_bound
 
 NAMES = ("a", "b", "c", "d")
 HUBS = [tw.Hub(), tw.Hub(downlink=STREAM), tw.Hub(outer=tw.DelayedNesterov())]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.house.house_source import SRC
+from tests.repository.house.house_source import SRC
 from thinwire.hub import protocol
 
 PROTO = SRC / "thinwire" / "hub" / "hub.proto"

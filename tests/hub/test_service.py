@@ -20,6 +20,7 @@ import pytest
 import torch
 
 import thinwire as tw
+from tests.helpers.waiting import until
 from tests.hub.hub_cases import same_state
 from tests.hub.live_hub import (
     SETTINGS,
@@ -35,14 +36,13 @@ from tests.hub.live_hub import (
     net,
     train,
 )
-from tests.waiting import until
+from thinwire.algorithm.serialization.body import pack
+from thinwire.algorithm.serialization.frame import Address, Kind, seal
 from thinwire.errors import ConfigError, NonFiniteError, TransportError
 from thinwire.hub import server as server_module
 from thinwire.hub.endpoint import HubEndpoint, HubRefused
 from thinwire.hub.hub_pb2 import Beat, Piece, Up
 from thinwire.hub.settings import HubSettings
-from thinwire.wire.body import pack
-from thinwire.wire.frame import Address, Kind, seal
 
 pytestmark = pytest.mark.network
 
@@ -401,7 +401,7 @@ def test_a_second_process_of_a_worker_takes_the_first_ones_place(tmp_path: Path)
         first.worker.members.transport.close()
 
 
-COMMAND = [sys.executable, "-m", "thinwire_cli"]
+COMMAND = [sys.executable, "-m", "thinwire.cli"]
 
 
 @pytest.mark.exhaustive

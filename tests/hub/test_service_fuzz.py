@@ -20,10 +20,10 @@ import torch
 import thinwire as tw
 from tests.hub.hub_cases import same_state
 from tests.hub.live_hub import SETTINGS, AccessControl, Live, Rude, join, live, train
+from thinwire.algorithm.serialization.body import pack
+from thinwire.algorithm.serialization.frame import Address, Kind, seal
 from thinwire.hub.hub_pb2 import Beat, Hello, Piece, Up
 from thinwire.version import COMPATIBILITY
-from thinwire.wire.body import pack
-from thinwire.wire.frame import Address, Kind, seal
 
 TOKEN = "a long secret"
 

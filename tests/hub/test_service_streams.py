@@ -15,8 +15,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from tests.helpers.waiting import until
 from tests.hub.live_hub import Limits, Live, join, live, train
-from tests.waiting import until
 from thinwire.errors import TransportError
 from thinwire.hub import client, endpoint, protocol, service
 from thinwire.hub.endpoint import HubRefused

@@ -12,14 +12,14 @@ import pytest
 import torch
 
 import thinwire as tw
+from thinwire.cli.hub import chosen_settings, load_model, read_settings
 from thinwire.errors import ConfigError
 from thinwire.hub.access import read_token
 from thinwire.hub.core import UpdateResult
 from thinwire.hub.journal import Record
 from thinwire.hub.metrics import HubMetrics, StatusCollector
 from thinwire.hub.settings import HubSettings, difference, read_description, spans_of
-from thinwire.replica.parameters import described
-from thinwire_cli.hub import chosen_settings, load_model, read_settings
+from thinwire.local_steps.worker.parameters import described
 
 KEPT = {"memory": 100}
 ANSWERED = UpdateResult((bytes(15), bytes(5)), Record.of(b"an update"), 0)

@@ -9,9 +9,9 @@ from typer.testing import CliRunner
 import thinwire as tw
 from tests.hub.hub_cases import Worker, core, first_model, same_state
 from tests.hub.live_hub import join, live, train
+from thinwire.cli import app, hub
 from thinwire.hub import server
 from thinwire.hub.settings import HubSettings
-from thinwire_cli import app, hub
 
 ONE_PERCENT = tw.TopK(density=0.01) >> tw.Sign()
 CONSTANT = HubSettings(compressor=ONE_PERCENT, exchange=tw.Hub(downlink=tw.Stream(ONE_PERCENT)))

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests import forked
+from tests.helpers import forked
 from tests.hub import hub_site_program as program
 from tests.hub.live_hub import live
 

@@ -10,10 +10,10 @@ from torch import nn
 
 pytest.importorskip("grpc")
 from tests.hub.live_hub import join, live, train
+from thinwire.algorithm.serialization.statistics import seal_layers
 from thinwire.hub.endpoint import HubRefused
 from thinwire.hub.reader import hub_model
 from thinwire.hub.statistics import read_layout
-from thinwire.wire.statistics import seal_layers
 
 
 def normed(tracks: bool = True) -> nn.Module:

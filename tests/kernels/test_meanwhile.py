@@ -14,7 +14,7 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.waiting import until
+from tests.helpers.waiting import until
 from thinwire import kernels
 from thinwire.base import host
 from thinwire.kernels import meanwhile

@@ -21,10 +21,10 @@ from thinwire.kernels.selfcheck import trials
 
 pytest.importorskip("triton", minversion="3.6")
 if torch.cuda.is_available():
-    pytest.skip("here is a real device: tests/gpu", allow_module_level=True)
+    pytest.skip("here is a real device: tests/integration/gpu", allow_module_level=True)
 
-from tests.runtime import impostor
-from tests.runtime.impostor import CUDA
+from tests.local_steps.runtime import impostor
+from tests.local_steps.runtime.impostor import CUDA
 from thinwire.kernels import gpu
 from thinwire.kernels.gpu import select, support
 from thinwire.kernels.gpu.support import Aligned, Number, Pointer

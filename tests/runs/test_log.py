@@ -11,9 +11,9 @@ import torch
 
 import thinwire as tw
 from tests.runs.run_cases import write_run
+from thinwire.algorithm.serialization.body import CLASSES
 from thinwire.runs import RunLog, TensorBoard, WeightsAndBiases, read_runs
 from thinwire.runs.measure import consensus_distance, norm
-from thinwire.wire.body import CLASSES
 
 METHODS = {
     "qsparse": tw.qsparse_local_sgd(H=2),

@@ -149,8 +149,8 @@ def test_a_log_past_the_limit_is_refused_unread(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_lines_with_a_wrong_value_anywhere_never_end_in_a_traceback(tmp_path: Path) -> None:
     """Every field of every line, replaced by values of all types, seeded."""
-    from thinwire_cli.report import page
-    from thinwire_cli.report.series import tasks_of, troubles
+    from thinwire.cli.report import page
+    from thinwire.cli.report.series import tasks_of, troubles
 
     draw = random.Random(0)
     odd = [None, True, -1, 0, 1e308, 10**400, "", "x", "1e999", "\ud800", [], [1], {}, {"a": [1]}]

@@ -12,11 +12,11 @@ from typing import Any
 
 import torch
 
-from tests.ports import free_port
-from tests.programs import other_engine
+from tests.helpers.ports import free_port
+from tests.helpers.programs import other_engine
 
 HERE = Path(__file__).parent
-THINWIRE_RUN = [sys.executable, "-m", "thinwire_cli", "run"]
+THINWIRE_RUN = [sys.executable, "-m", "thinwire.cli", "run"]
 FIXED = ["--H", "8"]
 """Claims about rounds and bits must not depend on the clock."""
 LATE = ["--H", "((0, 8, 8, 0),)"]

@@ -25,8 +25,8 @@ from torch.distributed.optim import ZeroRedundancyOptimizer
 from torch.optim.swa_utils import update_bn
 from torch.utils.checkpoint import checkpoint as recomputed
 
-from tests import optimizers
-from tests.programs import other_engine
+from tests.helpers import optimizers
+from tests.helpers.programs import other_engine
 
 if __name__ == "__main__" and "line" in sys.argv[2:]:
     from thinwire import DistributedDataParallel

@@ -21,11 +21,11 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import thinwire as tw
-from tests.groups import field_jobs
-from tests.optimizers import classifier, noise
+from tests.helpers.optimizers import classifier, noise
+from tests.integration.groups import field_jobs
 from thinwire.base.command import VARIABLE
 from thinwire.base.ending import has_failed
-from thinwire.join_mode.rounds import opening
+from thinwire.local_steps.join_protocol.rounds import opening
 from thinwire.script import prefix
 from thinwire.script.libraries.torch import follower, machine_data
 
@@ -175,7 +175,7 @@ def let_come_first(me, is_first):
 
 def slow_line(me, sizes):
     """Steps of 10 ms, or 30 on the last machine; and a line that takes 200 ms for any update."""
-    from thinwire.runtime.pacer import Pacer
+    from thinwire.local_steps.runtime.pacer import Pacer
 
     ended = Pacer.round_ended
     Pacer.step_seconds = 0.03 if me.rank >= sum(sizes[:-1]) else 0.01
@@ -187,8 +187,8 @@ def slow_line(me, sizes):
 def one_slow_link(me, sizes):
     """Has 2 M parameters, and steps of 0.2 s; only the last machine's link is slow."""
     from thinwire.base.traffic import Throttle
-    from thinwire.runtime.pacer import Pacer
-    from thinwire.script.joined.process.store import TRAFFIC
+    from thinwire.local_steps.runtime.pacer import Pacer
+    from thinwire.script.join_mode.process.store import TRAFFIC
 
     machine, _ = enter(me, sizes, H=None)
     Pacer.step_seconds = Pacer.quick_step_seconds = 0.2
@@ -213,7 +213,7 @@ def one_slow_link(me, sizes):
 
 def outlives(me, sizes):
     """The store fails in round 1, and the last machine dies in round 3."""
-    from thinwire.runtime.pacer import Pacer
+    from thinwire.local_steps.runtime.pacer import Pacer
 
     machine, _ = enter(me, sizes, H=None)
     model, measured = wrapped("ddp"), []

@@ -12,7 +12,7 @@ from torch import nn
 
 from tests.script.join_jobs import enter
 from thinwire.base.log import LOG
-from thinwire.script.joined.optimizers import step_counter
+from thinwire.script.join_mode.optimizers import step_counter
 from thinwire.script.libraries.torch import follower
 
 

@@ -12,10 +12,10 @@ from torch import nn
 from torch.optim.optimizer import register_optimizer_step_post_hook
 from torch.utils.data import DataLoader, DistributedSampler
 
-from tests.optimizers import KINDS, classifier, noise
+from tests.helpers.optimizers import KINDS, classifier, noise
 from tests.script.join_jobs import BATCH, ROWS, Stream, X, Y, enter, saved, step, wrapped
-from thinwire.runtime.pacer import Pacer
-from thinwire.script.joined.process import probe
+from thinwire.local_steps.runtime.pacer import Pacer
+from thinwire.script.join_mode.process import probe
 from thinwire.script.libraries.torch import follower
 
 STEPS = 160

@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader, IterableDataset
 
 from tests.script.join_jobs import X, Y, enter, saved
-from thinwire import presets
+from thinwire.algorithm import presets
 from thinwire.base.command import VARIABLE
 from thinwire.script.libraries.torch import follower
 
@@ -127,7 +127,7 @@ def looks_like_training(me, speeds=(None, None)):
 
 def paced(me, fixed, each, steps):
     """A step sleeps for `fixed` seconds, and on machine m for `each[m]` more for each sample."""
-    from thinwire.runtime import forecaster
+    from thinwire.local_steps.runtime import forecaster
 
     forecaster.MIN_SECONDS = 0.1
     enter_split(me, H=None)

@@ -24,7 +24,7 @@ data = TensorDataset(x, (x @ torch.randn(16, 4)).argmax(1))
 middle = nn.BatchNorm1d(32) if style == "statistics" else nn.Identity()
 if style == "wide":  # Its gradient has two buckets.
     middle = nn.Sequential(nn.Linear(32, 8192), nn.Tanh(), nn.Linear(8192, 32))
-    from thinwire.internals.torch import in_backward
+    from thinwire.base.private_apis.torch import in_backward
     from thinwire.sync.reducer.reduction import Reduction
 
     send = Reduction.send_bucket

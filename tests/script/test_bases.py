@@ -12,8 +12,8 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader
 
-from tests.groups.ways import Run
-from tests.optimizers import noise
+from tests.helpers.optimizers import noise
+from tests.integration.groups.ways import Run
 from tests.script.join_jobs import X, Y
 from tests.script.save_jobs import begin, end
 from thinwire.base import piecewise

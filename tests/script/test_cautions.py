@@ -11,8 +11,8 @@ import pytest
 import torch
 from torch.nn import functional
 
-from tests.ports import free_port
-from thinwire.script.joined.data.batch_size import warning_for
+from tests.helpers.ports import free_port
+from thinwire.script.join_mode.data.batch_size import warning_for
 from thinwire.script.precision import LossFall
 
 FALLS = [2.0] * 36 + [0.001] * 500
@@ -84,7 +84,7 @@ for x in loader:
     optimizer.step()
 
 import gc, sys
-from thinwire.replica.worker import Worker
+from thinwire.local_steps.worker.worker import Worker
 ratios = {w.step_ratio for w in gc.get_objects() if type(w) is Worker}
 print(f"ratios {ratios}", file=sys.stderr)
 """
@@ -100,7 +100,7 @@ def test_the_command_gives_these_warnings_and_knows_whether_steps_are_missing(
     mode, names, tmp_path
 ) -> None:
     (tmp_path / "train.py").write_text(SCRIPT)
-    run = [sys.executable, "-m", "thinwire_cli", "run"]
+    run = [sys.executable, "-m", "thinwire.cli", "run"]
     commands = [[*run, "--join", "run", "--machine", f"{n}/2", sys.executable] for n in range(2)]
     if mode == "DDP":
         torchrun = [sys.executable, "-m", "torch.distributed.run", "--nproc-per-node=2"]

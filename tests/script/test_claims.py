@@ -2,9 +2,9 @@
 
 import pytest
 
-from thinwire.join_mode.plans.timer import StepTimes
-from thinwire.script.joined.synchronous import summary
-from thinwire.script.joined.synchronous.support import differences_to_one_machine
+from thinwire.coordination.plans.timer import StepTimes
+from thinwire.script.join_mode.synchronous import summary
+from thinwire.script.join_mode.synchronous.support import differences_to_one_machine
 from thinwire.sync.reducer.frames import ReplicaCheck, StepFrame, StepHeader
 
 

@@ -1,4 +1,4 @@
-"""Machines without numbers, each with its launcher; tests/simulator has the rarer faults."""
+"""Machines without numbers, each with its launcher; the simulator has the rarer faults."""
 
 import os
 import re
@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests import forked
 from tests.cli.test_run_join import kill_group, line_with, machines  # noqa: F401
-from tests.ports import free_port
-from thinwire_cli.invite import invitation_in
+from tests.helpers import forked
+from tests.helpers.ports import free_port
+from thinwire.cli.invite import invitation_in
 
 pytestmark = pytest.mark.network
 SCRIPT = """
 import os, sys, time, torch
-from thinwire.join_mode.rounds import protocol
+from thinwire.local_steps.join_protocol.rounds import protocol
 from thinwire.sync import manager as of_steps
 
 protocol.OFFLINE_AFTER = of_steps.OFFLINE_AFTER = 2.0
@@ -52,7 +52,7 @@ def _script(machines, monkeypatch) -> None:  # noqa: F811
 
 
 def thinwire(*words: str) -> str:
-    return subprocess.check_output([sys.executable, "-m", "thinwire_cli", *words], text=True)
+    return subprocess.check_output([sys.executable, "-m", "thinwire.cli", *words], text=True)
 
 
 def test_alone_it_computes_the_plain_script_s_bits(machines) -> None:  # noqa: F811

@@ -12,11 +12,11 @@ import pytest
 import torch
 
 import thinwire as tw
-import thinwire_cli
+import thinwire.cli
 from tests.script.ddp_runs import THINWIRE_RUN, command
 from thinwire.base.command import VARIABLE, key_of_run
 from thinwire.base.encryption import make_key_file
-from thinwire.resolve import PLAIN, resolve, resolve_ranks
+from thinwire.local_steps.resolve import PLAIN, resolve, resolve_ranks
 from thinwire.script import prefix
 
 
@@ -35,10 +35,10 @@ def typed(monkeypatch):
 
     def run(words: str) -> None:
         with pytest.raises(SystemExit, match="0"):
-            thinwire_cli.main(["run", *words.split()])
+            thinwire.cli.main(["run", *words.split()])
 
     monkeypatch.setattr("os.execvpe", started)
-    monkeypatch.setattr(sys.modules["thinwire_cli.run"], "signals_named", lambda *_: ())
+    monkeypatch.setattr(sys.modules["thinwire.cli.run"], "signals_named", lambda *_: ())
     return run
 
 
@@ -91,7 +91,7 @@ def test_a_script_that_replaces_pythonpath_and_trains_alone_is_reached() -> None
     code = (
         "import sys, torch; x = torch.ones(1, requires_grad=True)\n"
         "for _ in range(5): x.sum().backward()\n"
-        "print('numba' in sys.modules, 'thinwire.optimizer' in sys.modules)"
+        "print('numba' in sys.modules, 'thinwire.local_steps.optimizer' in sys.modules)"
     )
     done = command(*THINWIRE_RUN, "env", "PYTHONPATH=", sys.executable, "-c", code)
     assert done.stdout == "False False\n"
@@ -130,9 +130,9 @@ def test_a_wrong_option_is_refused_in_one_line(words: str, told: str, capsys, mo
         raise FileNotFoundError(2, "No such file or directory")
 
     monkeypatch.setattr("os.execvpe", missing)
-    monkeypatch.setattr(sys.modules["thinwire_cli.run"], "signals_named", lambda *_: ())
+    monkeypatch.setattr(sys.modules["thinwire.cli.run"], "signals_named", lambda *_: ())
     with pytest.raises(SystemExit) as ended:
-        thinwire_cli.main(["run", *words.split()])
+        thinwire.cli.main(["run", *words.split()])
     (line,) = capsys.readouterr().err.splitlines()
     assert (ended.value.code, told in line) == (2, True), line
 
@@ -185,7 +185,7 @@ def test_a_launcher_that_may_drop_the_environment_is_named(words, way_out, typed
 @pytest.mark.parametrize("rank", ["pass", "takeover.cancel_warnings()", "exit(1)"])
 def test_a_launcher_says_at_its_end_that_no_rank_has_trained(rank: str, tmp_path: Path) -> None:
     start = (
-        "import sys, subprocess\nfrom thinwire.script.shared import takeover; takeover.watch()\n"
+        "import sys, subprocess\nfrom thinwire.script.ddp_mode import takeover; takeover.watch()\n"
     )
     code = f"{start}subprocess.run([sys.executable, '-c', {start + rank!r}], check=True)"
     done = command(sys.executable, "-c", code, TMPDIR=str(tmp_path))

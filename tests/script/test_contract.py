@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 import torch
 
-from tests.groups.ways import Run
+from tests.integration.groups.ways import Run
 from tests.script import joined
 from tests.script.ddp_runs import two_machines, two_ranks
 

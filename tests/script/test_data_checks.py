@@ -11,7 +11,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
-from tests.groups.ways import Run
+from tests.integration.groups.ways import Run
 from tests.script.data_scripts import OF_DATA
 from tests.script.join_jobs import X, Y, enter, follower, net, step
 from thinwire.errors import ConfigError

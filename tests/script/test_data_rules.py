@@ -9,7 +9,7 @@ from collections import Counter
 
 import pytest
 
-from tests.groups.ways import Run
+from tests.integration.groups.ways import Run
 from tests.script.data_scripts import EPOCHS, EVALUATION, OF_DATA, TRAINING, Parts, script
 from tests.script.save_jobs import WAYS
 

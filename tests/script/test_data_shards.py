@@ -10,9 +10,9 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from thinwire.join_mode.plans.shards import Shard, groups_fit
-from thinwire.script.joined.data.sampler import ShardingSampler
-from thinwire.script.joined.watch.source import rotated
+from thinwire.coordination.plans.shards import Shard, groups_fit
+from thinwire.script.join_mode.data.sampler import ShardingSampler
+from thinwire.script.join_mode.watch.source import rotated
 
 MACHINES = st.lists(st.tuples(st.integers(1, 6), st.integers(1, 2)), min_size=2, max_size=4)
 """For each, the size of its batches and how many it reads for a step."""

@@ -7,8 +7,8 @@ import pytest
 HEAD = """
 import math
 import torch
-from thinwire.script.joined.split.decisions import place_of_decision
-from thinwire.script.joined.split.terms import LossGraph
+from thinwire.script.join_mode.split.decisions import place_of_decision
+from thinwire.script.join_mode.split.terms import LossGraph
 
 class Any(float):
     def __call__(self, *args, **named): return 0

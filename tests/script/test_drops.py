@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from thinwire.script.joined.synchronous import drops
+from thinwire.script.join_mode.synchronous import drops
 from thinwire.sync.reducer.frames import BatchLabel, StepFrame, StepHeader, missed_steps
 
 USUAL = BatchLabel(place=(0, 8), batches=1, step=8, may_drop=True)

@@ -6,12 +6,12 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from tests.script.test_split_losses import plain_tensors  # noqa: F401
-from thinwire.script.joined.split import figures
-from thinwire.script.joined.split.methods import patch_scalars
-from thinwire.script.joined.split.others import OtherParts
-from thinwire.script.joined.split.reads import LossReads
-from thinwire.script.joined.split.terms import LossGraph
-from thinwire.script.joined.watch.activity import Activity
+from thinwire.script.join_mode.split import figures
+from thinwire.script.join_mode.split.methods import patch_scalars
+from thinwire.script.join_mode.split.others import OtherParts
+from thinwire.script.join_mode.split.reads import LossReads
+from thinwire.script.join_mode.split.terms import LossGraph
+from thinwire.script.join_mode.watch.activity import Activity
 
 pytestmark = pytest.mark.usefixtures("plain_tensors")
 LOOP = """

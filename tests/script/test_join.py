@@ -11,14 +11,19 @@ from importlib.util import find_spec
 import pytest
 import torch
 
-from tests.groups import field_jobs
-from tests.groups.ways import Job, Run
+from tests.integration.groups import field_jobs
+from tests.integration.groups.ways import Job, Run
 from tests.script import join_ddp_jobs as ddp_jobs
 from tests.script import join_jobs as jobs
 from thinwire.base.store import open_store
-from thinwire.bucket.layout import fingerprint
-from thinwire.bucket.metadata import metadata_in, weights_of
-from thinwire.bucket.reader import latest_phase, newest_model, progress, settings_in
+from thinwire.coordination.store.layout import fingerprint
+from thinwire.local_steps.store_rounds.metadata import metadata_in, weights_of
+from thinwire.local_steps.store_rounds.reader import (
+    latest_phase,
+    newest_model,
+    progress,
+    settings_in,
+)
 
 pytestmark = pytest.mark.network
 rare = pytest.mark.exhaustive
@@ -107,7 +112,7 @@ for x in torch.utils.data.DataLoader(torch.randn(160, 16), 4, shuffle=True):
 
 
 def test_a_plain_command_runs_its_last_round_as_it_exits(tmp_path) -> None:
-    prefix = [sys.executable, "-m", "thinwire_cli", "run", "--H", "8", "--join", str(tmp_path)]
+    prefix = [sys.executable, "-m", "thinwire.cli", "run", "--H", "8", "--join", str(tmp_path)]
     commands = [[*prefix, "--machine", f"{m}/2", sys.executable, "-c", SCRIPT] for m in (0, 1)]
     with ThreadPoolExecutor() as pool:
         for ended in pool.map(partial(subprocess.run, capture_output=True, timeout=240), commands):

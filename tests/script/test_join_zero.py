@@ -13,9 +13,9 @@ from itertools import count
 import pytest
 import torch
 
-from tests.groups.ways import Job, Run
+from tests.integration.groups.ways import Job, Run
 from thinwire.base.store import open_store
-from thinwire.bucket.reader import newest_model
+from thinwire.local_steps.store_rounds.reader import newest_model
 
 pytestmark = [
     pytest.mark.network,

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from tests import forked
 from tests.cli.test_run_join import line_with, machines  # noqa: F401
-from tests.ports import free_port
+from tests.helpers import forked
+from tests.helpers.ports import free_port
+from thinwire.cli.invite import invitation_in
 from thinwire.script.checks.verdict import LAST_FILE, Saved, difference, read_saves
-from thinwire_cli.invite import invitation_in
 
 SCRIPT = Path(__file__).with_name("late_script.py")
 exhaustive = pytest.mark.exhaustive

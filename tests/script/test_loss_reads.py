@@ -6,11 +6,11 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from tests.script.test_split_losses import plain_tensors  # noqa: F401
-from thinwire.script.joined.split.coupling import BatchShape
-from thinwire.script.joined.split.others import OtherParts
-from thinwire.script.joined.split.part import StepPart
-from thinwire.script.joined.split.reads import LossReads
-from thinwire.script.joined.split.terms import LossGraph
+from thinwire.script.join_mode.split.coupling import BatchShape
+from thinwire.script.join_mode.split.others import OtherParts
+from thinwire.script.join_mode.split.part import StepPart
+from thinwire.script.join_mode.split.reads import LossReads
+from thinwire.script.join_mode.split.terms import LossGraph
 
 READS = {"item": lambda x: x.item(), "float": float, "detach": lambda x: x.detach().tolist()}
 OF_BATCH = StepPart(0.5, 4, shape=BatchShape(4))

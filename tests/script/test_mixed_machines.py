@@ -4,10 +4,10 @@ import os
 import shutil
 import zlib
 
-from thinwire.join_mode.machine.channel import ClusterView, FolderChannel, Status
-from thinwire.script.joined.data.batch_size import advice_for
-from thinwire.script.joined.watch import lineage
-from thinwire.script.joined.watch.generators import HOST_RNGS, IsolatedRNGState
+from thinwire.coordination.machine.channel import ClusterView, FolderChannel, Status
+from thinwire.script.join_mode.data.batch_size import advice_for
+from thinwire.script.join_mode.watch import lineage
+from thinwire.script.join_mode.watch.generators import HOST_RNGS, IsolatedRNGState
 
 
 def test_the_bytes_of_a_seeded_state_are_the_same_with_any_python_and_numpy() -> None:

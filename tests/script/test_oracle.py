@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests import forked
 from tests.cli.test_run_join import line_with, machines  # noqa: F401
-from tests.port.forwarder import Forwarder
-from tests.ports import free_port
+from tests.helpers import forked
+from tests.helpers.ports import free_port
 from tests.script.generated import Script, script_of
-from thinwire_cli.invite import invitation_in
+from tests.transport.listener.forwarder import Forwarder
+from thinwire.cli.invite import invitation_in
 
 pytestmark = pytest.mark.network
 IN_CI = 4

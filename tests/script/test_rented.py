@@ -13,7 +13,7 @@ from bench.rented import SCRIPT, Run, play, within
 pytestmark = [pytest.mark.network, pytest.mark.skipif(sys.platform != "linux", reason="signals")]
 rare = pytest.mark.exhaustive
 in_virtual_time = pytest.mark.exhaustive
-"""CI runs the same fault in tests/simulator/test_faults.py."""
+"""CI runs the same fault in tests/integration/simulator/test_faults.py."""
 LONG = "--epochs", 100
 
 

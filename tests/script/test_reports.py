@@ -13,15 +13,15 @@ from torch import nn
 
 from thinwire.base.store import FolderStore
 from thinwire.base.traffic import LinkMeter
-from thinwire.bucket import cache_folder
-from thinwire.bucket.calls import Create, Get
-from thinwire.bucket.driver import Driver
-from thinwire.bucket.link_probe import probe_link
+from thinwire.coordination.store.calls import Create, Get
+from thinwire.coordination.store.driver import Driver
+from thinwire.coordination.store.link_probe import probe_link
+from thinwire.local_steps.store_rounds import cache_folder
 from thinwire.script import precision
 from thinwire.script.checks import verdict
 from thinwire.script.checks.weights import sketch_of
-from thinwire.script.joined.process import board
-from thinwire.script.joined.progress.forward_watch import ForwardWatch
+from thinwire.script.join_mode.process import board
+from thinwire.script.join_mode.progress.forward_watch import ForwardWatch
 
 
 def test_a_probe_leaves_out_the_time_of_a_reconnect() -> None:

@@ -10,14 +10,14 @@ from itertools import cycle, product
 
 import pytest
 
-from tests import forked
-from tests.groups.ways import Job, Run
+from tests.helpers import forked
+from tests.integration.groups.ways import Job, Run
 from tests.script import save_jobs as jobs
 from tests.script.ddp_runs import THINWIRE_RUN
 from thinwire.base.store import open_store
-from thinwire.bucket.driver import Driver
-from thinwire.join_mode.machine.channel import FolderChannel
-from thinwire.join_mode.state.trainings import Training, begin_training, find_training
+from thinwire.coordination.machine.channel import FolderChannel
+from thinwire.coordination.state.trainings import Training, begin_training, find_training
+from thinwire.coordination.store.driver import Driver
 
 pytestmark = pytest.mark.network
 both_modes = pytest.mark.parametrize("mode", ["join", "ddp"])

@@ -9,11 +9,11 @@ import pytest
 import torch
 
 from tests.cli.test_run_join import line_with, machines  # noqa: F401
-from tests.ports import free_port
-from thinwire.script.joined.watch.activity import Activity
-from thinwire.script.joined.watch.generators import seed_all, states_as_text, states_in
-from thinwire.script.joined.watch.script_rng import ScriptRNG
-from thinwire_cli.invite import invitation_in
+from tests.helpers.ports import free_port
+from thinwire.cli.invite import invitation_in
+from thinwire.script.join_mode.watch.activity import Activity
+from thinwire.script.join_mode.watch.generators import seed_all, states_as_text, states_in
+from thinwire.script.join_mode.watch.script_rng import ScriptRNG
 
 SCRIPT = """
 import random, sys, torch

@@ -7,9 +7,9 @@ import pytest
 import torch
 
 from tests.cli.test_run_join import line_with, machines  # noqa: F401
-from tests.ports import free_port
+from tests.helpers.ports import free_port
 from tests.script.test_synchronous import ended, flat
-from thinwire_cli.invite import invitation_in
+from thinwire.cli.invite import invitation_in
 
 pytestmark = pytest.mark.network
 SCRIPT = """
@@ -37,7 +37,7 @@ data = Stream() if kind == "stream" else Rows()
 loader = DataLoader(data, 4, num_workers=1, multiprocessing_context=method, persistent_workers=True)
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
-print(__name__, len(loader), "thinwire.script.joined.world" in sys.modules, flush=True)
+print(__name__, len(loader), "thinwire.script.join_mode.world" in sys.modules, flush=True)
 
 if __name__ == "__main__":
     seen = []

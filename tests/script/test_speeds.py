@@ -11,17 +11,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.groups.ways import Job, Run
+from tests.integration.groups.ways import Job, Run
 from tests.script import speed_jobs as jobs
 from tests.script.join_jobs import BATCH, ROWS
-from thinwire.join_mode.membership.rendezvous import SpeedInfo
-from thinwire.join_mode.plans.plan import Plan
-from thinwire.join_mode.plans.planner import beginning_at
-from thinwire.join_mode.plans.ratio import MAX_SLOWDOWN, Workload, relative_times, step_ratio_for
-from thinwire.join_mode.plans.shards import Shard, shard_lengths, shards_by_start
-from thinwire.join_mode.plans.stored import parse_plan
-from thinwire.script.joined.data.sampler import ShardingSampler
-from thinwire.script.joined.process import probe
+from thinwire.coordination.membership.rendezvous import SpeedInfo
+from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.plans.planner import beginning_at
+from thinwire.coordination.plans.ratio import MAX_SLOWDOWN, Workload, relative_times, step_ratio_for
+from thinwire.coordination.plans.shards import Shard, shard_lengths, shards_by_start
+from thinwire.coordination.plans.stored import parse_plan
+from thinwire.script.join_mode.data.sampler import ShardingSampler
+from thinwire.script.join_mode.process import probe
 
 network, rare = pytest.mark.network, pytest.mark.exhaustive
 QUARTER = (0.1, 0.4)

@@ -11,14 +11,14 @@ from hypothesis import strategies as st
 from torch import nn
 
 from tests.script.generated import COUPLED, LOSSES, Script, script_of
-from thinwire.script.joined.split.addends import watch_sums
-from thinwire.script.joined.split.coupling import BatchShape, couples_samples
-from thinwire.script.joined.split.divisors import LossDivisors
-from thinwire.script.joined.split.others import OtherParts
-from thinwire.script.joined.split.reads import TESTS
-from thinwire.script.joined.split.scalars import ScalarPart, whole_scalar
-from thinwire.script.joined.split.shares import REGULAR_PASSES
-from thinwire.script.joined.split.terms import LossGraph, mark_loss_scale
+from thinwire.script.join_mode.split.addends import watch_sums
+from thinwire.script.join_mode.split.coupling import BatchShape, couples_samples
+from thinwire.script.join_mode.split.divisors import LossDivisors
+from thinwire.script.join_mode.split.others import OtherParts
+from thinwire.script.join_mode.split.reads import TESTS
+from thinwire.script.join_mode.split.scalars import ScalarPart, whole_scalar
+from thinwire.script.join_mode.split.shares import REGULAR_PASSES
+from thinwire.script.join_mode.split.terms import LossGraph, mark_loss_scale
 
 EACH = "F.cross_entropy(out, y, reduction='none')"
 UNLIKE = (*COUPLED, "two divisors", "an optional term")

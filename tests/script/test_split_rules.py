@@ -9,15 +9,15 @@ from itertools import chain
 
 import pytest
 
+from thinwire.cli.join.options import JoinOptions, check, parse_join_options
+from thinwire.coordination.plans.deal import Cut, dealt
+from thinwire.coordination.plans.shares import shares_for
+from thinwire.coordination.plans.timer import StepTimes, TimedStep
 from thinwire.errors import ConfigError
-from thinwire.join_mode.plans.deal import Cut, dealt
-from thinwire.join_mode.plans.shares import shares_for
-from thinwire.join_mode.plans.timer import StepTimes, TimedStep
-from thinwire.script.joined.split.cuts import Recipe, choose_cut
-from thinwire.script.joined.split.splitter import Loop
-from thinwire.script.joined.watch import advice
+from thinwire.script.join_mode.split.cuts import Recipe, choose_cut
+from thinwire.script.join_mode.split.splitter import Loop
+from thinwire.script.join_mode.watch import advice
 from thinwire.script.libraries.windows.accelerate import COUNTS_MICRO_BATCHES, loop_in
-from thinwire_cli.join.options import JoinOptions, check, parse_join_options
 
 COUNTS = Loop(why_no_window=COUNTS_MICRO_BATCHES)
 

@@ -7,9 +7,9 @@ from itertools import chain
 
 import pytest
 
-from tests.groups.ways import Job, Run
+from tests.integration.groups.ways import Job, Run
 from tests.script import split_jobs
-from thinwire.join_mode.plans.timer import MIN_STEPS
+from thinwire.coordination.plans.timer import MIN_STEPS
 
 pytestmark = pytest.mark.network
 slow = pytest.mark.slow

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from tests import forked
 from tests.cli.test_run_join import machines  # noqa: F401
+from tests.helpers import forked
 from tests.script.test_synchronous import SCRIPT, ended, run  # noqa: F401
 from thinwire.base.system import REAL
-from thinwire.join_mode.machine.channel import STOPPING, ClusterView, FolderChannel, Status
-from thinwire.join_mode.machine.polled import PolledChannel
+from thinwire.coordination.machine.channel import STOPPING, ClusterView, FolderChannel, Status
+from thinwire.coordination.machine.polled import PolledChannel
 
 EVALUATES = Path(__file__).with_name("evaluating_script.py")
 WATCHES = """

@@ -11,12 +11,12 @@ import pytest
 import torch
 from torch.utils.data import DataLoader
 
-from tests.groups.ways import Run
+from tests.integration.groups.ways import Run
 from tests.script.join_jobs import X, net, saved, step
 from tests.script.save_jobs import LATE, Script, begin, end
 from tests.script.step_scripts import OutOfMemory, attempt, drawn_step
-from thinwire.optimizer import rounds_of
-from thinwire.runtime.step_cycle import StepCycle
+from thinwire.local_steps.optimizer import rounds_of
+from thinwire.local_steps.runtime.step_cycle import StepCycle
 from thinwire.script.closing import vote
 from thinwire.script.libraries.torch import follower
 from thinwire.trainers import evaluation

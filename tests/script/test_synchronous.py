@@ -1,4 +1,4 @@
-"""Synchronous steps of real machines, beside the plain script; tests/simulator has the faults."""
+"""Synchronous steps of real machines, beside the plain script; the simulator has the faults."""
 
 import re
 import shutil
@@ -9,13 +9,13 @@ from pathlib import Path
 import pytest
 import torch
 
-from tests import forked
 from tests.cli.test_run_join import kill_group, line_with, machines  # noqa: F401
-from tests.groups.test_versions import source_of
-from tests.house.house_source import SRC
-from tests.ports import free_port
+from tests.helpers import forked
+from tests.helpers.ports import free_port
+from tests.integration.groups.test_versions import source_of
+from tests.repository.house.house_source import SRC
 from tests.script.test_come_and_go import thinwire
-from thinwire_cli.invite import invitation_in
+from thinwire.cli.invite import invitation_in
 
 pytestmark = pytest.mark.network
 SCRIPT = Path(__file__).with_name("synchronous_script.py")

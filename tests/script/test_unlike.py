@@ -1,4 +1,4 @@
-"""A second machine never harms the first, however it differs; tests/simulator has the links."""
+"""A second machine never harms the first, however it differs; the simulator has the links."""
 
 import json
 import re

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
-from tests.programs import other_engine
+from tests.helpers.programs import other_engine
 
 FOLDER, STEPS = Path(sys.argv[1]), 19
 N, EACH = int(os.environ["WORLD_SIZE"]), int(os.environ["LOCAL_WORLD_SIZE"])

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 
 import thinwire as tw
-from tests.runtime.runtime_cases import Inner, Run, backward, momentum, net
+from tests.local_steps.runtime.runtime_cases import Inner, Run, backward, momentum, net
 
 _FOLDERS = itertools.count()
 

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 import thinwire as tw
-import thinwire_cli
+import thinwire.cli
 
 
 def trained(folder, steps, group=None):
@@ -35,6 +35,6 @@ def test_they_are_exported(source, tmp_path) -> None:
     group = tw.Bucket(tmp_path / "bucket", 0, 1) if source == "bucket" else None
     weight = trained(tmp_path / "snapshots", 4, group)
     with pytest.raises(SystemExit) as ended:
-        thinwire_cli.main(["export", str(tmp_path / source), str(tmp_path / "out")])
+        thinwire.cli.main(["export", str(tmp_path / source), str(tmp_path / "out")])
     assert not ended.value.code
     assert torch.equal(load(tmp_path / "out" / "model.safetensors")["weight"], weight)

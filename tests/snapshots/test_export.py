@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 import thinwire as tw
+from thinwire.cli import main
 from thinwire.snapshots.export import export
-from thinwire_cli import main
 
 load_file = pytest.importorskip("safetensors.torch").load_file
 

@@ -15,7 +15,7 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.runtime.runtime_cases import net, same_bits, sgd, whole_state
+from tests.local_steps.runtime.runtime_cases import net, same_bits, sgd, whole_state
 from tests.snapshots.snapshot_cases import Kept, files_of, in_memory
 from thinwire.snapshots import folder as folders
 from thinwire.snapshots.content import filler, to_plain

@@ -8,7 +8,7 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.replica.writes.test_frozen import Adapted
+from tests.local_steps.worker.writes.test_frozen import Adapted
 from thinwire.snapshots import frozen
 from thinwire.snapshots.export import export
 

@@ -13,8 +13,8 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests import forked
-from tests.runtime.runtime_cases import same_bits, whole_state
+from tests.helpers import forked
+from tests.local_steps.runtime.runtime_cases import same_bits, whole_state
 from tests.snapshots.snapshot_cases import Kept, files_of, in_memory
 from thinwire.snapshots.folder import File
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import thinwire as tw
-from tests.runtime.runtime_cases import same_bits, whole_state
+from tests.local_steps.runtime.runtime_cases import same_bits, whole_state
 from tests.snapshots.snapshot_cases import Kept, in_memory
 
 STEPS = 5

@@ -3,7 +3,7 @@
 import pytest
 
 import thinwire as tw
-from tests.runtime.runtime_cases import Run
+from tests.local_steps.runtime.runtime_cases import Run
 from tests.snapshots.snapshot_cases import Kept, files_of
 
 WAYS = {

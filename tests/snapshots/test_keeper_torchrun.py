@@ -17,8 +17,8 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests import forked
-from tests.runtime.runtime_cases import same_bits, with_rounds_bytes_alone
+from tests.helpers import forked
+from tests.local_steps.runtime.runtime_cases import same_bits, with_rounds_bytes_alone
 from tests.snapshots import snapshot_worker
 from tests.snapshots.snapshot_worker import Worker
 

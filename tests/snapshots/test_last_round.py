@@ -16,12 +16,12 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.runtime.runtime_cases import adam, backward, net, same_bits, vector
+from tests.local_steps.runtime.runtime_cases import adam, backward, net, same_bits, vector
 from tests.snapshots.snapshot_cases import Kept, files_of
 from thinwire.snapshots import last_round
 from thinwire.snapshots.export import export
 from thinwire.snapshots.folder import File
-from thinwire.transport import Alone
+from thinwire.transport.ranks import Alone
 
 METHOD = {"H": 4, "compressor": tw.TopK(k=2), "exchange": tw.Auto()}
 
@@ -147,7 +147,7 @@ def test_nothing_is_copied_in_the_middle_of_a_step(tmp_path: Path) -> None:
 
 
 def test_nothing_is_copied_while_a_round_is_committed(tmp_path: Path, monkeypatch) -> None:
-    program, store = Program(tmp_path).train(7), tw.runtime.round.Round._commit
+    program, store = Program(tmp_path).train(7), tw.local_steps.runtime.round.Round._commit
 
     def slow(round, *given):
         program.snapshots.stop()
@@ -155,7 +155,7 @@ def test_nothing_is_copied_while_a_round_is_committed(tmp_path: Path, monkeypatc
         assert files_of(tmp_path) == []
         return store(round, *given)
 
-    monkeypatch.setattr(tw.runtime.round.Round, "_commit", slow)
+    monkeypatch.setattr(tw.local_steps.runtime.round.Round, "_commit", slow)
     backward(program.model, 0, 0)
     program.optimizer.step()
     until(lambda: list(tmp_path.glob("*.tws")))

@@ -16,7 +16,7 @@ from torch.utils.data import (
 )
 
 import thinwire as tw
-from tests.runtime.runtime_cases import through_a_file
+from tests.local_steps.runtime.runtime_cases import through_a_file
 
 SIZE, EPOCHS = 22, 3
 DATA = range(SIZE)

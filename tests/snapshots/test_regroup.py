@@ -9,7 +9,7 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.runtime.runtime_cases import close, dense_mean, same_bits
+from tests.local_steps.runtime.runtime_cases import close, dense_mean, same_bits
 from tests.snapshots.snapshot_cases import Kept, in_memory
 from thinwire.snapshots.folder import File
 

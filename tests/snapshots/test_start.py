@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import thinwire as tw
-from tests.runtime.runtime_cases import net, same_bits, sgd, whole_state
+from tests.local_steps.runtime.runtime_cases import net, same_bits, sgd, whole_state
 from tests.snapshots.snapshot_cases import Kept, files_of, in_memory
 from thinwire.snapshots import start
 from thinwire.snapshots.folder import File, Folder
@@ -25,7 +25,7 @@ def disks(top: Path, names: str) -> list[Path]:
 @pytest.mark.parametrize("method", [METHOD, tw.choco_sgd(), tw.qsparse_async(H=2)], ids=range(3))
 @pytest.mark.slow
 def test_swapped_ranks_resume_bit_identically(tmp_path: Path, monkeypatch, caplog, method) -> None:
-    monkeypatch.setattr("thinwire.exchange.chain.PIECE", 1000)
+    monkeypatch.setattr("thinwire.algorithm.exchange.chain.PIECE", 1000)
     calm = Kept(in_memory(), 3, **method).steps(9)
     Kept(disks(tmp_path, "abc"), 3, **method).steps(5).close()
     again = Kept(disks(tmp_path, "cab"), 3, start=1, **method)

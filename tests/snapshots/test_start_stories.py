@@ -18,7 +18,7 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.runtime.runtime_cases import adam, backward, close, net, same_bits, vector
+from tests.local_steps.runtime.runtime_cases import adam, backward, close, net, same_bits, vector
 
 STORIES, RESUMES = 200, 3
 SPARSE = tw.qsparse_local_sgd(H=3, density=0.2)

@@ -28,12 +28,12 @@ from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast,
 from trl import DPOConfig, DPOTrainer, KTOConfig, KTOTrainer, SFTConfig, SFTTrainer
 
 import thinwire as tw
-from tests.groups.loop_jobs import values
-from tests.groups.trainer_jobs import launched
-from tests.groups.ways import Me
+from tests.integration.groups.loop_jobs import values
+from tests.integration.groups.trainer_jobs import launched
+from tests.integration.groups.ways import Me
 from thinwire.accelerate import skip_broadcast
+from thinwire.base.private_apis.torch import collectives
 from thinwire.huggingface import ThinwireCallback
-from thinwire.internals.torch import collectives
 from thinwire.lightning import ThinwireStrategy
 
 METHOD = tw.qsparse_local_sgd(H=4)

@@ -12,7 +12,7 @@ from torch import nn
 
 import thinwire as tw
 from thinwire.base.store import open_store
-from thinwire.bucket.reader import newest_model, progress
+from thinwire.local_steps.store_rounds.reader import newest_model, progress
 from thinwire.trainers.attach import check_trainer
 
 

@@ -11,7 +11,7 @@ import torch
 from torch.utils.data import DataLoader, IterableDataset
 
 import thinwire as tw
-from thinwire.runtime.group import Share
+from thinwire.local_steps.runtime.group import Share
 from thinwire.trainers.order import reorder, reseed
 
 ROWS = 101

@@ -11,7 +11,7 @@ import torch
 
 import thinwire as tw
 from thinwire.huggingface import last_checkpoint
-from thinwire.replica.summary import Summary
+from thinwire.local_steps.worker.summary import Summary
 from thinwire.trainers.attach import Attached
 from thinwire.trainers.huggingface.checkpoints import OwnFiles
 from thinwire.trainers.rank_state import read_state, resume_rounds, write_own_state

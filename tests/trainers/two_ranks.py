@@ -11,8 +11,8 @@ from typing import Any
 
 import torch
 
-from tests import forked
-from tests.unpatched import users_environment
+from tests.helpers import forked
+from tests.helpers.unpatched import users_environment
 
 N = 2
 

@@ -13,12 +13,12 @@ import torch
 from torch import Tensor
 
 from thinwire import kernels
+from thinwire.algorithm.compress.pending import Pending
+from thinwire.algorithm.exchange import RoundContext
+from thinwire.algorithm.exchange.outcome import Outcome, Tile
+from thinwire.algorithm.outer import Average, Evened, Nesterov, Outer, OuterState
 from thinwire.base import host
 from thinwire.base.flat import Difference, Spans
-from thinwire.compress.pending import Pending
-from thinwire.exchange import RoundContext
-from thinwire.exchange.outcome import Outcome, Tile
-from thinwire.outer import Average, Evened, Nesterov, Outer, OuterState
 
 
 def apply(

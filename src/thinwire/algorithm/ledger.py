@@ -16,14 +16,21 @@ from dataclasses import dataclass, replace
 import torch
 from torch import Tensor
 
+from thinwire.algorithm.exchange import (
+    Exchange,
+    ExchangeState,
+    Feedback,
+    Gossip,
+    NoFeedback,
+    RoundContext,
+)
+from thinwire.algorithm.exchange.base import ExcludingRanks
+from thinwire.algorithm.exchange.outcome import with_residual
 from thinwire.algorithm.one_round import Exchanged, RoundState, exchange_updates
+from thinwire.algorithm.outer import Adopt, Outer
 from thinwire.base import host
 from thinwire.base.flat import Difference
-from thinwire.exchange import Exchange, ExchangeState, Feedback, Gossip, NoFeedback, RoundContext
-from thinwire.exchange.base import ExcludingRanks
-from thinwire.exchange.outcome import with_residual
-from thinwire.outer import Adopt, Outer
-from thinwire.transport.base import CommCoroutine, CommStep
+from thinwire.transport.ranks.base import CommCoroutine, CommStep
 
 NOTHING = -0.0
 """The only float32 that changes no other when added: not even -0.0."""

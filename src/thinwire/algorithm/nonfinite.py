@@ -6,13 +6,13 @@ from collections.abc import Callable
 
 import torch
 
+from thinwire.algorithm.exchange import Exchange, RoundContext
+from thinwire.algorithm.exchange.consensus import Info, decide
+from thinwire.algorithm.serialization.frame import WATCH_PART
 from thinwire.base.warning import log_warning
 from thinwire.base.watch import Watch
 from thinwire.errors import ConfigError, NonFiniteError
-from thinwire.exchange import Exchange, RoundContext
-from thinwire.exchange.consensus import Info, decide
-from thinwire.transport.base import CommCoroutine
-from thinwire.wire.frame import WATCH_PART
+from thinwire.transport.ranks.base import CommCoroutine
 
 IN_A_ROW = 10
 """Rounds that may fail one after another before the error is raised all the same."""

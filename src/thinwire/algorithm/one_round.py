@@ -33,13 +33,13 @@ import torch
 from torch import Tensor
 
 from thinwire.algorithm import in_place
+from thinwire.algorithm.compress.pending import RESIDUAL_PART, rounded
+from thinwire.algorithm.exchange import Exchange, ExchangeState, RoundContext
+from thinwire.algorithm.exchange.outcome import Outcome, with_residual
+from thinwire.algorithm.outer import Adopt, Outer, OuterState
 from thinwire.base import flat, host
 from thinwire.base.flat import Difference
-from thinwire.compress.pending import RESIDUAL_PART, rounded
-from thinwire.exchange import Exchange, ExchangeState, RoundContext
-from thinwire.exchange.outcome import Outcome, with_residual
-from thinwire.outer import Adopt, Outer, OuterState
-from thinwire.transport.base import CommCoroutine
+from thinwire.transport.ranks.base import CommCoroutine
 
 
 @dataclass(frozen=True, eq=False)

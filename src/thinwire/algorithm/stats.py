@@ -7,14 +7,14 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from thinwire.algorithm.exchange.bound import HELD
+from thinwire.algorithm.serialization.frame import BUFFER_PART, REPAIR_PART, Kind, kind_of, part_of
 from thinwire.base.busiest import SharedLink, fewer_or_more, format_times, ring_bytes, times_fewer
 from thinwire.base.host import Bytes
 from thinwire.base.traffic import LinkMeter
 from thinwire.base.units import format_size
 from thinwire.base.warning import log_warning
-from thinwire.exchange.bound import HELD
-from thinwire.transport.base import AllReduceOp, CommResult, CommStep, GroupOp
-from thinwire.wire.frame import BUFFER_PART, REPAIR_PART, Kind, kind_of, part_of
+from thinwire.transport.ranks.base import AllReduceOp, CommResult, CommStep, GroupOp
 
 REPAIR = "REPAIR"
 KEYS = {int(kind): kind.name for kind in Kind} | {

@@ -80,7 +80,7 @@ def instead_of(value: object, kind: type) -> str:
         'give an int'
     """
     # Other classes are for use inside the package only.
-    public = getattr(sys.modules.get("thinwire.names"), "__all__", ())
+    public = getattr(sys.modules.get("thinwire._api"), "__all__", ())
     made = sorted({each.__name__ for each in _kinds_of(kind)} & {*public})
     if isinstance(value, type) and value.__name__ in made:
         return f"write {value.__name__}()"

@@ -9,7 +9,7 @@ from itertools import repeat
 import torch
 from torch import Tensor
 
-from thinwire.internals.torch import copy_each
+from thinwire.base.private_apis.torch import copy_each
 
 ENTRIES = 1 << 20
 """The most entries of a batch, whose temporaries must fit beside a step's gradients."""

@@ -9,7 +9,7 @@ snapshot could set back. The nonce is the piece's number, with a mark on the las
 The tag is an HMAC-SHA256 of the random bytes and of the place where the bytes belong: a frame's
 session, sender, receivers and number, or a run's random name and an object's name in a store. So
 bytes that were recorded or sent elsewhere are refused, and to send them on to another place only a
-new tag is needed. FORMAT.md in `wire/` defines every byte.
+new tag is needed. FORMAT.md in `algorithm/serialization/` defines every byte.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from thinwire.base.files import encoding_of, private
+from thinwire.base.platforms import native
 from thinwire.base.units import LINE
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, FrameError
-from thinwire.platforms import native
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM

@@ -16,8 +16,8 @@ from typing import IO, Any
 
 from isal.isal_zlib import crc32
 
+from thinwire.base.platforms import native
 from thinwire.errors import ConfigError
-from thinwire.platforms import native
 
 CHECK = 4
 """Bytes of the CRC-32 at the end of each whole file."""

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import host
-from thinwire.internals.torch import WRAPPERS, copy_each, subtract_each
+from thinwire.base.private_apis.torch import WRAPPERS, copy_each, subtract_each
 
 PIECE = 1 << 22
 """Entries that are computed at a time where a whole vector would take too much memory."""

@@ -7,8 +7,8 @@ import os
 from typing import Any, TypeVar
 from weakref import WeakSet
 
+from thinwire.base.platforms import native
 from thinwire.errors import ConfigError
-from thinwire.platforms import native
 
 T = TypeVar("T")
 

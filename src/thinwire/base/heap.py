@@ -12,7 +12,7 @@ from typing import TypeVar
 import torch.distributed as dist
 from torch import Tensor, nn
 
-from thinwire.internals.torch import is_known
+from thinwire.base.private_apis.torch import is_known
 
 T = TypeVar("T")
 KEEPS_GRADIENTS = "keeps_gradients"

@@ -20,8 +20,8 @@ from typing import Any
 from thinwire.base.encryption import PIECE_TAG, START, SharedKey, read_key_file
 from thinwire.base.files import Sealed, sync_folder, written
 from thinwire.base.location import HIDDEN, locate, secrets_in, shown
+from thinwire.base.platforms import native
 from thinwire.errors import ConfigError, FrameError
-from thinwire.platforms import native
 
 EXCLUSIVE = ("s3", "s3a", "gcs", "gs", "abfs", "abfss", "az", "memory")
 """Protocols of object stores: they have no folders, show an object only when it is whole, and may

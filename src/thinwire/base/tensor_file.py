@@ -28,8 +28,8 @@ from isal.isal_zlib import crc32
 from torch import Tensor, nn
 
 from thinwire.base import host, piecewise, torch_archive
+from thinwire.base.private_apis.torch import STATE_METADATA, sparse_parts
 from thinwire.base.torch_archive import UnknownClass, named, read_into, sparse_tensor
-from thinwire.internals.torch import STATE_METADATA, sparse_parts
 
 __all__ = ["UnknownClass", "is_tensor_file", "load", "save"]
 

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base import host
-from thinwire.internals.torch import STATE_METADATA
+from thinwire.base.private_apis.torch import STATE_METADATA
 
 FIRST_SAFE_TORCH = "2.10"
 PIECE = 1 << 24

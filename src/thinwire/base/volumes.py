@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 
 from thinwire.base.files import open_lock_of_machine
-from thinwire.platforms import native
+from thinwire.base.platforms import native
 
 NETWORK_FILE_SYSTEMS = ("nfs", "fuse.", "ceph", "lustre", "gpfs", "beegfs", "wekafs", "cifs", "smb")
 

@@ -116,10 +116,4 @@ def warn(name: WarningName, text: str) -> None:
 
 
 def _is_library(module: str) -> bool:
-    return module.partition(".")[0] in (
-        "thinwire",
-        "thinwire_cli",
-        "torch",
-        "contextlib",
-        "functools",
-    )
+    return module.partition(".")[0] in ("thinwire", "torch", "contextlib", "functools")

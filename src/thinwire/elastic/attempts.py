@@ -38,7 +38,10 @@ from typing import Any, Literal
 
 from torch import Tensor
 
+from thinwire.algorithm.exchange import AllReduce, Server
+from thinwire.algorithm.exchange.consensus import mismatch
 from thinwire.algorithm.one_round import RoundState
+from thinwire.algorithm.serialization.frame import HEADER, Address, Kind, seal, unseal
 from thinwire.base import flat, host
 from thinwire.base.arguments import of_kind, one_of, whole
 from thinwire.base.warning import log_warning
@@ -56,24 +59,27 @@ from thinwire.elastic.meet import (
     quorum_handshake,
 )
 from thinwire.errors import ConfigError, DivergedError, FrameError, TransportError
-from thinwire.exchange import AllReduce, Server
-from thinwire.exchange.consensus import mismatch
-from thinwire.replica.connect import SiteGroup, find_site
-from thinwire.replica.membership import Membership, RankInGroup
-from thinwire.replica.parameters import Given, check_finite
-from thinwire.replica.settings import Settings
-from thinwire.replica.site import all_in_site, first_error
-from thinwire.replica.worker import Worker
-from thinwire.replica.writes import Change
-from thinwire.runtime.catch_up import ReceivedState, StateTransfer, booked, catch_up, resumed
-from thinwire.runtime.consistency import compare_at_times, compare_copies
-from thinwire.runtime.finish import take_written
-from thinwire.runtime.group import GROUP, Group, warn_of_twins
-from thinwire.runtime.handshake import handshake, join_site
-from thinwire.runtime.round import PendingRound, Round
-from thinwire.transport import Alone, CommCoroutine
-from thinwire.transport.base import Recv, Send, sendrecv
-from thinwire.wire.frame import HEADER, Address, Kind, seal, unseal
+from thinwire.local_steps.runtime.catch_up import (
+    ReceivedState,
+    StateTransfer,
+    booked,
+    catch_up,
+    resumed,
+)
+from thinwire.local_steps.runtime.consistency import compare_at_times, compare_copies
+from thinwire.local_steps.runtime.finish import take_written
+from thinwire.local_steps.runtime.group import GROUP, Group, warn_of_twins
+from thinwire.local_steps.runtime.handshake import handshake, join_site
+from thinwire.local_steps.runtime.round import PendingRound, Round
+from thinwire.local_steps.worker.connect import SiteGroup, find_site
+from thinwire.local_steps.worker.membership import Membership, RankInGroup
+from thinwire.local_steps.worker.parameters import Given, check_finite
+from thinwire.local_steps.worker.settings import Settings
+from thinwire.local_steps.worker.site import all_in_site, first_error
+from thinwire.local_steps.worker.worker import Worker
+from thinwire.local_steps.worker.writes import Change
+from thinwire.transport.ranks import Alone, CommCoroutine
+from thinwire.transport.ranks.base import Recv, Send, sendrecv
 
 LOG = logging.getLogger("thinwire")
 Mean = Literal["quorum", "configured"]

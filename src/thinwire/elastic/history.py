@@ -13,13 +13,13 @@ from typing import Any
 from torch import Tensor
 
 from thinwire import kernels
+from thinwire.algorithm.compress.pending import Pending
+from thinwire.algorithm.exchange import Exchange, Feedback
+from thinwire.algorithm.exchange.outcome import Outcome
 from thinwire.algorithm.ledger import Entry, Ledger
 from thinwire.algorithm.one_round import Exchanged
 from thinwire.base import host
-from thinwire.compress.pending import Pending
 from thinwire.errors import FrameError
-from thinwire.exchange import Exchange, Feedback
-from thinwire.exchange.outcome import Outcome
 
 TermId = tuple[int, int]
 """A number that grows from quorum to quorum, and a fingerprint of the workers that met in it."""

@@ -9,12 +9,12 @@ from typing import Any, TypeVar
 
 from isal.isal_zlib import crc32
 
+from thinwire.algorithm.exchange.consensus import HELLO_BOUND, difference, note_releases
+from thinwire.algorithm.serialization.frame import Address, Kind, seal, unseal
 from thinwire.elastic.history import TermId
 from thinwire.errors import FrameError, TransportError
-from thinwire.exchange.consensus import HELLO_BOUND, difference, note_releases
-from thinwire.transport import base
-from thinwire.transport.base import CommStep, Recv, Send, sendrecv
-from thinwire.wire.frame import Address, Kind, seal, unseal
+from thinwire.transport.ranks import base
+from thinwire.transport.ranks.base import CommStep, Recv, Send, sendrecv
 
 R = TypeVar("R")
 MEET_PART = 0xFFE0
@@ -73,7 +73,7 @@ def on_subgroup(
         members: their ranks in the quorum, ascending.
 
     Example:
-        >>> from thinwire.transport.base import Send, sendrecv
+        >>> from thinwire.transport.ranks.base import Send, sendrecv
         >>> ask = next(on_subgroup(sendrecv((Send(1, b"frame", 9),), (Recv(0, 9),)), [1, 3]))
         >>> ask.sends[0].to, ask.recvs[0].source
         (3, 1)

@@ -17,9 +17,12 @@ from typing import Any, TypeVar
 
 from torch.distributed import TCPStore  # type: ignore[attr-defined]
 
+from thinwire.algorithm.exchange.consensus import Info
+from thinwire.algorithm.serialization.frame import HEADER, length
 from thinwire.base.arguments import in_range
 from thinwire.base.command import key_of_run
 from thinwire.base.encryption import read_key_file
+from thinwire.base.private_apis.torchft import gloo_at, set_executor
 from thinwire.base.warning import log_warning
 from thinwire.elastic.address import Address, host_of, in_url, own_address
 from thinwire.elastic.attempts import Elastic, Mean
@@ -32,15 +35,12 @@ from thinwire.elastic.meet import (
     forget_frames,
 )
 from thinwire.errors import ConfigError, FrameError, PeerLost, ThinwireError, TransportError
-from thinwire.exchange.consensus import Info
-from thinwire.internals.torchft import gloo_at, set_executor
-from thinwire.replica.site import Site, all_in_site
-from thinwire.replica.worker import Worker
-from thinwire.transport import DistributedTransport, PrivateTransport, Transport
-from thinwire.transport.base import SiteOp
-from thinwire.transport.private import ENCRYPTED
-from thinwire.transport.run import LAST_WORDS, Observer, answered
-from thinwire.wire.frame import HEADER, length
+from thinwire.local_steps.worker.site import Site, all_in_site
+from thinwire.local_steps.worker.worker import Worker
+from thinwire.transport.ranks import DistributedTransport, PrivateTransport, Transport
+from thinwire.transport.ranks.base import SiteOp
+from thinwire.transport.ranks.private import ENCRYPTED
+from thinwire.transport.ranks.run import LAST_WORDS, Observer, answered
 
 LOG = logging.getLogger("thinwire")
 R = TypeVar("R")

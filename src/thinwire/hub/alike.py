@@ -9,14 +9,14 @@ from typing import Any
 
 from isal.isal_zlib import crc32
 
+from thinwire.algorithm.serialization.frame import HEADER, address_of
 from thinwire.base.files import write_atomically
 from thinwire.base.host import Bytes
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.hub.protocol import RejectCode, Rejected
-from thinwire.replica.model_files import KNOWN
-from thinwire.runtime.group import warn_of_twins
-from thinwire.wire.frame import HEADER, address_of
+from thinwire.local_steps.runtime.group import warn_of_twins
+from thinwire.local_steps.worker.model_files import KNOWN
 
 LOG = logging.getLogger("thinwire.hub")
 FILE = "frozen.json"

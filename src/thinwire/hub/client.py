@@ -13,17 +13,17 @@ import grpc
 from torch import Tensor
 
 from thinwire import version
+from thinwire.algorithm.exchange.hub import HEAD, Head
+from thinwire.algorithm.serialization.body import Reader
+from thinwire.algorithm.serialization.frame import HEADER, Kind, address_of, kind_of
+from thinwire.algorithm.serialization.statistics import split_statistics
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError, TransportError
-from thinwire.exchange.hub import HEAD, Head
 from thinwire.hub import protocol
 from thinwire.hub.endpoint import Backoff, Call, Connection
 from thinwire.hub.hub_pb2 import Beat, Hello, Leave, Up
 from thinwire.hub.settings import Description
-from thinwire.transport.base import CommStep
-from thinwire.wire.body import Reader
-from thinwire.wire.frame import HEADER, Kind, address_of, kind_of
-from thinwire.wire.statistics import split_statistics
+from thinwire.transport.ranks.base import CommStep
 
 SIGN = 10.0
 """The most seconds between two heartbeats, whatever the hub asks for: while a relay buffers a

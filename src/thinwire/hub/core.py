@@ -19,16 +19,11 @@ from isal.isal_zlib import crc32, crc32_combine
 from torch import Tensor
 
 from thinwire import kernels
-from thinwire.base import host
-from thinwire.base.flat import Spans
-from thinwire.base.host import Bytes
-from thinwire.base.rng import Key
-from thinwire.compress import Codes, Compressor, Layout, Quantizer
-from thinwire.errors import FrameError
-from thinwire.exchange.base import unseal_update
-from thinwire.exchange.bound import l2
-from thinwire.exchange.context import RoundContext
-from thinwire.exchange.hub import (
+from thinwire.algorithm.compress import Codes, Compressor, Layout, Quantizer
+from thinwire.algorithm.exchange.base import unseal_update
+from thinwire.algorithm.exchange.bound import l2
+from thinwire.algorithm.exchange.context import RoundContext
+from thinwire.algorithm.exchange.hub import (
     ENTRY,
     HUB,
     ByWeight,
@@ -40,6 +35,28 @@ from thinwire.exchange.hub import (
     largest,
     subtract,
 )
+from thinwire.algorithm.outer import Outer, OuterState
+from thinwire.algorithm.serialization.body import Reader
+from thinwire.algorithm.serialization.frame import (
+    CHECKED,
+    HEADER,
+    Address,
+    Kind,
+    address_of,
+    checked_head,
+    kind_of,
+)
+from thinwire.algorithm.serialization.statistics import (
+    Layers,
+    pack_layers,
+    seal_layers,
+    unpack_layers,
+)
+from thinwire.base import host
+from thinwire.base.flat import Spans
+from thinwire.base.host import Bytes
+from thinwire.base.rng import Key
+from thinwire.errors import FrameError
 from thinwire.hub.downlink import ReplyBuilder, SharedDownlink
 from thinwire.hub.influence import Influence
 from thinwire.hub.journal import Averaged, Joined, LaidOut, Left, Record, Updated, gap, read
@@ -47,11 +64,7 @@ from thinwire.hub.protocol import RejectCode, Rejected
 from thinwire.hub.state import HubState, MagnitudeBound, Member, Members, bucket
 from thinwire.hub.statistics import HubStatistics
 from thinwire.kernels import BodyShape, MarkedVector
-from thinwire.outer import Outer, OuterState
-from thinwire.replica.statistics import Layout as StatisticsLayout
-from thinwire.wire.body import Reader
-from thinwire.wire.frame import CHECKED, HEADER, Address, Kind, address_of, checked_head, kind_of
-from thinwire.wire.statistics import Layers, pack_layers, seal_layers, unpack_layers
+from thinwire.local_steps.worker.statistics import Layout as StatisticsLayout
 
 _LARGEST = 1 << 31
 

@@ -11,10 +11,7 @@ from isal.isal_zlib import crc32, crc32_combine
 from torch import Tensor
 
 from thinwire import kernels
-from thinwire.base import host
-from thinwire.base.flat import Spans
-from thinwire.base.host import Bytes
-from thinwire.exchange.hub import (
+from thinwire.algorithm.exchange.hub import (
     HEAD,
     HUB,
     PIECE,
@@ -30,10 +27,13 @@ from thinwire.exchange.hub import (
     reply_key,
     stream_key,
 )
+from thinwire.algorithm.serialization.body import pack
+from thinwire.algorithm.serialization.frame import Address, Kind, checked_head, seal, seal_pooled
+from thinwire.base import host
+from thinwire.base.flat import Spans
+from thinwire.base.host import Bytes
 from thinwire.hub.state import HubState, MagnitudeBound, Member, Stretch
 from thinwire.kernels import MarkedVector
-from thinwire.wire.body import pack
-from thinwire.wire.frame import Address, Kind, checked_head, seal, seal_pooled
 
 CLOSE = 16
 """A frame with the whole model is sent again while later updates are this many times shorter."""

@@ -12,25 +12,30 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor, nn
 
+from thinwire.algorithm.compress import SPARSE, Compressor, compressor_of
+from thinwire.algorithm.exchange import Auto, Gather, Hub
+from thinwire.algorithm.exchange.hub import HUB, check_weight
 from thinwire.algorithm.one_round import RoundState
+from thinwire.algorithm.outer import Adopt, Average, Evened
+from thinwire.algorithm.serialization.body import Reader
+from thinwire.algorithm.serialization.statistics import seal_layers, unseal_layers
 from thinwire.base import host
 from thinwire.base.arguments import of_kind
 from thinwire.base.command import key_of_run
 from thinwire.base.log import show_log
 from thinwire.base.schedules import Stages, Timed, check_schedule, schedule_json, staged
 from thinwire.base.warning import log_warning, warn
-from thinwire.compress import SPARSE, Compressor, compressor_of
 from thinwire.errors import ConfigError
-from thinwire.exchange import Auto, Gather, Hub
-from thinwire.exchange.hub import HUB, check_weight
 from thinwire.hub import needs_grpc
 from thinwire.hub.settings import Description, HubSettings
 from thinwire.hub.site import HubConnection, HubSite
-from thinwire.outer import Adopt, Average, Evened
-from thinwire.replica.connect import SiteGroup, ranks_within
-from thinwire.replica.membership import Membership
-from thinwire.replica.model_files import files_beside
-from thinwire.replica.parameters import (
+from thinwire.local_steps.runtime.catch_up import resumed
+from thinwire.local_steps.runtime.group import Group, Options, listed
+from thinwire.local_steps.runtime.round import PendingRound, Round
+from thinwire.local_steps.worker.connect import SiteGroup, ranks_within
+from thinwire.local_steps.worker.membership import Membership
+from thinwire.local_steps.worker.model_files import files_beside
+from thinwire.local_steps.worker.parameters import (
     Given,
     check_same,
     described,
@@ -39,17 +44,18 @@ from thinwire.replica.parameters import (
     summed,
     unwrapped,
 )
-from thinwire.replica.settings import Settings
-from thinwire.replica.statistics import Layout, Statistics, layers_of, layout_of, statistics_in
-from thinwire.replica.worker import Worker
-from thinwire.replica.writes import Change, quantized_sums
-from thinwire.runtime.catch_up import resumed
-from thinwire.runtime.group import Group, Options, listed
-from thinwire.runtime.round import PendingRound, Round
-from thinwire.transport import CommCoroutine
-from thinwire.transport.base import CommStep, Recv, Send
-from thinwire.wire.body import Reader
-from thinwire.wire.statistics import seal_layers, unseal_layers
+from thinwire.local_steps.worker.settings import Settings
+from thinwire.local_steps.worker.statistics import (
+    Layout,
+    Statistics,
+    layers_of,
+    layout_of,
+    statistics_in,
+)
+from thinwire.local_steps.worker.worker import Worker
+from thinwire.local_steps.worker.writes import Change, quantized_sums
+from thinwire.transport.ranks import CommCoroutine
+from thinwire.transport.ranks.base import CommStep, Recv, Send
 
 if TYPE_CHECKING:
     from thinwire.hub.client import HubTransport

@@ -17,9 +17,9 @@ import logging
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 
+from thinwire.algorithm.exchange.bound import FEWEST, HELD, median_of
 from thinwire.algorithm.stats import LONG_HELD
 from thinwire.base.warning import log_warning
-from thinwire.exchange.bound import FEWEST, HELD, median_of
 from thinwire.hub.state import Member
 
 LOG = logging.getLogger("thinwire.hub")

@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from thinwire.algorithm.compress import Compressor
+from thinwire.algorithm.exchange import Exchange
 from thinwire.algorithm.stats import RoundReport
 from thinwire.base.schedules import HSchedule
-from thinwire.compress import Compressor
-from thinwire.exchange import Exchange
 from thinwire.hub.group import HubGroup
 from thinwire.hub.site import HubSite
-from thinwire.optimizer import LocalSGD
-from thinwire.replica.connect import SiteGroup
-from thinwire.replica.parameters import Given
-from thinwire.runtime.state_dict import load_inner
+from thinwire.local_steps.optimizer import LocalSGD
+from thinwire.local_steps.runtime.state_dict import load_inner
+from thinwire.local_steps.worker.connect import SiteGroup
+from thinwire.local_steps.worker.parameters import Given
 
 if TYPE_CHECKING:
     from thinwire.hub.client import HubTransport

@@ -32,9 +32,9 @@ from thinwire.base.files import (
     whole,
     written,
 )
+from thinwire.base.platforms import linux, native
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
-from thinwire.platforms import linux, native
 
 LOG = logging.getLogger("thinwire.hub")
 MAGIC = b"twhub\x00\x00\x01"

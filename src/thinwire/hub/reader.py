@@ -15,7 +15,7 @@ from thinwire.hub.core import Core
 from thinwire.hub.journal import Journal
 from thinwire.hub.settings import HubSettings, spans_of
 from thinwire.hub.state import about_of, decode
-from thinwire.replica.model_files import Exported
+from thinwire.local_steps.worker.model_files import Exported
 
 TRIES = 5
 """How often copying starts again if the hub replaces its journal by a snapshot meanwhile."""

@@ -20,16 +20,16 @@ from wsgiref.simple_server import WSGIServer
 import grpc
 from torch import Tensor
 
+from thinwire.algorithm.exchange import ByWeight
+from thinwire.algorithm.exchange.base import max_update_bytes
+from thinwire.algorithm.exchange.bound import check_bound
+from thinwire.algorithm.exchange.context import RoundContext
 from thinwire.base import flat
 from thinwire.base.arguments import in_range, whole
 from thinwire.base.host import keep_freed, set_aside
 from thinwire.base.rng import Key
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, ThinwireError
-from thinwire.exchange import ByWeight
-from thinwire.exchange.base import max_update_bytes
-from thinwire.exchange.bound import check_bound
-from thinwire.exchange.context import RoundContext
 from thinwire.hub import protocol
 from thinwire.hub.access import DAY, AccessControl, ShownCertificate, host_and_port, is_loopback
 from thinwire.hub.alike import Alike
@@ -42,8 +42,8 @@ from thinwire.hub.metrics import serve_metrics
 from thinwire.hub.service import LOG, Service
 from thinwire.hub.settings import Description, HubSettings, spans_of
 from thinwire.hub.state import about_of, check_same_run, decode, encode, first_state
-from thinwire.replica.earlier import as_hub_stored
-from thinwire.replica.parameters import check_model, described
+from thinwire.local_steps.worker.earlier import as_hub_stored
+from thinwire.local_steps.worker.parameters import check_model, described
 from thinwire.runs.machine import cores
 
 SWITCH = 5e-4

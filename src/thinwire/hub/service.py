@@ -15,10 +15,17 @@ from typing import Any
 import grpc
 from google.protobuf.message import DecodeError
 
+from thinwire.algorithm.exchange.consensus import note_release, release_of
+from thinwire.algorithm.serialization.frame import address_of
+from thinwire.algorithm.serialization.statistics import (
+    Layers,
+    max_statistics_bytes,
+    split_statistics,
+    unseal_layers,
+)
 from thinwire.base.host import Bytes
 from thinwire.base.warning import log_warning
 from thinwire.errors import FrameError
-from thinwire.exchange.consensus import note_release, release_of
 from thinwire.hub import protocol
 from thinwire.hub.access import AccessControl
 from thinwire.hub.alike import Alike
@@ -42,8 +49,6 @@ from thinwire.hub.settings import Description, difference, read_description
 from thinwire.hub.state import MOST_MEMBERS
 from thinwire.hub.statistics import read_layout
 from thinwire.version import COMPATIBILITY, __version__
-from thinwire.wire.frame import address_of
-from thinwire.wire.statistics import Layers, max_statistics_bytes, split_statistics, unseal_layers
 
 FIRST_WORD = 20.0
 """Seconds within which a new stream must send its hello."""

@@ -6,16 +6,16 @@ import json
 from dataclasses import dataclass, field
 from typing import Any
 
+from thinwire.algorithm.compress import FOR_HUBS, Compressor
+from thinwire.algorithm.exchange import Hub
+from thinwire.algorithm.exchange.consensus import mismatch
+from thinwire.algorithm.outer import Adopt
 from thinwire.base.arguments import in_range, of_kind, whole
 from thinwire.base.flat import Spans
 from thinwire.base.schedules import HSchedule, check_schedule, schedule_json
 from thinwire.base.text import brief, one_line
 from thinwire.base.value import Value
-from thinwire.compress import FOR_HUBS, Compressor
 from thinwire.errors import ConfigError
-from thinwire.exchange import Hub
-from thinwire.exchange.consensus import mismatch
-from thinwire.outer import Adopt
 
 Description = dict[str, Any]
 """A worker's or a hub's settings and tensors, as plain data."""

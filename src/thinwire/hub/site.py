@@ -18,27 +18,33 @@ from typing import Any, cast
 import torch
 from torch import Tensor, nn
 
+from thinwire.algorithm.exchange import Hub, NoFeedback
 from thinwire.algorithm.one_round import RoundState
 from thinwire.algorithm.stats import RoundReport
 from thinwire.base import flat
 from thinwire.errors import ConfigError
-from thinwire.exchange import Hub, NoFeedback
 from thinwire.hub.settings import HubSettings
-from thinwire.replica.connect import SiteGroup, find_site
-from thinwire.replica.membership import Membership
-from thinwire.replica.model_files import files_beside
-from thinwire.replica.parameters import Given, named_parameters
-from thinwire.replica.settings import Settings
-from thinwire.replica.site import all_in_site
-from thinwire.replica.statistics import Layout, Statistics, layers_of, layout_of, statistics_in
-from thinwire.replica.whole import Parts, whole_parameters
-from thinwire.replica.worker import Worker
-from thinwire.replica.writes import Change
-from thinwire.runtime.group import GROUP, Group, Options
-from thinwire.runtime.handshake import join_site
-from thinwire.runtime.round import Round
-from thinwire.runtime.state_dict import load, save
-from thinwire.transport.base import Alone, CommCoroutine
+from thinwire.local_steps.runtime.group import GROUP, Group, Options
+from thinwire.local_steps.runtime.handshake import join_site
+from thinwire.local_steps.runtime.round import Round
+from thinwire.local_steps.runtime.state_dict import load, save
+from thinwire.local_steps.worker.connect import SiteGroup, find_site
+from thinwire.local_steps.worker.membership import Membership
+from thinwire.local_steps.worker.model_files import files_beside
+from thinwire.local_steps.worker.parameters import Given, named_parameters
+from thinwire.local_steps.worker.settings import Settings
+from thinwire.local_steps.worker.site import all_in_site
+from thinwire.local_steps.worker.statistics import (
+    Layout,
+    Statistics,
+    layers_of,
+    layout_of,
+    statistics_in,
+)
+from thinwire.local_steps.worker.whole import Parts, whole_parameters
+from thinwire.local_steps.worker.worker import Worker
+from thinwire.local_steps.worker.writes import Change
+from thinwire.transport.ranks.base import Alone, CommCoroutine
 
 SPEAKER = "speaker"
 """The key under which the first rank saves the state of the whole worker."""

@@ -13,14 +13,14 @@ import torch
 from isal.isal_zlib import crc32, crc32_combine
 from torch import Tensor
 
+from thinwire.algorithm.exchange.consensus import mismatch, without_memory
+from thinwire.algorithm.exchange.hub import Exact, Hub, Stream, largest
+from thinwire.algorithm.outer import OuterState
 from thinwire.base import host
 from thinwire.errors import ConfigError
-from thinwire.exchange.consensus import mismatch, without_memory
-from thinwire.exchange.hub import Exact, Hub, Stream, largest
 from thinwire.hub.journal import Joined, Left, Record
 from thinwire.hub.protocol import RejectCode, Rejected
 from thinwire.hub.statistics import HubStatistics
-from thinwire.outer import OuterState
 
 BUCKETS = 24
 """Staleness is counted in buckets 0, 1, 2-3, 4-7, ...: bucket b > 0 begins at 2**(b - 1)."""

@@ -18,8 +18,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.replica.statistics import Layout
-from thinwire.wire.statistics import Layers
+from thinwire.algorithm.serialization.statistics import Layers
+from thinwire.local_steps.worker.statistics import Layout
 
 DTYPES = ("float64", "float32", "float16", "bfloat16", "int64", "int32")
 MOST = 1 << 24

@@ -2,9 +2,10 @@
 
 `reference` defines each operation in plain torch. `cpu` computes the same bits with Numba, and
 `gpu` with Triton for vectors on a CUDA device. The rest of the library calls `active(device)` and,
-except for `wire/device.py`, `simulate/fast.py` and some commands, none of the three by name, so
-`with use("reference"):` switches the fast versions off. Arguments and results as long as a vector
-(codes, indices) are on the vector's device; those with one value for each group are on the host.
+except for `algorithm/serialization/device.py`, `local_steps/simulate/fast.py` and some commands,
+none of the three by name, so `with use("reference"):` switches the fast versions off. Arguments and
+results as long as a vector (codes, indices) are on the vector's device; those with one value for
+each group are on the host.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import host
+from thinwire.base.platforms import native
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 from thinwire.kernels import meanwhile
@@ -39,7 +41,6 @@ from thinwire.kernels.gradient_format import Vectors
 from thinwire.kernels.reference.index import index_bytes_bound
 from thinwire.kernels.reference.vectors import Key, words_from
 from thinwire.kernels.triton_errors import summary
-from thinwire.platforms import native
 
 __all__ = [
     "AS_PACKED", "BLOCK", "NAMES", "BodyShape", "Entries", "Kernels", "Key", "MarkedVector",

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import host
-from thinwire.internals.torch import version_of
+from thinwire.base.private_apis.torch import version_of
 
 PARAM_DTYPES = torch.float32, torch.bfloat16, torch.float16
 """Dtypes of parameters that kernels read in place."""

@@ -1,8 +1,8 @@
 """The constants and the layout of a gradient's body, which all tables of kernels share.
 
-`thinwire/wire/FORMAT.md` describes the body, and `reference/gradients.py` defines its arithmetic.
-Magnitudes are compared as the integers that hold their float32 bits: these have the same order, a
-NaN is above all others, and a difference of them is nearly a logarithm.
+`thinwire/algorithm/serialization/FORMAT.md` describes the body, and `reference/gradients.py`
+defines its arithmetic. Magnitudes are compared as the integers that hold their float32 bits: these
+have the same order, a NaN is above all others, and a difference of them is nearly a logarithm.
 """
 
 from __future__ import annotations

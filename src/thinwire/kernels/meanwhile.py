@@ -30,10 +30,10 @@ from typing import Any
 
 from torch import Tensor
 
+from thinwire.base.platforms import native
 from thinwire.base.warning import log_warning
 from thinwire.kernels.conventions import MarkedVector, PendingUpdate
 from thinwire.kernels.readiness import OF_THIS_PROCESS, Readiness
-from thinwire.platforms import native
 
 LOG = logging.getLogger("thinwire")
 PATIENCE = 5.0
@@ -48,7 +48,7 @@ MOST_ENTRIES = 1 << 22
 PROGRAM = """
 import os, sys, threading
 sys.path[:] = sys.argv[2:]
-from thinwire.platforms import native
+from thinwire.base.platforms import native
 
 def end_with_parent():
     native.wait_for_parent(int(sys.argv[1]))

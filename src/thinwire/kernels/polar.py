@@ -15,7 +15,7 @@ from torch import Tensor
 
 from thinwire import kernels
 from thinwire.base import host
-from thinwire.internals.torch import cpu_has_bfloat16
+from thinwire.base.private_apis.torch import cpu_has_bfloat16
 
 TERMS = 1024
 """The most products in one exact sum: 128 * 128 * 1024 = 2^24."""

@@ -16,10 +16,10 @@ from thinwire.base.busiest import times_fewer
 from thinwire.base.ending import ending_error
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, TransportError
-from thinwire.optimizer import LocalSGD
-from thinwire.replica.summary import method_in_words
+from thinwire.local_steps.optimizer import LocalSGD
+from thinwire.local_steps.runtime.runner import RoundRunner
+from thinwire.local_steps.worker.summary import method_in_words
 from thinwire.runs.log import RunLog
-from thinwire.runtime.runner import RoundRunner
 
 GAP = 60.0
 """The most seconds between two points of the curves, unless a round takes longer."""

@@ -8,7 +8,7 @@ from typing import Any
 
 import psutil
 
-from thinwire.platforms import linux, native
+from thinwire.base.platforms import linux, native
 
 
 def machine() -> dict[str, Any]:

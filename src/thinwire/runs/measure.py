@@ -10,16 +10,23 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire.algorithm.compress.staged import in_stage
+from thinwire.algorithm.exchange.hub import Head
+from thinwire.algorithm.serialization.body import CLASSES, Reader
+from thinwire.algorithm.serialization.frame import (
+    BUFFER_PART,
+    HEADER,
+    Kind,
+    address_of,
+    kind_of,
+    part_of,
+)
+from thinwire.algorithm.serialization.sections import sections
 from thinwire.algorithm.stats import KEYS, UP, RoundReport, category_of
 from thinwire.base.host import Bytes
 from thinwire.base.schedules import sparsity_at
-from thinwire.compress.staged import in_stage
-from thinwire.exchange.hub import Head
-from thinwire.optimizer import LocalSGD
+from thinwire.local_steps.optimizer import LocalSGD
 from thinwire.runs.log import RunLog
-from thinwire.wire.body import CLASSES, Reader
-from thinwire.wire.frame import BUFFER_PART, HEADER, Kind, address_of, kind_of, part_of
-from thinwire.wire.sections import sections
 
 PAYLOADS = (KEYS[Kind.UPDATE], KEYS[Kind.REPAIR_REQUEST])
 

@@ -9,7 +9,7 @@ The parts are listed from the top down, and each imports only those below it:
     startup/, prefix.py   detect when a process under `thinwire run` imports a library
     wrapper.py            `tw.DistributedDataParallel`
     libraries/            the patches, one file for each library
-    shared/, joined/      the two `World`s: DDP mode and join mode
+    ddp_mode/, join_mode/ the two `World`s
     follower.py           finds the optimizers and their models, and ends their rounds
     rounds.py             the rounds of one optimizer
 """

@@ -16,10 +16,10 @@ from torch import nn
 from torch.optim import Optimizer
 
 from thinwire.base.heap import objects_of
-from thinwire.internals.torch import has_hook_after_gradient
-from thinwire.optimizer import LocalSGD, rounds_of
-from thinwire.replica.held import params_of
-from thinwire.replica.probe import Behaviour, Kind, probe
+from thinwire.base.private_apis.torch import has_hook_after_gradient
+from thinwire.local_steps.optimizer import LocalSGD, rounds_of
+from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.probe import Behaviour, Kind, probe
 from thinwire.script.checks.settings import settings_of
 from thinwire.script.loads import LOADED_STATES, ROUNDS_STATE_KEY, STEPS_IN_BACKWARD_KEY
 from thinwire.script.rounds import ScriptRounds

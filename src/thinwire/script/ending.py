@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from thinwire.base.ending import has_failed
-from thinwire.internals.torch import is_known, store_of
+from thinwire.base.private_apis.torch import is_known, store_of
 from thinwire.script.in_step import POLL_INTERVAL, DeadlockGuard
 from thinwire.script.rounds import ScriptRounds
 

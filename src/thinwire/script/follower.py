@@ -23,19 +23,24 @@ from torch.optim import Optimizer
 from thinwire.base.ending import forget_exit, has_failed
 from thinwire.base.heap import objects_of
 from thinwire.base.own_time import OWN_TIME
-from thinwire.base.warning import log_warning
-from thinwire.errors import ConfigError, ThinwireError
-from thinwire.internals.python import when_main_thread_ends
-from thinwire.internals.torch import (
+from thinwire.base.private_apis.python import when_main_thread_ends
+from thinwire.base.private_apis.torch import (
     Waiter,
     in_backward,
     is_capturing,
     unseen_by_autograd,
     watch_collectives,
 )
-from thinwire.optimizer import LocalSGD, only_makes_state, rounds_of, trained_with_rounds
-from thinwire.replica.held import params_of
-from thinwire.replica.parameters import Part
+from thinwire.base.warning import log_warning
+from thinwire.errors import ConfigError, ThinwireError
+from thinwire.local_steps.optimizer import (
+    LocalSGD,
+    only_makes_state,
+    rounds_of,
+    trained_with_rounds,
+)
+from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.parameters import Part
 from thinwire.script.backward_steps import BackwardSteps, stepping_with
 from thinwire.script.checks.saves import SaveCheck
 from thinwire.script.closing.closer import Closer

@@ -22,9 +22,9 @@ from typing import Any, NamedTuple
 
 from torch import Tensor
 
-from thinwire.internals.torch import is_known, store_of, timeout_of
-from thinwire.transport.board import NEVER
-from thinwire.transport.waits import waiting, waits_of_this_process
+from thinwire.base.private_apis.torch import is_known, store_of, timeout_of
+from thinwire.transport.ranks.board import NEVER
+from thinwire.transport.ranks.waits import waiting, waits_of_this_process
 
 FIRST_POLL_DELAY = 0.5
 """Seconds that a blocked rank waits before it first reads the store."""

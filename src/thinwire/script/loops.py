@@ -27,7 +27,7 @@ from numpy import ndarray
 from torch import Size, Tensor
 from torch.utils.data import DataLoader
 
-from thinwire.internals.python import names_of
+from thinwire.base.private_apis.python import names_of
 
 LIBRARY_PACKAGES = ("torch", "thinwire", "accelerate", "torchdata", "contextlib")
 """Packages that use a loader only on behalf of their caller. Their frames are not the script's."""

@@ -9,9 +9,9 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire.base.private_apis.torch import is_capturing
 from thinwire.base.streams import has_streams, mark
-from thinwire.internals.torch import is_capturing
-from thinwire.replica.site import local
+from thinwire.local_steps.worker.site import local
 
 WITHOUT_STREAMS = ("cpu", "mps")
 """The devices that have no stream on which a loss could be copied in the background."""

@@ -15,10 +15,11 @@ import traceback
 from types import TracebackType
 from typing import Any
 
+from thinwire.base.callers import package_of
 from thinwire.base.command import command_options
 from thinwire.base.ending import is_lost_rank
 from thinwire.errors import AFTER_LOSS, ThinwireError, TransportError
-from thinwire.transport.lanes import reason_of
+from thinwire.transport.ranks.lanes import reason_of
 
 DEFAULT_HOOK_PACKAGES = ("sys", "torch", "exceptiongroup", "typer", "apport_python_hook")
 """Packages that install a `sys.excepthook` without the script asking for one."""
@@ -60,7 +61,7 @@ def _script_imports_thinwire(trace: TracebackType | None) -> bool:
     return any(
         _IMPORT.match(line)
         for frame, _ in traceback.walk_tb(trace)
-        if frame.f_globals.get("__name__", "").partition(".")[0] != "thinwire"
+        if package_of(frame) != "thinwire"
         for line in linecache.getlines(frame.f_code.co_filename)
     )
 

@@ -13,11 +13,11 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base.warning import log_warning
-from thinwire.optimizer import trained_with_rounds
-from thinwire.replica.held import params_of
-from thinwire.replica.probe import Behaviour
-from thinwire.replica.writes import Writes
-from thinwire.runtime.state_hooks import HookOfOneModel
+from thinwire.local_steps.optimizer import trained_with_rounds
+from thinwire.local_steps.runtime.state_hooks import HookOfOneModel
+from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.probe import Behaviour
+from thinwire.local_steps.worker.writes import Writes
 from thinwire.script.rounds import ScriptRounds
 
 MANUAL_STEPS_WARNING = (

@@ -10,8 +10,8 @@ import re
 from collections import deque
 from typing import Any
 
+from thinwire.algorithm.default_method.loss_rise import LossRise
 from thinwire.base.warning import log_warning
-from thinwire.method.loss_rise import LossRise
 
 FIRST_STEPS = 4
 """The first loss is the mean of so many steps."""

@@ -10,13 +10,13 @@ import sys
 from typing import Any
 
 from thinwire.base.command import ON_ROUNDS, command_options, starting_loader_worker
-from thinwire.script.shared import takeover
+from thinwire.script.ddp_mode import takeover
 
 
 def in_torch(module: Any) -> None:
     """Patches torch: DDP mode replaces DDP's all-reduce, and join mode joins the run."""
-    from thinwire.internals.data_access import watch_data
-    from thinwire.internals.torch import around_new_workers
+    from thinwire.base.private_apis.data_access import watch_data
+    from thinwire.base.private_apis.torch import around_new_workers
     from thinwire.script.libraries import torch
 
     ON_ROUNDS.append(_rounds_begin)
@@ -37,8 +37,8 @@ def in_loader_worker(seed: int | None) -> None:
     That must not reach the run, so the worker gets only the patch by which it splits a stream. With
     its parent's seed, the top level draws the same random numbers as there.
     """
-    from thinwire.internals.torch import cut_streams
-    from thinwire.script.joined.watch.generators import seed_all
+    from thinwire.base.private_apis.torch import cut_streams
+    from thinwire.script.join_mode.watch.generators import seed_all
 
     if seed is not None:
         seed_all(seed)

@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 
 from thinwire.base.own_time import OWN_TIME
+from thinwire.base.private_apis.torch import is_capturing, unseen_by_autograd
 from thinwire.base.warning import log_warning
-from thinwire.internals.torch import is_capturing, unseen_by_autograd
-from thinwire.replica.parameters import Part
-from thinwire.runtime.resumer import COMPARISON
+from thinwire.local_steps.runtime.resumer import COMPARISON
+from thinwire.local_steps.worker.parameters import Part
 from thinwire.script.in_step import Peers
 from thinwire.script.loops import TotalStepsEstimator
 from thinwire.script.site_steps import SiteSteps

@@ -18,9 +18,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
+from thinwire.base.private_apis.torch import is_known, store_of
 from thinwire.base.warning import log_warning
-from thinwire.internals.torch import is_known, store_of
-from thinwire.runtime.runner import RoundRunner
+from thinwire.local_steps.runtime.runner import RoundRunner
 from thinwire.script.in_step import POLL_INTERVAL, DeadlockGuard
 from thinwire.trainers.skips import SkippedSteps
 

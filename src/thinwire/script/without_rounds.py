@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from torch.optim import Optimizer
 
-from thinwire.replica.held import params_of
+from thinwire.local_steps.worker.held import params_of
 from thinwire.script.rounds import ScriptRounds
 
 CHECK_INTERVAL = 8

@@ -7,8 +7,8 @@ from weakref import ref
 
 from thinwire.base.warning import warn
 from thinwire.errors import ConfigError
-from thinwire.optimizer import trained_with_rounds
-from thinwire.replica.writes import Writes
+from thinwire.local_steps.optimizer import trained_with_rounds
+from thinwire.local_steps.worker.writes import Writes
 from thinwire.script.in_step import Peers
 from thinwire.script.manual_steps import STEPS_COPIES_ERROR
 from thinwire.script.rounds import ScriptRounds

@@ -9,13 +9,13 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.algorithms.join import Joinable, JoinHook
 
+from thinwire.base.private_apis.torch import WithoutReducer, ignored_by_ddp
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import WithoutReducer, ignored_by_ddp
-from thinwire.runtime.group import Group
+from thinwire.local_steps.runtime.group import Group
+from thinwire.script.ddp_mode.options import complete_options
+from thinwire.script.ddp_mode.world import ReplacedModel, SharedWorld
 from thinwire.script.libraries.torch import follower, shared_world
 from thinwire.script.rounds import ScriptRounds
-from thinwire.script.shared.options import complete_options
-from thinwire.script.shared.world import ReplacedModel, SharedWorld
 from thinwire.trainers import wrapper
 from thinwire.trainers.site_ddp import SIGNATURE, TORCHS, TUNING, put_inside
 

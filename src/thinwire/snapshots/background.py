@@ -12,8 +12,8 @@ from threading import Thread
 from types import FrameType
 from typing import Any
 
+from thinwire.base.platforms import native
 from thinwire.base.warning import log_warning
-from thinwire.platforms import native
 
 
 class Wakeups:

@@ -14,18 +14,18 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from thinwire.algorithm.exchange.consensus import mismatch
 from thinwire.base import host, tensor_file
 from thinwire.base.files import Content
 from thinwire.base.flat import unwrapped_name
 from thinwire.errors import ConfigError, SnapshotError
-from thinwire.exchange.consensus import mismatch
-from thinwire.optimizer import LocalSGD
-from thinwire.replica.earlier import mismatch_with_saved
-from thinwire.replica.held import params_of
-from thinwire.replica.model_files import files_beside
-from thinwire.replica.parameters import unwrapped
-from thinwire.replica.site import is_sharded
-from thinwire.replica.writes import quantized_sums
+from thinwire.local_steps.optimizer import LocalSGD
+from thinwire.local_steps.worker.earlier import mismatch_with_saved
+from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.model_files import files_beside
+from thinwire.local_steps.worker.parameters import unwrapped
+from thinwire.local_steps.worker.site import is_sharded
+from thinwire.local_steps.worker.writes import quantized_sums
 from thinwire.snapshots.folder import File, Folder, RankFiles, Writer
 from thinwire.snapshots.frozen import (
     digest_of,

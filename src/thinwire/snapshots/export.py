@@ -18,31 +18,31 @@ from typing import Any, Literal, cast
 import torch
 from torch import Tensor, nn
 
+from thinwire.algorithm.exchange import Exchange
 from thinwire.base import host
 from thinwire.base.files import write_atomically
 from thinwire.base.flat import as_dtype, unwrapped_name
 from thinwire.base.value import Value
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, SnapshotError
-from thinwire.exchange import Exchange
-from thinwire.optimizer import LocalSGD
-from thinwire.replica.model_files import (
+from thinwire.local_steps.optimizer import LocalSGD
+from thinwire.local_steps.runtime.consistency import agreed_by_all
+from thinwire.local_steps.worker.model_files import (
     ADAPTER_CONFIG,
     ADAPTER_WEIGHTS,
     NOTES,
     Exported,
     files_beside,
 )
-from thinwire.replica.site import is_sharded, real_shape
-from thinwire.replica.statistics import STATISTICS
-from thinwire.replica.whole import assembled
-from thinwire.replica.worker import Worker
-from thinwire.runtime.consistency import agreed_by_all
+from thinwire.local_steps.worker.site import is_sharded, real_shape
+from thinwire.local_steps.worker.statistics import STATISTICS
+from thinwire.local_steps.worker.whole import assembled
+from thinwire.local_steps.worker.worker import Worker
 from thinwire.snapshots.content import frozen_of, head_of, state_of
 from thinwire.snapshots.folder import File, Folder, folder_of
 from thinwire.snapshots.frozen import quantized_keys
 from thinwire.snapshots.shards import BY_ROWS, entries_of, is_part
-from thinwire.transport.base import CommCoroutine
+from thinwire.transport.ranks.base import CommCoroutine
 
 Kind = Literal["safetensors", "dcp"]
 Model = dict[str, Tensor]

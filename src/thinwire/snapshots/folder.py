@@ -18,11 +18,11 @@ import psutil
 
 from thinwire.base.command import key_of_run
 from thinwire.base.files import Content, NoLocks, content_of, lock, open_lock_of_machine
+from thinwire.base.platforms import native
 from thinwire.base.store import Backend, FolderStore, UrlStore, open_backend
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, SnapshotError
-from thinwire.platforms import native
-from thinwire.runtime.transfer import reader_of
+from thinwire.local_steps.runtime.transfer import reader_of
 
 MAGIC = b"twsnap\x00\x01"
 LOCK = "lock"

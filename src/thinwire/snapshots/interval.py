@@ -12,7 +12,7 @@ from thinwire.algorithm.fragments import steps_to
 from thinwire.base.arguments import whole
 from thinwire.base.schedules import H_at, Timed
 from thinwire.errors import ConfigError
-from thinwire.optimizer import LocalSGD
+from thinwire.local_steps.optimizer import LocalSGD
 
 
 class Default(int):

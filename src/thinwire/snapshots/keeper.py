@@ -18,14 +18,14 @@ from weakref import WeakSet
 
 from torch import nn
 
+from thinwire.algorithm.exchange.consensus import Info
 from thinwire.base.arguments import whole
 from thinwire.base.location import locate, shown
 from thinwire.base.schedules import Timed
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, DivergedError, SnapshotError, TransportError
-from thinwire.exchange.consensus import Info
-from thinwire.optimizer import LocalSGD
-from thinwire.runtime.consistency import compare_replicas, decide_together
+from thinwire.local_steps.optimizer import LocalSGD
+from thinwire.local_steps.runtime.consistency import compare_replicas, decide_together
 from thinwire.snapshots.background import BackgroundWriter, StopSignal
 from thinwire.snapshots.content import RunState
 from thinwire.snapshots.export import Kind, agreed_now, write_model
@@ -33,7 +33,7 @@ from thinwire.snapshots.folder import RankFiles
 from thinwire.snapshots.interval import ROUNDS, Interval, RoundEnd, WholeSteps, last_end
 from thinwire.snapshots.last_round import LastRound
 from thinwire.snapshots.start import all_or_raise, start
-from thinwire.transport import CommCoroutine
+from thinwire.transport.ranks import CommCoroutine
 
 LOG = logging.getLogger("thinwire")
 

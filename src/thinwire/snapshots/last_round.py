@@ -18,8 +18,8 @@ from torch import Tensor
 
 from thinwire.base.schedules import Timed
 from thinwire.base.warning import log_warning
-from thinwire.runtime.state_dict import save
-from thinwire.runtime.transfer import mapped
+from thinwire.local_steps.runtime.state_dict import save
+from thinwire.local_steps.runtime.transfer import mapped
 from thinwire.snapshots.background import BackgroundWriter, StopSignal
 from thinwire.snapshots.content import RunState, State, state_of_part
 from thinwire.snapshots.folder import RankFiles

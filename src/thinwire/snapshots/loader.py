@@ -11,8 +11,8 @@ from torch import Generator
 from torch.utils.data import DataLoader, IterableDataset
 
 from thinwire.base.arguments import of_kind
+from thinwire.base.private_apis.torch import forget_workers
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import forget_workers
 from thinwire.snapshots.draws import Draws, one_draw
 
 NAMES = "epoch", "batches", "batch_size", "workers", "start"

@@ -10,13 +10,13 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from thinwire.algorithm.outer import Evened
 from thinwire.base import host
 from thinwire.base.warning import log_warning
-from thinwire.optimizer import LocalSGD
-from thinwire.outer import Evened
-from thinwire.replica.held import params_of
-from thinwire.replica.writes import quantized_sums
-from thinwire.runtime.offers import ranks_named
+from thinwire.local_steps.optimizer import LocalSGD
+from thinwire.local_steps.runtime.offers import ranks_named
+from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.writes import quantized_sums
 from thinwire.snapshots.content import (
     RunState,
     State,

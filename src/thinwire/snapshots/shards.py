@@ -14,7 +14,7 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.errors import ConfigError
-from thinwire.replica.site import held_as, is_sharded, local, span_of
+from thinwire.local_steps.worker.site import held_as, is_sharded, local, span_of
 
 State = dict[str, Any]
 ENTRIES = "entries "

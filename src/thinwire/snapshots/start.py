@@ -18,20 +18,31 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 from typing import IO, Any, TypeVar
 
+from thinwire.algorithm.exchange.consensus import Info, first_problem
 from thinwire.base.files import ReadAt
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, SnapshotError, ThinwireError
-from thinwire.exchange.consensus import Info, first_problem
-from thinwire.optimizer import LocalSGD, note_restored
-from thinwire.runtime.consistency import decide_together, mean_of
-from thinwire.runtime.offers import Offer, deliveries, newest, of_different_runs, saved_sets
-from thinwire.runtime.transfer import broadcast_inner_in_site, deliver, global_rank, takes_part
+from thinwire.local_steps.optimizer import LocalSGD, note_restored
+from thinwire.local_steps.runtime.consistency import decide_together, mean_of
+from thinwire.local_steps.runtime.offers import (
+    Offer,
+    deliveries,
+    newest,
+    of_different_runs,
+    saved_sets,
+)
+from thinwire.local_steps.runtime.transfer import (
+    broadcast_inner_in_site,
+    deliver,
+    global_rank,
+    takes_part,
+)
 from thinwire.snapshots.content import OF_LAST_ROUND, RunState, head_of
 from thinwire.snapshots.folder import File, RankFiles
 from thinwire.snapshots.frozen import NAME as FROZEN
 from thinwire.snapshots.frozen import digest_of
 from thinwire.snapshots.regroup import Regrouping, read_state
-from thinwire.transport import CommCoroutine
+from thinwire.transport.ranks import CommCoroutine
 
 LOG = logging.getLogger("thinwire")
 T = TypeVar("T")

@@ -12,5 +12,5 @@ simulator. Each part imports only those above it:
     shared_map.py shares out work that needs no gradient
 
 Gradients are messages between the members. The listener's store serves only their rendezvous, under
-steps/, and the stored states. Only thinwire.peers touches a socket or a clock.
+steps/, and the stored states. Only thinwire.transport.peers touches a socket or a clock.
 """

@@ -21,14 +21,14 @@ from typing import TypeVar
 
 from thinwire.base.host import Bytes
 from thinwire.base.warning import log_warning
-from thinwire.bucket.calls import Offline, Stopped, StoreCoroutine, now, unless_stopped
+from thinwire.coordination.machine.channel import RUNNING, ClusterView, ExchangeStatus
+from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.plans.ratio import Workload
+from thinwire.coordination.store.calls import Offline, Stopped, StoreCoroutine, now, unless_stopped
 from thinwire.errors import ConfigError, FrameError
-from thinwire.gradients.codec import encoded_bytes
-from thinwire.join_mode.machine.channel import RUNNING, ClusterView, ExchangeStatus
-from thinwire.join_mode.plans.plan import Plan
-from thinwire.join_mode.plans.ratio import Workload
 from thinwire.sync.costs.choice import SAFE_BITS, gradients_on_link
 from thinwire.sync.costs.routes import Routes
+from thinwire.sync.gradients.codec import encoded_bytes
 from thinwire.sync.group.group import Exchanged, StepGroup
 from thinwire.sync.group.quorum import Dropped
 from thinwire.sync.membership.candidate import Candidate, CatchUp, Freshness

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from thinwire.base import tensor_file
 from thinwire.base.host import Bytes
-from thinwire.join_mode.plans.deal import dealt
+from thinwire.coordination.plans.deal import dealt
 from thinwire.sync.manager import Manager
 
 

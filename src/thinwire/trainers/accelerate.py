@@ -22,17 +22,17 @@ import torch
 from torch.utils.data import RandomSampler
 
 from thinwire.base.heap import objects_of
-from thinwire.base.warning import warn
-from thinwire.errors import ConfigError
-from thinwire.internals.accelerate import (
+from thinwire.base.private_apis.accelerate import (
     check_lists,
     loaders,
     optimizers,
     registered_objects,
     schedulers,
 )
-from thinwire.optimizer import LocalSGD
-from thinwire.runtime.group import Share
+from thinwire.base.warning import warn
+from thinwire.errors import ConfigError
+from thinwire.local_steps.optimizer import LocalSGD
+from thinwire.local_steps.runtime.group import Share
 from thinwire.trainers.follow import StepSkipper, advance
 from thinwire.trainers.order import reorder, reseed
 from thinwire.trainers.rank_state import (

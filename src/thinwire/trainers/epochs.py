@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from thinwire.base.command import command_options
 from thinwire.base.schedules import H_at
-from thinwire.replica.worker import Worker
-from thinwire.runtime.runner import RoundRunner
+from thinwire.local_steps.runtime.runner import RoundRunner
+from thinwire.local_steps.worker.worker import Worker
 
 MAX_COST = 0.02
 """The share of an epoch's time that its closing round may take."""

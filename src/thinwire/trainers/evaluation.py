@@ -24,7 +24,13 @@ from typing import Any
 import torch
 from torch import nn
 
-from thinwire.internals.torch import BeforeCall, BeforeCalls, in_backward, never_compiled, untraced
+from thinwire.base.private_apis.torch import (
+    BeforeCall,
+    BeforeCalls,
+    in_backward,
+    never_compiled,
+    untraced,
+)
 from thinwire.trainers.hooked import HookedRounds
 from thinwire.trainers.rollouts import Rollouts
 

@@ -15,9 +15,9 @@ from weakref import WeakKeyDictionary
 
 from thinwire.base.command import command_options
 from thinwire.base.warning import log_warning
-from thinwire.optimizer import LocalSGD
-from thinwire.runtime.group import Group
-from thinwire.runtime.position import steps_of
+from thinwire.local_steps.optimizer import LocalSGD
+from thinwire.local_steps.runtime.group import Group
+from thinwire.local_steps.runtime.position import steps_of
 
 LOG = logging.getLogger("thinwire")
 ENDED: WeakKeyDictionary[Group, int] = WeakKeyDictionary()

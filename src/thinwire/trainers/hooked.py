@@ -12,12 +12,12 @@ from weakref import ref
 import torch
 from torch import Tensor
 
+from thinwire.base.private_apis.torch import has_overflowed, never_compiled, set_handles_scaling
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import has_overflowed, never_compiled, set_handles_scaling
-from thinwire.optimizer import LocalSGD, only_makes_state, unscale
-from thinwire.replica.parameters import Given
-from thinwire.runtime.modes import Modes
-from thinwire.runtime.step_cycle import StepState
+from thinwire.local_steps.optimizer import LocalSGD, only_makes_state, unscale
+from thinwire.local_steps.runtime.modes import Modes
+from thinwire.local_steps.runtime.step_cycle import StepState
+from thinwire.local_steps.worker.parameters import Given
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.skips import SkippedSteps
 from thinwire.trainers.stepping import StepCall, wrappers_around

@@ -1,7 +1,7 @@
 """Brings the newest checkpoint that any rank was given to all ranks, before a trainer loads it.
 
 The trainer then restores its own step, schedule and place in the data on every rank, as if all
-machines shared a disk. The rule is that of runtime/offers.py.
+machines shared a disk. The rule is that of local_steps/runtime/offers.py.
 """
 
 from __future__ import annotations
@@ -13,14 +13,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, Any
 
+from thinwire.algorithm.exchange.chain import stream
 from thinwire.algorithm.stats import Stats
+from thinwire.base.platforms import native
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError, SnapshotError
-from thinwire.exchange.chain import stream
-from thinwire.platforms import native
-from thinwire.replica.connect import transport_of
-from thinwire.runtime.group import Group
-from thinwire.runtime.offers import (
+from thinwire.local_steps.runtime.group import Group
+from thinwire.local_steps.runtime.offers import (
     Offer,
     deliveries,
     newest,
@@ -28,12 +27,13 @@ from thinwire.runtime.offers import (
     ranks_named,
     saved_sets,
 )
-from thinwire.runtime.transfer import reader_of
+from thinwire.local_steps.runtime.transfer import reader_of
+from thinwire.local_steps.worker.connect import transport_of
 from thinwire.trainers.rank_state import global_place
 from thinwire.trainers.values import all_gather_values
-from thinwire.transport import CommCoroutine, Private
-from thinwire.transport.run import run_coroutine
-from thinwire.transport.waits import waiting
+from thinwire.transport.ranks import CommCoroutine, Private
+from thinwire.transport.ranks.run import run_coroutine
+from thinwire.transport.ranks.waits import waiting
 
 
 @dataclass(frozen=True)

@@ -30,7 +30,7 @@ from torch.utils.data import (
 
 from thinwire.base.warning import warn
 from thinwire.errors import ConfigError
-from thinwire.runtime.group import Group, Share
+from thinwire.local_steps.runtime.group import Group, Share
 
 Loader = TypeVar("Loader")
 PASSES = 4

@@ -13,10 +13,10 @@ from typing import Any, Protocol
 import torch.distributed as dist
 
 from thinwire.base import tensor_file
+from thinwire.base.private_apis.torch import loading_checkpoint
 from thinwire.base.warning import warn
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import loading_checkpoint
-from thinwire.optimizer import LocalSGD
+from thinwire.local_steps.optimizer import LocalSGD
 
 
 class Stateful(Protocol):

@@ -21,14 +21,14 @@ import torch.distributed as dist
 
 from thinwire.base import tensor_file
 from thinwire.base.files import lock
+from thinwire.base.platforms import native
 from thinwire.base.volumes import open_lock_of_folder
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
-from thinwire.optimizer import LocalSGD
-from thinwire.platforms import native
-from thinwire.runtime.agreed_loads import LEARNED
-from thinwire.runtime.group import GROUP
-from thinwire.runtime.state_dict import ORIGIN
+from thinwire.local_steps.optimizer import LocalSGD
+from thinwire.local_steps.runtime.agreed_loads import LEARNED
+from thinwire.local_steps.runtime.group import GROUP
+from thinwire.local_steps.runtime.state_dict import ORIGIN
 
 LOG = logging.getLogger("thinwire")
 OWN_STEPS = "own_steps"

@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from thinwire.base import host, tensor_file
 from thinwire.base.flat import as_dtype, unwrapped_name
 from thinwire.base.warning import log_warning
-from thinwire.replica.site import real_shape
-from thinwire.runtime.agreed_loads import LEARNED
+from thinwire.local_steps.runtime.agreed_loads import LEARNED
+from thinwire.local_steps.worker.site import real_shape
 from thinwire.trainers.rank_state import OF_TRAINER, read_state
 
 State = dict[str, Any]

@@ -21,7 +21,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from thinwire.internals.torch import is_transformed
+from thinwire.base.callers import package_of
+from thinwire.base.private_apis.torch import is_transformed
 
 JUDGED = 3
 """A line's inputs are compared the first so many times that it runs between two training passes."""
@@ -126,7 +127,7 @@ class Rollouts:
 def callers(frame: FrameType | None) -> Iterator[tuple[str, int]]:
     """Yields the program's own lines that lead to a frame."""
     while frame is not None:
-        if frame.f_globals.get("__name__", "").partition(".")[0] not in ("torch", "thinwire"):
+        if package_of(frame) not in ("torch", "thinwire"):
             yield frame.f_code.co_filename, frame.f_lineno
         frame = frame.f_back
 

@@ -18,8 +18,8 @@ from torch import Tensor, nn
 from torch.distributed.algorithms.join import Joinable
 
 from thinwire.base.heap import KEEPS_GRADIENTS
-from thinwire.internals.torch import never_compiled
-from thinwire.replica.site import Site
+from thinwire.base.private_apis.torch import never_compiled
+from thinwire.local_steps.worker.site import Site
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.site_join import block_of
 

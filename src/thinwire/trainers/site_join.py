@@ -19,8 +19,8 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.algorithms.join import Join, Joinable, JoinHook
 
+from thinwire.base.private_apis.torch import divide_by_all_ranks, hooks_of_join
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import divide_by_all_ranks, hooks_of_join
 from thinwire.trainers.hooked import HookedRounds
 from thinwire.trainers.values import broadcast_value
 

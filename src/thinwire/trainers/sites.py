@@ -19,15 +19,15 @@ from thinwire.base.log import show_log
 from thinwire.base.schedules import Timed
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
-from thinwire.replica.connect import group_of_ranks, ranks_across, with_key
-from thinwire.replica.machines import here, numbered, ranks_by_machine
-from thinwire.replica.site import Site
-from thinwire.resolve import RANKS, resolve
-from thinwire.runtime.group import Group
+from thinwire.local_steps.resolve import RANKS, resolve
+from thinwire.local_steps.runtime.group import Group
+from thinwire.local_steps.worker.connect import group_of_ranks, ranks_across, with_key
+from thinwire.local_steps.worker.machines import here, numbered, ranks_by_machine
+from thinwire.local_steps.worker.site import Site
 from thinwire.trainers.values import all_gather_values
-from thinwire.transport import Paced, Private
-from thinwire.transport.groups import group_of
-from thinwire.transport.waits import waiting
+from thinwire.transport.ranks import Paced, Private
+from thinwire.transport.ranks.groups import group_of
+from thinwire.transport.ranks.waits import waiting
 
 ARGUMENT = RANKS
 HOW = f"{ARGUMENT}= (thinwire run --ranks-per-worker)"

@@ -13,8 +13,8 @@ from weakref import ref
 
 from torch import Tensor
 
-from thinwire.internals.torch import never_compiled
-from thinwire.replica.site import is_sharded
+from thinwire.base.private_apis.torch import never_compiled
+from thinwire.local_steps.worker.site import is_sharded
 
 
 class SkippedSteps:

@@ -14,24 +14,24 @@ from typing import Any
 
 from torch import nn
 
+from thinwire.algorithm.exchange.chain import adopt_all
+from thinwire.algorithm.exchange.consensus import HELLO_BOUND, Info, decide, mismatch, strict
+from thinwire.algorithm.serialization.frame import Address
 from thinwire.algorithm.stats import Stats
+from thinwire.base.private_apis.torch import ignored_by_ddp
 from thinwire.errors import ConfigError, PeerLost, RoundTimeout, TransportError
-from thinwire.exchange.chain import adopt_all
-from thinwire.exchange.consensus import HELLO_BOUND, Info, decide, mismatch, strict
-from thinwire.internals.torch import ignored_by_ddp
-from thinwire.replica.connect import Ranks, transport_of
-from thinwire.replica.machines import here, numbered
-from thinwire.replica.membership import ON_SEAT
-from thinwire.replica.parameters import summed
-from thinwire.replica.site import Named, local
-from thinwire.replica.writes import is_quantized
-from thinwire.runtime.transfer import send_tensors
+from thinwire.local_steps.runtime.transfer import send_tensors
+from thinwire.local_steps.worker.connect import Ranks, transport_of
+from thinwire.local_steps.worker.machines import here, numbered
+from thinwire.local_steps.worker.membership import ON_SEAT
+from thinwire.local_steps.worker.parameters import summed
+from thinwire.local_steps.worker.site import Named, local
+from thinwire.local_steps.worker.writes import is_quantized
 from thinwire.trainers.rank_state import global_place
 from thinwire.trainers.values import all_gather_values
-from thinwire.transport import CommCoroutine
-from thinwire.transport.run import run_coroutine
-from thinwire.transport.waits import waiting
-from thinwire.wire.frame import Address
+from thinwire.transport.ranks import CommCoroutine
+from thinwire.transport.ranks.run import run_coroutine
+from thinwire.transport.ranks.waits import waiting
 
 
 def skip_broadcast(accelerator: Any) -> None:

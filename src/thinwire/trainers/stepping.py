@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import torch
 
-from thinwire.internals.torch import steppers
+from thinwire.base.private_apis.torch import steppers
 
 PLUGGED_IN = ("accelerate", "lightning", "lightning_fabric", "pytorch_lightning")
 _FILE_OF_HOOKS = torch.optim.Optimizer.profile_hook_step.__code__.co_filename

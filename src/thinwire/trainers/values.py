@@ -10,7 +10,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.base import host, tensor_file
-from thinwire.internals.torch import device_for_objects
+from thinwire.base.private_apis.torch import device_for_objects
 
 
 def _encoded(value: Any, device: torch.device) -> Tensor:

@@ -14,9 +14,9 @@ from torch import nn
 from torch.distributed.algorithms.join import Join, Joinable, JoinHook
 
 from thinwire.base.heap import KEEPS_GRADIENTS
+from thinwire.base.private_apis.torch import comm_hooks, hooks_of_join, rebuild_buckets, to_device
 from thinwire.errors import ConfigError
-from thinwire.internals.torch import comm_hooks, hooks_of_join, rebuild_buckets, to_device
-from thinwire.replica.site import Site
+from thinwire.local_steps.worker.site import Site
 from thinwire.trainers.hooked import HookedRounds
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.site_ddp import INSIDE, inside_of, put_inside

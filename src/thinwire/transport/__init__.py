@@ -1,35 +1,23 @@
-"""Ways to move frames between ranks; none knows a tensor, a round or an algorithm."""
+"""The network.
 
-from thinwire.transport.base import (
-    AllReduceOp,
-    Alone,
-    CommCoroutine,
-    CommOp,
-    CommResult,
-    CommStep,
-    Recv,
-    Send,
-    SiteOp,
-    Transport,
-)
-from thinwire.transport.emulated import Paced, PacedTransport
-from thinwire.transport.private import Private, PrivateTransport
-from thinwire.transport.process_group import DistributedTransport
+    ranks/      moves the frames of a round between the ranks of a process group
+    listener/   the listener's one port: its store on gRPC, and the switchboard that shares the port
+    peers/      authenticated TCP connections between training processes, which carry gradients
 
-__all__ = [
-    "AllReduceOp",
-    "Alone",
-    "CommCoroutine",
-    "CommOp",
-    "CommResult",
-    "CommStep",
-    "DistributedTransport",
-    "Paced",
-    "PacedTransport",
-    "Private",
-    "PrivateTransport",
-    "Recv",
-    "Send",
-    "SiteOp",
-    "Transport",
-]
+The names that `ranks` exports, such as `Paced`, can also be imported from this package.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from thinwire.transport.ranks import *  # noqa: F403
+else:  # With this function, type checkers would accept any name.
+
+    def __getattr__(name: str) -> Any:
+        # Lazy, because the launcher imports `listener` and must not load torch.
+        if name == "__all__" or name[:1].isupper():
+            return getattr(import_module("thinwire.transport.ranks"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

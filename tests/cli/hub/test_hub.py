@@ -16,14 +16,14 @@ import pytest
 import torch
 from rich.console import Console
 
-from tests import forked
+from tests.helpers import forked
+from thinwire.cli import main
+from thinwire.cli.hub import histogram, table
 from thinwire.errors import ConfigError
 from thinwire.hub.endpoint import HubEndpoint
-from thinwire_cli import main
-from thinwire_cli.hub import histogram, table
 
 # The package's own names for these are the commands in them.
-DOCTOR, HUB = map(importlib.import_module, ("thinwire_cli.doctor", "thinwire_cli.hub"))
+DOCTOR, HUB = map(importlib.import_module, ("thinwire.cli.doctor", "thinwire.cli.hub"))
 
 
 @pytest.mark.exhaustive
@@ -31,7 +31,7 @@ DOCTOR, HUB = map(importlib.import_module, ("thinwire_cli.doctor", "thinwire_cli
 def test_the_demo_ends_with_an_equal_ledger(tmp_path: Path) -> None:
     out = tmp_path / "result.json"
     done = subprocess.run(
-        [forked.python(), "-m", "thinwire_cli", "demo-hub", "--updates", "60", "--json", str(out)],
+        [forked.python(), "-m", "thinwire.cli", "demo-hub", "--updates", "60", "--json", str(out)],
         cwd=tmp_path, capture_output=True, text=True, timeout=240, check=False,
     )  # fmt: skip
     assert done.returncode == 0, done.stderr[-2000:]
@@ -61,7 +61,7 @@ def test_the_demo_ends_quietly_and_leaves_no_process(
     tmp_path: Path, end: int, updates: int
 ) -> None:
     log = tmp_path / "l.jsonl"
-    command = [sys.executable, "-m", "thinwire_cli", "demo-hub", "--updates", "1000000"]
+    command = [sys.executable, "-m", "thinwire.cli", "demo-hub", "--updates", "1000000"]
     with subprocess.Popen(
         [*command, "--log", str(log)], cwd=tmp_path, text=True, start_new_session=True,
         stdout=subprocess.PIPE, stderr=subprocess.STDOUT,

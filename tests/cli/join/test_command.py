@@ -2,8 +2,8 @@
 
 import pytest
 
-from thinwire_cli.join.child import cannot_run
-from thinwire_cli.join.command import checksum, redact_secrets
+from thinwire.cli.join.child import cannot_run
+from thinwire.cli.join.command import checksum, redact_secrets
 
 
 @pytest.mark.parametrize(

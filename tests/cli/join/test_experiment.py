@@ -8,15 +8,15 @@ from pathlib import Path
 import pytest
 
 from tests.cli.test_run_join import QUICK, machines  # noqa: F401
-from tests.ports import free_port
-from tests.waiting import until
+from tests.helpers.ports import free_port
+from tests.helpers.waiting import until
+from thinwire.cli.invite import invitation_in
+from thinwire.cli.join.command import checksum
+from thinwire.cli.join.heartbeat import Heartbeat
+from thinwire.cli.join.registry import HEARTBEATS, Registry
+from thinwire.cli.old_runs import set_aside
 from thinwire.errors import ConfigError
-from thinwire.port import open_place
-from thinwire_cli.invite import invitation_in
-from thinwire_cli.join.command import checksum
-from thinwire_cli.join.heartbeat import Heartbeat
-from thinwire_cli.join.registry import HEARTBEATS, Registry
-from thinwire_cli.old_runs import set_aside
+from thinwire.transport.listener import open_place
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="starts launchers")
 SCRIPT = """
@@ -153,7 +153,7 @@ def test_a_finished_run_and_one_of_another_kind_are_replaced_at_once(desk) -> No
 
 @pytest.mark.slow
 def test_a_bucket_refuses_a_new_experiment_and_keeps_its_run(desk, monkeypatch) -> None:
-    pretends = "from thinwire_cli.join import options; options.JoinOptions.is_bucket = True; main()"
+    pretends = "from thinwire.cli.join import options; options.JoinOptions.is_bucket = True; main()"
     monkeypatch.setattr("tests.cli.test_run_join.QUICK", QUICK.replace("main()", pretends))
     old = desk.trains(first := desk.start("first", 1))
     interrupt(first)

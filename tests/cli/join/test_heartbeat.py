@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from thinwire_cli.join.heartbeat import (
+from thinwire.cli.join.heartbeat import (
     LIMIT,
     MAX_REASON,
     Heartbeat,
@@ -15,7 +15,7 @@ from thinwire_cli.join.heartbeat import (
     finisher,
     read_history,
 )
-from thinwire_cli.overview import Overview
+from thinwire.cli.overview import Overview
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(max_size=9),

@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
-from thinwire.join_mode.machine.channel import Status
-from thinwire_cli.join.heartbeat import HISTORY_LIMIT, Heartbeat, read_events, read_history
-from thinwire_cli.join.meter import MAX_HISTORY_POINTS, History, Meter, event_between
+from thinwire.cli.join.heartbeat import HISTORY_LIMIT, Heartbeat, read_events, read_history
+from thinwire.cli.join.meter import MAX_HISTORY_POINTS, History, Meter, event_between
+from thinwire.coordination.machine.channel import Status
 
 
 def after(meter: Meter, seconds: int, every: float) -> tuple[Heartbeat, Status]:

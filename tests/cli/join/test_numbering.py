@@ -4,13 +4,13 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from thinwire.cli.join import claims
+from thinwire.cli.join.claims import read_claims, write_claim
+from thinwire.cli.join.host import Claim
+from thinwire.cli.join.numbering import take_number
+from thinwire.cli.join.registry import Registry
 from thinwire.errors import ConfigError
-from thinwire.port import open_place
-from thinwire_cli.join import claims
-from thinwire_cli.join.claims import read_claims, write_claim
-from thinwire_cli.join.host import Claim
-from thinwire_cli.join.numbering import take_number
-from thinwire_cli.join.registry import Registry
+from thinwire.transport.listener import open_place
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from thinwire_cli.join.command import checksum_of_experiment
+from thinwire.cli.join.command import checksum_of_experiment
 
 FILES = {
     "train.py": "import torch, model\nfrom pkg import data",

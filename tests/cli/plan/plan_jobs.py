@@ -7,11 +7,11 @@ from pathlib import Path
 import torch
 
 import thinwire as tw
+from thinwire.algorithm.serialization.frame import HEADER, length
 from thinwire.base import host
 from thinwire.base.link import Link
+from thinwire.cli.plan.measure import measured_link
 from thinwire.kernels import cpu
-from thinwire.wire.frame import HEADER, length
-from thinwire_cli.plan.measure import measured_link
 
 
 def measures(rank, N, args, say):

@@ -10,11 +10,11 @@ import subprocess
 import pytest
 
 import thinwire as tw
-from tests import forked
-from thinwire.simulate.plan import memory
-from thinwire_cli import main
-from thinwire_cli.local_group import LocalGroup
-from thinwire_cli.plan.measure import step_seconds
+from tests.helpers import forked
+from thinwire.cli import main
+from thinwire.cli.local_group import LocalGroup
+from thinwire.cli.plan.measure import step_seconds
+from thinwire.local_steps.simulate.plan import memory
 
 FAST, SLOW = "40mbit,20ms", "10mbit,20ms,down=40mbit"
 
@@ -38,7 +38,7 @@ def test_the_line_is_measured_in_the_slower_direction_whichever_it_is(jobs) -> N
 @pytest.mark.slow
 def test_a_job_of_two_processes_plans_for_itself(tmp_path) -> None:
     (tmp_path / "my_train.py").write_text("import time\ndef step():\n    time.sleep(0.05)\n")
-    command = [*forked.torchrun(2), "-m", "thinwire_cli", "plan", "--measure"]
+    command = [*forked.torchrun(2), "-m", "thinwire.cli", "plan", "--measure"]
     command += ["--params", "1e5", "--step-from", "my_train:step"]
     environment = {**os.environ, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(

@@ -9,9 +9,13 @@ import pytest
 import torch
 
 import thinwire as tw
+from thinwire.algorithm.exchange.traffic import Sizes
+from thinwire.algorithm.serialization.frame import HEADER
 from thinwire.base.link import Link
-from thinwire.exchange.traffic import Sizes
-from thinwire.simulate.plan import (
+from thinwire.cli import main
+from thinwire.cli.mesh import mesh_code
+from thinwire.cli.plan import figures, show
+from thinwire.local_steps.simulate.plan import (
     DEFAULT,
     LEAST_ROUNDS,
     MOST_H,
@@ -24,13 +28,9 @@ from thinwire.simulate.plan import (
     quicker,
     totals,
 )
-from thinwire.simulate.plan_auto import auto_plan
-from thinwire.simulate.run import Method, run_sizes
-from thinwire.simulate.virtual_time import Compute
-from thinwire.wire.frame import HEADER
-from thinwire_cli import main
-from thinwire_cli.mesh import mesh_code
-from thinwire_cli.plan import figures, show
+from thinwire.local_steps.simulate.plan_auto import auto_plan
+from thinwire.local_steps.simulate.run import Method, run_sizes
+from thinwire.local_steps.simulate.virtual_time import Compute
 
 JOB = Job(10_000_000, 0.5, 8, Link(1e8, 0.01))
 WIDE = Coding(2.5e-9, 3.1e-10)

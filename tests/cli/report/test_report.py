@@ -17,10 +17,10 @@ from matplotlib.figure import Figure
 
 from tests.runs.run_cases import own_lines, write_run
 from thinwire.base.text import one_line
+from thinwire.cli import main
+from thinwire.cli.report.figures import _label
+from thinwire.cli.report.series import tasks_of
 from thinwire.runs import Run, RunLog, read_runs
-from thinwire_cli import main
-from thinwire_cli.report.figures import _label
-from thinwire_cli.report.series import tasks_of
 
 CHROMIUM = shutil.which("chromium")
 PHONE = 400

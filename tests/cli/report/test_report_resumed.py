@@ -10,9 +10,9 @@ import pytest
 
 from tests.cli.report.test_report import report
 from tests.runs.run_cases import own_lines
+from thinwire.cli.report.mean import mean_curve
+from thinwire.cli.report.series import Series, tasks_of
 from thinwire.runs import read_runs
-from thinwire_cli.report.mean import mean_curve
-from thinwire_cli.report.series import Series, tasks_of
 
 
 def later(lines: list[str], steps: int, counted: int = 0) -> list[str]:

@@ -9,9 +9,15 @@ import typer
 from typer.testing import CliRunner
 
 from thinwire import ConfigError
+from thinwire.algorithm.topology import (
+    TOPOLOGIES,
+    Complete,
+    OnePeerExponential,
+    RandomMatching,
+    RingGraph,
+)
 from thinwire.base.value import Value
-from thinwire.topology import TOPOLOGIES, Complete, OnePeerExponential, RandomMatching, RingGraph
-from thinwire_cli.research.topology import adjacency, named, topology
+from thinwire.cli.research.topology import adjacency, named, topology
 
 app = typer.Typer()
 app.command()(topology)

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 
 import thinwire as tw
 from tests.kernels.kernel_cases import same
+from thinwire.algorithm.compress import Compressor
+from thinwire.algorithm.serialization.body import Reader, pack, unpack
 from thinwire.base.flat import Spans
-from thinwire.compress import Compressor
 from thinwire.hub.core import Steps
 from thinwire.kernels import BodyShape, Entries, MarkedVector, cpu, reference
-from thinwire.wire.body import Reader, pack, unpack
 
 SPANS = Spans(("w", "b", "none"), ((40, 30), (9,), (0,)))
 OPERATORS: list[Compressor] = [

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from thinwire.cli.doctor import examine_kernels
 from thinwire.kernels import cpu
-from thinwire_cli.doctor import examine_kernels
 
 
 def test_every_kernel_is_on_disk_once_warm() -> None:

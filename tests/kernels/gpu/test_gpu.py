@@ -377,7 +377,7 @@ def test_the_gpu_table_refuses_vectors_of_the_host_but_under_the_interpreter(
 @pytest.mark.slow
 def test_a_device_chooses_its_table_and_use_overrides_it(gpu: Kernels) -> None:
     cuda = torch.device("cuda", 0)
-    from tests.runtime.impostor import impostor
+    from tests.local_steps.runtime.impostor import impostor
 
     with nullcontext() if torch.cuda.is_available() else impostor():
         assert (kernels.active().name, kernels.active(cuda).name) == ("cpu", "gpu")

@@ -2,9 +2,9 @@
 
 import pytest
 
-from thinwire.bucket.calls import Create, Get, Names, Pause, Remove
-from thinwire.join_mode.machine.channel import ClusterView, Peer
-from thinwire.join_mode.machine.identity import MachineId
+from thinwire.coordination.machine.channel import ClusterView, Peer
+from thinwire.coordination.machine.identity import MachineId
+from thinwire.coordination.store.calls import Create, Get, Names, Pause, Remove
 from thinwire.sync.group.notes import Notes
 from thinwire.sync.group.stored_notes import KEPT_NOTES, NoteFolder, Turn
 

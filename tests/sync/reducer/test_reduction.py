@@ -8,13 +8,13 @@ import torch
 from tests.sync.in_memory import Exchange
 from thinwire.base import host
 from thinwire.errors import FrameError
-from thinwire.gradients.codec import encoded_bytes
-from thinwire.peers.messages import Kind
 from thinwire.sync.costs.choice import gradients_on_link
+from thinwire.sync.gradients.codec import encoded_bytes
 from thinwire.sync.reducer.frames import GradientInfo, StepFrame, StepHeader, read_frame
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.overlap import BackwardOverlap
 from thinwire.sync.reducer.reduction import Contribution
+from thinwire.transport.peers.messages import Kind
 
 ROUTES = pytest.mark.parametrize("owners", [(), (0,), (1, 2), (0, 1, 2)], ids=str)
 

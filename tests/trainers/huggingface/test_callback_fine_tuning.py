@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.groups.ways import Job, run_of
+from tests.integration.groups.ways import Job, run_of
 
 JOBS = "tests.trainers.finetuning_jobs"
 pytestmark = [

@@ -29,7 +29,8 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.base.files import NoLocks, lock, open_lock_of_machine
-from thinwire.internals.numba import explained
+from thinwire.base.platforms import native
+from thinwire.base.private_apis.numba import explained
 from thinwire.kernels import readiness
 from thinwire.kernels.conventions import BodyShape, Entries, MarkedVector, PendingUpdate
 from thinwire.kernels.cpu.batch_updates import subtract_bodies, topk_marked
@@ -67,7 +68,6 @@ from thinwire.kernels.cpu.vectors import (
     norms,
     words,
 )
-from thinwire.platforms import native
 
 _KEY = (1, 2)
 

@@ -28,8 +28,8 @@ import llvmlite
 import numba
 import numpy as np
 
-from thinwire.base.warning import warn_once
-from thinwire.internals.numba import (
+from thinwire.base.platforms import native
+from thinwire.base.private_apis.numba import (
     REBUILD_ENVIRONMENT,
     NullCache,
     environment,
@@ -40,7 +40,7 @@ from thinwire.internals.numba import (
     serialized,
     user_cache_folder,
 )
-from thinwire.platforms import native
+from thinwire.base.warning import warn_once
 
 # This part of Numba has no type annotations.
 _CONFIG: Any = numba.config

@@ -18,7 +18,7 @@ from typing import Any
 from llvmlite import ir
 from numba import extending, types
 
-from thinwire.internals.numba import cgutils
+from thinwire.base.private_apis.numba import cgutils
 from thinwire.kernels.cpu.cache import processor_has
 
 AVX512 = processor_has("avx512f", "avx512vl")

@@ -26,11 +26,11 @@ from llvmlite import ir
 from numba import types
 from numba.extending import intrinsic
 
-from thinwire.internals import numba as internals
-from thinwire.internals.numba import cannot_compile, cgutils, set_cache
+from thinwire.base.platforms import native
+from thinwire.base.private_apis import numba as internals
+from thinwire.base.private_apis.numba import cannot_compile, cgutils, set_cache
 from thinwire.kernels.conventions import CHUNK
 from thinwire.kernels.cpu.cache import HOME, KernelCache, has, keep
-from thinwire.platforms import native
 
 Array = npt.NDArray[Any]
 # A machine number inside a kernel: Numba infers its type, and mypy cannot follow the widening.

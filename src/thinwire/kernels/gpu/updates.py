@@ -15,7 +15,7 @@ import torch
 import triton.language as tl
 
 from thinwire.base import host
-from thinwire.internals.torch import zero_each
+from thinwire.base.private_apis.torch import zero_each
 from thinwire.kernels import conventions
 from thinwire.kernels.conventions import Entries, PendingUpdate
 from thinwire.kernels.gpu.pending import Places, whole_pieces, write_pending

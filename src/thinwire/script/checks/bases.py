@@ -18,9 +18,14 @@ from torch.optim import Optimizer
 
 from thinwire.base.log import detail
 from thinwire.base.warning import log_warning
-from thinwire.replica.fingerprints import fingerprints_of, may_be_same, shape_in, shape_of
-from thinwire.replica.held import params_of
-from thinwire.replica.parameters import unwrapped_module
+from thinwire.local_steps.worker.fingerprints import (
+    fingerprints_of,
+    may_be_same,
+    shape_in,
+    shape_of,
+)
+from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.parameters import unwrapped_module
 from thinwire.script.checks.board import Noticeboard, PostedCheck
 from thinwire.script.loads import MADE_AT
 from thinwire.script.models import modules_of_script, outermost

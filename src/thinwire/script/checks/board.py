@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from contextlib import suppress
 
-from thinwire.internals.torch import is_known, store_of
+from thinwire.base.private_apis.torch import is_known, store_of
 from thinwire.script.in_step import Peers
 
 

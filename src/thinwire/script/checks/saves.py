@@ -25,10 +25,10 @@ from torch import Tensor
 
 from thinwire.base.ending import has_failed
 from thinwire.base.log import LOG
+from thinwire.base.private_apis.torch import after_state_dict, is_capturing, untraced
 from thinwire.base.warning import log_warning
-from thinwire.internals.torch import after_state_dict, is_capturing, untraced
-from thinwire.replica.parameters import unwrapped_module
-from thinwire.runtime.state_hooks import HookOfOneModel
+from thinwire.local_steps.runtime.state_hooks import HookOfOneModel
+from thinwire.local_steps.worker.parameters import unwrapped_module
 from thinwire.script.checks import verdict
 from thinwire.script.checks.board import Noticeboard
 from thinwire.script.checks.verdict import LAST_FILE, LAST_READ, UNKNOWN, Saved

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 
 from thinwire.base.text import one_line
 from thinwire.base.warning import log_warning
-from thinwire.replica.held import steps_taken
+from thinwire.local_steps.worker.held import steps_taken
 from thinwire.script.checks.bases import BaseCheck, bases_beside
 from thinwire.script.checks.board import Noticeboard, PostedCheck, RankBoard
 from thinwire.script.in_step import Peers

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from thinwire.base import host
-from thinwire.replica.site import local
+from thinwire.local_steps.worker.site import local
 
 ENTRIES = 1024
 """A tensor's checksum covers about so many entries, evenly spread. A step changes nearly all."""

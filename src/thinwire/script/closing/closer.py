@@ -21,13 +21,20 @@ from typing import Any
 
 from torch import nn
 
+from thinwire.base.callers import package_of
 from thinwire.base.ending import has_failed
 from thinwire.base.log import LOG
-from thinwire.internals.parameters import DISABLING_COMPILER, ParameterWatch, has_compiled
-from thinwire.internals.torch import COMPILER, in_backward, is_capturing, own_parameters, untraced
-from thinwire.replica.parameters import unwrapped_module
-from thinwire.replica.site import is_sharded
-from thinwire.runtime.state_hooks import HookOfOneModel
+from thinwire.base.private_apis.parameters import DISABLING_COMPILER, ParameterWatch, has_compiled
+from thinwire.base.private_apis.torch import (
+    COMPILER,
+    in_backward,
+    is_capturing,
+    own_parameters,
+    untraced,
+)
+from thinwire.local_steps.runtime.state_hooks import HookOfOneModel
+from thinwire.local_steps.worker.parameters import unwrapped_module
+from thinwire.local_steps.worker.site import is_sharded
 from thinwire.script.closing.epochs import FETCHES, BatchCount, EpochProgress
 from thinwire.script.closing.plan import MIN_STEPS_OF_EPOCH, Ends, LoopPlan
 from thinwire.script.closing.vote import Vote
@@ -43,7 +50,7 @@ MAX_FAILED_VOTES = 2
 """After so many, the ranks' epochs evidently differ, and each further vote would be a wait."""
 PASSING_ON = (
     __name__, "thinwire.script.checks.saves", "thinwire.script.libraries.torch",
-    "thinwire.internals.parameters", *DISABLING_COMPILER,
+    "thinwire.base.private_apis.parameters", *DISABLING_COMPILER,
 )  # fmt: skip
 """Modules that are on the stack only because they pass on a call of the script."""
 WITHOUT_VALUES = ("zero_grad", "load_state_dict", "requires_grad_")
@@ -346,7 +353,9 @@ def methods_called_by_script() -> set[str] | None:
         module = str(frame.f_globals.get("__name__"))
         if module == nn.Module.__module__:
             methods.add(frame.f_code.co_name)
-        elif module.startswith(("thinwire.", COMPILER)) and not module.startswith(PASSING_ON):
+        elif not module.startswith(PASSING_ON) and (
+            package_of(frame) == "thinwire" or module.startswith(COMPILER)
+        ):
             return None
         frame = frame.f_back
     return methods

@@ -10,8 +10,8 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
-from thinwire.internals.torch import is_known, store_of
-from thinwire.runtime.runner import RoundRunner
+from thinwire.base.private_apis.torch import is_known, store_of
+from thinwire.local_steps.runtime.runner import RoundRunner
 from thinwire.script.in_step import POLL_INTERVAL, Peers
 
 MIN_TIMEOUT = 10.0

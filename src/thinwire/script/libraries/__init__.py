@@ -1,5 +1,5 @@
 """Patches the libraries that an unchanged script uses, with one module for each library.
 
-`tests/house/patches.py` lists all patches. Launcher processes import these modules, too, so each of
-them imports the rest of thinwire lazily, inside its functions.
+`tests/repository/house/patches.py` lists all patches. Launcher processes import these modules, too,
+so each of them imports the rest of thinwire lazily, inside its functions.
 """

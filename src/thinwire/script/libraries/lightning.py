@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from thinwire.base.command import command_options
-from thinwire.internals.lightning import loops_of
+from thinwire.base.private_apis.lightning import loops_of
 from thinwire.script.libraries.torch import (
     Call,
     after_init,
@@ -24,7 +24,7 @@ from thinwire.script.libraries.torch import (
 )
 
 if TYPE_CHECKING:
-    from thinwire.script.joined.watch.roles import LoaderRole
+    from thinwire.script.join_mode.watch.roles import LoaderRole
     from thinwire.script.libraries.windows.lightning import FitWindows
     from thinwire.trainers.follow import Skipper
     from thinwire.trainers.lightning.pace import Pace
@@ -56,7 +56,7 @@ def _patch_metrics(trainer_class: Any) -> None:
 
 
 def _note_decisions(trainer: Any) -> None:
-    from thinwire.script.joined.split.decisions import monitored_training_metric
+    from thinwire.script.join_mode.split.decisions import monitored_training_metric
 
     watchers = (*trainer.callbacks, *trainer.lr_scheduler_configs)
     if name := monitored_training_metric(getattr(each, "monitor", None) for each in watchers):
@@ -87,7 +87,7 @@ def _patch_loops(fit_loop: Any, evaluation_loop: Any) -> None:
     # The loaders whose length or iterator Lightning takes here are the training loaders.
     @patch(fit_loop, "setup_data")
     def setup_data(original: Call, loop: Any) -> None:
-        from thinwire.script.joined.split.splitter import Loop
+        from thinwire.script.join_mode.split.splitter import Loop
         from thinwire.script.libraries.windows.lightning import owns_window
 
         window = loop.trainer.accumulate_grad_batches if owns_window(loop.trainer) else 1

@@ -18,7 +18,8 @@ from torch.utils.data import DataLoader, IterableDataset
 from thinwire.base.command import ON_CONNECT, command_options, starting_loader_worker
 from thinwire.base.ending import watch_exit
 from thinwire.base.log import show_log
-from thinwire.internals.torch import (
+from thinwire.base.platforms import native
+from thinwire.base.private_apis.torch import (
     around_ddp_forward,
     around_new_workers,
     before_destroy,
@@ -31,20 +32,19 @@ from thinwire.internals.torch import (
     restorer_of_loaders,
     watch_loaders,
 )
-from thinwire.platforms import native
 from thinwire.script.closing.epochs import FETCHES, BatchCount
+from thinwire.script.ddp_mode import takeover
 from thinwire.script.loads import LOADED_STATES, MADE_AT, ROUNDS_STATE_KEY, WAS_LOADED
 from thinwire.script.loops import current_place
-from thinwire.script.shared import takeover
 
 if TYPE_CHECKING:
+    from thinwire.script.ddp_mode.world import SharedWorld
     from thinwire.script.follower import ScriptFollower
-    from thinwire.script.joined.data.loaders import MachineData
-    from thinwire.script.joined.optimizers.state import StateInStore
-    from thinwire.script.joined.optimizers.step_counter import StepCounter
-    from thinwire.script.joined.world import JoinedWorld
+    from thinwire.script.join_mode.data.loaders import MachineData
+    from thinwire.script.join_mode.optimizers.state import StateInStore
+    from thinwire.script.join_mode.optimizers.step_counter import StepCounter
+    from thinwire.script.join_mode.world import JoinedWorld
     from thinwire.script.rounds import ScriptRounds
-    from thinwire.script.shared.world import SharedWorld
 
 Call = Callable[..., Any]
 _FOLLOWERS: list[ScriptFollower] = []
@@ -96,10 +96,10 @@ def follower() -> ScriptFollower:
     creating it.
     """
     if command_options().get("join"):
-        from thinwire.script.joined.world import JoinedWorld
+        from thinwire.script.join_mode.world import JoinedWorld
 
         return _hooked(JoinedWorld(machine_data()).follower)
-    from thinwire.script.shared.world import SharedWorld
+    from thinwire.script.ddp_mode.world import SharedWorld
 
     count_batches(BatchCount, FETCHES.fetch)
     return _hooked(SharedWorld().follower)
@@ -108,7 +108,7 @@ def follower() -> ScriptFollower:
 @functools.cache
 def shared_world() -> SharedWorld:
     """Returns the world of thinwire's DDP wrappers. Join mode leaves the script's steps to it."""
-    from thinwire.script.shared.world import SharedWorld
+    from thinwire.script.ddp_mode.world import SharedWorld
 
     if isinstance(world := follower().world, SharedWorld):
         return world
@@ -234,7 +234,7 @@ def take_over_ddp(init: Call) -> None:
 
     The class is patched in place, so it does not matter under which name a library has imported it.
     """
-    from thinwire.transport.lines import LINES
+    from thinwire.transport.ranks.lines import LINES
 
     LINES.start()  # Already now, since a script may prepare its data for long before it calls DDP.
     patch(nn.parallel.DistributedDataParallel, "__init__")(lambda _, *a, **named: init(*a, **named))
@@ -248,23 +248,23 @@ def take_over_ddp(init: Call) -> None:
 @functools.cache
 def machine_data() -> MachineData:
     """Returns the object that shards this process's data between the machines."""
-    from thinwire.join_mode.machine.identity import KEEPS_SCRIPT_RNG
-    from thinwire.script.joined.data.loaders import MachineData
+    from thinwire.coordination.machine.identity import KEEPS_SCRIPT_RNG
+    from thinwire.script.join_mode.data.loaders import MachineData
 
     def plans(*args: Any) -> Any:
-        from thinwire.script.joined.process.machine import initial_plans
+        from thinwire.script.join_mode.process.machine import initial_plans
 
         return initial_plans(*args)
 
     def shapes(batch: int, accumulates: int, cut: str) -> Any:
-        from thinwire.script.joined.process.machine import shapes_of_machines
+        from thinwire.script.join_mode.process.machine import shapes_of_machines
         from thinwire.script.lost import install_excepthook
 
         install_excepthook()  # A script may call `len(loader)` before it has an optimizer.
         return shapes_of_machines(batch, accumulates, cut)
 
     def agree(*args: Any) -> Any:
-        from thinwire.script.joined.process.rng_states import agreed_states
+        from thinwire.script.join_mode.process.rng_states import agreed_states
 
         return agreed_states(*args)
 
@@ -286,9 +286,9 @@ def machine_data() -> MachineData:
 
 def install_join_mode() -> None:
     """Sets up join mode in this process: the log, the seed and the patches."""
-    from thinwire.join_mode.state.trainings import last_finished
-    from thinwire.script.joined.launcher import launcher_channel
-    from thinwire.script.joined.watch.generators import set_default_seed
+    from thinwire.coordination.state.trainings import last_finished
+    from thinwire.script.join_mode.launcher import launcher_channel
+    from thinwire.script.join_mode.watch.generators import set_default_seed
 
     show_log()
     native.accept_stop()
@@ -361,8 +361,8 @@ def _params_in(optimizer: Any) -> list[Any]:
 
 def _shard_loaders(data: MachineData) -> None:
     """Patches `DataLoader`, so that training loaders are sharded between the machines."""
-    from thinwire.script.joined.data.passes import begin_pass
-    from thinwire.script.joined.data.subclasses import counted, length_of
+    from thinwire.script.join_mode.data.passes import begin_pass
+    from thinwire.script.join_mode.data.subclasses import counted, length_of
 
     ON_CONNECT.append(restorer_of_loaders())
     watch_loaders(data.length, functools.partial(begin_pass, data))
@@ -415,7 +415,7 @@ def _on_new_ddp(wrapper: Any) -> None:
 
 @functools.cache
 def _patch_ddp() -> None:
-    from thinwire.script.joined.optimizers.ddp import MachineJoinHook
+    from thinwire.script.join_mode.optimizers.ddp import MachineJoinHook
 
     # A rank without inputs must take part in the rounds, and not only shadow DDP's collectives.
     @patch(nn.parallel.DistributedDataParallel, "join_hook")

@@ -16,7 +16,7 @@ from typing import Any
 
 from thinwire.base import host
 from thinwire.base.log import LOG
-from thinwire.script.joined.synchronous.evaluation import WINDOW, SharedEvaluation
+from thinwire.script.join_mode.synchronous.evaluation import WINDOW, SharedEvaluation
 from thinwire.script.libraries.torch import joined_world
 from thinwire.sync.reducer.checksums import checksum_of_tensors
 from thinwire.trainers.patch import replaced

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from thinwire.algorithm.waits import Wait
 from thinwire.base.warning import log_warning
-from thinwire.join_mode.plans.dealer import MAX_READ_AHEAD
+from thinwire.coordination.plans.dealer import MAX_READ_AHEAD
 from thinwire.sync.costs.choice import LOCAL, MIN_GAIN, HiddenTransfer, StepCosts, best_bits
 from thinwire.sync.reducer.frames import LinkReport, StepHeader
 

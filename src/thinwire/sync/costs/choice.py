@@ -13,7 +13,7 @@ from thinwire.algorithm import waits
 from thinwire.algorithm.routes import TWO_WAY, MeasuredLink
 from thinwire.algorithm.waits import Wait
 from thinwire.base.units import format_seconds
-from thinwire.gradients.codec import BITS, encoded_bytes
+from thinwire.sync.gradients.codec import BITS, encoded_bytes
 from thinwire.sync.reducer.buckets import MAX_BUCKETS, MIN_BUCKET
 
 LOCAL = 0

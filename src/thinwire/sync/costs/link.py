@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from thinwire.algorithm.routes import MeasuredLink
-from thinwire.bucket.calls import Create, Names, Pause, Remove, StoreCoroutine, now
-from thinwire.bucket.layout import numbers
-from thinwire.bucket.link_probe import probe_link
-from thinwire.peers.messages import Connection, Kind, Message
+from thinwire.coordination.store.calls import Create, Names, Pause, Remove, StoreCoroutine, now
+from thinwire.coordination.store.layout import numbers
+from thinwire.coordination.store.link_probe import probe_link
 from thinwire.sync.costs.admission import PROBE_ERROR
 from thinwire.sync.costs.choice import HiddenTransfer, sizes_of_probe
 from thinwire.sync.reducer.frames import LinkReport
+from thinwire.transport.peers.messages import Connection, Kind, Message
 
 PROBES = "step-probes"
 TURNS = "steps/probing"

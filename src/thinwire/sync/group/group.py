@@ -13,9 +13,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from thinwire.base.host import Bytes
-from thinwire.bucket.calls import Pause, StoreCoroutine, now
-from thinwire.bucket.driver import Driver
-from thinwire.peers.messages import Kind, Message, Network, Tag
+from thinwire.coordination.store.calls import Pause, StoreCoroutine, now
+from thinwire.coordination.store.driver import Driver
 from thinwire.sync.costs.routes import Routes, best_routes
 from thinwire.sync.group.mailbox import Mailbox, MailOfAttempt
 from thinwire.sync.group.quorum import MAX_POLL, RECONNECT_SECONDS, Quorum
@@ -23,6 +22,7 @@ from thinwire.sync.group.view import Members, View, Vote
 from thinwire.sync.reducer.frames import Frames, Mismatch, StepFrame
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.reduction import Contribution, Reduction, Roles
+from thinwire.transport.peers.messages import Kind, Message, Network, Tag
 
 LOOK_INTERVAL = 0.1
 """Seconds between two looks at the listener and the heartbeats, while messages keep arriving."""

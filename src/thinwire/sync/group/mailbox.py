@@ -8,8 +8,8 @@ from threading import Event
 from typing import NamedTuple
 
 from thinwire.base.host import Bytes
-from thinwire.peers.messages import Call, Connection, Kind, Message, Network, Tag
 from thinwire.sync.group.view import View
+from thinwire.transport.peers.messages import Call, Connection, Kind, Message, Network, Tag
 
 
 class Mailbox:

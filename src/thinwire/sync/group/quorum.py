@@ -6,9 +6,18 @@ import json
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
-from thinwire.bucket.calls import Create, Get, Names, Pause, Remove, StoreCoroutine, get, now
-from thinwire.join_mode.machine.channel import RUNNING, Channel
-from thinwire.join_mode.machine.identity import MachineId
+from thinwire.coordination.machine.channel import RUNNING, Channel
+from thinwire.coordination.machine.identity import MachineId
+from thinwire.coordination.store.calls import (
+    Create,
+    Get,
+    Names,
+    Pause,
+    Remove,
+    StoreCoroutine,
+    get,
+    now,
+)
 from thinwire.sync.group.view import LEFT, PRESENT, VIEW, View, Vote, next_view
 
 RECONNECT_SECONDS = 5.0

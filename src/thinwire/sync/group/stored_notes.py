@@ -14,9 +14,18 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 
-from thinwire.bucket.calls import MIN_POLL, Create, Get, Names, Pause, Remove, StoreCoroutine, now
-from thinwire.join_mode.machine.channel import RUNNING, ClusterView, Peer
-from thinwire.join_mode.machine.identity import MachineId
+from thinwire.coordination.machine.channel import RUNNING, ClusterView, Peer
+from thinwire.coordination.machine.identity import MachineId
+from thinwire.coordination.store.calls import (
+    MIN_POLL,
+    Create,
+    Get,
+    Names,
+    Pause,
+    Remove,
+    StoreCoroutine,
+    now,
+)
 from thinwire.sync.group.quorum import MAX_POLL
 
 NOTES = "notes"

@@ -17,11 +17,11 @@ from typing import NamedTuple
 from thinwire.base.log import LOG
 from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
-from thinwire.bucket.calls import Create, Names, Pause, Remove, StoreCoroutine, now
-from thinwire.bucket.layout import SETTINGS
+from thinwire.coordination.machine.channel import RUNNING
+from thinwire.coordination.machine.ending import refuse_after_end
+from thinwire.coordination.store.calls import Create, Names, Pause, Remove, StoreCoroutine, now
+from thinwire.coordination.store.layout import SETTINGS
 from thinwire.errors import ConfigError
-from thinwire.join_mode.machine.channel import RUNNING
-from thinwire.join_mode.machine.ending import refuse_after_end
 from thinwire.sync.costs import admission
 from thinwire.sync.costs.choice import Choice
 from thinwire.sync.group.quorum import MAX_POLL

@@ -8,9 +8,8 @@ from collections.abc import Mapping, Sequence
 
 from thinwire.algorithm.routes import MeasuredLink
 from thinwire.base.warning import log_warning
-from thinwire.bucket.calls import Create, Names, Pause, Remove, StoreCoroutine, now
-from thinwire.gradients.codec import BITS
-from thinwire.join_mode.machine.channel import HALTED
+from thinwire.coordination.machine.channel import HALTED
+from thinwire.coordination.store.calls import Create, Names, Pause, Remove, StoreCoroutine, now
 from thinwire.sync.costs import admission
 from thinwire.sync.costs.choice import (
     SAFE_BITS,
@@ -20,6 +19,7 @@ from thinwire.sync.costs.choice import (
     expected_wait,
     why_local,
 )
+from thinwire.sync.gradients.codec import BITS
 from thinwire.sync.group.group import StepGroup
 from thinwire.sync.group.quorum import MAX_POLL, Dropped
 from thinwire.sync.group.view import LEFT, VIEW, View

@@ -19,9 +19,9 @@ from contextlib import suppress
 from enum import IntEnum
 from typing import Any, NamedTuple
 
-from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine, get
-from thinwire.join_mode.machine.channel import RUNNING, Channel, Peer
-from thinwire.join_mode.machine.identity import MachineId
+from thinwire.coordination.machine.channel import RUNNING, Channel, Peer
+from thinwire.coordination.machine.identity import MachineId
+from thinwire.coordination.store.calls import Create, Names, Remove, StoreCoroutine, get
 from thinwire.sync.state.states import Steps, steps_in
 
 BIDS = "steps/bids"

@@ -9,15 +9,14 @@ from typing import Literal, NamedTuple
 
 from thinwire.algorithm.waits import Wait
 from thinwire.base.warning import warn_once
-from thinwire.bucket.calls import StoreCoroutine, now
-from thinwire.bucket.driver import Driver
+from thinwire.coordination.machine.channel import Channel
+from thinwire.coordination.machine.identity import MachineId
+from thinwire.coordination.machine.transfers import TransferMeter
+from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.plans.planner import Assignment
+from thinwire.coordination.store.calls import StoreCoroutine, now
+from thinwire.coordination.store.driver import Driver
 from thinwire.errors import ConfigError, FrameError
-from thinwire.join_mode.machine.channel import Channel
-from thinwire.join_mode.machine.identity import MachineId
-from thinwire.join_mode.machine.transfers import TransferMeter
-from thinwire.join_mode.plans.plan import Plan
-from thinwire.join_mode.plans.planner import Assignment
-from thinwire.peers.messages import Network
 from thinwire.sync.costs.choice import Choice, StepCosts
 from thinwire.sync.costs.link import LinkTimer
 from thinwire.sync.group.group import StepGroup
@@ -26,6 +25,7 @@ from thinwire.sync.group.view import View
 from thinwire.sync.membership.meeting import Bid, Bidder, Standing, declare_local
 from thinwire.sync.state.replica import Replica
 from thinwire.sync.state.writer import StateWriter
+from thinwire.transport.peers.messages import Network
 
 
 @dataclass(frozen=True)

@@ -10,11 +10,11 @@ from collections import deque
 from collections.abc import Mapping
 
 from thinwire.base.warning import log_warning
-from thinwire.bucket.calls import StoreCoroutine, now
+from thinwire.coordination.plans.plan import KEPT_PLANS
+from thinwire.coordination.plans.planner import Assignment, replan
+from thinwire.coordination.plans.ratio import Workload
+from thinwire.coordination.store.calls import StoreCoroutine, now
 from thinwire.errors import ConfigError
-from thinwire.join_mode.plans.plan import KEPT_PLANS
-from thinwire.join_mode.plans.planner import Assignment, replan
-from thinwire.join_mode.plans.ratio import Workload
 from thinwire.sync.costs import admission
 from thinwire.sync.costs.choice import MIN_STEPS, why_local
 from thinwire.sync.membership.candidate import Candidate, Freshness

@@ -19,11 +19,11 @@ from thinwire import kernels
 from thinwire.base import host
 from thinwire.base.device_number import DeviceNumber
 from thinwire.base.flat import common_device
+from thinwire.base.private_apis.torch import version_of
 from thinwire.base.streams import SideStream
-from thinwire.gradients.codec import GradientCodec
-from thinwire.gradients.padded import PaddedGradients
-from thinwire.internals.torch import version_of
 from thinwire.kernels.gradient_format import BLOCK
+from thinwire.sync.gradients.codec import GradientCodec
+from thinwire.sync.gradients.padded import PaddedGradients
 from thinwire.sync.reducer.buckets import MIN_BUCKET, Body, buckets_of
 from thinwire.sync.reducer.checksums import checksum_of_tensors
 

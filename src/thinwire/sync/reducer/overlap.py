@@ -12,8 +12,8 @@ from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
 from thinwire.base.own_time import OWN_TIME
+from thinwire.base.private_apis.torch import never_compiled
 from thinwire.errors import FrameError
-from thinwire.internals.torch import never_compiled
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.reduction import Contribution, Reduction
 

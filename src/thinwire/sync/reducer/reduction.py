@@ -30,10 +30,10 @@ from typing import NamedTuple, Protocol
 from thinwire.base.device_number import DeviceNumber
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError
-from thinwire.peers.messages import Kind
 from thinwire.sync.reducer.buckets import Body, shards_of
 from thinwire.sync.reducer.frames import Frames, StepFrame, counted_in, is_void, read_frame
 from thinwire.sync.reducer.mean import GradientMean
+from thinwire.transport.peers.messages import Kind
 
 
 class Coverage(IntEnum):

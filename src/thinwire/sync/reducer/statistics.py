@@ -10,7 +10,7 @@ from torch import Tensor
 
 from thinwire.base import host
 from thinwire.base.host import Bytes
-from thinwire.internals.torch import copy_each
+from thinwire.base.private_apis.torch import copy_each
 from thinwire.sync.reducer.frames import Frames, counted_in
 
 

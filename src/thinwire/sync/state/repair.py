@@ -21,13 +21,13 @@ from torch import Tensor
 from thinwire.base import tensor_file
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
-from thinwire.bucket.calls import StoreCoroutine, now
-from thinwire.join_mode.machine.transfers import TransferMeter
-from thinwire.peers.messages import Kind, Tag
+from thinwire.coordination.machine.transfers import TransferMeter
+from thinwire.coordination.store.calls import StoreCoroutine, now
 from thinwire.sync.group.group import StepGroup
 from thinwire.sync.reducer.checksums import are_finite, checksum_of_tensors
 from thinwire.sync.state.drift import Drift, distance
 from thinwire.sync.state.states import bytes_in, pieces_of
+from thinwire.transport.peers.messages import Kind, Tag
 
 FIRST_CHECKS = (1, 2, 3, 4, 8, 16, 32)
 CHECK_INTERVAL = 64

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from thinwire.base import tensor_file
 from thinwire.base.warning import log_warning
-from thinwire.bucket.calls import Create, Names, Remove, StoreCoroutine, get
+from thinwire.coordination.store.calls import Create, Names, Remove, StoreCoroutine, get
 from thinwire.errors import FrameError
 
 STATES = "states"

@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 from thinwire.base.units import format_size
 from thinwire.base.warning import WarningName, log_warning
-from thinwire.bucket.calls import FreeBytes, StoreCoroutine, now
-from thinwire.join_mode.machine.transfers import TransferMeter
+from thinwire.coordination.machine.transfers import TransferMeter
+from thinwire.coordination.store.calls import FreeBytes, StoreCoroutine, now
 from thinwire.sync.state.replica import Content, Replica
 from thinwire.sync.state.states import (
     TrainingState,

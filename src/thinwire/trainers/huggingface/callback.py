@@ -25,9 +25,7 @@ from typing import Any
 
 from torch import nn
 
-from thinwire.base.warning import warn
-from thinwire.errors import ConfigError
-from thinwire.internals.transformers import (
+from thinwire.base.private_apis.transformers import (
     COUNT_TOKENS,
     SAVE_CHECKPOINT,
     SAVES_HERE,
@@ -37,7 +35,9 @@ from thinwire.internals.transformers import (
     resumed_checkpoint,
     savers_on_rank_0_alone,
 )
-from thinwire.optimizer import LocalSGD
+from thinwire.base.warning import warn
+from thinwire.errors import ConfigError
+from thinwire.local_steps.optimizer import LocalSGD
 from thinwire.trainers.attach import Attached, PluggedIn, check_trainer
 from thinwire.trainers.epochs import trainer_closes_epoch
 from thinwire.trainers.evaluation import Evaluation

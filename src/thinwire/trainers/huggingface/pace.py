@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from thinwire.internals.transformers import count_as_logged
+from thinwire.base.private_apis.transformers import count_as_logged
 from thinwire.trainers.follow import Skipper, advance
 
 

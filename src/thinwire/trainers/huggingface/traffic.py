@@ -11,15 +11,15 @@ from typing import Any
 from torch import nn
 
 from thinwire.base.heap import KEEPS_GRADIENTS
+from thinwire.base.private_apis.transformers import COUNT_TOKENS, around_wrap_model, waiting_calls
+from thinwire.base.private_apis.trl import ONLY_FOR_LOGS
 from thinwire.base.schedules import H_at, Stages
-from thinwire.internals.transformers import COUNT_TOKENS, around_wrap_model, waiting_calls
-from thinwire.internals.trl import ONLY_FOR_LOGS
-from thinwire.replica.summary import LOG
+from thinwire.local_steps.worker.summary import LOG
 from thinwire.trainers.attach import Attached
 from thinwire.trainers.patch import replaced
 from thinwire.trainers.rank_state import global_place
 from thinwire.trainers.start import broadcasts, without_broadcast
-from thinwire.transport.waits import waiting
+from thinwire.transport.ranks.waits import waiting
 
 COLLECTS = ("gather", "gather_for_metrics", "pad_across_processes", "reduce")
 """The methods of an Accelerator that collect values from all ranks."""

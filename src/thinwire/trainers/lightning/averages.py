@@ -15,8 +15,8 @@ from torch import Tensor, nn
 from torch.optim.swa_utils import AveragedModel
 
 from thinwire.base import flat
-from thinwire.optimizer import LocalSGD
-from thinwire.replica.site import local
+from thinwire.local_steps.optimizer import LocalSGD
+from thinwire.local_steps.worker.site import local
 from thinwire.trainers.lightning.pace import only_looks
 
 

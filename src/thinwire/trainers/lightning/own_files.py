@@ -25,11 +25,11 @@ from fsspec.implementations.local import LocalFileSystem
 from torch import nn
 
 from thinwire.base import tensor_file
+from thinwire.base.private_apis.lightning import asked_for_last
 from thinwire.base.store import equal_parts
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
-from thinwire.internals.lightning import asked_for_last
-from thinwire.optimizer import LocalSGD
+from thinwire.local_steps.optimizer import LocalSGD
 from thinwire.trainers.newest import (
     Checkpoint,
     bring_files,

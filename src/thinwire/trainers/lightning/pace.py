@@ -5,8 +5,8 @@ from __future__ import annotations
 from math import ceil, inf
 from typing import Any
 
+from thinwire.base.private_apis.lightning import batches_that_stepped, skips_backward
 from thinwire.base.warning import warn
-from thinwire.internals.lightning import batches_that_stepped, skips_backward
 from thinwire.trainers.follow import Skipper, advance
 
 NEVER = 1 << 62

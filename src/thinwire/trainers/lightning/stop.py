@@ -11,8 +11,8 @@ import logging
 from types import FrameType
 from typing import Any
 
-from thinwire.internals.lightning import Sigterm, can_replace_sigterm
-from thinwire.internals.torch import default_store
+from thinwire.base.private_apis.lightning import Sigterm, can_replace_sigterm
+from thinwire.base.private_apis.torch import default_store
 
 LOG = logging.getLogger("thinwire")
 FITS = itertools.count()

@@ -17,16 +17,16 @@ from typing import Any
 import torch.distributed as dist
 from torch.utils.data import DataLoader
 
-from thinwire.internals.lightning import (
+from thinwire.base.private_apis.lightning import (
     SYNC_MODULE,
     around_restore,
     backend_and_timeout,
     check_sync_module,
     ddp_arguments,
 )
-from thinwire.replica.site import Site
-from thinwire.resolve import resolve_ranks
-from thinwire.runtime.group import Group
+from thinwire.local_steps.resolve import resolve_ranks
+from thinwire.local_steps.runtime.group import Group
+from thinwire.local_steps.worker.site import Site
 from thinwire.trainers.attach import Attached, PluggedIn, check_trainer
 from thinwire.trainers.epochs import trainer_closes_epoch
 from thinwire.trainers.follow import skipper_of
@@ -46,8 +46,8 @@ from thinwire.trainers.rank_state import own_folder, state_of
 from thinwire.trainers.site_ddp import SIGNATURE, SiteDDP
 from thinwire.trainers.sites import ARGUMENT, with_sites
 from thinwire.trainers.start import broadcast_differing, check_same_steps, with_other_parameters
-from thinwire.transport.groups import init_process_group
-from thinwire.transport.waits import waiting
+from thinwire.transport.ranks.groups import init_process_group
+from thinwire.transport.ranks.waits import waiting
 
 FEWER_WAITS = (
     "Values logged with sync_dist=True do so: log them with on_step=False and on_epoch=True. So do "

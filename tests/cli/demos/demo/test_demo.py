@@ -12,15 +12,15 @@ from tests.cli.forked_commands import thinwire
 from tests.cli.launcher_jobs import alive
 from thinwire.base.busiest import format_times
 from thinwire.base.link import Link
-from thinwire_cli.demos.demo import STYLES, sentence, table
-from thinwire_cli.demos.demo.train import LEARNING_RATES, METHODS, save_digits
+from thinwire.cli.demos.demo import STYLES, sentence, table
+from thinwire.cli.demos.demo.train import LEARNING_RATES, METHODS, save_digits
 
 PNG = b"\x89PNG\r\n\x1a\n"
 D = 38_410
 
 
 def start(*arguments, anew=False, **options):
-    command = [sys.executable, "-m", "thinwire_cli"] if anew else thinwire()
+    command = [sys.executable, "-m", "thinwire.cli"] if anew else thinwire()
     return subprocess.Popen(
         [*command, "demo", *arguments],
         stdout=subprocess.PIPE,

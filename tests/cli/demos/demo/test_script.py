@@ -16,9 +16,9 @@ import pytest
 
 from tests.cli.launcher_jobs import alive
 from thinwire.base.link import Link
+from thinwire.cli.demos.demo import script
+from thinwire.cli.demos.demo.line import SlowLine
 from thinwire.errors import ThinwireError
-from thinwire_cli.demos.demo import script
-from thinwire_cli.demos.demo.line import SlowLine
 
 ROOT = Path(__file__).parents[4]
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from thinwire_cli import main
-from thinwire_cli.dev.bench.kernels import choose_bytes, level_bytes
+from thinwire.cli import main
+from thinwire.cli.dev.bench.kernels import choose_bytes, level_bytes
 
 FIELDS = {
     "op",

@@ -9,10 +9,10 @@ import pytest
 import torch
 
 from thinwire.base.flat import read
+from thinwire.cli.demos.demo.train import save_digits
+from thinwire.cli.dev.chaos.baseline import H, baseline, network, replayed
+from thinwire.cli.dev.chaos.scenario import N, Scenario
 from thinwire.elastic.history import History
-from thinwire_cli.demos.demo.train import save_digits
-from thinwire_cli.dev.chaos.baseline import H, baseline, network, replayed
-from thinwire_cli.dev.chaos.scenario import N, Scenario
 
 pytest.importorskip("sklearn")
 STORY = Scenario(0, 3, "elastic", "gather", ())

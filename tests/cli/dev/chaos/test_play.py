@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 
 from tests.cli.dev.chaos.chaos_cases import check, family, player, scenario
+from thinwire.cli.dev.chaos.hosts import check_allowed
+from thinwire.cli.dev.chaos.scenario import DEADLINE, Event, Scenario
 from thinwire.errors import ConfigError
-from thinwire_cli.dev.chaos.hosts import check_allowed
-from thinwire_cli.dev.chaos.scenario import DEADLINE, Event, Scenario
 
 SPREAD = 0.016
 """Baselines of sixteen seeds lie 1.7 to 2.5 percent apart, as their form may be."""
-CHAOS = [sys.executable, "-m", "thinwire_cli", "chaos"]
+CHAOS = [sys.executable, "-m", "thinwire.cli", "chaos"]
 Play = Callable[[Scenario], dict[str, Any]]
 
 

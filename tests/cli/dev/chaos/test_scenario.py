@@ -7,8 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from thinwire.errors import PeerLost
-from thinwire_cli.dev.chaos.scenario import (
+from thinwire.cli.dev.chaos.scenario import (
     FORMS,
     HARM,
     KINDS,
@@ -19,7 +18,8 @@ from thinwire_cli.dev.chaos.scenario import (
     Scenario,
     draw_scenario,
 )
-from thinwire_cli.dev.chaos.worker import FULL, Faults
+from thinwire.cli.dev.chaos.worker import FULL, Faults
+from thinwire.errors import PeerLost
 
 MANY = [draw_scenario(seed, number) for seed in range(4) for number in range(100)]
 

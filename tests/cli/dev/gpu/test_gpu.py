@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 import torch
 
-from thinwire_cli import main
-from thinwire_cli.dev import gpu
-from thinwire_cli.dev.gpu import PARTS, Part, parts, speed
+from thinwire.cli import main
+from thinwire.cli.dev import gpu
+from thinwire.cli.dev.gpu import PARTS, Part, parts, speed
 
 pytest.importorskip("triton", minversion="3.6")
 SMALL = {"device": "cpu", "small": True}
@@ -76,8 +76,8 @@ def parts_in_this_process(monkeypatch: pytest.MonkeyPatch, *given: Part) -> None
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
 def test_what_fails_or_hangs_is_told_and_the_others_go_on(monkeypatch, tmp_path, capsys) -> None:
-    from thinwire_cli import doctor
-    from thinwire_cli.output import bars
+    from thinwire.cli import doctor
+    from thinwire.cli.output import bars
 
     parts_in_this_process(monkeypatch, Part("hangs", "A", 12), Part("lies", "B", 30))
     monkeypatch.setattr(doctor, "cuda", lambda: "a card")

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from tests.cli.forked_commands import thinwire
-from thinwire_cli import main
+from thinwire.cli import main
 
 PNG = b"\x89PNG\r\n\x1a\n"
 
@@ -69,7 +69,7 @@ def test_the_default_of_many_workers_spares_the_link_of_a_master(tmp_path, capsy
 
 def test_too_many_workers_for_the_default_get_a_master_and_are_told(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("thinwire.simulate.run.MOST_FRAMES", 100)
+    monkeypatch.setattr("thinwire.local_steps.simulate.run.MOST_FRAMES", 100)
     job = ["--workers", "16", "--rounds", "1", "--params", "2e5"]
     code, out, _ = run(job, capsys)
     assert code == 0

@@ -10,9 +10,9 @@ import pytest
 import torch
 
 import thinwire as tw
-from tests.mnist_files import idx, write_digits
-from thinwire_cli import main
-from thinwire_cli.research.train.mnist import FILES, Setting, load_mnist, read_idx, train
+from tests.helpers.mnist_files import idx, write_digits
+from thinwire.cli import main
+from thinwire.cli.research.train.mnist import FILES, Setting, load_mnist, read_idx, train
 
 KEYS = {"preset", "steps", "rounds", "framed_bytes", "fixed_width_bits", "test_error", "seconds"}
 

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from thinwire.internals.deepspeed import (
+from thinwire.base.private_apis.deepspeed import (
     GATHER_STATE,
     MAKE_OPTIMIZER,
     MODEL_STEP,

@@ -17,15 +17,15 @@ import torch.distributed as dist
 from torch import nn
 
 from thinwire.base import host, piecewise
+from thinwire.base.private_apis import deepspeed
+from thinwire.base.private_apis.torch import is_running
 from thinwire.base.warning import warn_once
+from thinwire.coordination.state.phases import Phase
 from thinwire.errors import ConfigError
-from thinwire.internals import deepspeed
-from thinwire.internals.torch import is_running
-from thinwire.join_mode.state.phases import Phase
-from thinwire.replica.held import params_of
-from thinwire.script.joined.optimizers.state import StateInStore
-from thinwire.script.joined.process.experiment import confirm_run
-from thinwire.script.joined.world import JoinedWorld
+from thinwire.local_steps.worker.held import params_of
+from thinwire.script.join_mode.optimizers.state import StateInStore
+from thinwire.script.join_mode.process.experiment import confirm_run
+from thinwire.script.join_mode.world import JoinedWorld
 from thinwire.script.libraries.deepspeed.partitions import Zero3ModelView
 from thinwire.script.libraries.deepspeed.stand_in import ProxyOptimizer
 from thinwire.script.libraries.torch import follower

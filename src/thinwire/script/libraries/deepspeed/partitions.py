@@ -16,10 +16,10 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
 
-from thinwire.internals import deepspeed
-from thinwire.internals.torch import import_dtensor
-from thinwire.replica.site import local
-from thinwire.replica.whole import Mirror
+from thinwire.base.private_apis import deepspeed
+from thinwire.base.private_apis.torch import import_dtensor
+from thinwire.local_steps.worker.site import local
+from thinwire.local_steps.worker.whole import Mirror
 
 
 class RowShard:

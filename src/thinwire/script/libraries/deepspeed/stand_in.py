@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from thinwire.base import host
 from thinwire.errors import ConfigError
-from thinwire.replica.probe import Behaviour, kinds_of, probe
+from thinwire.local_steps.worker.probe import Behaviour, kinds_of, probe
 from thinwire.trainers.patch import replaced
 
 HYPERPARAMETERS = ("lr", "weight_decay")

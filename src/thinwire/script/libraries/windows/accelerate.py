@@ -19,12 +19,12 @@ from weakref import ref
 import torch
 from torch import Tensor
 
-from thinwire.internals.python import loop_calls
-from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.split.counts import is_used
-from thinwire.script.joined.split.splitter import Loop
-from thinwire.script.joined.watch.content import samples_in
-from thinwire.script.joined.watch.roles import LoaderRole, stack_of_script
+from thinwire.base.private_apis.python import loop_calls
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.split.counts import is_used
+from thinwire.script.join_mode.split.splitter import Loop
+from thinwire.script.join_mode.watch.content import samples_in
+from thinwire.script.join_mode.watch.roles import LoaderRole, stack_of_script
 from thinwire.script.libraries.windows.first_window import FirstWindow
 from thinwire.script.libraries.windows.window import Window, window_cut
 from thinwire.script.loops import loops_of_file

@@ -8,8 +8,8 @@ from torch import Tensor
 from torch.optim.lr_scheduler import LRScheduler
 
 from thinwire.base.heap import objects_of
-from thinwire.internals.torch import has_called_compile
-from thinwire.script.joined.watch.content import tensors_of
+from thinwire.base.private_apis.torch import has_called_compile
+from thinwire.script.join_mode.watch.content import tensors_of
 
 SCHEDULES_MICRO_BATCHES = "a scheduler counts the micro-batches"
 HAS_OTHER_DATA = "the loop does not train on the micro-batches that its loader yields"

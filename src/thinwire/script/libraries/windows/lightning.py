@@ -16,9 +16,9 @@ from typing import Any
 
 from torch import Tensor
 
-from thinwire.internals.lightning import count_as_stepped, skips_backward, zero_grad_of
-from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.watch.roles import LoaderRole
+from thinwire.base.private_apis.lightning import count_as_stepped, skips_backward, zero_grad_of
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.watch.roles import LoaderRole
 from thinwire.script.libraries.windows.window import Window, drop_batches, window_cut
 from thinwire.trainers.lightning.pace import steps_of_epoch
 from thinwire.trainers.patch import replaced

@@ -14,10 +14,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from thinwire.internals.transformers import LOG_SAVE_EVALUATE, RUN_EPOCH
-from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.split.splitter import Loop
-from thinwire.script.joined.watch.roles import LoaderRole
+from thinwire.base.private_apis.transformers import LOG_SAVE_EVALUATE, RUN_EPOCH
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.split.splitter import Loop
+from thinwire.script.join_mode.watch.roles import LoaderRole
 from thinwire.script.libraries.windows.window import Window, drop_batches, window_cut
 from thinwire.trainers.patch import replaced
 

@@ -8,12 +8,12 @@ from typing import Any
 
 from torch import Tensor
 
-from thinwire.join_mode.plans.deal import Cut
-from thinwire.join_mode.plans.plan import Slot
-from thinwire.script.joined.data.loaders import MachineData
-from thinwire.script.joined.split.part import StepPart
-from thinwire.script.joined.watch.content import samples_in
-from thinwire.script.joined.watch.roles import LoaderRole, local_ranks
+from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.plan import Slot
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.split.part import StepPart
+from thinwire.script.join_mode.watch.content import samples_in
+from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
 
 
 def window_cut(data: MachineData, role: LoaderRole | None) -> Cut | None:

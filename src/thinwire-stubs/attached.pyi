@@ -1,1 +1,0 @@
-from thinwire.trainers.attach import *

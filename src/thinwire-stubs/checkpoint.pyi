@@ -1,1 +1,0 @@
-from thinwire.runtime.state_dict import *

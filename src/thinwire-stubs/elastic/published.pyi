@@ -1,1 +1,0 @@
-from thinwire.bucket.reader import *

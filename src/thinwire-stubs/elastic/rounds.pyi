@@ -1,1 +1,0 @@
-from thinwire.elastic.attempts import *

@@ -1,1 +1,0 @@
-from thinwire.exchange.consensus import *

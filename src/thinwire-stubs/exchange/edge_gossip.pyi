@@ -1,1 +1,0 @@
-from thinwire.research.gossip import *

@@ -1,1 +1,0 @@
-from thinwire.exchange.bound import *

@@ -1,1 +1,0 @@
-from thinwire.algorithm.fragments import *

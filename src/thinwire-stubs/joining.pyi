@@ -1,1 +1,0 @@
-from thinwire.runtime.handshake import *

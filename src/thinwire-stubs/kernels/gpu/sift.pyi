@@ -1,1 +1,0 @@
-from thinwire.kernels.gpu.select import *

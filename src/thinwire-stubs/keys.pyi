@@ -1,1 +1,0 @@
-from thinwire.base.rng import *

@@ -1,1 +1,0 @@
-from thinwire.trainers.lightning.own_files import *

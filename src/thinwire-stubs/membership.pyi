@@ -1,2 +1,0 @@
-from thinwire.replica.connect import *
-from thinwire.replica.membership import *

@@ -1,3 +1,0 @@
-from thinwire.trainers.accelerate import *
-from thinwire.trainers.per_rank import *
-from thinwire.trainers.rank_state import *

@@ -1,1 +1,0 @@
-from thinwire.algorithm.one_round import *

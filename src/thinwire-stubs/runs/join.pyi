@@ -1,1 +1,0 @@
-from thinwire.runs.merge import *

@@ -1,1 +1,0 @@
-from thinwire.simulate.plan import *

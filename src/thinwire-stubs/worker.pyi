@@ -1,1 +1,0 @@
-from thinwire.replica.worker import *

@@ -1,0 +1,9 @@
+"""Exchanges from papers, as baselines to compare with. No default uses them.
+
+Their public names are those of `thinwire`, and `presets.py` has a preset for each paper's method.
+"""
+
+from thinwire.algorithm.baselines.gossip import DPSGD, Choco, DeepSqueeze, EdgeGossip
+from thinwire.algorithm.baselines.marsit import Marsit
+
+__all__ = ["DPSGD", "Choco", "DeepSqueeze", "EdgeGossip", "Marsit"]

@@ -1,0 +1,242 @@
+"""Slices: a long vector is compressed a few whole tensors at a time, with the same result.
+
+    tensors   | embedding        | a | b | c | d   | e | f |
+    slices    | 0                | 1         | 2           |      selected and quantized in turn
+    message   index sections of 0, 1, 2; all scales; all codes    as if it were made at once
+
+So a round needs memory for one slice, and not for the model. Slices do not show on the wire, and
+each rank may choose its own. A tensor is never cut, since its largest entries are found together.
+
+Where a slice keeps many entries, their places are a mask, one bit for each entry. An index of int64
+would take 64 bits for each kept one.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from functools import cached_property, lru_cache
+
+import torch
+from torch import Tensor
+
+from thinwire import kernels
+from thinwire.algorithm.compress.base import Compressor
+from thinwire.algorithm.compress.by_tensor import ByTensor, Run
+from thinwire.algorithm.compress.layout import Codes, Layout, Payload
+from thinwire.algorithm.compress.pending import Pending
+from thinwire.base import host
+from thinwire.base.flat import Spans, starts_of
+from thinwire.base.rng import Key
+from thinwire.kernels import BLOCK, packed_bytes
+from thinwire.kernels.conventions import CHUNK
+
+LONG = 1 << 16
+"""A slice may have a mask from so many entries on, for each 8 tensors; else an index is faster."""
+SPARSE = 8
+"""A slice that keeps at most one entry in so many has an index."""
+LEAST_BYTES = 1 << 21
+"""The temporaries of a slice may always take so many bytes."""
+
+
+@dataclass(frozen=True, eq=False)
+class Slice:
+    """Whole tensors that follow each other, and have one compressor.
+
+    Args:
+        run: the tensors with that compressor, of which these are some.
+        low: the first entry in the whole vector.
+        tensor: the number of the first tensor in the whole vector.
+        layout: of a message over these tensors alone.
+        first: how many entries the run keeps before them.
+    """
+
+    run: Run
+    low: int
+    tensor: int
+    layout: Layout
+    first: int
+
+    @property
+    def high(self) -> int:
+        """One past its last entry in the whole vector."""
+        return self.low + self.layout.d
+
+    @cached_property
+    def is_dense(self) -> bool:
+        """Whether it keeps so many entries that it has a mask, or keeps all and needs none."""
+        at = self.layout
+        # A mask is coded tensor by tensor, and an index in one call.
+        long = at.d >= LONG * max(1, (len(at.domains) - 1) // 8)
+        return is_sliceable(self.run.compressor) and long and SPARSE * at.kept > at.d
+
+    @cached_property
+    def kept_starts(self) -> Tensor:
+        """(T + 1,) int64, where each tensor begins among the kept entries."""
+        return starts_of(self.layout.domain_counts)
+
+    @cached_property
+    def padded(self) -> Layout:
+        """The layout of its values after a block of zeros that puts them at their place in a chunk.
+
+        The order of sums and the packing of codes depend on that place.
+        """
+        at, before = self.layout, self.first % CHUNK
+        if before:
+            blocks = torch.cat([host.ints([0]), at.blocks + before])
+            at = replace(at, blocks=blocks, codes=blocks)
+        return replace(at, skipped=self.first - before)
+
+
+def is_sliceable(C: Compressor) -> bool:
+    """Returns whether the compressor treats each tensor by itself."""
+    scope = C.sparsifier.scope or C.quantizer.scope
+    return C.sparsifier.by_group and C.quantizer.by_block and scope != "global"
+
+
+def slice_bytes(d: int, device: torch.device, vectors: bool = False) -> int:
+    """Returns the bytes that the temporaries of a slice may take in a model of d parameters."""
+    # The host waits for a device a few times in each slice, so a device has fewer.
+    if device == host.CPU:
+        # Each slice costs a CPU a millisecond of calls, which is much for a small model.
+        return max(4 * LEAST_BYTES, d // 3)
+    # As vectors, a small model would need many slices, and a few megabytes spare their launches.
+    return max(8 * LEAST_BYTES if vectors else LEAST_BYTES, d)
+
+
+@lru_cache(maxsize=4096)
+def slices_of(
+    C: Compressor, spans: Spans, most: int | None, N: int, vectors: bool = False
+) -> tuple[tuple[Slice, ...], ...]:
+    """Returns the slices of each run of tensors with one compressor.
+
+    Args:
+        C: the compressor of one round.
+        spans: the tensors.
+        most: bytes for the temporaries of a slice, unless it is one tensor; None for no limit.
+        N: the updates that are decoded together.
+        vectors: whether each slice is computed as a vector, even if few entries are kept.
+
+    Example:
+        >>> from thinwire import TopK
+        >>> spans = Spans(("a", "b", "c"), ((900,), (50,), (50,)))
+        >>> [(s.low, s.high, s.first) for s in slices_of(TopK(density=0.1), spans, 500, 2)[0]]
+        [(0, 900, 0), (900, 1000, 90)]
+    """
+    runs = C.runs(spans) if isinstance(C, ByTensor) else (Run(0, C, 0, slice(0, spans.d), spans),)
+    return tuple(_slices(run, most, N, vectors) for run in runs)
+
+
+def _slices(run: Run, most: int | None, N: int, vectors: bool) -> tuple[Slice, ...]:
+    C, spans = run.compressor, run.spans
+    whole = C.layout(spans)
+    if most is None or not is_sliceable(C):
+        return (Slice(run, run.entries.start, run.first, whole, 0),)
+    # Of dense slices less is allowed than memory would hold, so that they stay in a cache.
+    dense = vectors or SPARSE * whole.kept > whole.d
+    costs = 16 * spans.starts.diff() if dense else 12 * max(N, 2) * whole.domain_counts
+    cuts, held = [0], 0
+    for t, cost in enumerate(costs.tolist()):
+        if held and cost and held + cost > most:
+            cuts.append(t)
+            held = 0
+        held += cost
+    slices, first = [], 0
+    for a, b in zip(cuts, [*cuts[1:], len(costs)], strict=True):
+        at = C.layout(Spans(spans.names[a:b], spans.shapes[a:b], spans.shares[a:b]))
+        slices.append(
+            Slice(run, run.entries.start + int(spans.starts[a]), run.first + a, at, first)
+        )
+        first += at.kept
+    return tuple(slices)
+
+
+def select(u: Pending, part: Slice, key: Key) -> tuple[Tensor | None, Tensor]:
+    """Returns the places and the values that a slice keeps of the whole vector u.
+
+    Returns:
+        An index or, if the slice is dense, a mask or None for every entry; and the values,
+        (n,) float32, after the zeros of `Slice.padded`.
+    """
+    at, before = part.layout, part.first % CHUNK
+    if not part.is_dense:
+        read = u.piece(part.low, part.high).to_read()
+        index, values = part.run.compressor.sparsifier.take(read, at, key)
+        return index, torch.cat([host.zeros(before, values.device), values]) if before else values
+    # With some entries of the slice before, whose memory takes the zeros: no copy is needed then.
+    values = u.piece(part.low - before, part.high).vector()
+    values[:before] = 0
+    if at.kept == at.d:
+        return None, values
+    mask = kernels.active(values.device).keep_largest(values[before:], at.groups, at.counts)
+    return mask, values[: before + at.kept]
+
+
+class Collected:
+    """The values of a message, or their codes, collected slice by slice.
+
+    Args:
+        whole: the layout of the message.
+    """
+
+    def __init__(self, whole: Layout) -> None:
+        self._n = whole.kept
+        self._all: Tensor | None = None
+        self._scales: list[Tensor] = []
+        self._width = 0
+        self._unfinished: Tensor | None = None
+
+    def add(self, part: Slice, values: Tensor | Codes) -> None:
+        """Takes the values of the next slice, in the layout `Slice.padded`."""
+        before, end = part.first % CHUNK, part.first + part.layout.kept
+        if isinstance(values, Tensor):
+            if self._all is None:
+                self._all = host.empty(self._n, device=values.device)
+            self._all[part.first : end] = values[before:]
+            return
+        width, table = values.width, kernels.active(values.packed.device)
+        if self._all is None:
+            self._all = host.empty(packed_bytes(self._n, width), torch.uint8, values.packed.device)
+        self._width = width
+        self._scales.append(values.scales[1:] if before else values.scales)
+        # Codes are packed in blocks. The first of these holds the last codes of the slice before.
+        shared, n = part.first % BLOCK, values.n - before // BLOCK * BLOCK
+        packed = values.packed[packed_bytes(values.n - n, width) :]
+        if self._unfinished is not None and shared:
+            block = packed[: packed_bytes(min(n, BLOCK), width)]
+            codes = table.unpack(block, min(n, BLOCK), width)
+            codes[:shared] = self._unfinished
+            block.copy_(table.pack(codes, width))
+        self._all[packed_bytes(part.first - shared, width) :][: len(packed)] = packed
+        last = packed[packed_bytes(n // BLOCK * BLOCK, width) :]
+        self._unfinished = table.unpack(last, n % BLOCK, width) if end < self._n else None
+
+    def values(self) -> Tensor | Codes:
+        """Returns what `Quantizer.encode` makes of all values at once."""
+        assert self._all is not None
+        if not self._width:
+            return self._all
+        return Codes(self._all, self._n, self._width, torch.cat(self._scales))
+
+
+def values_between(C: Compressor, payload: Payload, first: int, last: int) -> Tensor:
+    """Returns `C.values(payload)[first:last]`, and decodes little more than that."""
+    at, codes = payload.layout, payload.values
+    if not isinstance(codes, Codes) or not C.quantizer.by_block or last - first == at.kept:
+        values = C.values(payload)
+        return values if last - first == len(values) else values[first:last]
+    if first == last:
+        return host.empty(0, device=payload.device)
+    low, high = first // BLOCK * BLOCK, min(at.kept, -(-last // BLOCK) * BLOCK)
+    own, blocks = _between(at, low, high)
+    packed = codes.packed[packed_bytes(low, codes.width) : packed_bytes(high, codes.width)]
+    some = Codes(packed, high - low, codes.width, codes.scales[blocks])
+    return C.quantizer.decode(some, own, payload.key)[first - low : last - low]
+
+
+@lru_cache(maxsize=512)
+def _between(at: Layout, low: int, high: int) -> tuple[Layout, slice]:
+    """Returns the layout of the codes low:high, and which of the blocks they belong to."""
+    starts = at.blocks.numpy()
+    a, b = int(starts.searchsorted(low, "right")) - 1, int(starts.searchsorted(high))
+    blocks = torch.from_numpy(starts[a : b + 1].clip(low, high) - low)
+    return replace(at, blocks=blocks, codes=blocks), slice(a, b)

@@ -1,0 +1,81 @@
+"""The compressor of a round whose stage limits its density, so that it fits a slow link."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+
+from thinwire.algorithm.compress.base import Chain, Compressor
+from thinwire.algorithm.compress.by_tensor import ByTensor
+from thinwire.algorithm.compress.layout import kept_of
+from thinwire.algorithm.compress.topk import TopK
+from thinwire.base.schedules import FLUSH_SMALL, SHORT_WARM_UP
+
+MIN_ENTRIES = 256
+"""The limit leaves each tensor so many entries. Biases, norms and small heads weigh nothing on a
+link, and the whole model suffers if their updates arrive late."""
+
+
+@dataclass(frozen=True, repr=False)
+class LimitedTopK(TopK):
+    """`TopK` whose density a stage has lowered, except in small tensors.
+
+    Args:
+        unlimited: the density without the limit.
+    """
+
+    unlimited: float = 1.0
+
+    def count(self, length: int, width: int) -> int:
+        protected = min(MIN_ENTRIES, kept_of(length, None, self.unlimited, None))
+        return max(super().count(length, width), protected)
+
+
+@dataclass(frozen=True, repr=False)
+class FlushingTopK(TopK):
+    """`TopK` that keeps all entries of a small tensor."""
+
+    def count(self, length: int, width: int) -> int:
+        return length if length <= MIN_ENTRIES else super().count(length, width)
+
+
+def in_stage(compressor: Compressor, round: int, sparsity: int) -> Compressor:
+    """Returns the compressor of one round, given the `Stage.sparsity` of that round.
+
+    The limit shortens the sparsity warm-up of a `TopK` by tensor, as the presets have it, and never
+    goes below its final density. Any other compressor stays as the user has set it.
+
+    Example:
+        >>> from thinwire.base.flat import Spans
+        >>> from thinwire.algorithm.compress import SPARSE
+        >>> spans = Spans(("weight", "bias"), ((100, 100), (100,)))
+        >>> [in_stage(SPARSE, 0, n).layout(spans).counts.tolist() for n in (0, 10, 100)]
+        [[10000, 100], [1000, 100], [500, 100]]
+        >>> [in_stage(SPARSE, 999, n).layout(spans).counts.tolist() for n in (0, FLUSH_SMALL)]
+        [[500, 5], [500, 100]]
+    """
+    if sparsity == SHORT_WARM_UP:
+        return compressor.in_round(round * (round + 2))
+    own = compressor.in_round(round)
+    return _limited(compressor, own, sparsity) if sparsity else own
+
+
+@lru_cache(maxsize=1024)
+def _limited(agreed: Compressor, own: Compressor, sparsity: int) -> Compressor:
+    if isinstance(agreed, ByTensor):
+        assert isinstance(own, ByTensor)
+        pairs = zip(dict(agreed.rules).items(), dict(own.rules).values(), strict=True)
+        return ByTensor(tuple((name, _limited(C, now, sparsity)) for (name, C), now in pairs))
+    first = own.sparsifier
+    if not (agreed.thins and isinstance(first, TopK) and first.scope == "tensor"):
+        return own
+    assert first.density is not None
+    density = max(1 / sparsity, agreed.sparsifier.density or 0.0)
+    top_k: TopK
+    if sparsity == FLUSH_SMALL:
+        top_k = FlushingTopK(density=first.density, small_dense=first.small_dense)
+    elif first.density > density:
+        top_k = LimitedTopK(density=density, small_dense=first.small_dense, unlimited=first.density)
+    else:
+        return own
+    return top_k >> own.quantizer if isinstance(own, Chain) else top_k

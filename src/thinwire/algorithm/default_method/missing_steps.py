@@ -1,0 +1,115 @@
+"""Raises the step size of a run that takes fewer steps than its script would on one machine.
+
+Machines that share an epoch take an Nth of its steps. At a rate that is too low to reach the
+optimum, they would so learn much less. Their moves show it: each continues the earlier ones.
+
+    c      = the mean cosine of each tensor's last move with its earlier moves
+    factor = factor exp(UP (c - STRAIGHT))    if c is above STRAIGHT
+    factor = factor exp(DOWN (c - BENT))      if c is below BENT
+
+The factor is at least 1, and takes the model no further than the missing steps would have. At a
+high rate it stays at 1, since a longer move would overshoot where more steps would not.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+
+import numpy as np
+
+from thinwire.algorithm.default_method.sample import TINY, Sample, Values
+
+STEPS = 8
+"""A move has at least so many local steps; momentum makes shorter ones agree at any rate."""
+STRAIGHT = (0.57, 0.45, 0.38)
+"""For the second move, the third, and all later ones: the first ones agree at any rate."""
+BENT = 0.22
+UP = 8.0
+DOWN = 2.0
+FOLLOWS = 1 / 16
+"""The rate at which the average of the earlier moves follows them."""
+LONGEST = 0.2
+"""No boost lengthens a move beyond this share of the weights' norm."""
+MAX_STEP_SIZE = 8.0
+"""However many steps are missing, it raises no step size beyond this."""
+
+
+@dataclass(frozen=True, eq=False)
+class Boost:
+    """What a worker remembers of the anchor's moves for the boost.
+
+    Args:
+        values: the sample of the anchor when the present move began.
+        earlier: the average of its earlier moves, each of which had the norm 1 in each tensor.
+        factor: on all step sizes, at least 1.
+        moves: how many there were.
+        steps: the local steps of the present move.
+        lr: the learning rate at the end of the last move.
+
+    Example:
+        >>> from thinwire.base.flat import Spans
+        >>> sample, ones = Sample.of(Spans.of(500)), np.ones(500, np.float32)
+        >>> travels = swings = Boost.at(100 * ones)
+        >>> for n in (1, 2):
+        ...     travels = travels.after((100 + n) * ones, sample, steps=8, lr=0.1, limit=4.0)
+        ...     swings = swings.after((100 + n % 2) * ones, sample, steps=8, lr=0.1, limit=4.0)
+        >>> round(travels.factor, 2), swings.factor
+        (4.0, 1.0)
+    """
+
+    values: Values
+    earlier: Values
+    factor: float = 1.0
+    moves: int = 0
+    steps: int = 0
+    lr: float = 0.0
+
+    @staticmethod
+    def at(values: Values, factor: float = 1.0) -> Boost:
+        """Returns the boost of an anchor whose earlier moves are not known."""
+        return Boost(values, np.zeros_like(values), factor)
+
+    def after(self, values: Values, sample: Sample, steps: int, lr: float, limit: float) -> Boost:
+        """Returns the boost after a round.
+
+        Args:
+            values: the sample of the new anchor.
+            sample: its layout.
+            steps: the round's local steps.
+            lr: the learning rate at their end.
+            limit: of the factor; see `limit_for`.
+        """
+        if self.steps + steps < STEPS:
+            return replace(self, steps=self.steps + steps)
+        move = values - self.values
+        squares, lengths = sample.dots(move, move), sample.dots(self.earlier, self.earlier)
+        move *= sample.spread((squares > TINY) / np.sqrt(squares + TINY))
+        weights, factor = sample.counts * (squares > TINY) * (lengths > TINY), self.factor
+        if weights.any():
+            cosines = sample.dots(self.earlier, move) / np.sqrt(lengths + TINY)
+            # The cosine of n entries is uncertain by 1 / sqrt(n).
+            c = math.fsum(weights * cosines) / weights.sum() - 1 / math.sqrt(weights.sum())
+            straight = STRAIGHT[min(self.moves, len(STRAIGHT)) - 1]
+            # In a warm-up the rate is low on purpose, and its rise takes the factor's place.
+            rises = self.lr / lr if lr > self.lr else math.exp(UP * max(0.0, c - straight))
+            size = math.sqrt(math.fsum(sample.dots(values, values)) / math.fsum(squares))
+            factor *= min(rises * math.exp(DOWN * min(0.0, c - BENT)), LONGEST * size)
+        factor = max(1.0, min(factor, limit))
+        earlier = self.earlier + np.float32(FOLLOWS) * (move - self.earlier)
+        return Boost(values, earlier, factor, self.moves + 1, 0, lr)
+
+
+def limit_for(step_ratio: float, step_size: float) -> float:
+    """Returns the factor that makes up for all missing steps, given the step size without it.
+
+    Example:
+        >>> limit_for(4.0, step_size=2.0), limit_for(4.0, 1.0), limit_for(1.0, 2.0)
+        (2.0, 4.0, 1.0)
+    """
+    return max(1.0, min(step_ratio, MAX_STEP_SIZE) / step_size)
+
+
+def limit_of_earlier_releases(N: int) -> float:
+    """Returns the factor that they allowed any run, whose learning rate may rely on it."""
+    return float(min(1.5 * max(N, 3) ** 0.75, MAX_STEP_SIZE))

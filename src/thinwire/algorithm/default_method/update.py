@@ -1,0 +1,347 @@
+"""The one pass over a worker's entries, which applies the `Coefficients` of each tensor.
+
+    start       = anchor - lookahead residual    where its local steps began
+    start - end = w start + learned              w: what decoupled weight decay has taken
+    update      = w start + step_size orthogonalize(learned)
+
+It reads no value on the host. Only the compressed result reaches other workers, so nothing here has
+to be bit-identical between devices.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import product
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from thinwire.algorithm.default_method.lookahead import STABLE_STEP_SIZE
+from thinwire.algorithm.default_method.orthogonalize import factors_of, keep_only, orthogonalize
+from thinwire.base import flat, host, piecewise
+from thinwire.base.batches import batches_of, change_each
+from thinwire.base.private_apis.torch import copy_each
+
+BATCH = {"cpu": 1 << 20, "cuda": 1 << 25}
+"""Entries that are computed together: a device needs few, large launches."""
+
+
+class LocalSteps(NamedTuple):
+    """What has happened to the model in a round, apart from what it has learned.
+
+    Args:
+        decays: by the identity of each parameter, the share of it that weight decay has taken.
+        written: the identities of the parameters that the program has written to.
+    """
+
+    decays: dict[int, float]
+    written: frozenset[int]
+
+
+class Coefficients(NamedTuple):
+    """All that the method decides about one tensor in one round. By default it changes nothing.
+
+    Args:
+        step_size: the factor on its update.
+        orthogonal: how much of the orthogonalization it gets, from 0 to 1.
+        lookahead: the fraction of its pending updates by which a worker trains ahead of the anchor.
+    """
+
+    step_size: float = 1.0
+    orthogonal: float = 0.0
+    lookahead: float = 1 / STABLE_STEP_SIZE
+
+
+class Team(NamedTuple):
+    """Ranks that hold the same update, and divide its matrices among them.
+
+    Args:
+        size: their number. It decides which matrices are computed together, and so the last bits.
+        rank: this one's number.
+        take_from: overwrites a tensor with that of a rank; None if this rank computes all itself.
+    """
+
+    size: int = 1
+    rank: int = 0
+    take_from: Callable[[int, Tensor], None] | None = None
+
+
+ALONE = Team()
+
+
+@dataclass(frozen=True, eq=False)
+class Trained:
+    """A tensor after a worker's local steps; all its fields have the shape that this rank holds.
+
+    Args:
+        anchor: its agreed values.
+        end: its values now.
+        coefficients: what to do to its update.
+        decay: the share of it that weight decay has taken.
+        residual: what the worker has not sent of it yet.
+        lead: the share of that by which the local steps began ahead of the anchor.
+        rows: if this rank sends only some rows, returns those of a tensor of this shape.
+        stacked: whether it holds a matrix for each index of its leading axes, as experts do.
+        written: whether the program has written to it; no lead may take that back.
+    """
+
+    anchor: Tensor
+    end: Tensor
+    coefficients: Coefficients
+    decay: float = 0.0
+    residual: Tensor | None = None
+    lead: float = 0.0
+    rows: Callable[[Tensor], Tensor] | None = None
+    stacked: bool = False
+    written: bool = False
+
+    def start(self) -> Tensor:
+        """Returns where the local steps began, in float32, rounded as the model was then."""
+        if self.residual is None or not self.lead:
+            return self.anchor.to(self.end.dtype).float()
+        if self.anchor.device.type == "cpu" and self.end.dtype == torch.float32:
+            start = host.shaped_like(self.anchor).copy_(self.anchor)
+        else:
+            start = self.anchor.to(self.end.dtype, copy=True)
+        move_ahead(start, self.residual, self.lead)
+        return start.float()
+
+    def pieces(self) -> Iterator[Trained]:
+        """Yields it in pieces that are small enough for temporaries."""
+        cut = partial(piecewise.pieces, most=_at_once(self.anchor.device))
+        residuals = iter(()) if self.residual is None else cut(self.residual)
+        for anchor, end in zip(cut(self.anchor), cut(self.end), strict=True):
+            yield replace(self, anchor=anchor, end=end, residual=next(residuals, None), rows=None)
+
+    def matrices(self, place: Tensor) -> Iterator[tuple[Trained, Tensor]]:
+        """Yields each matrix of a stack, with its part of a tensor of this shape."""
+        for at in product(*map(range, self.end.shape[:-2])):
+            residual = None if self.residual is None else self.residual[at]
+            one = replace(
+                self, anchor=self.anchor[at], end=self.end[at], residual=residual, rows=None
+            )
+            yield one, place[at]
+
+
+class _Stacks(NamedTuple):
+    """A batch of tensors, each field (b, r, c).
+
+    Args:
+        start: where their local steps began.
+        learned: start - end, without weight decay.
+        moved: a mask of the entries that steps have moved.
+    """
+
+    start: Tensor
+    learned: Tensor
+    moved: Tensor
+
+
+def move_ahead(tensor: Tensor, pending: Tensor, share: float) -> None:
+    """Subtracts a share of a pending update from a tensor, in place."""
+    most = _at_once(pending.device)
+    views = (piecewise.pieces(flat.once_each(t, like=tensor), most) for t in (tensor, pending))
+    for own, part in zip(*views, strict=True):
+        # Two operations, which round alike everywhere: an entry that no step moves must end
+        # exactly at `Trained.start`.
+        own.sub_(part.to(own.device).float() * host.float_(share))
+
+
+def move_all_ahead(moves: Sequence[tuple[Tensor, Tensor, float]]) -> None:
+    """Like `move_ahead` with each of these arguments; small tensors of one kind move together."""
+    by_share = defaultdict(list)
+    for tensor, pending, share in moves:
+        by_share[share, pending.dtype].append((tensor, pending))
+    for (share, _), pairs in by_share.items():
+        change_each(partial(move_ahead, share=share), *zip(*pairs, strict=True))
+
+
+def shaped_update(
+    tensors: Sequence[Trained], device: torch.device, leads: bool = False, team: Team = ALONE
+) -> Tensor:
+    """Returns the shaped update of these tensors as one vector.
+
+    It is in bfloat16, which is precise enough for the two bits an entry that are sent.
+    Memory: 2 bytes an entry, and while it runs some six float32 copies of a batch.
+
+    Args:
+        tensors: a worker's, after its local steps.
+        device: where their anchors are.
+        leads: also moves each `end` to where the worker trains on while this update travels: from
+            its start, by its lookahead times the update.
+        team: the ranks that make this call together.
+    """
+    shapes = [t.end if t.rows is None else t.rows(t.end) for t in tensors]
+    d = sum(t.numel() for t in shapes)
+    # Orthogonalizing and compressing free temporaries of different sizes, which would add up.
+    if is_large := device == host.CPU and d > 16 * BATCH["cpu"]:
+        host.make_room()
+    update = host.empty_bfloat16(d, device)
+    places = dict(zip(tensors, flat.pieces(update, shapes), strict=True))
+    at_once = _at_once(device)
+    matrices = {}
+    plain = []
+    for t, own in places.items():
+        if not t.end.numel():
+            continue
+        if t.coefficients.orthogonal and not t.stacked:
+            matrices[t] = own
+        elif not t.coefficients.orthogonal and t.end.numel() <= at_once:
+            plain.append(t)
+        else:
+            _shape_in_parts(t, own, leads, team)
+    for indices in batches_of([t.end for t in plain], [t.decay for t in plain]):
+        batch = [plain[n] for n in indices]
+        _write_batch(batch, _stacked(batch, device), leads, places)
+    _shape_matrices(matrices, device, leads, team)
+    if is_large:
+        host.make_room()
+    return update
+
+
+def _shape_in_parts(t: Trained, own: Tensor, leads: bool, team: Team) -> None:
+    """Writes the shaped update of a stack of matrices, or of a large plain tensor, to `own`."""
+    device = own.device
+    whole = own if t.rows is None else torch.empty_like(t.anchor, dtype=own.dtype)
+    if t.coefficients.orthogonal:
+        _shape_matrices(dict(t.matrices(whole)), device, leads, team)
+    else:
+        for piece, place in zip(t.pieces(), piecewise.pieces(whole, _at_once(device)), strict=True):
+            _shape_piece(piece, place, leads)
+    if t.rows is not None:
+        own.copy_(t.rows(whole))
+
+
+def _shape_piece(t: Trained, place: Tensor, leads: bool) -> None:
+    used = _used_rows(t)
+    if used is None:
+        _write_batch([t], _stacked([t], place.device), leads, {t: place})
+        return
+    place.zero_()
+    if not len(used):
+        return
+    residual = None if t.residual is None else t.residual[used]
+    few = replace(t, anchor=t.anchor[used], end=t.end[used], residual=residual)
+    update = torch.empty_like(few.end, dtype=place.dtype)
+    _write_batch([few], _stacked([few], place.device), leads, {few: update})
+    place[used] = update
+    if leads:
+        t.end[used] = few.end
+
+
+def _used_rows(t: Trained) -> Tensor | None:
+    """Returns the rows of an embedding that have something to send; None if most may have."""
+    # To find them on a GPU would be a synchronization.
+    is_on_cpu = t.end.device == t.anchor.device == host.CPU
+    if t.decay or not (is_on_cpu and t.end.dim() == 2 and t.end.is_contiguous()):
+        return None
+    moved = torch.sub(t.anchor.to(t.end.dtype), t.end, out=host.shaped_like(t.end))
+    sizes = moved.abs_().sum(1)
+    if t.residual is not None and t.lead:
+        sizes += torch.linalg.vector_norm(t.residual, dim=1)
+    used = sizes.nonzero()[:, 0]
+    return used if 2 * len(used) < len(sizes) else None
+
+
+def _shape_matrices(
+    places: dict[Trained, Tensor], device: torch.device, leads: bool, team: Team
+) -> None:
+    """Writes the shaped update of each matrix to its place."""
+    batches = list(_batches(list(places), device, team.size))
+    size, rank = (team.size, team.rank) if team.take_from else (1, 0)
+    for first in range(0, len(batches), size):
+        # Each rank orthogonalizes one batch before any of them waits for another's.
+        turn = batches[first : first + size]
+        own = [_stacked(batch, device, orthogonalizes=True) for batch in turn[rank : rank + 1]]
+        for owner, batch in enumerate(turn):
+            stacks = own.pop() if owner == rank else _stacked(batch, device)
+            if team.take_from:
+                team.take_from(owner, stacks.learned)
+            _write_batch(batch, stacks, leads, places)
+            del stacks
+
+
+def _write_batch(
+    batch: list[Trained], stacks: _Stacks, leads: bool, places: dict[Trained, Tensor]
+) -> None:
+    """Scales the updates, and writes each to its place; with `leads` it moves each tensor ahead."""
+    start, learned, moved = stacks
+    step_sizes = [t.coefficients.step_size for t in batch]
+    update = learned.mul_(factors_of(step_sizes, start.device))
+    if decay := batch[0].decay:
+        # A step size under 1 shortens the decay, too, which would else pull the optimum towards
+        # zero.
+        decays = [decay * min(1.0, size) for size in step_sizes]
+        keep_only(update.add_(start * factors_of(decays, start.device)), moved)
+    shape = (len(batch), *batch[0].end.shape)
+    pairs = zip(batch, update.view(shape).unbind(), strict=True)
+    copy_each([places[t] for t in batch], [u if t.rows is None else t.rows(u) for t, u in pairs])
+    if leads:
+        lookaheads = factors_of([-t.coefficients.lookahead for t in batch], start.device)
+        ahead = update.mul_(lookaheads).add_(start).view(shape)
+        _write_ends(batch, ahead)
+
+
+def _write_ends(batch: list[Trained], values: Tensor) -> None:
+    pairs = [(t.end, own) for t, own in zip(batch, values.unbind(), strict=True) if not t.written]
+    ends = [flat.once_each(end) for end, _ in pairs]
+    flat.copy_all(ends, [flat.once_each(own, like=end) for end, own in pairs])
+
+
+def _stacked(batch: list[Trained], device: torch.device, orthogonalizes: bool = False) -> _Stacks:
+    first = batch[0]
+    rows = len(first.end) if first.end.dim() else 1
+
+    def stack(tensors: list[Tensor]) -> Tensor:
+        whole = tensors[0] if len(batch) == 1 else torch.stack(tensors)
+        return whole.reshape(len(batch), rows, -1)
+
+    leads = {0.0 if t.residual is None else t.lead for t in batch}
+    if len(batch) > 1 and len(leads) == 1:
+        # As in `Trained.start`.
+        start = stack([t.anchor for t in batch]).to(first.end.dtype)
+        if lead := leads.pop():
+            move_ahead(start, stack([t.residual for t in batch if t.residual is not None]), lead)
+        start = start.float()
+    else:
+        start = stack([t.start() for t in batch])
+    # State on the host goes through the model's card, which needs room for one tile only.
+    end = stack([first.end.to(device)] if len(batch) == 1 else [t.end for t in batch]).to(device)
+    learned, moved = _learned(start, end, first.decay)
+    del end
+    card = first.end.device if first.end.device.type == "cuda" else device
+    if orthogonalizes:
+        orthogonalize(learned, start, moved, [t.coefficients.orthogonal for t in batch], card)
+    return _Stacks(start, learned, moved)
+
+
+def _at_once(device: torch.device) -> int:
+    return BATCH.get(device.type, BATCH["cuda"])
+
+
+def _batches(matrices: list[Trained], device: torch.device, ranks: int) -> Iterator[list[Trained]]:
+    alike = defaultdict(list)
+    for t in matrices:
+        alike[t.end.shape, t.end.dtype, t.end.device, t.decay].append(t)
+    for same in alike.values():
+        count = max(1, _at_once(device) // same[0].end.numel())
+        count = min(count, -(-len(same) // ranks))
+        yield from (same[at : at + count] for at in range(0, len(same), count))
+
+
+def _learned(start: Tensor, end: Tensor, decay: float) -> tuple[Tensor, Tensor]:
+    """Returns start - end without weight decay, and a mask of the entries that steps have moved."""
+    # The others stay as they are: a program may hold them at zero, and an optimizer does not decay
+    # a tensor that has no gradient.
+    if start.device.type == "cpu":
+        learned = torch.sub(start, end.float(), out=host.shaped_like(start))
+        # A CPU makes and applies a mask of numbers five times as fast as one of bools.
+        moved = torch.ne(learned, 0, out=host.shaped_like(learned)).view(torch.int32).clamp_(max=1)
+    else:
+        learned = (start - end.float()).contiguous()  # Other ranks may receive it.
+        moved = learned != 0
+    return keep_only(learned.sub_(start, alpha=decay), moved) if decay else learned, moved

@@ -1,0 +1,278 @@
+"""Asynchronous: each worker sends at times of its own, and the master answers it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from typing import ClassVar
+
+import torch
+from torch import Tensor
+
+from thinwire.algorithm.compress import Compressor
+from thinwire.algorithm.exchange.base import (
+    Exchange,
+    ExchangeState,
+    Feedback,
+    NoFeedback,
+    RoundCoroutine,
+    StateField,
+    SyncMode,
+    check_feedback,
+    max_update_bytes,
+    unseal_update,
+    zero_residual,
+)
+from thinwire.algorithm.exchange.context import RoundContext
+from thinwire.algorithm.exchange.failure import ABORT_BODY, decode_abort, encode_abort
+from thinwire.algorithm.exchange.hub import (
+    Form,
+    Head,
+    changed,
+    encode_values,
+    max_anchor_bytes,
+    read_values,
+)
+from thinwire.algorithm.exchange.outcome import Outcome, Result
+from thinwire.algorithm.exchange.updates import Codec
+from thinwire.algorithm.outer import Average, Outer, OuterState, check_on_master
+from thinwire.algorithm.serialization.frame import HEADER, Kind, seal, unseal
+from thinwire.base import host
+from thinwire.base.arguments import of_kind, whole
+from thinwire.base.flat import Spans, Vector
+from thinwire.base.host import Bytes
+from thinwire.base.schedules import H_at
+from thinwire.errors import ConfigError, FrameError, NonFiniteError
+from thinwire.transport.ranks.base import CommCoroutine, Recv, Send, sendrecv
+
+
+@dataclass(frozen=True, repr=False)
+class Asynchronous(Exchange):
+    """At each tick of a common clock, the workers whose gap ends there send to the master.
+
+    Worker, at the end of its gap: u = delta + m, delta against the copy that it last received;
+    send C(u); m = u - sent; its anchor is the reply.
+    Master: x = outer(x, (sum of what these workers sent, in rank order) / N); reply x to them.
+
+    The clock is the local step: all ranks take them together, as `LockStep` and a process group
+    do. Which workers send follows from the seed (`RandomGaps`), so a tick without any costs
+    nothing. If an update holds a NaN, the workers of that tick receive the error, and the master
+    stops; the others find it gone when they next send.
+
+    Cost: 2 steps; a worker sends |C| and receives at most the new values of the entries that
+    changed since its last reply, or the whole model where that is smaller. Memory: the residual,
+    one d-vector; the master its model, and when each entry last changed: two more.
+
+    Args:
+        feedback: the workers' error feedback, `Feedback()` or `NoFeedback()`.
+        outer: how the master's model moves along what it received.
+        root: the rank that is also the master.
+
+    Source: Qsparse-local-SGD (arXiv 1906.02367), Algorithm 2.
+    Differs: the reply is exact and in the fewest bytes, and is counted.
+    """
+
+    replicates: ClassVar[bool] = False
+    on_device: ClassVar[bool] = False
+    sync_mode: ClassVar[SyncMode] = "scheduled"
+    hands_anchor: ClassVar[bool] = True
+    in_place: ClassVar[bool] = True
+    state_fields: ClassVar[dict[str, StateField]] = {
+        **Exchange.state_fields,
+        "master/": StateField(late=True),
+    }
+    feedback: Feedback | NoFeedback = field(default_factory=Feedback)
+    outer: Outer = field(default_factory=Average)
+    root: int = 0
+
+    def __post_init__(self) -> None:
+        of_kind(self, "feedback", self.feedback, Feedback, NoFeedback)
+        check_on_master(self, self.outer)
+        whole(self, "root", self.root, 0, 65535)
+
+    def check(self, compressor: Compressor, spans: Spans) -> None:
+        check_feedback(self.feedback, compressor, spans, "Asynchronous")
+
+    def init(self, ctx: RoundContext) -> ExchangeState:
+        if self.root >= ctx.N:
+            raise ConfigError(
+                f"Asynchronous(root={self.root}): root must be a rank of the group, 0 to "
+                f"{ctx.N - 1}"
+            )
+        return zero_residual(self.feedback, ctx)
+
+    def agreed(self, anchor: Tensor, state: ExchangeState) -> Tensor:
+        return state.get("master/x", anchor)
+
+    def round(
+        self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
+    ) -> RoundCoroutine:
+        u = self.feedback.unsent(delta, state)
+        frame, own = Codec(ctx, 1).message(u)
+        yield from sendrecv((Send(self.root, frame, max_update_bytes(ctx)),))
+        if ctx.rank == self.root:
+            state = yield from self.serve_step(anchor, state, ctx)
+        frames = yield from sendrecv(recvs=(Recv(self.root, max_reply_bytes(ctx)),))
+        address = ctx.address(self.root)
+        kind, body = unseal(frames[0], address, Kind.ANCHOR, Kind.REFUSAL)
+        reader = ctx.reader(body, self.root)
+        if kind is Kind.REFUSAL:
+            raise decode_abort(reader, ctx.round)
+        model = read_values(reader, Head.read(reader).form, anchor)
+        reader.end()
+        return Outcome(u, [Result(0, ctx.spans.d, sent=own, start=model)], ctx, state)
+
+    def serve_step(
+        self, anchor: Tensor, state: ExchangeState, ctx: RoundContext
+    ) -> CommCoroutine[ExchangeState]:
+        if ctx.rank != self.root:
+            return state
+        desk = Desk.of(state, anchor, ctx, self.outer).tick(ctx.called)
+        at = {rank: desk.place(rank, ctx) for rank in desk.speakers}
+        recvs = tuple(Recv(rank, max_update_bytes(place)) for rank, place in at.items())
+        frames = yield from sendrecv(recvs=recvs)
+        received = dict(zip(at, frames, strict=True))
+        try:
+            answered = desk.apply(received, at, self.outer, ctx)
+            replies = answered.replies(at, self.root)
+        except (NonFiniteError, FrameError) as error:
+            reason = encode_abort(error)
+            replies = {r: seal(Kind.REFUSAL, p.address(self.root), reason) for r, p in at.items()}
+            yield from sendrecv(posts(replies, ctx))
+            if ctx.rank in at:
+                return state  # Its own worker raises what it receives.
+            raise decode_abort(ctx.reader(reason, self.root), ctx.round) from None
+        yield from sendrecv(posts(replies, ctx))
+        return {**state, **answered.after(ctx).memory()}
+
+
+def max_reply_bytes(ctx: RoundContext) -> int:
+    """Returns the most bytes a master's answer can have."""
+    return max(max_anchor_bytes(ctx.spans.d), HEADER + ABORT_BODY)
+
+
+def posts(replies: dict[int, Bytes], ctx: RoundContext) -> tuple[Send, ...]:
+    """Returns one send for each rank's reply."""
+    return tuple(Send(rank, frame, max_reply_bytes(ctx)) for rank, frame in replies.items())
+
+
+KEPT = ("x", "version", "touched", "clock", "due", "spoken", "heard")
+"""The names under which checkpoints hold the first fields of a `Desk`."""
+OUTER = "master/outer/"
+
+
+@dataclass(frozen=True, eq=False)
+class Desk:
+    """A master's state: its model, and when each worker last sent and sends next.
+
+    Args:
+        x: (d,) float32, its model.
+        version: (1,) int64, how often it has changed.
+        touched: (d,) int64, the version at which an entry last changed.
+        clock: (1,) int64, ticks so far.
+        due: (N,) int64, the tick at which each rank sends next.
+        rounds: (N,) int64, how often each has sent, which is the number of its current round.
+        versions: (N,) int64, the version each rank last received.
+        outer: what the outer step remembers.
+        called: whether `sync()` made all ranks send at this tick.
+    """
+
+    x: Tensor
+    version: Tensor
+    touched: Tensor
+    clock: Tensor
+    due: Tensor
+    rounds: Tensor
+    versions: Tensor
+    outer: OuterState
+    called: bool = False
+
+    @staticmethod
+    def of(state: ExchangeState, anchor: Tensor, ctx: RoundContext, outer: Outer) -> Desk:
+        """Returns the desk that a state holds, or a new one if all still hold the first anchor."""
+        if "master/x" not in state:
+            first = [H_at(ctx.H, 0, replace(ctx.key, rank=r, round=0)) for r in range(ctx.N)]
+            never = host.ints([0] * ctx.N)
+            zeros = torch.zeros(len(anchor), dtype=torch.int64, device=host.CPU)
+            none = host.ints([0])
+            # A copy, since this rank's own rounds overwrite its anchor.
+            x = anchor.clone()
+            return Desk(x, none, zeros, none, host.ints(first), never, never, outer.init(x))
+        outer_state = {k[len(OUTER) :]: v for k, v in state.items() if k.startswith(OUTER)}
+        x, version, touched, clock, due, rounds, versions = (
+            state[f"master/{name}"] for name in KEPT
+        )
+        return Desk(x, version, touched, clock, due, rounds, versions, outer_state)
+
+    def memory(self) -> ExchangeState:
+        """Returns the tensors by name, as `of` reads them."""
+        outer = {f"{OUTER}{k}": v for k, v in self.outer.items()}
+        kept = self.x, self.version, self.touched, self.clock, self.due, self.rounds, self.versions
+        return {f"master/{name}": t for name, t in zip(KEPT, kept, strict=True)} | outer
+
+    def tick(self, called: bool) -> Desk:
+        """Returns the desk one local step later; a `sync()` of all ranks is no step."""
+        return replace(self, clock=self.clock if called else self.clock + 1, called=called)
+
+    @property
+    def speakers(self) -> list[int]:
+        """The ranks that send at this tick, ascending."""
+        N = len(self.due)
+        return (
+            list(range(N)) if self.called else (self.due == self.clock).nonzero().view(-1).tolist()
+        )
+
+    def place(self, rank: int, ctx: RoundContext) -> RoundContext:
+        """Returns the context of that rank, which counts its own rounds."""
+        round = int(self.rounds[rank])
+        return replace(ctx, rank=rank, round=round, key=replace(ctx.key, rank=rank, round=round))
+
+    def apply(
+        self, frames: dict[int, Bytes], at: dict[int, RoundContext], outer: Outer, ctx: RoundContext
+    ) -> Desk:
+        """Returns the desk after x = outer(x, (sum of sent) / N).
+
+        Raises:
+            NonFiniteError, FrameError: nothing of this tick is applied.
+        """
+        bodies, alarms = {}, []
+        for rank, frame in frames.items():
+            bodies[rank], broken = unseal_update(frame, rank, at[rank])
+            if broken is not None:
+                alarms.append((rank, broken))
+        if alarms:
+            raise NonFiniteError(alarms, ctx.round)
+        if not bodies:
+            return self
+        updates = []
+        for rank, body in bodies.items():
+            # Ranks in other rounds may keep another share of the entries.
+            reader = at[rank].reader(body, rank)
+            updates.append(Codec(at[rank], len(bodies)).read(reader, rank))
+            reader.end()
+        mean = Outcome.of(Result(0, ctx.spans.d, updates, ctx.N), ctx)
+        mean.check()
+        x, outer_state = outer.step(self.x, mean.vectors()[0], self.outer)
+        version = self.version + 1
+        touched = torch.where(changed(self.x, x), version, self.touched)
+        return replace(self, x=x, version=version, touched=touched, outer=outer_state)
+
+    def replies(self, at: dict[int, RoundContext], root: int) -> dict[int, Bytes]:
+        """Returns the frame that brings each of these ranks the model."""
+        frames: dict[int, Bytes] = {}
+        for rank, place in at.items():
+            since = int(self.versions[rank])
+            news = (self.touched > since).nonzero().view(-1)
+            head = Head(since, int(self.version), True, Form.WHOLE)
+            body = encode_values(self.x, news, head)
+            frames[rank] = seal(Kind.ANCHOR, place.address(root), body)
+        return frames
+
+    def after(self, ctx: RoundContext) -> Desk:
+        """Returns the desk after its replies: each worker that sent begins a round and a gap."""
+        rounds, versions, due = self.rounds.clone(), self.versions.clone(), self.due.clone()
+        for rank in self.speakers:
+            rounds[rank] += 1
+            versions[rank] = self.version
+            round = int(rounds[rank])
+            due[rank] = self.clock + H_at(ctx.H, round, replace(ctx.key, rank=rank, round=round))
+        return replace(self, rounds=rounds, versions=versions, due=due)

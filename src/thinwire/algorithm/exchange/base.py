@@ -1,0 +1,421 @@
+"""The interface of every exchange, error feedback, and helpers for exchanges of one's own."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from typing import Any, ClassVar, Literal, TypeAlias
+
+import torch
+from torch import Tensor
+
+from thinwire.algorithm.compress import Compressor, Payload
+from thinwire.algorithm.compress.pending import Pending
+from thinwire.algorithm.exchange.context import RoundContext, tensor_name
+from thinwire.algorithm.exchange.failure import NONFINITE_BODY, ModelChanged
+from thinwire.algorithm.exchange.outcome import ExchangeState as ExchangeState  # noqa: PLC0414
+from thinwire.algorithm.exchange.outcome import Outcome
+from thinwire.algorithm.exchange.traffic import Traffic, TrafficContext
+from thinwire.algorithm.exchange.updates import Codec
+from thinwire.algorithm.outer import Outer
+from thinwire.algorithm.serialization.body import Reader, unpack
+from thinwire.algorithm.serialization.frame import HEADER, Kind, unseal
+from thinwire.base import host
+from thinwire.base.arguments import in_range, one_of
+from thinwire.base.flat import Spans, Vector
+from thinwire.base.host import Bytes
+from thinwire.base.value import Value
+from thinwire.errors import ConfigError, NonFiniteError
+from thinwire.transport.ranks.base import CommCoroutine
+
+RoundCoroutine: TypeAlias = "CommCoroutine[Outcome | tuple[Tensor, ExchangeState]]"
+"""A round as a coroutine: yields communication steps, and returns what `Exchange.round` says."""
+
+SyncMode = Literal["synchronous", "scheduled", "asynchronous"]
+
+
+@dataclass(frozen=True)
+class StateField:
+    """How checkpoints, snapshots and the ledger treat one entry of an exchange's state.
+
+    Args:
+        on_resize: if a run resumes with another number of workers: "share_out" divides the entry
+            among them and keeps its mean; "keep" takes one worker's; "reset" its first value.
+        pending: for a residual, whose it is: "own" for this worker's updates, "mean" for the mean
+            that a master sends; None for any other entry.
+        late: whether the entry first appears during a run, and not in `init`.
+    """
+
+    on_resize: Literal["share_out", "keep", "reset"] = "reset"
+    pending: Literal["own", "mean"] | None = None
+    late: bool = False
+
+
+class Exchange(Value, ABC):
+    """Turns all workers' pseudo-gradients into one direction, by sending and receiving frames.
+
+    Attributes:
+        replicates: whether all workers hold the same anchor after every round, to the last bit.
+        on_device: whether its vectors may live on a CUDA device; else they live on the host.
+        sync_mode: when a rank sends: "synchronous", all in the same step; "scheduled", each at gaps
+            of its own that the others can compute; "asynchronous", at any time.
+        hands_anchor: whether a round returns the new anchor, not a direction, since a master or hub
+            makes the outer step.
+        in_place: whether `round` returns an `Outcome` that may overwrite anchor and residual.
+        sits_out: whether a round can run without some workers; see `ExcludingRanks`.
+        state_fields: how to treat the entries of its state, by name or by prefix up to "/". An
+            entry that is not listed has the defaults of `StateField`.
+    """
+
+    replicates: ClassVar[bool] = True
+    on_device: ClassVar[bool] = True
+    sync_mode: ClassVar[SyncMode] = "synchronous"
+    hands_anchor: ClassVar[bool] = False
+    in_place: ClassVar[bool] = False
+    sits_out: ClassVar[bool] = False
+    state_fields: ClassVar[dict[str, StateField]] = {
+        "residual": StateField("share_out", pending="own")
+    }
+
+    def __init_subclass__(cls, **kwargs: Any) -> None:
+        super().__init_subclass__(**kwargs)
+        # A `round` of one's own may keep the anchor or the residual, so it must declare this anew.
+        if "round" in vars(cls) and "in_place" not in vars(cls):
+            cls.in_place = False
+
+    @classmethod
+    def state_field(cls, name: str) -> StateField:
+        """Returns how to treat that entry of the state."""
+        first, slash, _ = name.partition("/")
+        return cls.state_fields.get(first + slash, StateField())
+
+    def _is_dense(self, round: int) -> bool:
+        """Returns whether that round sends the exact mean, in place of the usual frames."""
+        return False
+
+    @abstractmethod
+    def init(self, ctx: RoundContext) -> ExchangeState:
+        """Returns the state before the first round."""
+
+    @abstractmethod
+    def round(
+        self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
+    ) -> RoundCoroutine:
+        """Sends this worker's update, and receives the others'. It writes to none of its arguments.
+
+        Args:
+            anchor: (d,) float32, this worker's parameters after the last round.
+            delta: (d,) float32, anchor - params, computed when it is sliced; the round may write
+                to a slice.
+            state: what `init` or the last round returned.
+            ctx: this worker's rank and key, and the agreed settings.
+
+        Returns:
+            The direction, (d,) float32, and the new state. Or an `Outcome`, which is applied in
+            place, and gives the same pair when it is unpacked.
+
+        Raises:
+            NonFiniteError: some rank's message would hold a NaN or an infinity.
+            FrameError: a frame was truncated, altered, foreign or stale.
+        """
+
+    def mean_of_params(
+        self, anchor: Tensor, params: Sequence[Tensor], outer: Outer, ctx: RoundContext
+    ) -> CommCoroutine[Tensor] | None:
+        """Returns a round that averages the parameters themselves, and gives the new anchor.
+
+        None for exchanges that need the difference from the anchor, such as all that compress it.
+        """
+        return None
+
+    def traffic(self, at: TrafficContext) -> Traffic:
+        """Sends frames as long as those of `round`, without content, for planner and simulator.
+
+        Here every worker sends an update in every round, since a trigger that skips one depends on
+        the values; and frames that repair a lost one are left out.
+
+        Raises:
+            ConfigError: what this exchange sends depends on more than sizes.
+            FrameError: a frame did not arrive, and this exchange cannot continue without it.
+        """
+        raise ConfigError(
+            f"what {self!r} sends depends on the values that are trained, so it cannot be "
+            "computed from sizes alone; run it with real frames"
+        )
+
+    def serve_step(
+        self, anchor: Tensor, state: ExchangeState, ctx: RoundContext
+    ) -> CommCoroutine[ExchangeState]:
+        """Does this rank's part in the rounds of others, after a local step without one of its own.
+
+        Only exchanges whose ranks send at different times need it.
+        """
+        yield from ()
+        return state
+
+    def agreed(self, anchor: Tensor, state: ExchangeState) -> Tensor:
+        """Returns the agreed model as this rank has it: a master's own, elsewhere the anchor."""
+        return anchor
+
+    def alike(self, anchor: Tensor, state: ExchangeState, ctx: RoundContext) -> ExchangeState:
+        """Returns the tensors that must be equal on other ranks after a round, by name."""
+        return {"anchor": anchor} if self.replicates else {}
+
+    def payload_spans(
+        self, compressor: Compressor, spans: Spans, N: int, part: int
+    ) -> Spans | None:
+        """Returns the tensors that a frame of that part covers; None if it holds no payload."""
+        return spans
+
+    def notes(self, compressor: Compressor) -> list[str]:
+        """Returns sentences for the user about what this exchange chose by itself."""
+        return []
+
+    def notes_for(self, compressor: Compressor, N: int) -> list[str]:
+        """Returns the same for a group of N workers, if the choice depends on it."""
+        return self.notes(compressor)
+
+    @abstractmethod
+    def check(self, compressor: Compressor, spans: Spans) -> None:
+        """Raises a ConfigError unless this exchange can carry that operator over those tensors."""
+
+
+@dataclass(frozen=True, repr=False)
+class ExcludingRanks(Exchange):
+    """Another exchange's round in which some workers have nothing to send.
+
+    u = 0 for those left out, so that C(u) = 0, and they keep their residual; direction = s v, with
+    v the other exchange's direction and s = N / (N - left out), so that the mean is over the other
+    workers. A master's own residual is in units of the mean: the round gets down / s, and s times
+    the residual that it returns is kept.
+
+    Cost: the other exchange's.
+
+    Args:
+        exchange: the other exchange; its `sits_out` is True.
+        left_out: ranks.
+    """
+
+    sits_out: ClassVar[bool] = True
+    exchange: Exchange
+    left_out: tuple[int, ...]
+
+    def init(self, ctx: RoundContext) -> ExchangeState:
+        return self.exchange.init(ctx)
+
+    def check(self, compressor: Compressor, spans: Spans) -> None:
+        self.exchange.check(compressor, spans)
+
+    def round(
+        self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
+    ) -> RoundCoroutine:
+        delta = delta[:]
+        s = ctx.N / (ctx.N - len(self.left_out))
+        out = ctx.rank in self.left_out
+        pending = {k: self.exchange.state_field(k).pending for k in state}
+        given = {k: v / s if pending[k] == "mean" else v for k, v in state.items()}
+        own = [k for k in state if out and pending[k] == "own"]
+        if out:
+            delta = torch.zeros_like(delta)
+            given |= {k: torch.zeros_like(state[k]) for k in own}
+        v, after = yield from self.exchange.round(anchor, delta, given, ctx)
+        after = {k: x * s if pending.get(k) == "mean" else x for k, x in after.items()}
+        # In a ring the owner of a segment also keeps what compressing its sum left out.
+        return v * s, after | {k: state[k] + after[k] for k in own}
+
+
+@dataclass(frozen=True, repr=False)
+class Feedback(Value):
+    """Error feedback: what was not sent is remembered and sent later.
+
+    u = delta + decay m; m' = u - C(u). It needs a contraction; without feedback the operator must
+    be unbiased, since nothing makes up for what it leaves out.
+
+    Args:
+        decay: the share of the residual that is kept from one round to the next; the rest is
+            dropped.
+        permit: "any" also accepts an operator that is no contraction: feedback may then diverge.
+
+    Source: Qsparse-local-SGD (arXiv 1906.02367), Algorithm 1, lines 8 to 10.
+    Differs: decay (SparseLoCo, arXiv 2508.15706); the paper's is 1.
+    """
+
+    decay: float = 1.0
+    permit: Literal["contraction", "any"] = "contraction"
+
+    def __post_init__(self) -> None:
+        in_range(self, "decay", self.decay, 0.0, 1.0)
+        one_of(self, "permit", self.permit, ("contraction", "any"))
+
+    def unsent(self, delta: Vector, state: ExchangeState) -> Pending:
+        """Returns u = delta + decay * residual, without computing it."""
+        return Pending(delta, state["residual"], self.decay)
+
+    def pending(self, delta: Vector, state: ExchangeState) -> Tensor:
+        """Returns u as a new tensor."""
+        # In float32, also where the worker keeps its residual in bfloat16.
+        return Pending(delta, state["residual"].float(), self.decay).vector()
+
+
+@dataclass(frozen=True, repr=False)
+class NoFeedback(Value):
+    """No memory: what was not sent is lost, so the operator must be unbiased.
+
+    Args:
+        permit: "biased" also accepts a biased operator, as experiments on error feedback need.
+    """
+
+    permit: Literal["unbiased", "biased"] = "unbiased"
+
+    def __post_init__(self) -> None:
+        one_of(self, "permit", self.permit, ("unbiased", "biased"))
+
+    def unsent(self, delta: Vector, state: ExchangeState) -> Pending:
+        """Returns u = delta, without computing it."""
+        return Pending(delta)
+
+    def pending(self, delta: Vector, state: ExchangeState) -> Tensor:
+        """Returns u as a tensor."""
+        return delta[:]
+
+
+class Streaming(Exchange):
+    """An exchange that keeps only the residual, and says in `receive` how its frames travel."""
+
+    in_place: ClassVar[bool] = True
+    feedback: Feedback | NoFeedback
+
+    @abstractmethod
+    def receive(self, u: Pending, ctx: RoundContext) -> CommCoroutine[Outcome]:
+        """Sends C(u), and returns what the workers have sent; writes to nothing.
+
+        Raises:
+            NonFiniteError, FrameError: as `Exchange.round`.
+        """
+
+    def round(
+        self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
+    ) -> RoundCoroutine:
+        outcome = yield from self.receive(self.feedback.unsent(delta, state), ctx)
+        return replace(outcome, state=state)
+
+
+@dataclass(frozen=True)
+class Message:
+    """One worker's message of one round, sent but not yet answered.
+
+    Args:
+        frame: the bytes: an UPDATE; an ALARM if u is not finite; CHANGED if the program changed the
+            model.
+        payload: the content of an UPDATE; None for the others.
+        u: (d,) float32, the update before compression; None without feedback.
+    """
+
+    frame: Bytes
+    payload: Payload | None = None
+    u: Tensor | None = None
+
+    def subtract_sent(self, ctx: RoundContext) -> Tensor | None:
+        """Subtracts C(u) from u in place and returns it, the new residual; None without feedback.
+
+        Call it once, after the frame was sent, so that this work overlaps with the wire.
+        """
+        if self.u is not None and self.payload is not None:
+            ctx.compressor.remove(self.u, self.payload)
+        return self.u
+
+
+def encode_update(
+    delta: Vector, state: ExchangeState, ctx: RoundContext, feedback: Feedback | NoFeedback
+) -> Message:
+    """Returns this worker's message, C(u) of u = delta + residual, for whole-vector exchanges.
+
+    `Message.subtract_sent` then makes the new residual.
+
+    Args:
+        delta: (d,) float32, the pseudo-gradient.
+        state: the exchange's state; it holds "residual" where feedback is on.
+        ctx: this worker's rank and key, and the agreed compressor.
+        feedback: whether and how the residual is kept.
+    """
+    u = feedback.pending(delta, state)
+    frame, update = Codec(ctx, 1).message(Pending(u))
+    if update is None:
+        return Message(frame)
+    reader = ctx.reader(memoryview(frame)[HEADER:], ctx.rank)
+    payload = unpack(reader, ctx.compressor, ctx.spans, ctx.key, ctx.device)
+    return Message(frame, payload, u if isinstance(feedback, Feedback) else None)
+
+
+def max_update_bytes(ctx: RoundContext) -> int:
+    """Returns the most bytes a worker's frame can have."""
+    return HEADER + max(NONFINITE_BODY, ctx.compressor.nbytes(ctx.spans))
+
+
+def zero_residual(feedback: Feedback | NoFeedback, ctx: RoundContext) -> ExchangeState:
+    """Returns the state of a worker that has nothing left to send yet."""
+    if isinstance(feedback, NoFeedback):
+        return {}
+    return {"residual": host.untouched_zeros(ctx.spans.d, ctx.device)}
+
+
+def check_feedback(
+    feedback: Feedback | NoFeedback, compressor: Compressor, spans: Spans, whose: str
+) -> None:
+    """Raises a ConfigError if training with this feedback and operator would drift or diverge."""
+    if isinstance(feedback, NoFeedback):
+        if compressor.biased and feedback.permit == "unbiased":
+            raise ConfigError(
+                f"{whose}: {compressor!r} is biased and feedback is off, so what it leaves out is "
+                "lost permanently. Turn feedback on (Feedback(), or exchange=Auto()), choose an "
+                "unbiased compressor (scale='none', RandK(rescale=True)), or allow the loss: "
+                "NoFeedback(permit='biased')"
+            )
+    elif compressor.contraction(spans) <= 0 and feedback.permit == "contraction":
+        raise ConfigError(
+            f"{whose}: {compressor!r} is not a contraction on these tensors, so its residual may "
+            "grow without bound. Use scale='fit' or 'beta', more levels or a smaller bucket, turn "
+            "feedback off (NoFeedback()), or allow it: Feedback(permit='any')"
+        )
+
+
+def unseal_updates(frames: list[Bytes], ctx: RoundContext) -> list[memoryview]:
+    """Returns the bodies of all ranks' messages, in rank order.
+
+    Args:
+        frames: one of each rank, in rank order.
+        ctx: the round's context.
+
+    Raises:
+        NonFiniteError: some ranks sent an alarm; the error names them all.
+    """
+    each = [unseal_update(frame, rank, ctx) for rank, frame in enumerate(frames)]
+    alarms = [(rank, name) for rank, (_, name) in enumerate(each) if name is not None]
+    if alarms:
+        raise NonFiniteError(alarms, ctx.round)
+    return [body for body, _ in each]
+
+
+def unseal_update(frame: Bytes, rank: int, ctx: RoundContext) -> tuple[memoryview, str | None]:
+    """Returns the body of that rank's message, and the tensor that an alarm names.
+
+    Raises:
+        ModelChanged: that rank's program has changed its model.
+        FrameError: it is neither a message nor an alarm of that rank in this round.
+    """
+    kind, body = unseal(frame, ctx.address(rank), Kind.UPDATE, Kind.ALARM, Kind.CHANGED)
+    if kind is Kind.UPDATE:
+        return body, None
+    if kind is Kind.CHANGED:
+        raise ModelChanged(ctx.round)
+    reader = ctx.reader(body, rank)
+    tensor = int.from_bytes(reader.take(NONFINITE_BODY, "tensor number"), "little")
+    reader.end()
+    return body, tensor_name(ctx, tensor)
+
+
+def add(total: Tensor, reader: Reader, rank: int, ctx: RoundContext, share: float = 1.0) -> None:
+    """Reads that rank's update, and adds it to `total` in place, times its share."""
+    payload = unpack(reader, ctx.compressor, ctx.spans, ctx.key_of(rank), ctx.device)
+    ctx.compressor.accumulate(total, payload, share)

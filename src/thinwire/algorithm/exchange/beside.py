@@ -1,0 +1,110 @@
+"""Small frames that travel with an exchange's first ones, and so cost no round trip."""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import TypeVar
+
+from thinwire.algorithm.exchange.context import RoundContext
+from thinwire.algorithm.serialization.frame import WATCH_PART, Kind, seal, unseal
+from thinwire.base.host import Bytes
+from thinwire.errors import FrameError, NonFiniteError, TransportError
+from thinwire.transport.ranks.base import CommCoroutine, CommResult, CommStep, Recv, Send, sendrecv
+
+R = TypeVar("R")
+NOTE = 256
+"""The most bytes of a frame with a note."""
+
+
+def note_beside(
+    exchange: CommCoroutine[R], own: Sequence[int], ctx: RoundContext
+) -> CommCoroutine[tuple[R, list[int]]]:
+    """Runs an exchange; returns its result, and the largest of each number that the ranks send.
+
+    Cost: no step; a rank sends 26 bytes and 8 for each number to each other rank.
+
+    Args:
+        exchange: a coroutine of all ranks.
+        own: this rank's note: a few whole numbers, as many on each rank.
+        ctx: the round's context.
+
+    Raises:
+        FrameError: a rank's note is broken.
+    """
+    others = [(ctx.rank + hop) % ctx.N for hop in range(1, ctx.N)]
+    # Of one length, so that a resumed run counts the bytes of one that never stopped.
+    body = struct.pack(f"<{len(own)}q", *own)
+    frame = seal(Kind.HELLO, ctx.address(ctx.rank, WATCH_PART), body)
+    sends = tuple(Send(other, frame, NOTE) for other in others)
+    recvs = tuple(Recv(other, NOTE) for other in others)
+    result, frames = yield from frames_beside(exchange, sends, recvs)
+    notes = [_note(each, rank, len(own), ctx) for rank, each in zip(others, frames, strict=True)]
+    return result, largest_of([own, *notes])
+
+
+def largest_of(notes: Sequence[Sequence[int]]) -> list[int]:
+    """Returns the largest number in each place of these notes.
+
+    Example:
+        >>> largest_of([[0, -5], [1, -7]])
+        [1, -5]
+    """
+    return [max(numbers) for numbers in zip(*notes, strict=True)]
+
+
+def _note(frame: Bytes, rank: int, length: int, ctx: RoundContext) -> list[int]:
+    _, body = unseal(frame, ctx.address(rank, WATCH_PART), Kind.HELLO)
+    if len(body) != 8 * length:
+        raise FrameError(
+            f"frame from rank {rank}, round {ctx.round}: expected metadata of {length} numbers. "
+            "Use Snapshots in the same way on all ranks, and the same version of thinwire"
+        )
+    return list(struct.unpack(f"<{length}q", body))
+
+
+def frames_beside(
+    exchange: CommCoroutine[R], sends: tuple[Send, ...], recvs: tuple[Recv, ...]
+) -> CommCoroutine[tuple[R, list[Bytes]]]:
+    """Sends frames before an exchange, and receives others in the first step in which that waits.
+
+    A rank's frames arrive in the order in which it sent them, so these come before the exchange's.
+    """
+    frames: list[Bytes] = []
+    answer: CommResult
+    try:
+        yield from sendrecv(sends, upcoming=recvs)
+        ask = next(exchange)
+        while True:
+            try:
+                if recvs and isinstance(ask, CommStep) and not ask.flush:
+                    if ask.recvs:
+                        awaited, recvs = recvs, ()
+                        answer = yield replace(ask, recvs=awaited + ask.recvs)
+                        assert isinstance(answer, list)
+                        frames, answer = answer[: len(awaited)], answer[len(awaited) :]
+                    else:
+                        answer = yield replace(ask, upcoming=recvs + ask.upcoming)
+                else:
+                    if awaited := recvs:
+                        recvs = ()
+                        frames = yield from sendrecv(recvs=awaited)
+                    answer = yield ask
+            except (TransportError, FrameError) as error:
+                recvs = ()
+                ask = exchange.throw(error)
+            else:
+                ask = exchange.send(answer)
+    except StopIteration as stop:
+        result: R = stop.value
+    except (NonFiniteError, FrameError):
+        # Training may continue, and the next round must not find these frames.
+        if recvs:
+            yield from sendrecv(recvs=recvs)
+        raise
+    finally:
+        exchange.close()
+    if recvs:
+        frames = yield from sendrecv(recvs=recvs)
+    return result, frames

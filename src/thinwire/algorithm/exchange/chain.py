@@ -1,0 +1,262 @@
+"""Whole vectors, sent exactly: rank 0's to all ranks (`broadcast`), or the mean of all (`average`).
+
+A vector goes in pieces along a chain of ranks, and each piece is written where it belongs. So no
+rank needs memory for a second vector, and what a rank sends does not grow with the workers.
+
+    broadcast   0 -> 1 -> ... -> N - 1
+    average     0 -> 1 -> ... -> N - 1      each rank adds its own, so the sum is in rank order
+                N - 1 -> 0 -> ... -> N - 2  the sum, divided once
+
+Pieces are frames of the kind VECTOR, with the piece's number in place of the round.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+import torch
+from torch import Tensor
+
+from thinwire.algorithm.exchange.consensus import ROOT, Info, decide
+from thinwire.algorithm.exchange.context import RoundContext, tensor_name
+from thinwire.algorithm.exchange.failure import ALL_RANKS, first_nonfinite
+from thinwire.algorithm.exchange.outcome import divisor
+from thinwire.algorithm.serialization.frame import (
+    BUFFER_PART,
+    HEADER,
+    WATCH_PART,
+    Address,
+    Kind,
+    seal_pooled,
+    unseal,
+)
+from thinwire.algorithm.serialization.reader import Reader, as_tensor
+from thinwire.base import flat, host
+from thinwire.base.host import Bytes
+from thinwire.errors import FrameError, NonFiniteError
+from thinwire.transport.ranks.base import CommCoroutine, CommStep, Recv, Send
+
+PIECE = 1 << 21
+"""The most bytes of a piece. Each rank of a chain delays the vector by the time of one piece."""
+AHEAD = 16
+"""How many pieces a transport may ask for at a time, as it must to fill a long line."""
+TINY = 256
+"""Up to this many bytes the root sends a vector to all others itself, as it does a verdict."""
+LONGEST = 64
+"""A chain of more ranks than this, and than there are pieces, would mostly wait: it is a tree."""
+TOGETHER = 1 << 25
+"""The most bytes of tensors that are copied into one vector to be sent."""
+
+
+def broadcast(
+    vector: Tensor, run: int, part: int, rank: int, N: int, root: int = ROOT
+) -> CommCoroutine[Tensor]:
+    """Overwrites a vector with the root's on every rank, and returns it.
+
+    Cost: a rank sends the vector once at most; twice if the chain is a tree (see `LONGEST`).
+
+    Args:
+        vector: (d,) float32 and finite, or uint8, on any device; all lengths agree.
+        run: the run's fingerprint.
+        part: which conversation.
+        rank: this worker.
+        N: the number of workers.
+        root: the rank whose values count; the chain leads from there to the right.
+
+    Raises:
+        FrameError: a piece is broken. The other pieces were written and passed on, so that no rank
+            waits for ever.
+    """
+    if N == 1:
+        return vector
+    pieces = _pieces(vector)
+    fan = N if vector.nbytes <= TINY else 2 if max(LONGEST, len(pieces)) < N else 1
+    source, targets = _neighbours(rank, N, root, fan)
+    errors: list[FrameError] = []
+
+    def take(number: int, frame: Bytes | None) -> Bytes:
+        at, piece = Address(run, number, root, part), pieces[number]
+        if frame is None:
+            return seal_pooled(Kind.VECTOR, at, host.bytes_of(piece))
+        try:
+            piece.copy_(_values(frame, at, piece))
+        except FrameError as error:
+            errors.append(error)
+        return frame
+
+    yield from _relay(pieces, source, targets, take, forwarded=source is not None)
+    if errors:
+        raise errors[0]
+    return vector
+
+
+def adopt(tensor: Tensor, run: int, rank: int, N: int) -> CommCoroutine[None]:
+    """Overwrites a tensor, of any dtype and device, with rank 0's; see `broadcast`."""
+    held = tensor.detach()
+    dense = held.contiguous()
+    yield from broadcast(dense.view(-1).view(torch.uint8), run, BUFFER_PART, rank, N)
+    if rank != ROOT and not held.is_contiguous():
+        flat.once_each(held).copy_(flat.once_each(dense, like=held))
+
+
+def adopt_all(tensors: Sequence[Tensor], run: int, rank: int, N: int) -> CommCoroutine[None]:
+    """Overwrites tensors with rank 0's; small ones travel together, since each trip takes time."""
+    batches: list[list[Tensor]] = []
+    size = 0
+    for tensor in tensors:
+        if not batches or size + tensor.nbytes > TOGETHER:
+            batches, size = [*batches, []], 0
+        batches[-1].append(tensor.detach())
+        size += tensor.nbytes
+    for batch in batches:
+        if len(batch) == 1:
+            yield from adopt(batch[0], run, rank, N)
+            continue
+        raw = [host.to_cpu(t.contiguous().view(-1).view(torch.uint8)) for t in batch]
+        yield from adopt(joined := torch.cat(raw), run, rank, N)
+        for tensor, own in zip(batch, joined.split([len(each) for each in raw]), strict=True):  # type: ignore[no-untyped-call]
+            # A copy, since its place in the bytes may not be aligned for its dtype.
+            values = own.clone().view(tensor.dtype).view(tensor.shape)
+            flat.once_each(tensor).copy_(flat.once_each(values, like=tensor))
+
+
+def stream(
+    size: int,
+    chain: Sequence[int],
+    rank: int,
+    run: int,
+    read: Callable[[int, int], bytes],
+    write: Callable[[int, memoryview], object],
+) -> CommCoroutine[Exception | None]:
+    """Passes bytes from the first rank of a chain to its others; returns this rank's first error.
+
+    After an error the other pieces are still passed on, so that no rank waits for ever.
+
+    Args:
+        size: the number of bytes.
+        chain: some ranks, in the order in which the bytes pass them.
+        rank: this rank, one of them.
+        run: the run's fingerprint.
+        read: on the first rank, returns the bytes low:high.
+        write: on the others, is given each piece in order, after its first byte's place.
+    """
+    if len(chain) < 2 or not size:
+        return None
+    place, errors = chain.index(rank), []
+    pieces = _pieces(torch.empty(size, dtype=torch.uint8, device="meta"))
+
+    def take(number: int, frame: Bytes | None) -> Bytes:
+        at, low = Address(run, number, chain[0], BUFFER_PART), number * PIECE
+        try:
+            if frame is None:
+                return seal_pooled(Kind.VECTOR, at, read(low, low + len(pieces[number])))
+            write(low, host.bytes_of(_values(frame, at, pieces[number])))
+        except Exception as error:
+            errors.append(error)
+        return seal_pooled(Kind.VECTOR, at, b"") if frame is None else frame
+
+    source = chain[place - 1] if place else None
+    yield from _relay(pieces, source, list(chain[place + 1 : place + 2]), take, bool(place))
+    return next(iter(errors), None)
+
+
+def average(vector: Tensor, ctx: RoundContext) -> CommCoroutine[Tensor]:
+    """Overwrites a vector with the mean of all ranks' vectors, and returns it.
+
+    The mean has the bits of `Server` without compression: summed in rank order, divided once.
+    Cost: a rank sends and receives the vector twice, as in a ring all-reduce.
+
+    Args:
+        vector: (d,) float32 and finite, on any device.
+        ctx: this worker's context; its round only serves to name an error.
+
+    Raises:
+        NonFiniteError, FrameError: the sum overflows, or a piece of it is broken; on every rank.
+    """
+    pieces, rank, last = _pieces(vector), ctx.rank, ctx.N - 1
+    problem: Info = {}
+
+    def add(number: int, frame: Bytes | None) -> Bytes:
+        piece, low = pieces[number], number * len(pieces[0])
+        total = host.zeros(len(piece))
+        try:
+            if frame is not None:
+                total += _values(frame, Address(ctx.run, number, rank - 1, BUFFER_PART), piece)
+        except FrameError as error:
+            problem.setdefault("problem", str(error)[:500])
+        total += host.to_cpu(piece)
+        starts = (ctx.spans.starts - low).clamp(0, len(piece))
+        if (broken := first_nonfinite(None, total, starts)) >= 0:
+            problem.setdefault("tensor", tensor_name(ctx, broken)[:500])
+            total.zero_()  # The next rank would refuse the piece; all raise the error below.
+        if rank == last:
+            piece.copy_(total.div_(divisor(ctx.N, total)))
+            return b""
+        at = Address(ctx.run, number, rank, BUFFER_PART)
+        return seal_pooled(Kind.VECTOR, at, host.bytes_of(total))
+
+    yield from _relay(pieces, rank - 1 if rank else None, [rank + 1] if rank < last else [], add)
+    # Asynchronous workers are in different rounds, so this message has a fixed number.
+    at = replace(ctx.address(rank, WATCH_PART), round=0)
+    found = yield from decide(problem, lambda infos: next(filter(None, infos), {}), at, ctx.N)
+    if "problem" in found:
+        raise FrameError(f"the mean of the models failed on all ranks: {found['problem']}")
+    if "tensor" in found:
+        raise NonFiniteError([(ALL_RANKS, found["tensor"])], ctx.round)
+    return (yield from broadcast(vector, ctx.run, BUFFER_PART, rank, ctx.N, root=last))
+
+
+def _neighbours(rank: int, N: int, root: int, fan: int) -> tuple[int | None, list[int]]:
+    """Returns the rank from which this one receives, and the up to `fan` to which it sends."""
+    place = (rank - root) % N
+    after = range(fan * place + 1, min(fan * (place + 1) + 1, N))
+    return ((place - 1) // fan + root) % N if place else None, [(p + root) % N for p in after]
+
+
+def _pieces(vector: Tensor) -> list[Tensor]:
+    """Returns views of a vector's pieces; at least one."""
+    entries = PIECE // vector.element_size()
+    return [vector[low : low + entries] for low in range(0, max(len(vector), 1), entries)]
+
+
+def _relay(
+    pieces: list[Tensor],
+    source: int | None,
+    targets: list[int],
+    take: Callable[[int, Bytes | None], Bytes],
+    forwarded: bool = False,
+) -> CommCoroutine[None]:
+    """Receives one frame for each piece, and sends what `take` makes of it.
+
+    Args:
+        pieces: the pieces of this rank's vector.
+        source: the rank before this one; None for the first, whose `take` gets no frames.
+        targets: the ranks after this one.
+        take: is given a piece's number and its frame, and returns the frame to send.
+        forwarded: whether `take` returns the frames that it is given.
+    """
+    bounds = [HEADER + piece.nbytes for piece in pieces]
+    recvs = () if source is None else tuple(Recv(source, bound) for bound in bounds)
+    sends: tuple[Send, ...] = ()
+    for number, bound in enumerate(bounds):
+        # A transport keeps what it has sent until it is flushed: that would be a second vector.
+        now, upcoming = recvs[number : number + 1], recvs[number + 1 : number + AHEAD]
+        frames = (yield CommStep(sends, now, upcoming, flush=True)) if sends or now else []
+        assert isinstance(frames, list)
+        frame = take(number, frames[0] if frames else None)
+        sends = tuple(Send(to, frame, bound, forwarded) for to in targets)
+    if sends:
+        yield CommStep(sends)
+
+
+def _values(frame: Bytes, at: Address, like: Tensor) -> Tensor:
+    """Returns the piece in a frame, on the host, with the length and dtype of `like`."""
+    _, body = unseal(frame, at, Kind.VECTOR)
+    reader = Reader(body, f"frame from rank {at.rank}, piece {at.round} of a vector")
+    if like.dtype == torch.uint8:
+        values = as_tensor(reader.take(len(like), "vector"))
+    else:
+        values = reader.floats(len(like), "vector")
+    reader.end()
+    return values

@@ -1,0 +1,544 @@
+"""How ranks agree: each sends its information to rank 0, and all receive the same answer.
+
+Before the first round they compare version, settings and tensors (`agree`). Later they take a short
+decision (`decide`), average a number (`agreed_mean`), or check that replicas are still equal to the
+last bit (`compare`).
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import struct
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import replace
+from functools import lru_cache
+from hashlib import sha256
+from itertools import pairwise, zip_longest
+from typing import Any, NamedTuple
+
+import torch
+from isal.isal_zlib import crc32
+from torch import Tensor
+
+from thinwire import kernels, version
+from thinwire.algorithm.exchange.context import RoundContext
+from thinwire.algorithm.exchange.failure import ABORT_BODY, decode_abort, encode_abort
+from thinwire.algorithm.exchange.traffic import Sized, Traffic, TrafficContext, receive
+from thinwire.algorithm.serialization.frame import (
+    HEADER,
+    WATCH_PART,
+    Address,
+    Kind,
+    seal,
+    unseal,
+)
+from thinwire.base import host, piecewise
+from thinwire.base.flat import Spans
+from thinwire.base.host import Bytes
+from thinwire.base.log import LOG
+from thinwire.base.text import one_line
+from thinwire.errors import ConfigError, DivergedError, FrameError, NonFiniteError
+from thinwire.kernels import conventions
+from thinwire.transport.ranks.base import (
+    CommCoroutine,
+    CommStep,
+    Recv,
+    Send,
+    sendrecv,
+)
+
+Info = dict[str, Any]
+"""What a worker sends to rank 0, or receives from it, as JSON."""
+ROOT = 0
+SHORT = 1 << 12
+"""The most bytes of a frame of `decide` between rounds."""
+HELLO_BOUND = 1 << 26
+"""A hello names every tensor; this allows about half a million of them."""
+
+DIGEST = 16
+"""Hexadecimal digits of a piece's hash."""
+Held = dict[str, tuple[Tensor, Spans]]
+"""Vectors that must be equal on all ranks, by name, each with the spans of its tensors."""
+Refused = NonFiniteError | FrameError
+
+
+def hello(
+    settings: dict[str, Any],
+    tensors: list[list[str]],
+    start: Tensor,
+    still: list[list[str]] | None = None,
+) -> dict[str, Any]:
+    """Returns the hello of a worker: the description of its run that it sends before round 0.
+
+    Args:
+        settings: the worker's settings, as JSON.
+        tensors: name, shape, dtype and part of each tensor, in order.
+        start: (d,) float32, the worker's parameters.
+        still: name, shape, dtype, part and checksum of each tensor that no local step changes.
+    """
+    number = version.COMPATIBILITY
+    return {
+        **({"still": still} if still else {}),
+        # This text must be equal on all workers. 0.1.0 knows number 2 only in its own words.
+        "thinwire": "0.1.0 (frames 4)" if number == 2 else f"compatibility {number}",
+        "release": version.__version__,
+        "settings": settings,
+        "tensors": tensors,
+        "start": _hashed(start),
+    }
+
+
+def release_of(hello: Info) -> str:
+    """Returns the version of thinwire that wrote a hello, as one short line."""
+    return one_line(str(hello.get("release") or hello.get("thinwire")).partition(" ")[0], 80)
+
+
+def other_version(mine: Info, theirs: Info) -> str | None:
+    """Returns both versions and the fix if the writers of two hellos cannot train together."""
+    if mine.get("thinwire") == theirs.get("thinwire"):
+        return None
+    return (
+        f"the version of thinwire: {release_of(theirs)} against {release_of(mine)}, whose frames "
+        "or arithmetic differ; install one version everywhere"
+    )
+
+
+def note_releases(own: Info, others: dict[str, Info]) -> None:
+    """Logs which of these workers, given by name, have another release that can train with ours."""
+    for name, info in others.items():
+        if "thinwire" in info and other_version(own, info) is None:
+            note_release(name, release_of(info))
+
+
+@lru_cache(maxsize=1024)  # Logs once, though a quorum meets in every round.
+def note_release(name: str, release: str) -> None:
+    """Logs that a worker or a stored run has another release, if it has."""
+    if release != version.__version__:
+        LOG.info(
+            "%s has thinwire %s, and this process has %s. Their frames and arithmetic are the "
+            "same, so they can train together", name, release, version.__version__,
+        )  # fmt: skip
+
+
+def agree(own: dict[str, Any], rank: int, N: int) -> CommCoroutine[tuple[int, bool, list[int]]]:
+    """Compares all hellos at rank 0.
+
+    Returns the run's fingerprint, whether all start from the same parameters, and the numbers of
+    the still tensors that differ.
+
+    Args:
+        own: this worker's `hello`, or {"problem": text} where it could not be built.
+        rank: this worker.
+        N: workers in all.
+
+    Raises:
+        ConfigError: on every rank alike, naming both sides.
+
+    Cost: 2 steps; each worker sends one hello and receives one verdict.
+    """
+    verdict = yield from decide(own, _judged, Address(0, 0, rank), N, HELLO_BOUND)
+    if not _is_sound(verdict, len(own.get("still", []))):
+        raise FrameError(
+            f"frame from rank {ROOT}, before round 0: cannot read whether all ranks have the same "
+            "settings"
+        )
+    if verdict["error"] is not None:
+        raise ConfigError(verdict["error"])
+    return verdict["run"], verdict["equal"], verdict.get("apart", [])
+
+
+def decide(
+    own: Info, judge: Callable[[list[Info]], Info], at: Address, N: int, max_bytes: int = SHORT
+) -> CommCoroutine[Info]:
+    """Sends `own` to rank 0, which judges what all sent, and returns its verdict on every rank.
+
+    Args:
+        own: what this worker sends, as JSON.
+        judge: called on rank 0 with what each rank sent, in rank order, {"problem": text} where
+            that cannot be read; returns the verdict.
+        at: this worker's address.
+        N: workers in all.
+        max_bytes: the most bytes that a rank sends.
+
+    Raises:
+        FrameError: rank 0's answer cannot be read, or a `strict` judge could not read a rank's.
+
+    Cost: 2 steps; each worker sends one short frame and receives one.
+    """
+    info, root = _sealed(Kind.HELLO, own, at), replace(at, rank=ROOT)
+    if at.rank == ROOT:
+        others = range(1, N)
+        frames = yield from sendrecv((), tuple(Recv(other, max_bytes) for other in others))
+        # Its own info is read back, too, since JSON turns tuples into lists.
+        infos = [_read(f, replace(at, rank=r)) for r, f in enumerate([info, *frames])]
+        answer = _sealed(Kind.VERDICT, judge(infos), root)
+        yield from sendrecv(tuple(Send(other, answer, max_bytes) for other in others))
+    else:
+        yield from sendrecv((Send(ROOT, info, max_bytes),))
+        (answer,) = yield from sendrecv(recvs=(Recv(ROOT, max_bytes),))
+    _, body = unseal(answer, root, Kind.VERDICT)
+    try:
+        verdict = json.loads(bytes(body))
+    except (ValueError, RecursionError):
+        verdict = None
+    if not isinstance(verdict, dict):
+        where = f"round {at.round}" if at.part else "before round 0"
+        raise FrameError(
+            f"frame from rank {ROOT}, {where}: cannot read the result of comparing the ranks"
+        )
+    return checked_verdict(verdict)
+
+
+def strict(judge: Callable[[list[Info]], Info]) -> Callable[[list[Info]], Info]:
+    """Wraps a judge so that all ranks raise a FrameError if some rank's info arrives damaged."""
+
+    def judged(infos: list[Info]) -> Info:
+        problem = first_problem(infos)["problem"]
+        return judge(infos) if problem is None else {"unreadable": problem}
+
+    return judged
+
+
+def checked_verdict(verdict: Info) -> Info:
+    """Returns a verdict; raises a FrameError if a `strict` judge could not give one."""
+    if "unreadable" in verdict:
+        raise FrameError(f"the ranks cannot be compared: {verdict['unreadable']}")
+    return verdict
+
+
+def judge(hellos: list[dict[str, Any]]) -> dict[str, Any]:
+    """Returns the verdict on the hellos of all ranks, in rank order.
+
+    Example:
+        >>> judge([{"settings": {"H": 4}}, {"settings": {"H": 8}}])["error"]
+        'rank 1 differs from rank 0 in H: 8 against 4; all ranks must be given the same'
+    """
+    problems = _problems(hellos)
+    differences = [difference(hellos[ROOT], h, r) for r, h in enumerate(hellos)]
+    error = "; ".join(problems) or next((d for d in differences if d), None)
+    agreed = {k: v for k, v in hellos[ROOT].items() if k not in ("start", "still", "release")}
+    sums = zip(*([t[-1] for t in h.get("still", [])] for h in hellos), strict=False)
+    apart = [number for number, checksums in enumerate(sums) if len(set(checksums)) > 1]
+    return {
+        **({"apart": apart} if apart else {}),
+        "error": error,
+        "run": crc32(json.dumps(agreed, sort_keys=True).encode()),
+        "equal": len({h.get("start") for h in hellos}) == 1,
+    }
+
+
+def _problems(hellos: list[dict[str, Any]]) -> list[str]:
+    """Returns each problem once, with the ranks that have it."""
+    whose: dict[str, list[int]] = {}
+    for rank, info in enumerate(hellos):
+        if "problem" in info:
+            whose.setdefault(info["problem"], []).append(rank)
+    return [
+        f"rank {ranks[0]}: {text}" if len(ranks) == 1 else f"ranks {ranks}: {text}"
+        for text, ranks in whose.items()
+    ]
+
+
+def difference(root: dict[str, Any], other: dict[str, Any], rank: int) -> str | None:
+    """Returns the first thing in which two hellos differ, both sides named, or None."""
+    head = f"rank {rank} differs from rank {ROOT} in "
+    tail = "; all ranks must be given the same"
+    if (versions := other_version(root, other)) is not None:
+        return head + versions
+    ours, its = (
+        {
+            "settings": side.get("settings", {}),
+            "tensors": [*side.get("tensors", []), *(t[:-1] for t in side.get("still", []))],
+        }
+        for side in (root, other)
+    )
+    found = mismatch(ours, its)
+    if found is not None:
+        return f"{head}{found.name}: {found.theirs} against {found.mine}{tail}"
+    if (own := root.get("statistics", 0)) != (sent := other.get("statistics", 0)):
+        return (
+            f"{head}the running statistics that rounds share: {sent} entries against {own}; all "
+            "ranks need the same normalization layers, and the same buffers="
+        )
+    # Runs that earlier releases stored know nothing of quantized weights.
+    mine, theirs = root.get("quantized"), other.get("quantized")
+    if not (isinstance(mine, dict) and isinstance(theirs, dict)) or mine == theirs:
+        return None
+    name = next(name for name in (*mine, *theirs) if mine.get(name) != theirs.get(name))
+    return f"{head}the frozen, quantized tensor {name!r}; load the same base on all workers"
+
+
+class Mismatch(NamedTuple):
+    """Where two descriptions of a run differ first.
+
+    Args:
+        kind: "settings" or "tensors".
+        name: of the setting, or "tensor" and its number.
+        mine: how it is on one side, as a person would write it.
+        theirs: how it is on the other.
+    """
+
+    kind: str
+    name: str
+    mine: str
+    theirs: str
+
+
+def mismatch(mine: dict[str, Any], theirs: dict[str, Any], strict: bool = False) -> Mismatch | None:
+    """Returns where two runs differ first; ranks, hubs, snapshots and checkpoints compare with it.
+
+    Args:
+        mine: "settings" by name, and "tensors" in order: name, shape, dtype and part of each.
+        theirs: the same, of the other side.
+        strict: whether a setting that one side does not know differs even from None.
+
+    Example:
+        >>> mismatch({"settings": {"H": 4}}, {"settings": {"H": 8}})
+        Mismatch(kind='settings', name='H', mine='4', theirs='8')
+    """
+    own, other = mine.get("settings", {}), theirs.get("settings", {})
+    for name in sorted({*own, *other}):
+        unknown = strict and not (name in own and name in other)
+        if unknown or own.get(name) != other.get(name):
+            absent = "unknown" if strict else "None"
+            sides = (show(side[name]) if name in side else absent for side in (own, other))
+            return Mismatch("settings", name, *sides)
+    tensors = zip_longest(mine.get("tensors", []), theirs.get("tensors", []))
+    for number, (a, b) in enumerate(tensors):
+        if a != b:
+            return Mismatch("tensors", f"tensor {number}", show_tensor(a), show_tensor(b))
+    return None
+
+
+def without_memory(settings: Any) -> Any:
+    """Returns settings without a hub's `memory`, which may differ from one start to the next."""
+    if isinstance(settings, dict):
+        return {k: without_memory(v) for k, v in settings.items() if k != "memory"}
+    return settings
+
+
+def show(setting: Any) -> str:
+    """Returns a setting as a person would write it."""
+    if isinstance(setting, dict) and len(setting) == 1:
+        ((name, chosen),) = setting.items()
+        if isinstance(chosen, dict):
+            return f"{name}({', '.join(f'{k}={show(v)}' for k, v in chosen.items())})"
+    return repr(setting)
+
+
+def show_tensor(tensor: list[Any] | None) -> str:
+    """Returns a tensor's name and shape as a person would write them."""
+    return "none" if tensor is None else " ".join(str(part) for part in tensor)
+
+
+def _sealed(kind: Kind, info: Info, at: Address) -> Bytes:
+    return seal(kind, at, json.dumps(info).encode())
+
+
+def _read(frame: Bytes, at: Address) -> Info:
+    try:
+        _, body = unseal(frame, at, Kind.HELLO)
+        info = json.loads(bytes(body))
+    except FrameError as error:
+        return {"problem": str(error)}
+    except (ValueError, RecursionError):
+        return {"problem": "its hello is not valid JSON"}
+    return info if isinstance(info, dict) else {"problem": "its hello is not a JSON object"}
+
+
+def _judged(hellos: list[Info]) -> Info:
+    hellos = [_checked(info) for info in hellos]
+    note_releases(hellos[ROOT], {f"rank {rank}": info for rank, info in enumerate(hellos)})
+    return judge(hellos)
+
+
+def _checked(info: Info) -> Info:
+    if isinstance(info.get("problem"), str):
+        return {"problem": info["problem"]}
+    shapes = {"thinwire": str, "settings": dict, "tensors": list, "start": str}
+    if not (
+        all(isinstance(info.get(name), kind) for name, kind in shapes.items())
+        and all(_names_tensor(t) for t in info["tensors"])
+        and isinstance(info.get("still", []), list)
+        and all(_names_tensor(t) and isinstance(t[-1], str) for t in info.get("still", []))
+    ):
+        return {"problem": "its hello lacks version, settings, tensors or start"}
+    return info
+
+
+def _names_tensor(info: Any) -> bool:
+    return isinstance(info, list) and len(info) > 0 and isinstance(info[0], str)
+
+
+def _is_sound(verdict: Info, still: int) -> bool:
+    return isinstance(verdict.get("error"), str) or (
+        verdict.get("error", "") is None
+        and type(verdict.get("run")) is int
+        and 0 <= verdict["run"] < 1 << 32
+        and type(verdict.get("equal")) is bool
+        and isinstance(verdict.get("apart", []), list)
+        and all(type(n) is int and 0 <= n < still for n in verdict.get("apart", []))
+    )
+
+
+def agreed_mean(own: float | Refused, ctx: RoundContext) -> CommCoroutine[float]:
+    """Returns the mean over workers of a number, NaN left out, the same bits on all of them.
+
+    Cost: 2 steps, 34 bytes each way between every worker and rank 0.
+
+    Args:
+        own: this worker's number, or the error that kept it from having one.
+        ctx: the context of this round.
+
+    Raises:
+        NonFiniteError, FrameError: on all workers, if one has no number or sends a broken frame.
+    """
+    max_bytes = HEADER + ABORT_BODY
+    if ctx.rank != ROOT:
+        yield from sendrecv((Send(ROOT, _frame(own, ctx), max_bytes),))
+        (frame,) = yield from sendrecv(recvs=(Recv(ROOT, max_bytes),))
+        answer = _number(frame, ROOT, ctx)
+    else:
+        others = range(1, ctx.N)
+        frames = yield from sendrecv(recvs=tuple(Recv(rank, max_bytes) for rank in others))
+        values = [own, *(_number(f, rank, ctx) for f, rank in zip(frames, others, strict=True))]
+        refused = [c for c in values if not isinstance(c, float)]
+        numbers = [c for c in values if isinstance(c, float) and not math.isnan(c)]
+        mean = sum(numbers) / len(numbers) if numbers else math.nan
+        answer = refused[0] if refused else mean
+        frame = _frame(answer, ctx)
+        yield from sendrecv(tuple(Send(rank, frame, max_bytes) for rank in others))
+    if not isinstance(answer, float):
+        raise answer
+    return answer
+
+
+def mean_traffic(at: TrafficContext) -> Traffic:
+    """Returns the traffic of `agreed_mean`."""
+    n = len(number := Sized(HEADER + 8))
+    if at.rank != ROOT:
+        yield from sendrecv((Send(ROOT, number, n),))
+        yield from receive(CommStep(recvs=(Recv(ROOT, n),)), at)
+        return
+    others = [rank for rank in range(at.N) if rank != ROOT]
+    yield from receive(CommStep(recvs=tuple(Recv(rank, n) for rank in others)), at)
+    yield from sendrecv(tuple(Send(rank, number, n) for rank in others))
+
+
+def _frame(own: float | Refused, ctx: RoundContext) -> Bytes:
+    if isinstance(own, float):
+        return ctx.seal(Kind.NUMBER, struct.pack("<d", own))
+    return ctx.seal(Kind.REFUSAL, encode_abort(own))
+
+
+def _number(frame: Bytes, rank: int, ctx: RoundContext) -> float | Refused:
+    try:
+        kind, body = unseal(frame, ctx.address(rank), Kind.NUMBER, Kind.REFUSAL)
+        reader = ctx.reader(body, rank)
+        if kind is Kind.REFUSAL:
+            return decode_abort(reader, ctx.round)
+        (number,) = struct.unpack("<d", reader.take(8, "number"))
+        reader.end()
+        return float(number)
+    except FrameError as error:
+        return error
+
+
+def compare(held: Held, ctx: RoundContext) -> CommCoroutine[None]:
+    """Raises an error on every rank if vectors of the same name differ between ranks.
+
+    Cost: 2 steps; each worker sends 16 bytes a tensor and receives about a hundred.
+
+    Args:
+        held: this worker's vectors.
+        ctx: this worker's context after `ctx.round` rounds.
+
+    Raises:
+        DivergedError: it names the ranks that differ from the majority, and the first tensor.
+        FrameError: a rank's hashes were damaged on their way.
+    """
+    own = {name: digests(tensor, spans) for name, (tensor, spans) in held.items()}
+    at = ctx.address(ctx.rank, WATCH_PART)
+    verdict = yield from decide({"held": own}, strict(first_difference), at, ctx.N, HELLO_BOUND)
+    if verdict["ranks"]:
+        spans = held[verdict["name"]][1] if verdict["name"] in held else ctx.spans
+        raise DivergedError(verdict["ranks"], _named(verdict, spans), ctx.round)
+
+
+def first_problem(infos: list[Info]) -> Info:
+    """Returns the problem of the lowest rank that has one."""
+    for rank, info in enumerate(infos):
+        if "problem" in info:
+            config = bool(info.get("config"))
+            return {"problem": f"rank {rank}: {info['problem']}", "config": config}
+    return {"problem": None}
+
+
+def digest(tensor: Tensor) -> str:
+    """Returns the hash of a tensor's bytes, of any dtype."""
+    return _hashed(tensor)[:DIGEST]
+
+
+def _hashed(tensor: Tensor) -> str:
+    hashed = sha256()
+    for piece in piecewise.bytes_of(tensor):
+        hashed.update(piece)
+    return hashed.hexdigest()
+
+
+def digests(tensor: Tensor, spans: Spans) -> str:
+    """Returns the hashes of the tensors of a flat vector, one after another.
+
+    Args:
+        tensor: (d,) of any dtype, laid out like the spans; one of another length is hashed whole.
+        spans: names and sizes.
+    """
+    starts = spans.starts if len(tensor) == spans.d else host.ints([0, len(tensor)])
+    if tensor.dtype == torch.float32:
+        # Hashed on the tensor's own device.
+        checksums = kernels.active(tensor.device).checksums
+        if len(tensor) <= conventions.ENTRIES:
+            sums = checksums(tensor, starts).tolist()
+        else:
+            parts = (tensor[a:b] for a, b in pairwise(starts.tolist()))
+            sums = [int(checksums(part, host.ints([0, len(part)]))) for part in parts]
+        return "".join(f"{value % (1 << 64):0{DIGEST}x}" for value in sums)
+    return "".join(map(digest, torch.split(tensor, starts.diff().tolist())))
+
+
+def first_difference(infos: list[Info]) -> Info:
+    """Returns the ranks that differ from the majority, the vector's name, and the first such piece.
+
+    Args:
+        infos: each rank's digests by the name of their vector, in rank order.
+
+    Example:
+        >>> first_difference([{"held": {"x": d * 16}} for d in "aba"])
+        {'ranks': [1], 'name': 'x', 'piece': 0, 'pieces': 1}
+        >>> first_difference([{"held": {"x": "a" * 16}}, {"held": {"y": "b" * 16}}])
+        {'ranks': []}
+    """
+    held: list[dict[str, str]] = [
+        info["held"] if isinstance(info.get("held"), dict) else {} for info in infos
+    ]
+    for name in dict.fromkeys(name for own in held for name in own):
+        digests = {rank: str(own[name]) for rank, own in enumerate(held) if name in own}
+        (usual, many), *others = Counter(digests.values()).most_common()
+        if others:
+            most = 2 * many > len(digests)
+            ranks = [rank for rank, digest in digests.items() if digest != usual or not most]
+            other = next(digest for digest in digests.values() if digest != usual)
+            pieces = range(0, max(len(usual), len(other)), DIGEST)
+            at = next(n for n in pieces if usual[n : n + DIGEST] != other[n : n + DIGEST])
+            piece = at // DIGEST
+            return {"ranks": ranks, "name": name, "piece": piece, "pieces": len(pieces)}
+    return {"ranks": []}
+
+
+def _named(verdict: Info, spans: Spans) -> str:
+    name, names = verdict["name"], spans.names
+    if verdict["pieces"] != len(names) or len(names) == 0:
+        return f"the {name}"
+    return f"tensor {names[verdict['piece']]!r} of the {name}"

@@ -1,0 +1,198 @@
+"""Gather: every worker receives all updates; no server, the same mean to the last bit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import ClassVar
+
+from thinwire.algorithm.compress import Compressor
+from thinwire.algorithm.compress.pending import Pending
+from thinwire.algorithm.exchange.all_gather import all_gather, use_ring
+from thinwire.algorithm.exchange.base import (
+    ExchangeState,
+    Feedback,
+    NoFeedback,
+    Streaming,
+    check_feedback,
+    max_update_bytes,
+    unseal_update,
+    unseal_updates,
+    zero_residual,
+)
+from thinwire.algorithm.exchange.bound import (
+    Bound,
+    check_bound,
+    check_workers,
+    kept_share,
+    norm_of,
+    noted,
+    shares_of,
+)
+from thinwire.algorithm.exchange.context import RoundContext
+from thinwire.algorithm.exchange.failure import ModelChanged
+from thinwire.algorithm.exchange.outcome import Outcome, Result, checked_mean
+from thinwire.algorithm.exchange.traffic import Sized, Traffic, TrafficContext, receive
+from thinwire.algorithm.exchange.updates import Codec
+from thinwire.algorithm.serialization.reader import Reader, settle
+from thinwire.algorithm.serialization.update import Update
+from thinwire.base.arguments import of_kind
+from thinwire.base.flat import Spans
+from thinwire.base.host import Bytes
+from thinwire.errors import FrameError
+from thinwire.transport.ranks.base import CommCoroutine, CommStep, Recv, Send, sendrecv
+
+
+@dataclass(frozen=True, repr=False)
+class Gather(Streaming):
+    """All-gathers the compressed messages; each worker computes the mean itself.
+
+    u = delta + m; send C(u) to all; m = u - sent; direction = (sum of sent in rank order) / N.
+
+    Cost: one step; on a short line N - 1 steps for frames over 512 KiB. Each rank sends and
+    receives (N - 1) |C| bytes, |C| one frame. Memory: the residual, one d-vector; in a round also
+    the N frames.
+
+    Args:
+        feedback: `Feedback()` or `NoFeedback()`.
+        bound: an update whose norm is more than `bound` times the median of all is scaled down to
+            that, so that one broken or hostile worker cannot move the model further than an
+            ordinary one (see `thinwire.algorithm.exchange.bound`). 1.0 is a good value. None for
+            the plain mean. Memory: the kept values of one update as float32. Where several ranks
+            hold a replica together, or fragments take turns, each part has a median of its own.
+            `DropAbove(2.0)` leaves long updates out instead.
+
+    Source: the mean of Qsparse-local-SGD (arXiv 1906.02367), Algorithm 1, without its master.
+    """
+
+    sits_out: ClassVar[bool] = True
+    feedback: Feedback | NoFeedback = field(default_factory=Feedback)
+    bound: Bound | None = None
+
+    def __post_init__(self) -> None:
+        of_kind(self, "feedback", self.feedback, Feedback, NoFeedback)
+        check_bound(self, self.bound)
+
+    def check(self, compressor: Compressor, spans: Spans) -> None:
+        check_feedback(self.feedback, compressor, spans, "Gather")
+
+    def init(self, ctx: RoundContext) -> ExchangeState:
+        check_workers(self, self.bound, ctx.N)
+        return zero_residual(self.feedback, ctx)
+
+    def traffic(self, at: TrafficContext) -> Traffic:
+        sent, r, N = Sized(at.sizes.whole), at.rank, at.N
+        n = len(sent)
+        if use_ring(at.sizes.max_bytes(0, at.sizes.d), at.far):
+            yield from ring_traffic(at)
+            return
+        yield from sendrecv(tuple(Send((r + hop) % N, sent, n) for hop in range(N)))
+        yield from receive(CommStep(recvs=tuple(Recv((r - hop) % N, n) for hop in range(N))), at)
+
+    def receive(self, u: Pending, ctx: RoundContext) -> CommCoroutine[Outcome]:
+        return gather_updates(partial(all_gather, far=ctx.far), u, ctx, self.bound)
+
+
+def gather_updates(
+    collective: Callable[..., CommCoroutine[list[Bytes]]],
+    u: Pending,
+    ctx: RoundContext,
+    bound: Bound | None = None,
+) -> CommCoroutine[Outcome]:
+    """Sends C(u) to all ranks, and reads each of their updates while the next is on the wire.
+
+    Args:
+        collective: `all_gather`, or `ring_all_gather`.
+        u: this worker's pending update.
+        ctx: the round's context.
+        bound: as in `Gather`.
+    """
+    inbox = Inbox(Codec(ctx, ctx.N))
+    frame, own = inbox.codec.message(u)
+    if own is not None:
+        # The other ranks decode this worker's message to the same bits.
+        inbox.updates[ctx.rank] = own
+    frames = yield from collective(frame, ctx.rank, ctx.N, max_update_bytes(ctx), inbox.read_early)
+    inbox.read(dict(enumerate(unseal_updates(frames, ctx))))
+    outcome = inbox.outcome(u, own, bound)
+    if bound is not None:
+        yield from noted(outcome.results[0].weights)
+    return outcome
+
+
+class Inbox:
+    """The whole updates that a worker has read in a round.
+
+    Args:
+        codec: decodes the bodies.
+
+    Attributes:
+        updates: those that were read, by rank.
+    """
+
+    def __init__(self, codec: Codec) -> None:
+        self.codec = codec
+        self.updates: dict[int, Update] = {}
+        self._unchecked: list[Reader] = []
+
+    def read_early(self, frames: Mapping[int, Bytes]) -> None:
+        """Reads the frames that have arrived so far; leaves alarms and broken ones for later."""
+        for rank in frames.keys() - self.updates.keys():
+            try:
+                body, alarm = unseal_update(frames[rank], rank, self.codec.ctx)
+                if alarm is None:
+                    self.read({rank: body})
+            except (FrameError, ModelChanged):
+                pass
+
+    def read(self, bodies: Mapping[int, memoryview]) -> None:
+        """Reads those of these bodies, given by rank, that were not read yet.
+
+        Raises:
+            FrameError: one is broken.
+        """
+        for rank in sorted(bodies.keys() - self.updates.keys()):
+            reader = self.codec.ctx.reader(bodies[rank], rank)
+            update = self.codec.read(reader, rank)
+            reader.end(self._unchecked)
+            self.updates[rank] = update
+
+    def shares(self, bound: Bound | None) -> tuple[float, ...]:
+        """Returns what each update counts under a bound, in rank order; empty without one."""
+        if bound is None:
+            return ()
+        # The norms decode the values, so a device must have found the bodies valid.
+        settle(self._unchecked)
+        self._unchecked, C = [], self.codec.ctx.compressor
+        norms = [norm_of(update.payload, C) for _, update in sorted(self.updates.items())]
+        return shares_of(norms, bound)
+
+    def outcome(self, u: Pending, own: Update | None, bound: Bound | None) -> Outcome:
+        """Returns the round's outcome for a worker, once all updates are known to be valid.
+
+        Args:
+            u: this worker's pending update.
+            own: what it has sent, if that is among the updates.
+            bound: as in `Gather`.
+
+        Raises:
+            FrameError: a device has found a body broken.
+            NonFiniteError: finite updates sum to an infinity.
+        """
+        result = self.mean(self.shares(bound))
+        share = result.weights[result.updates.index(own)] if own and result.weights else 1.0
+        return Outcome(u, [replace(result, sent=own, share=kept_share(share))], self.codec.ctx)
+
+    def mean(self, shares: Sequence[float] = ()) -> Result:
+        """Returns the mean of all updates in rank order; see `checked_mean`."""
+        updates = [update for _, update in sorted(self.updates.items())]
+        return checked_mean(updates, shares, self.codec.ctx, self._unchecked)
+
+
+def ring_traffic(at: TrafficContext) -> Traffic:
+    """Returns the traffic of `ring_all_gather`."""
+    sent = Sized(at.sizes.whole)
+    for _ in range(1, at.N):
+        yield from sendrecv((Send((at.rank + 1) % at.N, sent, len(sent)),))
+        yield from receive(CommStep(recvs=(Recv((at.rank - 1) % at.N, len(sent)),)), at)

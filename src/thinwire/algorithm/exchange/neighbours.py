@@ -1,0 +1,520 @@
+"""What exchanges over a graph share: a worker sends to its neighbours, and mixes what it received.
+
+    mix(sent) = sum over j, oneself among them, in rank order, of W_ij sent_j
+
+A worker keeps p = x^_i - sum_j W_ij x^_j and not the replicas x^_j, so after a lost message it
+cannot compute what p lacks. Its neighbours repair that within three rounds:
+
+    t        a message does not come: from here on p lacks W_ij sent_j
+    t + 1    this worker's own message is a REPAIR_REQUEST
+    t + 2    each neighbour that received the plea sends its replica of before this round, and
+             then its message, in one frame
+
+In every round one frame goes each way over each edge, whatever is lost, so a worker never waits for
+a frame that a neighbour does not know to send. If the plea or a replica is lost, it pleads again.
+"""
+
+from __future__ import annotations
+
+import math
+from abc import ABC
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from functools import lru_cache
+from typing import ClassVar, Literal, TypeVar
+
+from torch import Tensor
+
+from thinwire import kernels
+from thinwire.algorithm.compress import Compressor, Payload
+from thinwire.algorithm.exchange.base import Exchange, ExchangeState, StateField
+from thinwire.algorithm.exchange.consensus import agreed_mean, mean_traffic
+from thinwire.algorithm.exchange.context import RoundContext, tensor_name
+from thinwire.algorithm.exchange.failure import (
+    ABORT_BODY,
+    decode_abort,
+    encode_abort,
+    nonfinite_once_encoded,
+)
+from thinwire.algorithm.exchange.traffic import Sized, Traffic, TrafficContext
+from thinwire.algorithm.serialization.body import in_pieces, unpack
+from thinwire.algorithm.serialization.frame import (
+    HEADER,
+    REPAIR_PART,
+    Kind,
+    kind_of,
+    part_of,
+    seal,
+    unseal,
+)
+from thinwire.algorithm.serialization.reader import Reader, settle
+from thinwire.algorithm.topology import RingGraph, Topology
+from thinwire.base import host
+from thinwire.base.arguments import in_range, of_kind, one_of
+from thinwire.base.flat import Spans
+from thinwire.base.host import Bytes
+from thinwire.errors import ConfigError, FrameError, NonFiniteError
+from thinwire.transport.ranks.base import (
+    CommCoroutine,
+    CommStep,
+    Recv,
+    Send,
+    sendrecv,
+)
+
+R = TypeVar("R")
+ABORT_ROUNDS = 64
+"""The most rounds in which a worker still reports a failure to its neighbours."""
+
+WITH_PAYLOAD = (Kind.UPDATE, Kind.REPAIR_REQUEST)
+
+SAFETY = 0.7
+"""Times the measured contraction gives the step: nearly the largest stable one, over many operators
+and graphs."""
+
+
+@dataclass(frozen=True, repr=False)
+class OverGraph(Exchange, ABC):
+    """An exchange in which a worker receives only from its neighbours, so anchors differ.
+
+    Args:
+        topology: which workers are neighbours, and the weights W.
+    """
+
+    replicates: ClassVar[bool] = False
+    state_fields: ClassVar[dict[str, StateField]] = {
+        "asked": StateField(late=True),
+        "theirs/": StateField(late=True),
+    }
+    topology: Topology = field(default_factory=RingGraph)
+
+    def __post_init__(self) -> None:
+        of_kind(self, "topology", self.topology, Topology)
+
+    def traffic(self, at: TrafficContext) -> Traffic:
+        round = 0 if self.topology.fixed else at.round
+        yield _meeting(self, replace(at, round=round))
+
+
+@dataclass(frozen=True, repr=False)
+class Mixing(OverGraph, ABC):
+    """An exchange over a graph that takes the weighted mean of the neighbours' models.
+
+    Args:
+        topology: which workers are neighbours, and the weights W.
+        mixing: "after" the local steps or "before" them.
+    """
+
+    mixing: Literal["after", "before"] = "after"
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        one_of(self, "mixing", self.mixing, ("after", "before"))
+
+
+@dataclass(frozen=True, repr=False)
+class Stepping(OverGraph, ABC):
+    """An exchange over a graph that takes a consensus step towards the neighbours' models.
+
+    Args:
+        topology: which workers are neighbours, and the weights W.
+        gamma: the consensus step; None measures it at the first round.
+    """
+
+    state_fields: ClassVar[dict[str, StateField]] = {
+        **OverGraph.state_fields,
+        "gamma": StateField("keep", late=True),
+    }
+    gamma: float | None = None
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        if self.gamma is not None:
+            in_range(self, "gamma", self.gamma, 1e-9, 1.0)
+
+    def traffic(self, at: TrafficContext) -> Traffic:
+        yield from super().traffic(at)
+        if at.round == 0 and self.gamma is None:
+            yield from mean_traffic(at)
+
+    def alike(self, anchor: Tensor, state: ExchangeState, ctx: RoundContext) -> ExchangeState:
+        return {"consensus step": state["gamma"].view(1)} if "gamma" in state else {}
+
+
+@dataclass(frozen=True, eq=False)
+class NeighbourSum:
+    """The result of one round among neighbours.
+
+    Args:
+        sent: (d,) float32, this worker's own message as its neighbours decode it.
+        mixed: (d,) float32, mix(sent), without lost messages.
+        missed: whether some neighbour's message did not come.
+        absent: the sum of the weights of lost messages.
+        pleas: the neighbours that missed a message before and ask for this worker's replica.
+        others: (d,) float32, sum of W_ij x^_j over the neighbours j, as they were before this
+            round, if this worker had asked for them and all came; else None.
+    """
+
+    sent: Tensor
+    mixed: Tensor
+    missed: bool
+    absent: float
+    pleas: tuple[int, ...]
+    others: Tensor | None = None
+
+    @property
+    def whole(self) -> Tensor:
+        """mix(sent) with this worker's message in place of lost ones, so that weights sum to 1."""
+        return self.mixed + self.sent * self.absent if self.missed else self.mixed
+
+
+def mix(
+    v: Tensor,
+    ctx: RoundContext,
+    topology: Topology,
+    silent: bool = False,
+    repair: ReplicaRepair | None = None,
+    beside: Tensor | None = None,
+) -> CommCoroutine[NeighbourSum]:
+    """Sends C(v) to the neighbours; returns what was sent, and the mix of what was received.
+
+    Cost: 1 step; sends and receives degree |C|; a worker without an update sends 26 bytes to each
+    neighbour. Only after a lost message a neighbour receives a replica, too, 4d bytes.
+
+    Args:
+        v: (d,) float32.
+        ctx: the round's context.
+        topology: which workers are neighbours, and the weights W.
+        silent: whether this worker sends no update in this round, which counts as zero.
+        repair: what this worker and its neighbours ask of each other after a lost message; None if
+            lost messages are not repaired.
+        beside: (d,) float32 that this worker does not send but will use; it must be finite, too.
+
+    Raises:
+        NonFiniteError: this worker's message, or one that a neighbour reports, is not finite.
+        FrameError: a neighbour's frame is broken. `abort_on_error` reports both to the others.
+    """
+    rank, row = ctx.rank, topology.row(ctx.rank, ctx.N, ctx.round, ctx.key.seed)
+    plead = repair is not None and repair.pleads
+    own, frame, error = _own_message(v, ctx, silent, plead, v if beside is None else beside)
+    max_bytes, to_all = max_message_bytes(ctx, repair is not None), receivers_of(ctx, topology)
+    frames_to: dict[int, Bytes] = dict.fromkeys(to_all, frame)
+    if repair is not None and error is None:
+        frames_to |= repair.with_replica(frame, ctx)
+    sends = tuple(Send(to, frames_to[to], max_bytes) for to in rightwards(frames_to, rank, ctx.N))
+    senders = leftwards((j for j in row if j != rank), rank, ctx.N)
+    frames = yield from sendrecv(sends, tuple(Recv(j, max_bytes) for j in senders))
+    if error is not None:
+        raise error
+    return _fold(own, dict(zip(senders, frames, strict=True)), row, ctx, repair)
+
+
+def _fold(
+    own: Payload | None,
+    received: dict[int, Bytes],
+    row: dict[int, float],
+    ctx: RoundContext,
+    repair: ReplicaRepair | None,
+) -> NeighbourSum:
+    C = ctx.compressor
+    mixed, missed, pleas, replicas = ctx.zeros(), [], [], {}
+    later: list[Reader] = []
+    for j, weight in row.items():
+        payload = own
+        if j != ctx.rank:
+            if not received[j]:
+                missed.append(weight)
+                continue
+            at = ctx.address(j)
+            if repair is not None and repair.has_replica(received[j]):
+                at = replace(at, part=REPAIR_PART)
+            kind, body = unseal(received[j], at, *WITH_PAYLOAD, Kind.SILENCE, Kind.REFUSAL)
+            reader = ctx.reader(body, j)
+            if kind is Kind.REFUSAL:
+                raise decode_abort(reader, ctx.round)
+            if at.part == REPAIR_PART:
+                replicas[j] = host.to_device(reader.floats(ctx.spans.d, "replica"), ctx.device)
+            payload = None
+            if kind in WITH_PAYLOAD:
+                payload = unpack(reader, C, ctx.spans, ctx.key_of(j), ctx.device)
+            reader.end(later)
+            if kind is Kind.REPAIR_REQUEST:
+                pleas.append(j)
+        if payload is not None:
+            C.accumulate(mixed, payload, weight)
+    settle(later)
+    sent = ctx.zeros() if own is None else C.decompress(own)
+    others = None
+    if repair is not None and repair.awaits and len(replicas) == len(received):
+        others = ctx.zeros()
+        for j, replica in replicas.items():
+            others += replica * row[j]
+    return NeighbourSum(sent, mixed, bool(missed), sum(missed), tuple(pleas), others)
+
+
+def max_message_bytes(ctx: RoundContext, replica: bool = False) -> int:
+    """Returns the most bytes that a message, or the frame that replaces one, can have.
+
+    Args:
+        ctx: the round's context.
+        replica: whether a message may come with a replica. A worker cannot know whether its plea
+            arrived, and both sides must name the same bound, so it is the same in every round.
+    """
+    before = 4 * ctx.spans.d if replica else 0
+    return HEADER + max(ABORT_BODY, before + ctx.compressor.nbytes(ctx.spans))
+
+
+def rightwards(ranks: Iterable[int], rank: int, N: int) -> list[int]:
+    """Returns the ranks in the order in which to send to them, the next on the right first.
+
+    On a ring, or any graph that looks alike from each rank, each then receives one at a
+    time; in the order of ranks all would send to the lowest first, which holds them up.
+
+    Example:
+        >>> rightwards([0, 2], rank=1, N=4), leftwards([0, 2], rank=1, N=4)
+        ([2, 0], [0, 2])
+    """
+    return sorted(ranks, key=lambda j: (j - rank) % N)
+
+
+def leftwards(ranks: Iterable[int], rank: int, N: int) -> list[int]:
+    """Returns the ranks in the order in which their frames arrive, the next on the left first."""
+    return sorted(ranks, key=lambda j: (rank - j) % N)
+
+
+def receivers_of(ctx: RoundContext, topology: Topology) -> tuple[int, ...]:
+    """Returns the ranks that this worker sends to in this round."""
+    return topology.listeners(ctx.rank, ctx.N, ctx.round, ctx.key.seed)
+
+
+def _own_message(
+    v: Tensor, ctx: RoundContext, silent: bool, plead: bool, beside: Tensor
+) -> tuple[Payload | None, Bytes, NonFiniteError | None]:
+    look, starts = kernels.active(ctx.device).first_nonfinite, ctx.spans.starts
+    broken, own = max(look(one, starts) for one in (v, beside)), None
+    if broken < 0 and silent and not plead:
+        return None, ctx.seal(Kind.SILENCE, b""), None
+    if broken < 0:
+        own = ctx.compressor.compress(v, ctx.key, ctx.spans)
+        broken = nonfinite_once_encoded(own, v, ctx.compressor, ctx.spans.starts)
+    if own is None or broken >= 0:
+        error = NonFiniteError([(ctx.rank, tensor_name(ctx, broken))], ctx.round)
+        return None, ctx.seal(Kind.REFUSAL, encode_abort(error)), error
+    kind = Kind.REPAIR_REQUEST if plead else Kind.UPDATE
+    return own, ctx.seal(kind, *in_pieces(own, ctx.compressor, ctx.rate)), None
+
+
+def check_graph(topology: Topology, N: int, whose: str, differences: bool) -> None:
+    """Raises a ConfigError unless this exchange can run over that graph.
+
+    Args:
+        topology: the graph.
+        N: workers.
+        whose: the name of the exchange.
+        differences: whether it sends differences to replicas that all neighbours keep.
+    """
+    if differences and not topology.fixed:
+        raise ConfigError(
+            f"{whose} sends differences, so every neighbour must receive each of them, but the "
+            f"neighbours in {topology!r} change from round to round. Use EdgeGossip (replicas per "
+            "edge), DPSGD (whole models), or a graph that stays the same: RingGraph, Torus, "
+            "Hypercube, Exponential, Complete"
+        )
+    _check(topology, N, differences)
+
+
+@lru_cache(maxsize=64)
+def _check(topology: Topology, N: int, symmetric: bool) -> None:
+    # All N workers of a simulation ask the same, and the answer costs O(edges).
+    topology.check(N, symmetric)
+
+
+def check_accurate(compressor: Compressor, spans: Spans, whose: str) -> None:
+    """Raises a ConfigError if an exchange without feedback would go wrong with that operator."""
+    such_as = "QSGD(bits=8, norm='max', scale='none', bucket=1024)"
+    if compressor.biased:
+        raise ConfigError(
+            f"{whose}: {compressor!r} is biased, and without feedback training converges to a "
+            f"wrong point without any warning. Use an unbiased compressor ({such_as}), or Choco, "
+            "which takes any contraction"
+        )
+    if compressor.contraction(spans) <= 0:
+        raise ConfigError(
+            f"{whose}: on these tensors {compressor!r} may add more noise than the values "
+            "themselves have, so the errors of the neighbours' replicas would grow without "
+            f"bound. Use {such_as}, or Choco"
+        )
+
+
+@dataclass(frozen=True, eq=False)
+class ReplicaRepair:
+    """The repair of lost messages: what a worker and its neighbours ask of each other in a round.
+
+    Args:
+        rounds: since the message that it missed; 0 where it missed none.
+        asked: the neighbours that pleaded in the last round.
+        anchor: (d,) float32, of this worker.
+        ahead: (d,) float32, its replica x^_i minus its anchor; None if they are equal.
+    """
+
+    rounds: int
+    asked: tuple[int, ...]
+    anchor: Tensor
+    ahead: Tensor | None
+
+    @staticmethod
+    def of(state: ExchangeState, anchor: Tensor, ahead: Tensor | None) -> ReplicaRepair:
+        """Returns the repair that an exchange's state describes."""
+        asked = state["asked"].tolist() if "asked" in state else ()
+        return ReplicaRepair(int(state["missed"]), tuple(asked), anchor, ahead)
+
+    @property
+    def replica(self) -> Tensor:
+        """x^_i before this round, (d,) float32."""
+        return self.anchor if self.ahead is None else self.anchor + self.ahead
+
+    @property
+    def pleads(self) -> bool:
+        """Whether its message of this round is a plea."""
+        return self.rounds % 2 == 1
+
+    @property
+    def awaits(self) -> bool:
+        """Whether its neighbours send it their replicas in this round, if its plea arrived."""
+        return self.rounds > 0 and not self.pleads
+
+    def with_replica(self, frame: Bytes, ctx: RoundContext) -> dict[int, Bytes]:
+        """Returns a frame for each neighbour that asked: this worker's replica and its message."""
+        if not self.asked:
+            return {}
+        at = ctx.address(ctx.rank, REPAIR_PART)
+        with_replica = seal(Kind(kind_of(frame)), at, host.bytes_of(self.replica), frame[HEADER:])
+        return dict.fromkeys(self.asked, with_replica)
+
+    def has_replica(self, frame: Bytes) -> bool:
+        """Returns whether that frame of a neighbour holds its replica, too."""
+        return self.awaits and part_of(frame) == REPAIR_PART
+
+    def after(self, missed: bool, mended: bool, pleas: tuple[int, ...]) -> ExchangeState:
+        """Returns the entries of the state for the next round's repair.
+
+        Args:
+            missed: whether a message of this round did not come.
+            mended: whether the replicas came.
+            pleas: the neighbours that pleaded in this round.
+        """
+        lasts = missed or (self.rounds > 0 and not mended)
+        rounds = self.rounds + 1 if lasts else 0
+        asked = {"asked": host.ints(list(pleas))} if pleas else {}
+        return {"missed": host.ints([rounds]), **asked}
+
+
+def known_step(gamma: float | None, state: ExchangeState) -> ExchangeState | None:
+    """Returns the consensus step as state keeps it, or None if it was not measured yet."""
+    if gamma is not None:
+        return {"gamma": host.float_(gamma)}
+    return {"gamma": state["gamma"]} if "gamma" in state else None
+
+
+def agreed_step(u: Tensor, sent: Tensor, ctx: RoundContext) -> CommCoroutine[ExchangeState]:
+    """Returns min(1, 0.7 c), c the mean over workers of 1 - ||u - sent||^2 / ||u||^2.
+
+    It must be the same on all workers, or their mean would move: each sends its own c to rank 0,
+    once, and receives the mean. If no worker has anything to send yet, the next round measures it.
+
+    Args:
+        u: (d,) float32, this worker's update before compression.
+        sent: (d,) float32, the same after it.
+        ctx: the round's context.
+    """
+    if ctx.thinned is not None and len(u):
+        # All later rounds take this step, too: it must be small enough for the sparsest of them.
+        last = ctx.thinned[0].settled
+        sent = last.decompress(last.compress(u, ctx.key, ctx.spans))
+    square = float(u.double().square().sum())
+    left = float((u.double() - sent.double()).square().sum())
+    own = 1 - left / square if square > 0 else float("nan")
+    mean = yield from agreed_mean(own, ctx)
+    return {} if math.isnan(mean) else {"gamma": host.float_(min(1.0, max(1e-6, SAFETY * mean)))}
+
+
+def abort_on_error(
+    coroutine: CommCoroutine[R],
+    ctx: RoundContext,
+    topology: Topology,
+    measuring: bool = False,
+    replica: bool = False,
+) -> CommCoroutine[R]:
+    """Runs a coroutine among neighbours that may fail; if it does, reports why to the others.
+
+    In a round that measures, all ranks learn of it at once. In any other, a rank that learns of it
+    reports it to its neighbours in the next round, and they to theirs in the one after. So all
+    ranks stop within as many rounds as the graph is wide, and none waits for one that has stopped.
+
+    Args:
+        coroutine: what may fail.
+        ctx: the round's context.
+        topology: which workers are neighbours.
+        measuring: whether an `agreed_step` follows, for which the others would wait.
+        replica: whether messages may hold a replica, too: see `max_message_bytes`.
+    """
+    try:
+        return (yield from coroutine)
+    except (NonFiniteError, FrameError) as reason:
+        if measuring:
+            yield from agreed_mean(reason, ctx)
+        else:
+            yield from propagate_abort(reason, ctx, topology, replica)
+        raise
+
+
+def propagate_abort(
+    reason: NonFiniteError | FrameError,
+    ctx: RoundContext,
+    topology: Topology,
+    replica: bool = False,
+) -> CommCoroutine[None]:
+    """Sends the reason of a failure to the neighbours that expect this worker in later rounds.
+
+    The news spreads over the graph, so each worker can compute which others know it by which round:
+    it sends nothing to one that has stopped by then.
+
+    Cost: at most degree frames of at most 4122 bytes a round, and only then.
+
+    Args:
+        reason: what went wrong.
+        ctx: the round's context.
+        topology: which workers are neighbours.
+        replica: whether messages may hold a replica, too: see `max_message_bytes`.
+    """
+    # Only this worker knows of a broken frame: in this round it has sent an ordinary message.
+    known, first = {ctx.rank}, ctx.round + 1
+    if isinstance(reason, NonFiniteError):
+        known, first = {rank for rank, _ in reason.found}, reason.round
+    sends: list[Send] = []
+    max_bytes, stopped = max_message_bytes(ctx, replica), set[int]()
+    for round in range(first, ctx.round + 1 + ABORT_ROUNDS):
+        there = replace(ctx, round=round)
+        if round == ctx.round:
+            stopped = known - {ctx.rank}
+        if round > ctx.round:
+            frame = there.seal(Kind.REFUSAL, encode_abort(reason))
+            sends += (
+                Send(to, frame, max_bytes)
+                for to in receivers_of(there, topology)
+                if to not in known
+            )
+        known = known.union(*(receivers_of(replace(there, rank=i), topology) for i in known))
+        if round >= ctx.round and len(known) == ctx.N:
+            break
+    yield CommStep(tuple(sends), departed=tuple(stopped))
+
+
+@lru_cache(maxsize=1 << 14)
+def _meeting(exchange: OverGraph, at: TrafficContext) -> CommStep:
+    graph, sent = exchange.topology, Sized(at.sizes.whole)
+    where = at.rank, at.N, at.round, at.seed
+    to_all = rightwards(graph.listeners(*where), at.rank, at.N)
+    sends = tuple(Send(to, sent, len(sent)) for to in to_all)
+    senders = leftwards(graph.neighbours(*where), at.rank, at.N)
+    return CommStep(sends, tuple(Recv(j, len(sent)) for j in senders))

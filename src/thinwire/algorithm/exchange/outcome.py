@@ -1,0 +1,360 @@
+"""The outcome of a round: the updates that a worker holds at its end, applied tile by tile.
+
+    receive     all frames are checked, and kept as compact updates; nothing is written
+    apply       for each tile in turn: decode, sum, update the residual, take the outer step
+
+So a round that fails leaves the state as it was, and yet needs no vector of the model's size.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from itertools import pairwise
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire import kernels
+from thinwire.algorithm.compress import ByTensor, Compressor, Payload
+from thinwire.algorithm.compress.pending import RESIDUAL_PART, Pending, rounded
+from thinwire.algorithm.exchange.context import RoundContext
+from thinwire.algorithm.exchange.failure import ALL_RANKS, largest
+from thinwire.algorithm.serialization.reader import Floats, Reader, settle
+from thinwire.algorithm.serialization.reshard import Resharded
+from thinwire.algorithm.serialization.update import Update
+from thinwire.base import host
+from thinwire.base.flat import Spans
+from thinwire.errors import NonFiniteError
+from thinwire.kernels import Entries
+
+ExchangeState = dict[str, Tensor]
+"""The tensors that an exchange keeps between rounds, by name."""
+
+LEAST_TILE = 1 << 18
+"""A tile may always have so many entries; on a device, where memory is scarcer, an eighth."""
+TILES = 64
+"""A larger model is applied in about so many tiles; on a device in a quarter as many."""
+
+
+@dataclass(frozen=True, eq=False)
+class Exactly:
+    """Values that a master or a hub has sent without compression.
+
+    Args:
+        values: float32, one for every entry or for each of `index`.
+        index: (n,) int64 ascending, on any device; None for every entry.
+        others: (d,) float32 with the entries that `index` leaves out; None for zeros.
+    """
+
+    values: Tensor | Floats
+    index: Tensor | None = None
+    others: Tensor | None = None
+
+    def write(self, out: Tensor, low: int, high: int) -> None:
+        """Overwrites `out` with the entries low:high."""
+        if self.index is None:
+            out.copy_(host.to_device(self.values[low:high], out.device))
+            return
+        out.zero_() if self.others is None else out.copy_(self.others[low:high])
+        ends = host.to_device(host.ints([low, high]), self.index.device)
+        a, b = torch.searchsorted(self.index, ends).tolist()
+        places = host.to_device(self.index[a:b] - low, out.device)
+        out[places] = host.to_device(self.values[a:b], out.device)
+
+
+@dataclass(frozen=True, eq=False)
+class Result:
+    """What a round has found for the entries low:high.
+
+        mean = (start + sum of weight * update / divisor, in order) / count
+        residual = share * ((sum of addends, in order) - times * sent)
+
+    Args:
+        low: the first entry.
+        high: one past the last.
+        updates: the compressed updates of these entries.
+        count: the divisor of their sum.
+        sent: what this worker has sent of these entries; None if nothing, or without feedback.
+        addends: what this worker has compressed. None stands for its own u; updates stand for
+            those of other workers, which the owner of a segment has added to it.
+        times: the factor of `sent`.
+        weights: a factor for each update; empty if all count in full.
+        share: the part of the residual that is kept.
+        start: the values with which the sum begins; None for zeros.
+        divisors: one above 0 for each update, as a hub has divided it; empty for none.
+    """
+
+    low: int
+    high: int
+    updates: Sequence[Update | Resharded] = ()
+    count: int = 1
+    sent: Update | None = None
+    addends: Sequence[Update | None] = (None,)
+    times: int = 1
+    weights: Sequence[float] = ()
+    share: float = 1.0
+    start: Exactly | None = None
+    divisors: Sequence[float] = ()
+
+    @property
+    def is_plain(self) -> bool:
+        """Whether the mean is that of its updates as they are, and the residual is u - sent."""
+        alike = not (self.weights or self.divisors or self.start)
+        return alike and len(self.addends) == self.times == self.share == 1
+
+    @cached_property
+    def all(self) -> list[Update | Resharded]:
+        """Each of its updates once, whatever it is needed for."""
+        named = (*self.updates, self.sent, *self.addends)
+        return list(dict.fromkeys(update for update in named if update is not None))
+
+
+@dataclass(frozen=True, eq=False)
+class Tile:
+    """A few whole tensors of a result, or some rows of one, with their updates decoded.
+
+    Args:
+        low: the first entry in the model's vector.
+        high: one past the last.
+        result: the result that covers these entries.
+        entries: the decoded values of each of its updates.
+        ctx: the round's context.
+    """
+
+    low: int
+    high: int
+    result: Result
+    entries: dict[Update | Resharded, Entries]
+    ctx: RoundContext
+
+    @property
+    def spans(self) -> Spans:
+        """Its tensors, with their shapes."""
+        return self.ctx.spans.piece(self.low, self.high)
+
+    @property
+    def updates(self) -> list[Entries]:
+        """The summands of its mean."""
+        return [self.entries[update] for update in self.result.updates]
+
+    @property
+    def sent(self) -> Entries:
+        """What this worker has sent of it."""
+        if self.result.sent is not None:
+            return self.entries[self.result.sent]
+        none = host.ints([]).to(self.ctx.device)
+        return Entries(host.empty(0, device=self.ctx.device), none)
+
+    def total(self, out: Tensor | None = None) -> Tensor:
+        """Returns the sum of its updates, float32, in `out` or in a new vector."""
+        out = host.empty(self.high - self.low, device=self.ctx.device) if out is None else out
+        add, result = kernels.active(out.device).add_entries, self.result
+        if result.start is None:
+            out.zero_()
+        else:
+            # Copied, not added to zeros: a hub's -0.0 must stay what it is.
+            result.start.write(out, self.low, self.high)
+        for n, update in enumerate(self.updates):
+            values = update.values / result.divisors[n] if result.divisors else update.values
+            add(out, replace(update, values=values), result.weights[n] if result.weights else 1.0)
+        return out
+
+    def mean(self, out: Tensor | None = None) -> Tensor:
+        """Returns its part of the direction, float32, in `out` or in a new vector."""
+        total, count = self.total(out), self.result.count
+        # Adding 0 removes the negative zeros, which a master's sparse reply could not carry.
+        return total if count == 1 else total.div_(divisor(count, total)).add_(0.0)
+
+    def update_residual(self, u: Pending) -> None:
+        """Overwrites its part of the residual, if there is one; u is that of the whole model."""
+        result, own = self.result, u.piece(self.low, self.high)
+        if own.residual is None:
+            return
+        if len(result.addends) == result.times == 1:
+            own.keep_unsent(self.sent)
+        else:
+            add, mine = kernels.active(self.ctx.device).add_entries, Entries(own.vector())
+            own.residual.zero_()
+            for addend in result.addends:
+                add(own.residual, mine if addend is None else self.entries[addend], 1.0)
+            add(own.residual, self.sent, -float(result.times))
+        if result.share != 1:
+            own.residual.mul_(host.float_(result.share))
+        if u.residual is not None and u.is_halved:
+            key = self.ctx.key.of_part(RESIDUAL_PART)
+            u.residual[self.low : self.high] = rounded(own.residual, key, self.low)
+
+
+@dataclass(frozen=True, eq=False)
+class Outcome:
+    """All that a worker has received in a round, checked, and not applied yet.
+
+    It unpacks into whole vectors, `direction, state = outcome`, for code that computes with them.
+
+    Args:
+        u: the worker's pending update.
+        results: the results for consecutive parts; together they cover the model.
+        ctx: the round's context.
+        state: the exchange's state after the round. Its residual is still the old one, which
+            applying the outcome overwrites.
+    """
+
+    u: Pending
+    results: Sequence[Result]
+    ctx: RoundContext
+    state: ExchangeState = field(default_factory=dict)
+
+    @staticmethod
+    def of(result: Result, ctx: RoundContext) -> Outcome:
+        """Returns the outcome of one result for a reader without a residual, such as a master."""
+        return Outcome(Pending(host.empty(0)), [result], ctx)
+
+    def __iter__(self) -> Iterator[Any]:
+        direction, residual = self.vectors()
+        return iter((direction, with_residual(self.state, residual)))
+
+    def __getitem__(self, n: int) -> Any:
+        return tuple(self)[n]
+
+    def tiles(self, summed: bool = True) -> Iterator[Tile]:
+        """Yields the tiles of the model in order, each decoded only now.
+
+        Args:
+            summed: whether the caller makes a vector of each tile. If not, only decoded values
+                take memory, and tiles of sparse updates are longer.
+        """
+        ctx = self.ctx
+        most = max(LEAST_TILE, ctx.spans.d // TILES)
+        if ctx.device != host.CPU:
+            # Without a fused kernel each tile takes many launches, which a few megabytes spare.
+            least = 4 * LEAST_TILE if self.u.takes_memory else LEAST_TILE // 8
+            most = max(least, ctx.spans.d // TILES * 4)
+        for result in self.results:
+            cuts = _cuts(result, ctx.spans, most, summed or not result.is_plain)
+            decoding = [update.entries(cuts) for update in result.all]
+            for low, high in pairwise(cuts):
+                entries = dict(zip(result.all, map(next, decoding), strict=True))
+                yield Tile(result.low + low, result.low + high, result, entries, ctx)
+                entries.clear()  # Before those of the next tile take memory.
+
+    def vectors(self) -> tuple[Tensor, Tensor | None]:
+        """Returns the direction and the new residual as new vectors, (d,) float32 each."""
+        u, direction = self.u, host.empty(self.ctx.spans.d, device=self.ctx.device)
+        if u.residual is not None:
+            u = replace(u, residual=host.like(u.residual).copy_(u.residual))
+        for tile in self.tiles():
+            tile.mean(direction[tile.low : tile.high])
+            tile.update_residual(u)
+        return direction, u.residual
+
+    def check(self, unchecked: Sequence[Reader] = ()) -> None:
+        """Raises an error unless the frames are valid and the direction is finite.
+
+        Args:
+            unchecked: readers whose device has still to report whether their bodies are broken.
+
+        Raises:
+            FrameError: a device has found a body broken.
+            NonFiniteError: finite updates sum to an infinity.
+        """
+        limits = [limit for result in self.results for limit in _limits(result)]
+        measured = settle(unchecked, *(n for n in limits if isinstance(n, Tensor)))
+        most = sum(n for n in limits if isinstance(n, float)) + sum(map(float, measured))
+        # Half of the largest float32: rounding at each step may make a sum larger than it is.
+        if most < host.LARGEST / 2:
+            return
+        for tile in self.tiles():
+            spans, table = tile.spans, kernels.active(self.ctx.device)
+            if (broken := table.first_nonfinite(tile.total(), spans.starts)) >= 0:
+                raise NonFiniteError([(ALL_RANKS, spans.names[broken])], self.ctx.round)
+
+
+def with_residual(state: ExchangeState, residual: Tensor | None) -> ExchangeState:
+    """Returns the state with this residual; the old state if there is none."""
+    return state if residual is None else {**state, "residual": residual}
+
+
+def checked_mean(
+    updates: Sequence[Update | Resharded],
+    shares: Sequence[float],
+    ctx: RoundContext,
+    unchecked: Sequence[Reader],
+) -> Result:
+    """Returns the mean of these updates, once they are known to be valid; see `Outcome.check`.
+
+    Args:
+        updates: of all entries, in rank order.
+        shares: what each counts; empty if all count in full.
+        ctx: the round's context.
+        unchecked: readers whose device has still to report.
+    """
+    result = Result(0, ctx.spans.d, updates, len(updates) - shares.count(0), weights=shares)
+    Outcome.of(result, ctx).check(unchecked)
+    return result
+
+
+def divisor(N: int, v: Tensor) -> Tensor:
+    """Returns N as a tensor, so that v / N is rounded once on every device."""
+    # By a plain number CUDA would multiply with 1 / N, and round twice.
+    return v.new_full((), N)
+
+
+def _limits(result: Result) -> Iterator[float | Tensor]:
+    """Yields numbers whose sum is at least the largest magnitude of a result's sum.
+
+    Scales show most of them. The others are measured, as tensors on the updates' device.
+    """
+    if result.start is not None and result.updates:
+        yield from _measured(result.start.values[:])
+    for n, update in enumerate(result.updates):
+        for own, part in _payloads(update):
+            known = largest(part, own)
+            by = result.divisors[n] if result.divisors else 1.0
+            for limit in [known] if known < host.LARGEST else _measured(own.values(part)):
+                yield limit / by
+
+
+def _payloads(update: Update | Resharded) -> Iterator[tuple[Compressor, Payload]]:
+    """Yields each payload of an update that has a single compressor, after that compressor."""
+    for each in update.parts.values() if isinstance(update, Resharded) else [update]:
+        if isinstance(C := each.compressor, ByTensor):
+            yield from ((run.compressor, part) for run, part in C.parts(each.payload))
+        else:
+            yield C, each.payload
+
+
+def _measured(values: Tensor) -> list[Tensor]:
+    """Returns the largest magnitude as a tensor of one entry; none if there are no values."""
+    return [torch.stack(torch.aminmax(values)).abs().max().view(1)] if len(values) else []
+
+
+def _cuts(result: Result, spans: Spans, most: int, summed: bool) -> list[int]:
+    """Returns where the tiles of a result begin, counted from its first entry, and its length."""
+    slices = [part for update in result.all for part in update.slices]
+    borders = sorted({0, result.high - result.low, *(part.low for part in slices)})
+    if not summed:
+        kept = sum(update.kept for update in result.all)
+        most = most * max(1, 2 * borders[-1] // max(kept, 1))
+    else:
+        most = most * 2 // max(2, min(8, len(result.all)))
+    cuts = [result.low]
+    for border in borders[1:]:
+        while (end := result.low + border) - cuts[-1] > most:
+            cuts.append(_cut_before(cuts[-1], cuts[-1] + most, spans))
+        cuts.append(end)
+    return [cut - result.low for cut in cuts]
+
+
+def _cut_before(low: int, limit: int, spans: Spans) -> int:
+    """Returns where a tile from `low` on ends: between two tensors if it can, else two rows."""
+    starts = spans.offsets
+    t = bisect_right(starts, limit) - 1
+    if starts[t] > low:
+        return starts[t]
+    row = spans.sizes[t] // spans.shapes[t][0]
+    between_rows = limit - (limit - starts[t]) % row
+    return between_rows if between_rows > low else limit

@@ -1,0 +1,147 @@
+"""How ranks agree on the running statistics of normalization layers, beside a round's exchange.
+
+Each rank sends the layers that its local steps have changed. A layer's result is the mean over the
+ranks that sent it.
+
+Price, for b bytes of statistics: up to 4 ranks send them to each other, (N - 1) b bytes each, and
+wait for them together with the exchange's first frames: no further step. More ranks first send each
+layer to its owner, which is one further step, and the owners' means travel with the exchange: about
+2 b bytes a rank, and N b / 16 for each of 16 owners of a larger group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import TypeVar
+
+import torch
+
+from thinwire.algorithm.exchange.beside import frames_beside
+from thinwire.algorithm.exchange.context import RoundContext
+from thinwire.algorithm.exchange.failure import ABORT_BODY, decode_abort, encode_abort
+from thinwire.algorithm.serialization.body import Reader
+from thinwire.algorithm.serialization.frame import BUFFER_PART, HEADER, Kind, seal, unseal
+from thinwire.algorithm.serialization.statistics import (
+    Layers,
+    max_statistics_bytes,
+    pack_layers,
+    unpack_layers,
+)
+from thinwire.base import host
+from thinwire.base.host import Bytes
+from thinwire.errors import FrameError
+from thinwire.transport.ranks.base import CommCoroutine, Recv, Send, sendrecv
+
+R = TypeVar("R")
+Rule = Callable[[Sequence[Layers]], Layers]
+"""Makes one result of the layers that each rank has sent, in rank order."""
+DIRECT = 4
+"""The most ranks that send their statistics to each other."""
+OWNERS = 16
+"""The most ranks that own layers; each one exchanges two frames with every rank."""
+
+
+def mean_of_layers(each: Sequence[Layers]) -> Layers:
+    """Returns each layer's mean over the ranks that sent it; the mean of equal values is exact.
+
+    Example:
+        >>> mean_of_layers([{0: torch.ones(1)}, {}, {0: torch.zeros(1)}])
+        {0: tensor([0.5000])}
+    """
+    means = {}
+    for number, sent in _by_layer(each).items():
+        total = sent[0].double()
+        for values in sent[1:]:
+            total += values
+        means[number] = total.div_(len(sent)).float()
+    return means
+
+
+def median_of_layers(each: Sequence[Layers]) -> Layers:
+    """Returns each entry's median over the ranks that sent it, which no single rank can choose."""
+    medians = {}
+    for number, sent in _by_layer(each).items():
+        ordered = torch.stack(sent).double().sort(dim=0, stable=True).values
+        medians[number] = ((ordered[(len(sent) - 1) // 2] + ordered[len(sent) // 2]) / 2).float()
+    return medians
+
+
+def rule_of(exchange: object) -> Rule:
+    """Returns the mean; or the median, if the exchange bounds what one worker's update counts."""
+    return mean_of_layers if getattr(exchange, "bound", None) is None else median_of_layers
+
+
+def _by_layer(each: Sequence[Layers]) -> dict[int, list[torch.Tensor]]:
+    numbers = sorted({number for layers in each for number in layers})
+    return {number: [layers[number] for layers in each if number in layers] for number in numbers}
+
+
+def agree_beside(
+    exchange: CommCoroutine[R], own: Layers, sizes: Sequence[int], rule: Rule, ctx: RoundContext
+) -> CommCoroutine[tuple[R, Layers]]:
+    """Runs an exchange; returns its result, and the layers that the ranks agree on meanwhile.
+
+    Args:
+        exchange: a coroutine of all ranks.
+        own: the layers that this rank sends.
+        sizes: entries of each layer of the model.
+        rule: makes the result.
+        ctx: the round's context.
+
+    Raises:
+        FrameError: a frame is broken.
+    """
+    ctx = replace(ctx, part=BUFFER_PART, device=host.CPU)
+    most = max(max_statistics_bytes(sizes), HEADER + ABORT_BODY)
+    others = [(ctx.rank + hop) % ctx.N for hop in range(1, ctx.N)]
+    frame: Bytes | None
+    if ctx.N <= DIRECT:
+        senders, frame = ctx.N, _sealed(own, sizes, ctx)
+    else:
+        senders = min(ctx.N, OWNERS, len(sizes))
+        frame = yield from _at_owners(own, sizes, senders, rule, most, ctx)
+    sends = () if frame is None else tuple(Send(other, frame, most) for other in others)
+    sources = [other for other in reversed(others) if other < senders]
+    result, frames = yield from frames_beside(
+        exchange, sends, tuple(Recv(r, most) for r in sources)
+    )
+    came = {**dict(zip(sources, frames, strict=True)), ctx.rank: frame or b""}
+    each = [_unsealed(came[rank], rank, sizes, ctx) for rank in range(senders)]
+    # Each layer has one owner, so the rule changes nothing in what owners have sent.
+    return result, rule(each)
+
+
+def _at_owners(
+    own: Layers, sizes: Sequence[int], owners: int, rule: Rule, most: int, ctx: RoundContext
+) -> CommCoroutine[Bytes | None]:
+    """Sends each layer to its owner; returns an owner's frame with its results, else None."""
+    owned = [{n: values for n, values in own.items() if n % owners == r} for r in range(owners)]
+    sends = tuple(Send(r, _sealed(layers, sizes, ctx), most) for r, layers in enumerate(owned))
+    recvs = tuple(Recv(rank, most) for rank in range(ctx.N)) if ctx.rank < owners else ()
+    frames = yield from sendrecv(sends, recvs)
+    if not recvs:
+        return None
+    try:
+        each = [_unsealed(frame, rank, sizes, ctx) for rank, frame in enumerate(frames)]
+    except FrameError as error:
+        # The others wait for this owner, and all must drop the round.
+        return ctx.seal(Kind.REFUSAL, encode_abort(error))
+    return _sealed(rule(each), sizes, ctx)
+
+
+def _sealed(layers: Layers, sizes: Sequence[int], ctx: RoundContext) -> bytes:
+    return seal(Kind.VECTOR, ctx.address(ctx.rank), pack_layers(layers, sizes))
+
+
+def _unsealed(frame: Bytes, rank: int, sizes: Sequence[int], ctx: RoundContext) -> Layers:
+    kind, body = unseal(frame, ctx.address(rank), Kind.VECTOR, Kind.REFUSAL)
+    reader = Reader(body, f"statistics from rank {rank}, round {ctx.round}")
+    if kind is Kind.REFUSAL:
+        raise decode_abort(reader, ctx.round)
+    return unpack_layers(reader, sizes)
+
+
+def no_exchange() -> CommCoroutine[None]:
+    """Sends nothing; for ranks that agree on statistics alone."""
+    yield from ()

@@ -1,0 +1,217 @@
+"""The frames of a round by their sizes alone, for planner and simulator.
+
+Beside `round`, each exchange has `traffic`, which sends frames of the same sizes in the same steps;
+a test runs both and compares. For an `exact` operator the sizes are exact. For others they are
+measured on normally distributed values, drawn by key, compressed and packed, of at most two tensors
+of 2^20 entries; a larger model counts as more of the same tensors.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, replace
+from functools import lru_cache
+
+import torch
+from torch import Tensor
+
+from thinwire import kernels
+from thinwire.algorithm.compress import ByTensor, Compressor
+from thinwire.algorithm.serialization.body import pack, pack_sparse
+from thinwire.algorithm.serialization.frame import HEADER
+from thinwire.base import host
+from thinwire.base.flat import Spans
+from thinwire.base.rng import Key
+from thinwire.errors import ConfigError, FrameError
+from thinwire.transport.ranks.base import CommCoroutine, CommStep
+
+TENSOR = 1 << 20
+"""Entries of each tensor of a model too large to be laid out."""
+LARGEST = 2 * TENSOR
+
+Traffic = CommCoroutine[None]
+"""A round's steps, with frames that have a size and no content."""
+
+
+class Sized(bytes):
+    """A frame that has a length and no bytes.
+
+    Example:
+        >>> len(Sized(280_000_000_000))
+        280000000000
+    """
+
+    def __new__(cls, n: int) -> Sized:
+        frame = super().__new__(cls)
+        frame.n = n
+        return frame
+
+    n: int
+
+    def __len__(self) -> int:
+        return self.n
+
+    def __bool__(self) -> bool:
+        return self.n > 0
+
+
+@dataclass(frozen=True)
+class Sizes:
+    """The sizes of the frames that send a model.
+
+    Args:
+        compressor: the operator that makes them.
+        model: its tensors, or d where there are too many entries to lay them out.
+
+    Example:
+        >>> from thinwire import QSGD
+        >>> eight = QSGD(bits=8, norm="max", scale="none", bucket=1024, coding="fixed")
+        >>> Sizes(eight, 70_000_000_000).whole
+        70273437526
+    """
+
+    compressor: Compressor
+    model: Spans | int
+
+    def __post_init__(self) -> None:
+        if isinstance(self.compressor, ByTensor) and isinstance(self.model, int):
+            raise ConfigError(
+                f"{self.compressor!r} chooses compressors by tensor name, and a number of "
+                f"parameters ({self.model}) has no names: give the model's Spans instead"
+            )
+
+    @property
+    def d(self) -> int:
+        """Entries in all."""
+        return self.model if isinstance(self.model, int) else self.model.d
+
+    @property
+    def exact(self) -> bool:
+        """Whether each of these sizes is exact, not expected."""
+        return self.compressor.exact
+
+    def in_round(self, turn: int) -> Sizes:
+        """Returns the sizes after so many rounds of these tensors."""
+        C = self.compressor.in_round(turn)
+        return self if C is self.compressor else replace(self, compressor=C)
+
+    @property
+    def whole(self) -> int:
+        """Bytes of a frame that sends all of it."""
+        return self.piece(0, self.d)
+
+    def piece(self, low: int, high: int) -> int:
+        """Returns the bytes of a frame that sends the entries low:high."""
+        if isinstance(self.model, Spans):
+            return _frame(self.compressor, self.model.piece(low, high))
+        return _frame_of(self.compressor, high - low)
+
+    def max_bytes(self, low: int, high: int) -> int:
+        """Returns the most bytes of such a frame, by which ranks decide if it goes round a ring."""
+        if isinstance(self.model, Spans):
+            return HEADER + self.compressor.nbytes(self.model.piece(low, high))
+        tensors, rest = divmod(high - low, TENSOR)
+        nbytes = self.compressor.nbytes
+        return HEADER + tensors * (nbytes(TENSOR) if tensors else 0) + nbytes(rest)
+
+    def reply(self, downlink: Compressor | None, N: int) -> int:
+        """Returns the bytes of a master's reply to N workers: see `Server`."""
+        if downlink is not None:
+            return 1 + Sizes(downlink, self.model).whole
+        dense, bundle = 4 * self.d, N * (self.whole - HEADER)
+        kept = self._kept / max(1, self.d)
+        union = _union(1 - (1 - kept) ** N, self.d) if kept < 1 else dense
+        return HEADER + 1 + min(dense, bundle, union)
+
+    @property
+    def _kept(self) -> int:
+        d = min(self.d, TENSOR)
+        model = self.model if isinstance(self.model, Spans) else Spans.of(d)
+        kept = self.compressor.layout(model).kept
+        return kept if isinstance(self.model, Spans) else kept * self.d // max(1, d)
+
+
+@lru_cache(maxsize=1 << 16)
+def _frame(compressor: Compressor, spans: Spans) -> int:
+    if compressor.exact:
+        # An alarm that replaces a message is not counted: it stops the run.
+        return HEADER + compressor.nbytes(spans)
+    key = Key(0)
+    u = normal(spans.d, key)
+    return HEADER + len(pack(compressor.compress(u, key, spans), compressor))
+
+
+@lru_cache(maxsize=1 << 16)
+def _frame_of(compressor: Compressor, n: int) -> int:
+    if n <= TENSOR:
+        return _frame(compressor, Spans.of(n))
+    rest = n % TENSOR
+    one, two = (_frame(compressor, _tensors(k, 0)) for k in (1, 2))
+    first = _frame(compressor, _tensors(1, rest)) if rest else one
+    return first + (n // TENSOR - 1) * (two - one)
+
+
+@lru_cache(maxsize=256)
+def _union(density: float, d: int) -> int:
+    """Returns the bytes that send that part of d entries, each as a float32."""
+    sample = min(d, LARGEST)
+    words = kernels.active().words(sample, Key(1).words)
+    index = (words < int(density * (1 << 32))).nonzero().view(-1)
+    sent = len(pack_sparse(index, host.zeros(len(index)), sample))
+    return sent * d // max(1, sample)
+
+
+def normal(n: int, key: Key) -> Tensor:
+    """Returns (n,) float32 of the normal distribution, drawn by key."""
+    words = kernels.active().words(n, key.words)
+    uniform = (words.double() + 0.5) / (1 << 32)
+    return (torch.erfinv(2 * uniform - 1) * math.sqrt(2)).float()
+
+
+def _tensors(k: int, rest: int) -> Spans:
+    sizes = [TENSOR] * k + [rest] * (rest > 0)
+    return Spans(tuple(str(n) for n in range(len(sizes))), tuple((n,) for n in sizes))
+
+
+@dataclass(frozen=True)
+class TrafficContext:
+    """What the traffic of a round depends on.
+
+    Args:
+        rank: this worker.
+        N: workers in all.
+        round: the round number.
+        seed: the run's seed.
+        sizes: of its frames; where several ranks hold a replica together, of one of them.
+        fragments: parts of the model that take turns; the sizes are those of one.
+        far: whether the line is long, so that frames take few hops.
+    """
+
+    rank: int
+    N: int
+    round: int
+    seed: int
+    sizes: Sizes
+    fragments: int = 1
+    far: bool = False
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "sizes", self.sizes.in_round(self.turn))
+
+    @property
+    def turn(self) -> int:
+        """How many rounds these tensors have had before this one."""
+        return self.round // self.fragments
+
+
+def receive(step: CommStep, at: TrafficContext) -> Traffic:
+    """Receives frames that must all come; a caller that only lists the steps answers with []."""
+    frames = yield step
+    assert isinstance(frames, list)
+    for recv, frame in zip(step.recvs, frames, strict=False):
+        if not frame:
+            raise FrameError(
+                f"frame from rank {recv.source}, round {at.round}: 0 bytes are too few for a "
+                "frame; the link dropped it. Only Gossip, Choco, DeepSqueeze and DPSGD can "
+                "continue without it"
+            )

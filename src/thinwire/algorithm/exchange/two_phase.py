@@ -1,0 +1,203 @@
+"""Two phases: each rank sends every piece to its owner; the owners send the means to all.
+
+    rank r, for a piece of another owner    sends C(u); residual = u - sent
+    the owner                               t = its own u + what the others sent, in rank order
+                                            sends w = C'(t / N) to all; residual = t - N w
+    all ranks                               direction = w
+
+A rank sends all its updates before its first mean, so both ends of a connection agree on the order
+of its frames. Updates go piece by piece: the first piece of every segment, then the second. So an
+owner holds the updates of one piece at a time, and not of its whole segment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import zip_longest
+
+from thinwire.algorithm.compress import Compressor
+from thinwire.algorithm.compress.pending import Pending
+from thinwire.algorithm.exchange.all_gather import use_ring
+from thinwire.algorithm.exchange.context import RoundContext
+from thinwire.algorithm.exchange.outcome import Outcome, Result, divisor
+from thinwire.algorithm.exchange.pieces import PieceCoder, RecvQueue, cut, is_heavy, places
+from thinwire.algorithm.exchange.traffic import Sized, Sizes, Traffic, TrafficContext, receive
+from thinwire.algorithm.serialization.update import Update
+from thinwire.transport.ranks.base import CommCoroutine, CommStep, Recv, Send, sendrecv
+
+MOST_AHEAD = 1 << 21
+"""Bytes of coded pieces that a rank sends before it receives the first; two pieces at least."""
+
+Bounds = Sequence[Sequence[int]]
+"""The most bytes of the frame of each piece, by segment."""
+
+
+@dataclass(frozen=True)
+class Schedule:
+    """The order of one rank's frames, each named by the other rank and the number of the piece.
+
+    Args:
+        outgoing: its updates, with their owners.
+        incoming: the updates that it receives, with their senders.
+        ahead: how many it sends before it receives the first; after that one for each.
+        means: the means that it receives, with their owners.
+        told: the ranks to which it sends its own means.
+        long: whether means go round the ring, each rank forwarding them to its right.
+    """
+
+    outgoing: list[tuple[int, int]]
+    incoming: list[tuple[int, int]]
+    ahead: int
+    means: list[tuple[int, int]]
+    told: list[int]
+    long: bool
+
+    @staticmethod
+    def of(rank: int, d: int, up: Bounds, down: Bounds, far: bool = False) -> Schedule:
+        """Returns a rank's schedule for d entries, given the sizes of updates and of means."""
+        N, pieces = len(up), range(len(up[0]))
+        # Sends to the right, receives from the left, as far away on each side.
+        right, left = ([(rank + side * hop) % N for hop in range(1, N)] for side in (1, -1))
+        outgoing = [(owner, j) for j in pieces for owner in right]
+        long_up, long_down = (use_ring(max(map(sum, bounds)), far) for bounds in (up, down))
+        return Schedule(
+            outgoing=outgoing,
+            incoming=[(sender, j) for j in pieces for sender in left],
+            ahead=sends_ahead(up[rank], d // N) if long_up else len(outgoing),
+            means=[(owner, j) for owner in left for j in pieces],
+            told=right[:1] if long_down else right,
+            long=long_down,
+        )
+
+    def source(self, owner: int) -> int:
+        """Returns the rank from which an owner's mean arrives."""
+        return self.means[0][0] if self.long else owner
+
+    def forward_to(self, owner: int) -> int | None:
+        """Returns the rank to which an owner's mean is passed on, if any."""
+        return self.told[0] if self.long and owner != self.told[0] else None
+
+
+def sends_ahead(segment: Sequence[int], entries: int) -> int:
+    """Returns how many pieces of long segments a rank sends before it receives the first.
+
+    After that it sends one for each that it receives. Of long coded pieces two go ahead. Otherwise
+    ranks would send to one that is ahead while a later one waits, which would fall back further at
+    every hop. Plain float32 is for fast links, where waiting costs more than that: as many go ahead
+    as a segment has.
+
+    Args:
+        segment: the most bytes of each piece.
+        entries: the number of entries in the segment.
+    """
+    coded = sum(segment) < 4 * entries
+    return max(2, min(len(segment), MOST_AHEAD // max(segment)) if coded else len(segment))
+
+
+def two_phase(
+    u: Pending, ctx: RoundContext, pipeline: int, back: Compressor | None = None
+) -> CommCoroutine[Outcome]:
+    """Runs a round in two phases, and returns what it has received.
+
+    Args:
+        u: this worker's pending update.
+        ctx: the round's context.
+        pipeline: the most entries of a piece.
+        back: C', for the means; None for the same operator and kind of frame as the updates.
+    """
+    N, r, keeps = ctx.N, ctx.rank, u.residual is not None
+    coder, up = PieceCoder(ctx, u), cut(ctx, pipeline)
+    down = up if back is None else [[piece.as_mean(back) for piece in own] for own in up]
+    most_up, most_down = ([[p.max_bytes for p in own] for own in each] for each in (up, down))
+    order = Schedule.of(r, ctx.spans.d, most_up, most_down, ctx.far)
+    throttled = order.ahead < len(up[r])
+    recvs = RecvQueue(
+        (
+            *(Recv(rank, up[r][j].max_bytes, throttled=throttled) for rank, j in order.incoming),
+            *(
+                Recv(order.source(g), down[g][j].max_bytes, order.forward_to(g), throttled)
+                for g, j in order.means
+            ),
+        ),
+        ctx.far,
+    )
+    sent: dict[tuple[int, int], Update | None] = {}
+    results: dict[tuple[int, int], Result] = {}
+    received: dict[int, list[Update]] = {}
+
+    def to_owner(owner: int, j: int) -> Send:
+        piece = up[owner][j]
+        frame, update = coder.encode(piece.of(u), piece)
+        sent[owner, j] = update if keeps else None
+        return Send(owner, frame, piece.max_bytes)
+
+    def mean(j: int) -> tuple[Send, ...]:
+        piece = down[r][j]
+        addends = [a for rank in range(N) for a in ([None] if rank == r else received.pop(rank))]
+        t = piece.sum(addends, u)
+        frame, w = coder.encode_mean(t.div_(divisor(N, t)), piece)
+        if w is not None:
+            kept = (w, addends, N) if keeps else ()
+            results[r, j] = Result(piece.low, piece.high, [w], 1, *kept)
+        return tuple(Send(to, frame, piece.max_bytes) for to in order.told)
+
+    yield from recvs.sendrecv(0)
+    for owner, j in order.outgoing[: order.ahead]:
+        yield from recvs.sendrecv(0, (to_owner(owner, j),))
+    means: list[tuple[Send, ...]] = []
+    last = len(up[r]) - 1
+    for (rank, j), after in zip_longest(order.incoming, order.outgoing[order.ahead :]):
+        (frame,) = yield from recvs.sendrecv(1)
+        if after is not None:
+            yield from recvs.sendrecv(0, (to_owner(*after),))
+        received[rank] = coder.decode(frame, up[r][j], rank)
+        if len(received) == N - 1 and j < last:
+            means.append(mean(j))
+    # The last mean is computed while the others are on the wire. A rank alone has computed none.
+    flush = not ctx.far and is_heavy(sum(piece.max_bytes for piece in up[r]), ctx.spans.d // N)
+    for j in range(last + 1):
+        posts = means[j] if j < len(means) else mean(j)
+        if posts:
+            yield from recvs.sendrecv(0, posts, flush=flush and not j)
+    for owner, j in order.means:
+        piece, (frame,) = down[owner][j], (yield from recvs.sendrecv(1))
+        if (to := order.forward_to(owner)) is not None:
+            yield from recvs.sendrecv(0, (Send(to, frame, piece.max_bytes, forwarded=True),))
+        w = coder.decode(frame, piece, owner)
+        results[owner, j] = Result(piece.low, piece.high, w, 1, sent[owner, j])
+    coder.end()
+    return Outcome(u, [results[at] for at in sorted(results)], ctx)
+
+
+def two_phase_traffic(at: TrafficContext, pipeline: int, back: Sizes | None = None) -> Traffic:
+    """Returns the traffic of `two_phase`; `back` has the sizes of the means, if they differ."""
+    N, r, both = at.N, at.rank, (at.sizes, back or at.sizes)
+    up, down = (_cuts(sizes, N, pipeline) for sizes in both)
+    most_up, most_down = (_cuts(sizes, N, pipeline, most=True) for sizes in both)
+    order = Schedule.of(r, at.sizes.d, most_up, most_down, at.far)
+
+    def post(to: int, n: int) -> Send:
+        return Send(to, Sized(n), n)
+
+    yield from sendrecv()
+    for owner, j in order.outgoing[: order.ahead]:
+        yield from sendrecv((post(owner, up[owner][j]),))
+    for (rank, j), after in zip_longest(order.incoming, order.outgoing[order.ahead :]):
+        yield from receive(CommStep(recvs=(Recv(rank, up[r][j]),)), at)
+        if after is not None:
+            yield from sendrecv((post(after[0], up[after[0]][after[1]]),))
+    for n in down[r] if order.told else ():
+        yield from sendrecv(tuple(post(to, n) for to in order.told))
+    for owner, j in order.means:
+        yield from receive(CommStep(recvs=(Recv(order.source(owner), down[owner][j]),)), at)
+        if (to := order.forward_to(owner)) is not None:
+            yield from sendrecv((post(to, down[owner][j]),))
+
+
+@lru_cache(maxsize=256)
+def _cuts(sizes: Sizes, N: int, pipeline: int, most: bool = False) -> Bounds:
+    """Returns the bytes of each segment's pieces, or the most that they can have."""
+    size = sizes.max_bytes if most else sizes.piece
+    return tuple(tuple(size(a, b) for _, a, b in places(sizes.d, N, g, pipeline)) for g in range(N))

@@ -1,0 +1,164 @@
+"""Makes a worker's update and reads those of others, a slice at a time."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+import torch
+from torch import Tensor
+
+from thinwire import kernels
+from thinwire.algorithm.compress import Codes, Compressor, Payload
+from thinwire.algorithm.compress.pending import Pending
+from thinwire.algorithm.compress.slices import Collected, Slice, select, slice_bytes, slices_of
+from thinwire.algorithm.exchange.context import RoundContext
+from thinwire.algorithm.exchange.failure import (
+    NONFINITE_BODY,
+    first_nonfinite,
+    largest,
+    nonfinite_once_encoded,
+)
+from thinwire.algorithm.serialization.body import Reader, in_pieces, index_section, value_sections
+from thinwire.algorithm.serialization.frame import Kind
+from thinwire.algorithm.serialization.update import Places, Update, compact, read_update, write_mask
+from thinwire.base import host
+from thinwire.base.flat import Spans
+from thinwire.base.host import Bytes
+from thinwire.base.rng import Key
+from thinwire.kernels import PendingUpdate
+
+
+@dataclass(frozen=True)
+class Codec:
+    """Encodes and decodes the updates of one round.
+
+    Args:
+        ctx: names the compressor, the tensors and the key.
+        held: how many updates of these tensors a rank holds at a time.
+        sliced: whether the tensors may be many, so that they are taken in slices.
+    """
+
+    ctx: RoundContext
+    held: int
+    sliced: bool = True
+
+    def slices(self, vectors: bool = False) -> tuple[tuple[Slice, ...], ...]:
+        """Returns the slices of each run of tensors with one compressor; see `slices_of`."""
+        ctx = self.ctx
+        most = slice_bytes(ctx.spans.d, ctx.device, vectors) if self.sliced else None
+        return slices_of(ctx.compressor, ctx.spans, most, self.held, vectors)
+
+    def message(self, u: Pending) -> tuple[Bytes, Update | None]:
+        """Returns the frame that sends C(u), and its content; or an alarm, and None."""
+        if self.ctx.changed:
+            return self.ctx.seal(Kind.CHANGED), None
+        made = self.encode(u)
+        if isinstance(made, int):
+            return self.ctx.seal(Kind.ALARM, made.to_bytes(NONFINITE_BODY, "little")), None
+        body, update = made
+        return self.ctx.seal(Kind.UPDATE, *body), update
+
+    def encode(self, u: Pending) -> tuple[list[Bytes], Update] | int:
+        """Returns the body of C(u) in pieces, and its content; or the first tensor not finite."""
+        ctx, runs = self.ctx, []
+        body: list[Bytes] = []
+        kept: list[tuple[Slice, Places]] = []
+        for parts in self.slices(u.takes_memory):
+            at_once = len(parts) == 1 and not parts[0].is_dense
+            made = (self._at_once if at_once else self._in_slices)(u, parts, body, kept)
+            if isinstance(made, int):
+                return made
+            runs.append(made)
+        return body, Update.of(ctx.compressor, ctx.spans, ctx.key, ctx.device, runs, kept)
+
+    def read(self, reader: Reader, rank: int) -> Update:
+        """Returns that rank's update, whose body comes next; see `read_update`."""
+        ctx = self.ctx
+        what = ctx.compressor, ctx.spans, ctx.key_of(rank), ctx.device
+        return read_update(reader, *what, self.slices(), self.held)
+
+    def _at_once(
+        self, u: Pending, parts: tuple[Slice, ...], body: list[Bytes],
+        kept: list[tuple[Slice, Places]],
+    ) -> Payload | int:  # fmt: skip
+        """Encodes a run of one sparse or short slice; adds to `body` and to `kept`."""
+        (part,), ctx = parts, self.ctx
+        run, C = part.run, part.run.compressor
+        read = u.piece(part.low, part.high).to_read()
+        payload, broken = _checked_payload(read, C, run.spans, run.key(ctx.key), ctx.device)
+        if broken >= 0 or payload is None:
+            return run.first + broken
+        sections = in_pieces(payload, C, ctx.rate)
+        body += sections
+        section = sections[0] if C.sends_index else b""
+        kept.append((part, compact(payload.index, section, part, self.held)))
+        return replace(payload, index=None)
+
+    def _in_slices(
+        self, u: Pending, parts: tuple[Slice, ...], body: list[Bytes],
+        kept: list[tuple[Slice, Places]],
+    ) -> Payload | int:  # fmt: skip
+        """Does the same for any other run."""
+        run = parts[0].run
+        C, key = run.compressor, run.key(self.ctx.key)
+        whole = C.layout(run.spans)
+        collected = Collected(whole)
+        # Finite scales mean finite values. To check the values would wait for a device once more.
+        Q = C.quantizer
+        by_scales = self.ctx.device != host.CPU and Q.scales and Q.scales_show_nonfinite
+        for part in parts:
+            places, values = select(u, part, key)
+            if not by_scales and (broken := _first_nonfinite(values, part)) >= 0:
+                return part.tensor + broken
+            sent = Payload(part.padded, None, Q.encode(values, part.padded, key), key)
+            unsure = isinstance(sent.values, Codes) and not largest(sent, C) < host.LARGEST
+            if unsure and by_scales and (broken := _first_nonfinite(values, part)) >= 0:
+                return part.tensor + broken
+            del values  # Before the index section takes memory, too.
+            # Finite values may become infinite when they are rescaled.
+            if unsure and (broken := _first_nonfinite(C.values(sent), part)) >= 0:
+                return part.tensor + broken
+            collected.add(part, sent.values)
+            section: Bytes = b""
+            if part.is_dense and C.sends_index:
+                places = None if places is None else host.to_cpu(places)
+                section = write_mask(places, part.layout)
+            elif places is not None:
+                section, _ = index_section(part.layout, places, places[:0].view(torch.uint8))
+            body.append(section)
+            kept.append((part, compact(places, section, part, self.held)))
+        payload = Payload(whole, None, collected.values(), key)
+        body += value_sections(payload, C, self.ctx.rate)
+        return payload
+
+
+def _checked_payload(
+    u: Tensor | PendingUpdate, C: Compressor, spans: Spans, key: Key, device: torch.device
+) -> tuple[Payload | None, int]:
+    """Returns C(u), and the first tensor that is not finite, or -1."""
+    starts, table = spans.starts, kernels.active(device)
+    if not C.sparsifier.sees_nonfinite:
+        # Such a sparsifier may pass over a NaN, which would then stay in the residual for good.
+        u = table.materialize(u) if isinstance(u, PendingUpdate) else u
+        if (broken := table.first_nonfinite(u, starts)) >= 0:
+            return None, broken
+    kept = C.keep(u, key, spans)
+    scaled = device != host.CPU and C.quantizer.scales and C.quantizer.scales_show_nonfinite
+    encoded = C.payload_of(kept) if scaled else None
+    if encoded is not None and largest(encoded, C) < host.LARGEST:
+        # On a device, finite scales mean finite values. To check the values themselves would wait
+        # for the device once more.
+        return encoded, -1
+    broken = -1
+    if C.sparsifier.sees_nonfinite or kept.values is not u:
+        broken = first_nonfinite(kept.index, kept.values, starts)
+    if broken >= 0:
+        return None, broken
+    payload = C.payload_of(kept) if encoded is None else encoded
+    return payload, nonfinite_once_encoded(payload, kept.values, C, starts)
+
+
+def _first_nonfinite(values: Tensor, part: Slice) -> int:
+    """Returns the first tensor of a slice with a kept value that is not finite, or -1."""
+    own = values[len(values) - part.layout.kept :]
+    return kernels.active(values.device).first_nonfinite(own, part.kept_starts)

@@ -1,0 +1,206 @@
+"""`thinwire demo-lan`: runs a script alone, then on two machines with thinwire and with DDP."""
+
+from __future__ import annotations
+
+import argparse
+import re
+import shlex
+import socket
+import subprocess
+import sys
+import tempfile
+import textwrap
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, NamedTuple
+
+import typer
+
+from thinwire.base import units
+from thinwire.base.link import Link
+from thinwire.cli.demos.demo import check_installed
+from thinwire.cli.demos.demo.line import SlowLine
+from thinwire.cli.invitation import VARIABLE
+from thinwire.cli.invite import invitation_in, key_of_listener
+from thinwire.cli.launcher import Launcher, environment
+from thinwire.cli.signals import run_program
+from thinwire.errors import ConfigError, ThinwireError
+from thinwire.transport.listener.address import Address
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+LINK = Link(bandwidth=1e9, latency=0.0001)
+LINE = f"{units.format_rate(LINK.bandwidth or 0)} and a round trip of {2e3 * LINK.latency:g} ms"
+UNDER_DDP = "thinwire.cli.demos.demo.under_ddp"
+GRACE = 10.0
+"""Seconds that a machine gets to end its script."""
+RESULT = r"test accuracy (\S+%) after ([\d.]+) s, loss (\S+)"
+MAKES_OPTIMIZER = "\noptimizer = "
+"""DDP wraps the script's `model`, and halves its `loader`, before this line."""
+HEAD = f"{'':15}{'time':>8}{'speedup':>10}{'accuracy':>11}{'test loss':>12}{'bytes sent':>13}"
+NOTES = """\
+Each machine is a process with one thread, so two cores must be free. The link is emulated, at
+{line}. Bytes are those of the busier direction, without headers.
+The log's speedup is higher than the table's if this computer's two cores slow each other down.
+Rounded gradients leave thinwire's weights {apart:.1%} away from one machine's."""
+
+
+class Result(NamedTuple):
+    """What a script has printed at its end."""
+
+    accuracy: str
+    seconds: float
+    loss: str
+
+    @staticmethod
+    def of(printed: str) -> Result:
+        """Returns it; raises a ThinwireError if there is no such line."""
+        accuracy, seconds, loss = _found(RESULT, printed, "accuracy and time").groups()
+        return Result(accuracy, float(seconds), loss)
+
+    def row(self, name: str, alone: Result, sent: int) -> str:
+        """Returns its line below `HEAD`."""
+        time = f"{self.seconds:6.1f} s{alone.seconds / self.seconds:9.2f}x"
+        size = units.format_size(sent) if sent else ""
+        return f"{name:15}{time}{self.accuracy:>11}{self.loss:>12}{size:>13}".rstrip()
+
+
+def demo_lan(
+    epochs: Annotated[int, typer.Option(min=1, help="Passes over the training images.")] = 10,
+) -> None:
+    """Train a small script alone, then on two emulated machines with thinwire and with DDP.
+
+    The machines are processes on this computer, with an emulated 1 Gbit/s link
+    between them. The demo needs two free cores, and no network.
+    """
+    check_installed("sklearn")
+    # A wheel has a copy of the example, and a clone the example itself.
+    here = Path(__file__)
+    file = here.with_name("examples") / "train.py"
+    if not file.is_file():
+        file = here.parents[5] / "examples" / "train.py"
+    print("Checking the kernels. The first time, compiling them takes a minute or two.", flush=True)
+    _run("", ["-c", "from thinwire.kernels import cpu; cpu.warm()"])
+    compare([str(file), "--epochs", str(epochs)])
+
+
+def compare(script: Sequence[str]) -> None:
+    """Runs a script alone, joined and under DDP, and prints time, scores and bytes.
+
+    Args:
+        script: its file and its arguments. It must take `--save FILE`, and print "test accuracy
+            98.3% after 21.4 s, loss 0.0712". See also `MAKES_OPTIMIZER`.
+
+    Raises:
+        ThinwireError: there is no such file, or a run has failed.
+    """
+    if not Path(script[0]).is_file():
+        raise ConfigError(f"there is no file {script[0]}; `thinwire demo-lan` runs its own")
+    command = shlex.join(["python", Path(script[0]).name, *script[1:]])
+    with tempfile.TemporaryDirectory() as folder:
+        files = [Path(folder, f"{name}.pt") for name in ("alone", "first", "second")]
+        saving = [[*script, "--save", str(file)] for file in files]
+        alone = _run(f"1. On one machine: {command}", saving[0])
+        joined, sent = _run_joined(command, saving[1], saving[2], Path(folder, "run"))
+        ranks = [["-m", UNDER_DDP, rank, str(Path(folder, "store")), *script] for rank in "01"]
+        ddp = _run("3. On the same two machines, with DistributedDataParallel", ranks[0], ranks[1])
+        one, two = map(_weights_in, files[:2])
+    print(summary(alone, joined, ddp, sent, float((two - one).norm() / one.norm())))
+
+
+def _run_joined(
+    command: str, first: Sequence[str], second: Sequence[str], run: Path
+) -> tuple[str, int]:
+    """Returns the first machine's output, and the bytes on the link."""
+    with socket.create_server(("127.0.0.1", 0)) as free:
+        port = free.getsockname()[1]
+    with closing(SlowLine(port, LINK)) as line:
+        listen = Address("127.0.0.1", port)
+        key_of_listener(run, listen, None)  # Ahead of the listener, so that both start at once.
+        invitation = replace(invitation_in(run), address=replace(listen, port=line.port))
+        prefix = ["-m", "thinwire.cli", "run"]
+        listens = ["--listen", listen.target, "--join", str(run), "--machines", "2"]
+        joined = _run(
+            f"2. On two machines with {LINE}: thinwire run ... {command}",
+            [*prefix, *listens, sys.executable, *first],
+            [*prefix, sys.executable, *second],
+            invitation.text,
+        )
+    return joined, max(line.carried)
+
+
+def _weights_in(file: Path) -> Tensor:
+    import torch  # Only now, so that the demo begins at once.
+
+    return torch.cat([each.flatten() for each in torch.load(file, weights_only=True).values()])
+
+
+def summary(alone: str, joined: str, ddp: str, sent: int, apart: float) -> str:
+    """Returns the comparison.
+
+    Args:
+        alone: the output of one machine.
+        joined: that of the first of two.
+        ddp: that of DDP's first rank.
+        sent: thinwire's bytes on the link.
+        apart: the norm of the difference of its model and one machine's, over that of the latter.
+    """
+    one = Result.of(alone)
+    of_ddp = int(_found(r"DDP has sent ([\d,]+)", ddp, "count of its bytes")[1].replace(",", ""))
+    rows = [
+        one.row("one machine", one, 0),
+        Result.of(joined).row("two, thinwire", one, sent),
+        Result.of(ddp).row("two, DDP", one, of_ddp),
+    ]
+    return "\n".join([HEAD, *rows, "", NOTES.format(line=LINE, apart=apart)])
+
+
+def _found(pattern: str, printed: str, what: str) -> re.Match[str]:
+    if (found := re.search(pattern, printed)) is None:
+        raise ThinwireError(f"a run has printed no {what}, so there is nothing to compare")
+    return found
+
+
+def _run(title: str, shown: Sequence[str], beside: Sequence[str] = (), invitation: str = "") -> str:
+    """Runs Python, shows its output line by line, and returns that; a second one may run beside."""
+    if title:
+        print(title, flush=True)
+    launcher = Launcher()
+    lines = []
+    env = environment() | {"PYTHONUNBUFFERED": "1"}
+    env.pop(VARIABLE, None)
+    with tempfile.TemporaryFile("w+") as hidden, ExitStack() as ending:
+        ending.callback(launcher.close, GRACE)
+        process = launcher.spawn(
+            shown, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        )
+        env = env | {VARIABLE: invitation}
+        others = [launcher.spawn(beside, env=env, stdout=hidden, stderr=hidden)] if beside else []
+        assert process.stdout is not None
+        for line in process.stdout:
+            lines.append(line)
+            _show(line)
+        for each in (process, *others):
+            if code := each.wait():
+                hidden.seek(0)
+                for line in hidden if each is not process else ():
+                    _show(line)
+                raise ThinwireError(f"this run failed with exit code {code}; its error is above")
+    print()
+    return "".join(lines)
+
+
+def _show(line: str) -> None:
+    print(textwrap.fill(line, 100, initial_indent="   ", subsequent_indent="     "), flush=True)
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(
+        "python -m thinwire.cli.demos.demo.script", description=__doc__
+    )
+    parser.add_argument("script", help="the file examples/train.py; its own arguments may follow")
+    given, its_own = parser.parse_known_args()
+    sys.exit(run_program("demo", lambda: compare([given.script, *its_own])))

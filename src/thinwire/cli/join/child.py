@@ -1,0 +1,66 @@
+"""Runs a command as a child, whose signals and exit code are those of this process."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from thinwire.base.platforms import STOP_SIGNALS
+from thinwire.base.platforms.tree import ProcessTree
+from thinwire.base.text import brief
+from thinwire.coordination.machine.channel import NOTIFIED, STOPPING, FolderChannel
+from thinwire.errors import ConfigError
+
+
+def cannot_run(command: list[str], why: str | None) -> ConfigError:
+    """Returns the error for a command that does not start."""
+    name, equals, _ = command[0].partition("=")  # The value of a variable may be a token.
+    hint = ""
+    if equals:
+        hint = "; set variables before `thinwire run`"
+    elif name.endswith(".py"):
+        hint = f"; write `python {name}`"
+    return ConfigError(f"cannot run {brief(name + equals)}: {why}{hint}")
+
+
+class Child:
+    """One start of the command. Any thread may signal it.
+
+    Args:
+        channel: the folder that it shares with this process.
+
+    Attributes:
+        stopped_by: the last stop signal that this process has received, or 0.
+    """
+
+    def __init__(self, channel: FolderChannel) -> None:
+        self._channel = channel
+        self.stopped_by = 0
+        self._tree = ProcessTree(channel.folder)
+
+    def signal(self, number: int) -> None:
+        """Sends a signal to the command."""
+        self._mark(number)
+        self._tree.send(number)
+
+    def kill(self) -> None:
+        """Kills all of the command's processes at once."""
+        self._tree.kill()
+
+    def run(self, command: list[str], environment: Mapping[str, str]) -> int:
+        """Returns the command's exit code, below zero for a signal.
+
+        Raises:
+            ConfigError: it cannot be started.
+        """
+        result = self._tree.run(command, environment, self._on_signal)
+        if isinstance(result, str):
+            raise cannot_run(command, result)
+        return result
+
+    def _on_signal(self, number: int) -> None:
+        if number in STOP_SIGNALS:
+            self.stopped_by = number
+        self._mark(number)
+
+    def _mark(self, number: int) -> None:
+        self._channel.mark(STOPPING if number in STOP_SIGNALS else NOTIFIED, str(int(number)))

@@ -1,0 +1,45 @@
+"""Keeps on this machine's disk which numbers it has had in runs that number their machines."""
+
+from __future__ import annotations
+
+import os
+import socket
+import zlib
+from contextlib import suppress
+from pathlib import Path
+
+from thinwire.cli.addresses import hardware_addresses
+from thinwire.cli.join.host import Claim
+
+
+def _folder(seed: int) -> Path:
+    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    # One computer may run several machines, each with its own checkpoints.
+    directory = zlib.crc32(os.getcwdb())
+    return Path(cache, "thinwire", "machines", f"{seed:08x}-{directory:08x}")
+
+
+def read_claims(seed: int) -> list[Claim]:
+    """Returns the claims that launchers in this directory have had in a run."""
+    claims = []
+    for file in sorted(_folder(seed).glob("*")):
+        with suppress(OSError, ValueError):
+            line, *hardware = file.read_text().split("\n")
+            start, host = line.split(" ", 1)
+            claims.append(Claim(int(file.name), int(start), _is_this_host(host, hardware)))
+    return claims
+
+
+def _is_this_host(name: str, hardware: list[str]) -> bool:
+    """Returns whether a claim is of this machine. A clone keeps the name, but not the MACs."""
+    # One in common is enough, since interfaces come and go.
+    has_same_hardware = not hardware or not hardware_addresses().isdisjoint(hardware)
+    return name == socket.gethostname() and has_same_hardware
+
+
+def write_claim(seed: int, claim: Claim) -> None:
+    """Remembers a claim. If that fails, the machine only gets another number next time."""
+    with suppress(OSError):
+        _folder(seed).mkdir(parents=True, exist_ok=True)
+        lines = [f"{claim.start} {socket.gethostname()}", *sorted(hardware_addresses())]
+        (_folder(seed) / str(claim.machine)).write_text("\n".join(lines))

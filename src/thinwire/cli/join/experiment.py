@@ -1,0 +1,214 @@
+"""Decides whether a changed command continues its run, or begins a new experiment.
+
+Only the script's first step shows whether it has loaded a checkpoint. So the script waits there:
+
+    launcher: marks UNDECIDED                script: marks FIRST_STEP with its count of steps
+    the script resumes, or others train  ->  the launcher clears UNDECIDED, and the run continues
+    otherwise                            ->  it kills the script, and the run is moved aside
+
+The listener decides; without one, the changed machine with the lowest number does. Other scripts
+wait at their first step until it has, and their launchers follow it into the new run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Literal
+
+from thinwire.base.warning import log_warning
+from thinwire.cli.join import registry as timing
+from thinwire.cli.join.heartbeat import ENDED, Heartbeat
+from thinwire.cli.join.host import Command
+from thinwire.cli.join.registry import Registry
+from thinwire.coordination.machine.channel import FIRST_STEP, UNDECIDED, Status
+from thinwire.errors import ConfigError
+
+REPLACES = "to begin a new experiment"
+FOLLOWS = "for a new experiment"
+"""The reasons in the last heartbeats of the machine that has decided, and of the others."""
+DECISION_TIMEOUT = 600.0
+"""Seconds for which a script waits at its first step for other machines."""
+Verdict = Literal["pending", "continue", "replace", "follow"]
+
+
+class NewExperiment(Exception):
+    """The run with this seed must be moved aside, and the machine must start in a new one."""
+
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
+
+
+class ExperimentChoice:
+    """Makes that choice for one start of the command.
+
+    Args:
+        registry: has admitted this machine.
+        machine: its number.
+        command: has not started yet.
+        has_changed: whether the machine has last trained with another command.
+        may_replace: whether it has, and can also move the run.
+
+    Attributes:
+        verdict: "continue" from the start if the user numbers the machines.
+    """
+
+    def __init__(
+        self,
+        registry: Registry,
+        machine: int,
+        command: Command,
+        has_changed: bool,
+        may_replace: bool,
+    ) -> None:
+        self.verdict: Verdict = "continue" if registry.numbering == "user" else "pending"
+        self._registry = registry
+        self._machine = machine
+        self._command = command
+        self._channel = command.channel
+        self._has_changed = has_changed
+        self._may_replace = may_replace
+        self._versions = {other: seen.version for other, seen in registry.seen.items()}
+        self._waits_since: float | None = None
+        self._holds_script = False
+        if self.verdict == "pending":
+            self._hold(has_changed or bool(self._deciders()))
+
+    @property
+    def may_replace(self) -> bool:
+        """What this machine's heartbeat tells the others."""
+        return self._may_replace and self.verdict != "continue"
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the run may yet be replaced, so that its old heartbeats mean nothing."""
+        return self._holds_script
+
+    def look(self, status: Status, now: float) -> None:
+        """Acts on the last poll."""
+        if self.verdict != "pending":
+            return
+        if status.first_step >= 0:
+            self._continue()
+            return
+        if any(each.reason == REPLACES for each in self._heard().values()):
+            self._end_command("follow")
+            return
+        trainers = [m for m, each in self._heard().items() if each.state == "training"]
+        is_awaiting = bool(self._deciders()) and not trainers
+        self._hold(self._has_changed or is_awaiting)
+        steps = self._channel.text_of(FIRST_STEP)
+        if not steps:
+            return
+        if self._waits_since is None:
+            self._waits_since = now
+        replaces = self._may_replace and steps == "0" and not trainers
+        # Such a machine still saves its checkpoint, or has died, or has yet to reconnect.
+        is_unclear = any(e.state in ("training", "stopping") for e in self._recent().values())
+        if is_awaiting or (replaces and is_unclear):
+            if now - self._waits_since < DECISION_TIMEOUT:
+                return
+            replaces = False
+        if replaces:
+            self._end_command("replace")
+            return
+        if self._has_changed and steps == "0":
+            self._warn_of_old_run(trainers)
+        self._continue()
+
+    def _recent(self) -> dict[int, Heartbeat]:
+        """Returns the heartbeats of the other machines that are not known to be silent."""
+        return recent_heartbeats(self._registry, self._machine)
+
+    def _heard(self) -> dict[int, Heartbeat]:
+        """Returns those of them that were sent during this start."""
+        seen = self._registry.seen
+        return {m: e for m, e in self._recent().items() if seen[m].version != self._versions.get(m)}
+
+    def _deciders(self) -> list[int]:
+        return [
+            machine
+            for machine, heartbeat in self._recent().items()
+            if is_deciding(heartbeat) and (machine < self._machine or not self._may_replace)
+        ]
+
+    def _hold(self, holds: bool) -> None:
+        if holds and not self._holds_script:
+            self._channel.mark(UNDECIDED)
+        elif self._holds_script and not holds:
+            self._channel.unmark(UNDECIDED)
+        self._holds_script = holds
+
+    def _continue(self) -> None:
+        self.verdict = "continue"
+        self._hold(False)
+
+    def _end_command(self, verdict: Verdict) -> None:
+        self.verdict = verdict
+        self._hold(True)
+        # The script could catch an error, and save a checkpoint that its next start would load.
+        self._command.kill()
+
+    def _warn_of_old_run(self, trainers: list[int]) -> None:
+        if trainers:
+            why = f"machines {trainers} still train that run. For a new experiment, stop them first"
+        elif self._registry.store.restarts:
+            why = "the listener has kept that run. For a new experiment, change its command, too"
+        else:
+            why = "other machines have not left that run. For a new experiment, stop them first"
+        log_warning(
+            "old-run",
+            "the command has changed, and its script begins at step 0, but it joins the old run, "
+            "with that run's model: %s", why,
+        )  # fmt: skip
+
+
+def is_deciding(heartbeat: Heartbeat) -> bool:
+    """Returns whether a machine may replace the run at its script's first step."""
+    return heartbeat.may_replace and heartbeat.state == "starting"
+
+
+def recent_heartbeats(registry: Registry, without: int | None = None) -> dict[int, Heartbeat]:
+    """Returns those of all machines that are not known to be silent, perhaps but for one."""
+    return {
+        other: seen.heartbeat
+        for other, seen in registry.seen.items()
+        if other != without and registry.silent_for(other) < timing.TAKEOVER_TIMEOUT
+    }
+
+
+def remaining_trainers(registry: Registry) -> list[int]:
+    """Gives all machines a moment to leave the run, and returns those that train it."""
+    system = registry.system
+    deadline = system.monotonic() + timing.TAKEOVER_TIMEOUT
+    while True:
+        registry.call(registry.poll)
+        recent = recent_heartbeats(registry)
+        running = [other for other, each in recent.items() if each.state not in ENDED]
+        if not running:
+            return []
+        if system.monotonic() > deadline:
+            trainers = [other for other in running if recent[other].state != "starting"]
+            return registry.alive(trainers, timing.TAKEOVER_TIMEOUT, every=True)
+        system.sleep(timing.HEARTBEAT_INTERVAL / 8)
+
+
+def await_new_run(registry: Registry, is_expected: Callable[[], bool]) -> bool:
+    """Returns whether another run takes the place of this one, while a function expects that."""
+    system = registry.system
+    deadline = system.monotonic() + timing.CONNECT_TIMEOUT
+    while system.monotonic() < deadline:
+        # A listener closes its port while it moves the folder.
+        with suppress(Exception):
+            try:
+                seed = registry.stored_seed()
+            except ConfigError:
+                return True  # It has another size; the next start says so.
+            if seed not in (None, registry.seed):
+                return True
+            registry.poll()
+            # Without this run's name, the heartbeats were gone, too.
+            if not is_expected() and registry.stored_seed() == registry.seed:
+                return False
+        system.sleep(timing.HEARTBEAT_INTERVAL / 8)
+    return False

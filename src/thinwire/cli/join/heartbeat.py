@@ -1,0 +1,289 @@
+"""The heartbeat that a machine's launcher writes, and what follows from all heartbeats."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from typing import Any, NamedTuple, get_args
+
+from thinwire.base.text import one_line
+from thinwire.coordination.machine.channel import ExchangeStatus, State, Transfer, TransferKind
+
+LIMIT = 1 << 14
+HISTORY_LIMIT = 1 << 16
+"""The most bytes of a heartbeat, and of a history. Larger ones are not read."""
+MAX_REASON = 400
+"""The most characters of a reason."""
+ENDED: tuple[State, ...] = ("stopped", "failed", "finished")
+BY_REQUEST = "by `thinwire stop`"
+"""The reason of a machine that this command has stopped."""
+RECENT = 6
+"""The number of recent losses, and of shares, in a heartbeat."""
+FAR = 1.3
+"""The factor by which all recent losses must exceed another machine's to count as far from them."""
+
+
+@dataclass(frozen=True)
+class Heartbeat:
+    """What a machine is doing.
+
+    Args:
+        state: see `State`.
+        reason: why it stops, or has failed.
+        error: the reason of its last failure, also in an earlier start.
+        run: the seed of its run.
+        start: how often it was started.
+        incarnation: a random number that names this start.
+        by_port: whether its command uses a listener.
+        command: 16 bits that depend on the command with which it has last trained; 0 for none.
+        may_replace: whether its command has changed, and may yet begin a new experiment.
+        time: when this was written, by the machine's own clock.
+        step: that of its script.
+        steps: at which the script is expected to end; 0 if that is not known.
+        reached: the highest step of all its incarnations.
+        round: the run's round number after this machine's last round.
+        losses: its recent losses, each the mean of some steps, the newest last.
+        speed: steps per second, including the time that it waits.
+        waiting: the share of the time in which it has recently waited for rounds.
+        waited: the seconds for which it has waited for rounds since this start.
+        first_step, holds, has_rounds, idle_at, listens, is_transferring: see `Peer`.
+        transfer, upload, H, left_out, trains, alone, behind: see `Status`.
+        shares: if steps are split, the last changes of its fraction of a step, each with its step.
+        since_step, since_round: the seconds since its script's last step and round; -1 for none.
+        is_hung: see `HangWatch`.
+        sent, received: the bytes on its link since this start.
+        exchange: see `Status`.
+    """
+
+    state: State = "starting"
+    reason: str = ""
+    error: str = ""
+    run: int = 0
+    start: int = 0
+    incarnation: int = field(default=0, metadata={"key": "life"})
+    by_port: bool = False
+    command: int = 0
+    may_replace: bool = False
+    time: float = 0.0
+    step: int = 0
+    steps: int = 0
+    reached: int = 0
+    round: int = 0
+    losses: list[float] = field(default_factory=list)
+    speed: float = 0.0
+    waiting: float = 0.0
+    waited: float = 0.0
+    first_step: int = -1
+    holds: list[str] = field(default_factory=list)
+    has_rounds: bool = False
+    idle_at: int = 0
+    listens: bool = False
+    is_transferring: bool = False
+    transfer: list[Any] = field(default_factory=list)
+    upload: list[Any] = field(default_factory=list)
+    H: int = 0
+    left_out: float = 0.0
+    since_step: int = -1
+    since_round: int = -1
+    is_hung: bool = False
+    sent: int = 0
+    received: int = 0
+    trains: list[str] = field(default_factory=list)
+    alone: list[str] = field(default_factory=list)
+    shares: list[list[float]] = field(default_factory=list)
+    behind: int = 0
+    exchange: list[Any] = field(default_factory=list)
+
+    @property
+    def step_of_run(self) -> int:
+        """That of the model on which it trains, which is what users are shown."""
+        return self.step + self.behind
+
+    @property
+    def share(self) -> float | None:
+        """Its newest fraction of a step; None unless steps are split."""
+        return self.shares[-1][1] if self.shares else None
+
+    @property
+    def takes_part(self) -> bool:
+        """Whether this start has had a round, or takes synchronous steps with other machines."""
+        is_synchronous = bool(self.trains) and not (self.holds or self.alone)
+        return self.has_rounds or (is_synchronous and self.since_step >= 0)
+
+    @property
+    def urgent(self) -> tuple[object, ...]:
+        """What the other machines must learn at once when it changes."""
+        script = (self.first_step, self.holds, self.has_rounds, self.idle_at, self.is_hung)
+        link = (self.is_transferring, self.transfer[:3], bool(self.upload))
+        return self.state, self.reason, script, link, self.trains, self.alone, self.may_replace
+
+    def to_bytes(self) -> bytes:
+        """Returns what `read` takes."""
+        stored = {_KEYS[n]: value for n, value in vars(self).items() if value != _DEFAULTS[n]}
+        return json.dumps(stored, separators=(",", ":")).encode()
+
+    @staticmethod
+    def read(data: bytes | None) -> Heartbeat | None:
+        """Returns the heartbeat in an object; None if it is damaged or too large.
+
+        Its texts are truncated and cannot control a terminal. Fields of later releases are ignored.
+        """
+        held = _parsed(data, LIMIT)
+        if not isinstance(held, dict) or held.get("state", "starting") not in get_args(State):
+            return None
+        own = {name: held[key] for name, key in _KEYS.items() if key in held}
+        if not all(_is_like(value, _DEFAULTS[name]) for name, value in own.items()):
+            return None
+        if not all(map(_is_number, own.get("losses", ()))):
+            return None
+        folders = (each for name in ("holds", "trains", "alone") for each in own.get(name, ()))
+        if not all(isinstance(folder, str) for folder in folders):
+            return None
+        if not all(map(_is_pair, own.get("shares", ()))):
+            return None
+        for name in own.keys() & {"transfer", "upload"}:
+            if not _is_transfer(own[name]):
+                del own[name]  # A later release may know other kinds.
+        exchange = own.get("exchange", ())
+        if len(exchange) != len(ExchangeStatus._fields) or not all(map(_is_number, exchange)):
+            own.pop("exchange", None)
+        for name in own.keys() & {"reason", "error"}:
+            own[name] = one_line(own[name], MAX_REASON)
+        return Heartbeat(**own)
+
+
+_DEFAULTS = vars(Heartbeat())
+_KEYS = {each.name: each.metadata.get("key", each.name) for each in fields(Heartbeat)}
+"""The key under which each field is stored."""
+
+
+class Point(NamedTuple):
+    """One point of a machine's history, with fields of its heartbeat; None is not known."""
+
+    time: float
+    start: int
+    step: int
+    loss: float | None
+    speed: float
+    waiting: float
+    share: float | None = None
+
+
+def read_history(data: bytes | None) -> list[Point]:
+    """Returns the points in an object; none if it is damaged or too large."""
+    rows = _parsed(data, HISTORY_LIMIT)
+    if not isinstance(rows, list):
+        return []
+    points = (Point(*row) for row in rows if isinstance(row, list) and len(row) in (6, 7))
+    return [
+        p for p in points if all(map(_is_number, p._replace(loss=p.loss or 0, share=p.share or 0)))
+    ]
+
+
+class Event(NamedTuple):
+    """What has happened to a machine, such as "has failed". Events are stored among its points."""
+
+    time: float
+    step: int
+    text: str
+
+
+def read_events(data: bytes | None) -> list[Event]:
+    """Returns the events in a history's object; none if it is damaged or too large."""
+    rows = _parsed(data, HISTORY_LIMIT)
+    if not isinstance(rows, list):
+        return []
+    events = (Event(*row) for row in rows if isinstance(row, list) and len(row) == 3)
+    sound = (e for e in events if all(map(_is_like, e, Event(0.0, 0, ""))))
+    return [event._replace(text=one_line(event.text, MAX_REASON)) for event in sound]
+
+
+def _parsed(data: bytes | None, limit: int) -> Any:
+    try:
+        return json.loads(data) if data and len(data) <= limit else None
+    except (ValueError, RecursionError):
+        return None
+
+
+def _is_number(value: object) -> bool:
+    if type(value) is int:
+        return abs(value) < 1 << 63
+    return type(value) is float and math.isfinite(value)
+
+
+def _is_pair(value: object) -> bool:
+    return isinstance(value, list) and len(value) == 2 and all(map(_is_number, value))
+
+
+def _is_transfer(data: list[Any]) -> bool:
+    if len(data) != len(Transfer._fields) or data[0] not in get_args(TransferKind):
+        return False
+    return all(_is_number(number) and 0 <= number < 1e18 for number in data[1:])
+
+
+def _is_like(value: object, usual: object) -> bool:
+    if type(usual) is float:
+        return _is_number(value)
+    return type(value) is type(usual) and (type(value) is not int or _is_number(value))
+
+
+def finisher(heartbeats: Mapping[int, Heartbeat], has_trained: bool) -> int | None:
+    """Returns a machine that has finished the run; None if the run is not done.
+
+    A machine with less data may finish while others go further. Steps may differ by rounding.
+
+    Args:
+        heartbeats: those of all machines.
+        has_trained: whether the store has a model; a launcher may not see its script's steps.
+    """
+    highest_step = max((heartbeat.reached for heartbeat in heartbeats.values()), default=0)
+    for machine, heartbeat in sorted(heartbeats.items()):
+        is_far = heartbeat.step + 1 >= 0.99 * highest_step and (
+            heartbeat.step > 0 or not highest_step
+        )
+        if heartbeat.state == "finished" and is_far and (highest_step or has_trained):
+            return machine
+    return None
+
+
+def far_from_others(heartbeats: Mapping[int, Heartbeat]) -> list[int]:
+    """Returns the machines whose loss stays far from that of most others.
+
+    Of two machines, that is the one with the higher loss.
+    """
+    states = {heartbeat.state for heartbeat in heartbeats.values()}
+    state = "training" if "training" in states else "finished"
+    losses = {
+        machine: heartbeat.losses
+        for machine, heartbeat in heartbeats.items()
+        # One without a share of the samples has only the losses of an earlier model.
+        if heartbeat.state == state and len(heartbeat.losses) >= RECENT and heartbeat.share != 0
+    }
+
+    def is_above(high: Sequence[float], low: Sequence[float]) -> bool:
+        return min(high) - max(low) > max((FAR - 1) * abs(max(low)), max(low) - min(low))
+
+    def is_far(machine: int) -> bool:
+        own = losses[machine]
+        others = [each for m, each in losses.items() if m != machine]
+        above = sum(is_above(own, other) for other in others)
+        below = sum(is_above(other, own) for other in others)
+        return 2 * above > len(others) or (len(others) > 1 and below == len(others))
+
+    return [machine for machine in sorted(losses) if is_far(machine)]
+
+
+def name_far(machine: int, heartbeats: Mapping[int, Heartbeat]) -> str:
+    """Returns the sentence for a machine that `far_from_others` has found."""
+    own = heartbeats[machine]
+    others = sorted(
+        r.losses[-1]
+        for m, r in heartbeats.items()
+        if m != machine and r.state == own.state and r.losses
+    )
+    return (
+        f"the loss of machine {machine} stays far from the others': {own.losses[-1]:.4g} against "
+        f"{others[len(others) // 2]:.4g}. Check its data, its labels and its command"
+    )

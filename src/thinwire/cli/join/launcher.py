@@ -1,0 +1,446 @@
+"""One machine's launcher: admits it to the run, runs its command, and chooses the exit code."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import suppress
+from dataclasses import replace
+from typing import NamedTuple
+
+from thinwire.base.log import LOG
+from thinwire.base.platforms import STOP_SIGNALS
+from thinwire.base.text import one_line
+from thinwire.base.units import format_seconds
+from thinwire.base.warning import log_warning
+from thinwire.cli.join import registry as timing
+from thinwire.cli.join.experiment import (
+    FOLLOWS,
+    REPLACES,
+    ExperimentChoice,
+    NewExperiment,
+    await_new_run,
+    is_deciding,
+    recent_heartbeats,
+    remaining_trainers,
+)
+from thinwire.cli.join.heartbeat import BY_REQUEST, MAX_REASON, RECENT, Heartbeat
+from thinwire.cli.join.host import Admission, Command, Host
+from thinwire.cli.join.numbering import take_number
+from thinwire.cli.join.options import JoinOptions
+from thinwire.cli.join.port_keeper import PortKeeper
+from thinwire.cli.join.registry import (
+    HEARTBEATS,
+    SILENCE_TIMEOUT,
+    OtherSize,
+    Registry,
+    Unreachable,
+    Version,
+)
+from thinwire.cli.join.resize import settle_size
+from thinwire.cli.join.shutdown import Shutdown
+from thinwire.cli.join.supervisor import Intervals, Supervisor
+from thinwire.cli.old_runs import cannot_move
+from thinwire.cli.signals import Interrupted
+from thinwire.coordination.machine.channel import State, Status
+from thinwire.errors import ConfigError
+
+TIMEOUT_AFTER_SIGNAL = 1.0
+"""Seconds for which a machine that was told to stop tries to send its last heartbeat."""
+MAX_FUTILE_STARTS = 5
+"""With `--restart`, so many starts in a row may fail without getting anywhere."""
+FRUITFUL_SECONDS = 600.0
+"""A start has got somewhere if it has reached a new step, or has trained for so long."""
+CANNOT_RENAME = "a bucket cannot rename it"
+
+
+class Outcome(NamedTuple):
+    """How one start of the command has ended: the last heartbeat's words, and the exit code."""
+
+    state: State
+    reason: str
+    code: int
+
+
+class Launcher:
+    """Runs the command as one machine of a run.
+
+    Args:
+        options: the run, and this machine's number.
+        registry: has the run's store, and the clock.
+        host: starts the command.
+    """
+
+    def __init__(self, options: JoinOptions, registry: Registry, host: Host) -> None:
+        self._options = options
+        self._machine = options.machine
+        self._registry = registry
+        self._system = registry.system
+        self._host = host
+        self._stopped_by = 0
+        self._futile_starts = 0
+        self._hangs = 0
+
+    def check_stored_run(self) -> None:
+        """Refuses or replaces a stored run that this command cannot continue, whatever it loads.
+
+        A listener calls it before it opens its port, so that no machine enters such a run.
+
+        Raises:
+            NewExperiment: the run must be moved aside.
+            ConfigError: it has another key or size, or cannot be moved.
+        """
+        options = self._options
+        registry = self._registry
+        try:
+            settle_size(registry, decides=options.listen is not None or options.machine == 0)
+        except OtherSize:
+            old = self._stored_run()
+            is_other_kind = (old.numbering, old.data) != (registry.numbering, registry.data)
+            if self._own_heartbeats(old) and (is_other_kind or old.call(old.finisher) is not None):
+                self._replace_if_unused(old)
+            raise
+        old = self._stored_run()
+        if options.is_sidecar:
+            # Its command cannot start again later, and a cell that runs again should train again.
+            changed = (self._has_changed(each, old.seed) for each in self._own_heartbeats(old))
+            if old.seed and (any(changed) or old.call(old.finisher) is not None):
+                self._replace_if_unused(old)
+        finished = (each for each in self._own_heartbeats(old) if each.state == "finished")
+        has_changed = any(self._has_changed(each, old.seed) for each in finished)
+        if has_changed and old.call(old.finisher) is not None:
+            self._replace_if_unused(old)
+
+    def _stored_run(self) -> Registry:
+        old = Registry(self._registry.store, None, self._system)
+        old.seed = old.find() or 0
+        old.call(old.poll)
+        return old
+
+    def _own_heartbeats(self, run: Registry) -> list[Heartbeat]:
+        """Returns this machine's last ones in a run that it may replace; none in any other."""
+        if run.numbering == "user" or not self._options.may_replace_run:
+            return []
+        machines = [self._machine]
+        if self._options.listen is None:
+            machines = [claim.machine for claim in self._host.claims(run.seed)]
+        return [run.seen[machine].heartbeat for machine in machines if machine in run.seen]
+
+    def _has_changed(self, last: Heartbeat, seed: int) -> bool:
+        host = self._host
+        if last.command in (0, host.command_checksum(seed)):
+            return False
+        return last.command != host.earlier_checksum(seed)
+
+    def _replace_if_unused(self, run: Registry) -> None:
+        """Raises `NewExperiment`, unless other machines still train a run."""
+        if remaining_trainers(run):
+            return
+        if self._options.is_bucket:
+            raise cannot_move(str(run.store), CANNOT_RENAME)
+        raise NewExperiment(run.seed)
+
+    def run(self, port: PortKeeper | None) -> int:
+        """Returns the exit code for a loop around the command.
+
+        That is 0 if the run is done or was stopped on request, and never 0 after a signal.
+
+        Args:
+            port: this machine's, if it is the listener.
+
+        Raises:
+            ConfigError: this machine cannot take part; the others notice nothing.
+            NewExperiment: the run must be moved aside.
+        """
+        if port is not None and self._registry.wait_for_restore(self._machine):
+            log_warning(
+                "old-run",
+                "another machine still trains a run, and has stored it in this empty folder. "
+                "This machine continues that run. For a new run, stop all machines first",
+            )
+        try:
+            code = self._start_until_done()
+        except ConfigError:
+            if port is not None:
+                port.serve_after_command(has_failed=True, stopped_by=0)
+            raise
+        if port is not None:
+            port.serve_after_command(code != 0, self._stopped_by)
+        return code
+
+    def _start_until_done(self) -> int:
+        while True:
+            try:
+                code = self._start()
+            except Unreachable as error:
+                if not self._restarts_after(str(error)):
+                    raise
+                continue
+            if code is None:
+                continue
+            if not code or not self._restarts_after(f"the command has ended with code {code}"):
+                return code
+
+    def _restarts_after(self, failure: str) -> bool:
+        """Returns whether the command starts again, after a pause that doubles each time."""
+        if self._stopped_by or not self._options.restarts:
+            return False
+        self._futile_starts += 1
+        if self._futile_starts >= MAX_FUTILE_STARTS:
+            log_warning(
+                "stopped",
+                "%s. It has failed %d times without getting further, so this machine gives up. "
+                "Fix the error, and run the same command again", failure, self._futile_starts,
+            )  # fmt: skip
+            return False
+        pause = timing.HEARTBEAT_INTERVAL * 2 ** (self._futile_starts - 1)
+        log_warning("machine-away", "%s. This machine starts again in %g s", failure, pause)
+        self._system.sleep(pause)
+        return True
+
+    # Admission.
+
+    def _start(self) -> int | None:
+        """Starts the command once, unless the run needs no more of it.
+
+        Returns:
+            The exit code; None if the command must start again, in another run or under another
+            number.
+        """
+        registry = self._registry
+        settle_size(registry, decides=self._machine == 0 and not self._options.by_port)
+        if self._options.may_be_host and registry.find() is None:
+            log_warning(
+                "unreachable",
+                "waiting for machine 0 to make the folder %s. If you mean a listener, give its "
+                "port, too: --join HOST:PORT", registry.store,
+            )  # fmt: skip
+        seed = registry.open(self._machine, self._options.creates)
+        registry.call(registry.poll)
+        self._check_same_route()
+        start = self._admit(seed)
+        finisher = registry.call(registry.finisher)
+        seen = registry.seen.get(self._machine)
+        last = Heartbeat() if seen is None else seen.heartbeat
+        checksum = self._host.command_checksum(seed)
+        has_changed = self._has_changed(last, seed)
+        may_replace = has_changed and self._options.may_replace_run
+
+        # A machine that was away at the end may only mean to resume, which its script will show.
+        if finisher is not None and (last.state == "finished" or not may_replace):
+            if not may_replace and self._awaits_new_run(has_changed and last.state == "finished"):
+                return None
+            text = f"the run in {registry.store} has ended; `thinwire export` writes its model"
+            if finisher in registry.seen and registry.seen[finisher].heartbeat.alone:
+                text = (
+                    f"the run in {registry.store} has ended, and machine {finisher} has its model"
+                )
+            if has_changed and last.state == "finished":
+                raise ConfigError(f"{text}. {registry.new_run}")
+            log_warning("old-run", "%s. %s", text, registry.new_run)
+            if last.state != "finished" and registry.seen:
+                self._send_only(last, start, "finished", f"machine {finisher} has finished the run")
+            return 0
+        if registry.stop and not self._continues_stopped_run(last):
+            log_warning(
+                "stopped", "`thinwire stop` has stopped this run. Run this again to continue it"
+            )
+            self._send_only(last, start, "stopped", BY_REQUEST)
+            return 0
+
+        admission = Admission(
+            seed,
+            1 + self._system.random_bits(30),
+            has_changed,
+            self._machine,
+            registry.N,
+            registry.numbering,
+            registry.data,
+        )
+        first = Heartbeat(
+            error=last.error,
+            shares=[*last.shares, [last.step, 0.0]][-RECENT:] if last.share else last.shares,
+            run=seed,
+            start=start,
+            incarnation=admission.incarnation,
+            by_port=self._options.by_port,
+            listens=self._options.listen is not None,
+            command=last.command,
+            may_replace=may_replace,
+            reached=last.reached,
+        )
+        with self._host.new_command() as command:
+            kills = self._hangs if self._options.restarts else None
+            choice = ExperimentChoice(registry, self._machine, command, has_changed, may_replace)
+            supervisor = Supervisor(
+                registry, self._machine, first, command, checksum, self._intervals(), kills, choice
+            )
+            began = self._system.monotonic()
+            code = self._supervise(supervisor, command, admission, choice)
+            status = command.channel.status() or Status()
+        has_trained = status.rounds > 0 or (status.share > 0 and status.taken > 0)
+        has_lasted = has_trained and self._system.monotonic() - began > FRUITFUL_SECONDS
+        # A script that fails at the same step again will do so for ever, however long it takes.
+        if supervisor.reached > last.reached or (has_lasted and status.step != last.step):
+            self._futile_starts = 0
+        return code
+
+    def _awaits_new_run(self, has_changed: bool) -> bool:
+        """Returns whether another machine replaces a finished run; waits if one may."""
+        registry = self._registry
+
+        def is_expected() -> bool:
+            others = recent_heartbeats(registry, self._machine).values()
+            return has_changed or any(is_deciding(e) or e.reason == REPLACES for e in others)
+
+        if registry.numbering == "user" or not is_expected():
+            return False
+        LOG.info(
+            "the run in %s has ended; waiting up to %g s for the first machine to begin a new "
+            "experiment", registry.store, timing.CONNECT_TIMEOUT,
+        )  # fmt: skip
+        return await_new_run(registry, is_expected)
+
+    def _admit(self, seed: int) -> int:
+        """Takes this machine's number, and returns how often that has been started."""
+        options = self._options
+        if options.numbering == "user" or options.listen is not None:
+            return self._registry.admit(self._machine)
+        claim = take_number(self._registry, self._host.claims(seed), first=int(options.by_port))
+        self._host.remember(seed, claim)
+        self._machine = claim.machine
+        return claim.start
+
+    def _intervals(self) -> Intervals:
+        status = self._host.status_interval
+        if self._options.is_bucket:  # Each request costs money.
+            return Intervals(status, timing.HEARTBEAT_INTERVAL, timing.IDLE_INTERVAL)
+        return Intervals(status, timing.HEARTBEAT_INTERVAL / 5, idle=0.0)
+
+    def _send_only(self, last: Heartbeat, start: int, state: State, reason: str) -> None:
+        """Sends the one heartbeat of a start whose command does not run."""
+        registry = self._registry
+        heartbeat = replace(
+            last,
+            state=state,
+            reason=reason,
+            run=registry.seed,
+            start=start,
+            holds=[],
+            time=self._system.time(),
+        )
+        version = Version(start, beat=0, changes=0)
+        registry.call(
+            lambda: registry.write(HEARTBEATS, self._machine, version, heartbeat.to_bytes())
+        )
+
+    def _check_same_route(self) -> None:
+        """Raises a ConfigError if others use the folder without its listener, or the reverse."""
+        registry = self._registry
+        by_port = self._options.by_port
+        others = [m for m, seen in registry.seen.items() if seen.heartbeat.by_port != by_port]
+        if registry.alive(others, timing.TAKEOVER_TIMEOUT):
+            # A listener does not tell its clients what others write into its folder.
+            raise ConfigError(
+                f"the other machines use {registry.store} {'without' if by_port else 'through'} "
+                "a listener: give this one the same --join as theirs"
+            )
+
+    def _continues_stopped_run(self, last: Heartbeat) -> bool:
+        """Returns whether the user has made this start; else a restart loop has made it."""
+        registry = self._registry
+        is_newcomer = (
+            registry.is_elastic
+            and not last.start
+            and not registry.alive(registry.seen, timing.TAKEOVER_TIMEOUT)
+        )
+        if last.reason == BY_REQUEST or is_newcomer or not registry.seen:
+            registry.call(registry.continue_run)
+        # The user may be starting all machines again just now.
+        deadline = self._system.monotonic() + timing.TAKEOVER_TIMEOUT
+        while registry.stop and self._system.monotonic() < deadline:
+            self._system.sleep(timing.HEARTBEAT_INTERVAL / 4)
+            registry.call(registry.poll)
+        return not registry.stop
+
+    # The command.
+
+    def _supervise(
+        self,
+        supervisor: Supervisor,
+        command: Command,
+        admission: Admission,
+        choice: ExperimentChoice,
+    ) -> int | None:
+        supervisor.start()
+        try:
+            code = command.run(admission)
+        except Interrupted as stop:
+            name = signal.Signals(stop.code - 128).name
+            supervisor.end("stopped", f"by {name}", TIMEOUT_AFTER_SIGNAL)
+            raise
+        except ConfigError:
+            supervisor.end("failed", "its command cannot be started", timing.TAKEOVER_TIMEOUT)
+            raise
+        self._stopped_by = command.stopped_by
+        if supervisor.why_restart and not self._stopped_by:
+            log_warning("old-run", "%s", supervisor.why_restart)
+            supervisor.end("stopped", "", 0.0)
+            return None
+        if choice.verdict in ("replace", "follow") and not self._stopped_by:
+            self._leave_old_run(supervisor, replaces=choice.verdict == "replace")
+            return None
+        state, reason, code = outcome_of(command, code, supervisor.shutdown)
+        if supervisor.hung_for and state == "failed":
+            self._hangs += 1
+            reason = f"it has hung for {format_seconds(round(supervisor.hung_for))}, and was killed"
+        if self._stopped_by:
+            timeout = TIMEOUT_AFTER_SIGNAL
+        elif state == "finished" and not (command.channel.status() or Status()).alone:
+            timeout = SILENCE_TIMEOUT  # A listener that replaces a lost one must learn of the end.
+        else:
+            timeout = timing.TAKEOVER_TIMEOUT
+        if not supervisor.end(state, reason, timeout):
+            store = self._registry.store
+            log_warning("unreachable", "this machine has %s, but could not tell %s", state, store)
+        if state == "stopped":
+            LOG.info("this machine was stopped %s. The same command continues the run", reason)
+        return code
+
+    def _leave_old_run(self, supervisor: Supervisor, replaces: bool) -> None:
+        """Returns once the command may start again; the choice has killed it."""
+        registry = self._registry
+        if replaces and self._options.is_bucket:
+            supervisor.end("failed", "its command is another experiment", timing.TAKEOVER_TIMEOUT)
+            raise cannot_move(str(registry.store), CANNOT_RENAME)
+        supervisor.end("stopped", REPLACES if replaces else FOLLOWS, timing.TAKEOVER_TIMEOUT)
+        if replaces:
+            self._replace_if_unused(registry)
+            return
+        LOG.info("another machine begins a new experiment, so the command starts again in that")
+        await_new_run(
+            registry, lambda: any(e.heartbeat.reason == REPLACES for e in registry.seen.values())
+        )
+
+
+def outcome_of(command: Command, code: int, shutdown: Shutdown) -> Outcome:
+    """Returns what it means that a command has exited with this code."""
+    channel = command.channel
+    if shutdown.reason not in ("", BY_REQUEST):
+        return Outcome("finished", shutdown.reason, 0)
+    if channel.is_stopping() or (channel.was_signalled() and code == 0):
+        reason = shutdown.why_it_stops()
+        if reason == BY_REQUEST:
+            return Outcome("stopped", reason, 0)
+        return Outcome("stopped", reason, code or 128 + (command.stopped_by or signal.SIGTERM))
+    if -code in STOP_SIGNALS:
+        return Outcome("stopped", f"by {signal.Signals(-code).name}", code)
+    # `python train.py | tee log` exits with 0 whatever has become of the script.
+    if code == 0 and not command.training_has_failed():
+        return Outcome("finished", "", 0)
+    code = code or 1
+    how = f"exit code {code}"
+    with suppress(ValueError):
+        how = f"killed by {signal.Signals(-code).name}"
+    if error := command.error():
+        how = f"{one_line(error, MAX_REASON - 40)} ({how})"
+    return Outcome("failed", how, code)

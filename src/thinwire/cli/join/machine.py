@@ -1,0 +1,309 @@
+"""Connects the launcher to this machine: its store, its port, and its command's environment."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import tempfile
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from thinwire.base.log import LOG, show_log
+from thinwire.base.platforms import native
+from thinwire.base.traffic import Traffic
+from thinwire.cli.addresses import WILDCARD_HOSTS, why_nobody_comes, why_unreachable
+from thinwire.cli.invite import show_invitation
+from thinwire.cli.join import registry as timing
+from thinwire.cli.join import slurm
+from thinwire.cli.join.child import Child
+from thinwire.cli.join.claims import read_claims, write_claim
+from thinwire.cli.join.command import (
+    checksum,
+    checksum_of_experiment,
+    digest,
+    read_error,
+    redact_secrets,
+    training_has_failed,
+)
+from thinwire.cli.join.experiment import NewExperiment
+from thinwire.cli.join.host import Admission, Claim, Command
+from thinwire.cli.join.launcher import MAX_FUTILE_STARTS, Launcher
+from thinwire.cli.join.options import JoinOptions, registry_for
+from thinwire.cli.join.registry import Registry
+from thinwire.cli.join.serving import Server
+from thinwire.cli.join.shutdown import SAVE_TIMEOUT
+from thinwire.cli.old_runs import OLD, cannot_move, set_aside, shortest
+from thinwire.cli.reach import find_listener
+from thinwire.cli.shells import for_any_machine, quoted
+from thinwire.coordination.machine.channel import RESTART, FolderChannel, Status
+from thinwire.transport.listener import open_place
+from thinwire.transport.listener.address import SCHEME, Address
+
+Variables = Callable[[dict[str, Any]], dict[str, str]]
+ALONE_TIMEOUT = 120.0
+"""Seconds after which a listener that nobody has reached mentions the firewall."""
+
+
+def run_machine(
+    options: JoinOptions,
+    command: list[str],
+    key: Path | None,
+    shared: list[str],
+    variables: Variables,
+    max_bandwidth: float | None = None,
+    alternatives: Sequence[Address] = (),
+    new_host: Callable[..., RealHost] | None = None,
+) -> int:
+    """Runs the command as one machine of a run, and returns what `Launcher.run` does.
+
+    Args:
+        options: the run, and this machine's number.
+        command: as it works on this machine alone.
+        key: the run's key file.
+        shared: the user's options that the other machines need, too.
+        variables: returns the environment variables that carry the option "join" to the command.
+        max_bandwidth: the user's cap on this machine's link, in bits a second.
+        alternatives: further addresses of the listener that this machine joins.
+        new_host: takes the place of `RealHost`.
+    """
+    show_log()
+    traffic = Traffic(max_bandwidth)
+    if options.where.startswith(SCHEME):
+        assert key is not None
+        timeout = timing.CONNECT_TIMEOUT * (MAX_FUTILE_STARTS if options.restarts else 1)
+        address = find_listener([Address.of(options.where), *alternatives], key, timeout)
+        options = replace(options, where=str(address))
+    moved = None
+    while True:
+        # A listener reads its own disk.
+        store = open_place(options.where, key=key, traffic=None if options.listen else traffic)
+        host = (new_host or RealHost)(options, command, str(store), shared, variables, traffic)
+        try:
+            return _launch(options, registry_for(options, store), host, key)
+        except NewExperiment as old:
+            if old.seed == moved:
+                why = f"the name {Path(options.where).name}{OLD}{old.seed:08x} is taken"
+                raise cannot_move(options.where, why) from None
+            moved = old.seed
+        _begin_experiment(Path(options.where), moved, key, options.is_sidecar)
+
+
+def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path | None) -> int:
+    launcher = Launcher(options, registry, host)
+    if options.listen is None:
+        if options.may_replace_run:
+            launcher.check_stored_run()
+        return launcher.run(None)
+    assert key is not None
+    server = Server(
+        Path(options.where), options.listen, key.resolve(), options.machine, host.traffic
+    )
+    server.has_successors = not options.is_sidecar
+    with closing(server):
+        try:
+            launcher.check_stored_run()  # It refuses a wrong key before the port opens.
+        except NewExperiment:
+            server.open()  # That ends a successor, and fails if another listener has the folder.
+            raise
+        port = server.keeper()
+        server.open()
+        return launcher.run(port)
+
+
+def _begin_experiment(folder: Path, seed: int, key: Path | None, is_sidecar: bool) -> None:
+    kept = set_aside(folder, seed, key)
+    if is_sidecar and kept is not None:
+        LOG.info("this is a new training. The earlier run is kept in %s", kept)
+        return
+    if kept is None:
+        LOG.info("the command has changed, so it joins a new experiment")
+        return
+    LOG.info(
+        "the command has changed, so it starts as a new experiment. The old run is kept in %s: to "
+        "return to it, give the earlier command with --join %s",
+        kept, quoted(shortest(kept)),
+    )  # fmt: skip
+
+
+class RealHost:
+    """The `Host` of this process; `place` is the run's store as the log shows it."""
+
+    status_interval = 0.1
+
+    def __init__(
+        self,
+        options: JoinOptions,
+        words: list[str],
+        place: str,
+        shared: list[str],
+        variables: Variables,
+        traffic: Traffic,
+    ) -> None:
+        self.words = words
+        self.traffic = traffic
+        self._options = options
+        self._place = place
+        self._shared = shared
+        self._variables = variables
+
+    def command_checksum(self, seed: int) -> int:
+        options = self._options
+        if options.numbering == "user":
+            return checksum(self.words, seed)
+        pairs = zip(self._shared[::2], self._shared[1::2], strict=True)
+        method = [f"{option} {value}" for option, value in pairs if option != "--key"]
+        data = f"{options.numbering} {options.machines} {options.batch} {options.own_data}"
+        return checksum_of_experiment(self.words, [*method, data], seed)
+
+    def earlier_checksum(self, seed: int) -> int:
+        return checksum(self.words, seed)
+
+    def claims(self, seed: int) -> list[Claim]:
+        return read_claims(seed)
+
+    def remember(self, seed: int, claim: Claim) -> None:
+        write_claim(seed, claim)
+
+    @contextmanager
+    def new_command(self) -> Iterator[Command]:
+        with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as folder:
+            yield _RealCommand(self, FolderChannel(Path(folder)))
+
+    def environment(self, admission: Admission, folder: Path) -> dict[str, str]:
+        """Returns the command's environment, given the folder of its channel."""
+        options = self._options.as_admitted(admission)
+        where = options.where
+        if options.listen is not None:
+            host = WILDCARD_HOSTS.get(options.listen.host, options.listen.host)
+            where = str(replace(options.listen, host=host))
+        # srun needs its job's variables, and sets those of its tasks itself.
+        is_srun = Path(self.words[0]).name == "srun"
+        environment = (
+            dict(os.environ) if is_srun else slurm.single_node_environment(os.environ, self.words)
+        )
+        environment |= self._variables({
+            "where": where,
+            "machine": options.machine,
+            "machines": options.machines,
+            "own_data": options.own_data,
+            "batch": options.batch,
+            "elastic": options.is_elastic,
+            "awaits_all": options.numbering == "fixed",
+            "listens": options.listen is not None,
+            "sync": options.sync,
+            "speed": options.speed,
+            "peer_port": options.peer_port,
+            "command": digest(self.words, options.machine).hex()[:16],
+            "seed": admission.seed,
+            "life": admission.incarnation,
+            "launcher": str(folder),
+            "changed": admission.has_changed and options.numbering == "user",
+        })  # fmt: skip
+        environment["THINWIRE_MACHINE"] = str(options.machine)
+        if not options.is_elastic:
+            environment["THINWIRE_MACHINES"] = str(options.machines)
+        for name, value in native.COMMAND_VARIABLES.items():
+            environment.setdefault(name, value)
+        # Else each machine would order a set of strings, such as its classes, in its own way.
+        environment.setdefault("PYTHONHASHSEED", str(admission.seed))
+        # Else torchrun kills its ranks 30 s after a signal, amid their checkpoint.
+        environment.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", f"{SAVE_TIMEOUT:.0f}")
+        group = f"thinwire-{admission.seed:08x}"
+        environment.setdefault("WANDB_RUN_GROUP", group)
+        tags = {"thinwire.run": group, "thinwire.machine": str(options.machine)}
+        environment.setdefault("MLFLOW_RUN_CONTEXT", json.dumps(tags))
+        return environment
+
+    def greet(self, admission: Admission) -> None:
+        """Logs which machine this is, and how the others join a listener."""
+        options = self._options.as_admitted(admission)
+        machine = options.machine
+        of_all = "" if options.is_elastic else f" of {options.machines}"
+        LOG.info("this is machine %d%s, and the run is kept in %s", machine, of_all, self._place)
+        if options.listen is not None and options.machines > 1:
+            self._invite(options, options.listen)
+            if why := why_unreachable(options.listen):
+                LOG.info("%s", why)
+
+    def mention_firewall(self, channel: FolderChannel) -> None:
+        """Logs why a listener may still be alone, if no other machine has ever reached it."""
+        options = self._options
+        if options.listen is None or options.machines == 1 or channel.view().peers:
+            return
+        if why := why_nobody_comes(options.listen):
+            LOG.info("%s", why)
+
+    def _invite(self, options: JoinOptions, listen: Address) -> None:
+        is_numbered = options.numbering == "user"
+        other = 1 if options.machine == 0 else 0
+        words = ["--machine", f"{other}/{options.machines}"] if is_numbered else []
+        if options.own_data and is_numbered:
+            words.append("--own-data")
+        if "--key" not in self._shared:
+            show_invitation(Path(options.where), [*words, *self._shared])
+            return
+        is_any_host = listen.host in WILDCARD_HOSTS
+        host = socket.gethostname() if is_any_host else listen.host
+        words = ["--join", f"{host}:{listen.port}", *words]
+        to_change = []
+        if options.machines > 2 and is_numbered:
+            to_change.append("its own number")
+        if is_any_host:
+            to_change.append("an address of this machine")
+        LOG.info(
+            "copy the key file to %s other machine, and put this before its command%s:\n%s",
+            "each" if options.machines > 2 else "the",
+            f", with {' and '.join(to_change)}" if to_change else "",
+            for_any_machine(["thinwire", "run", *words, *self._shared]),
+        )  # fmt: skip
+
+
+class _RealCommand:
+    """The `Command` that runs as a child of this process."""
+
+    def __init__(self, host: RealHost, channel: FolderChannel) -> None:
+        self.channel = channel
+        self._host = host
+        self._child = Child(channel)
+
+    @property
+    def stopped_by(self) -> int:
+        return self._child.stopped_by
+
+    def run(self, admission: Admission) -> int:
+        self._host.greet(admission)
+        environment = self._host.environment(admission, self.channel.folder)
+        traffic = self._host.traffic
+        self.channel.publish_traffic(*traffic.on_link())
+        traffic.on_count = self.channel.publish_traffic
+        reminder = threading.Timer(ALONE_TIMEOUT, self._host.mention_firewall, [self.channel])
+        reminder.start()
+        try:
+            code = self._child.run(self._host.words, environment)
+            if self.channel.has(RESTART) and not self.channel.is_stopping():
+                # The heartbeats go on, so the other machines wait as for a slow start.
+                LOG.info("the command starts again from step 0, to shard its data")
+                self.channel.report(Status())
+                self._child = Child(self.channel)
+                code = self._child.run(self._host.words, environment)
+            return code
+        finally:
+            reminder.cancel()
+            traffic.on_count = None
+
+    def signal(self, number: int) -> None:
+        self._child.signal(number)
+
+    def kill(self) -> None:
+        self._child.kill()
+
+    def training_has_failed(self) -> bool:
+        return training_has_failed(self.channel.folder)
+
+    def error(self) -> str:
+        return redact_secrets(read_error(self.channel.folder), self._host.words, os.environ)

@@ -1,0 +1,110 @@
+"""Asks the machines of a run to store its model, for `thinwire export`."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+from thinwire.base.log import LOG, show_log
+from thinwire.base.store import Store
+from thinwire.cli.join import registry as timing
+from thinwire.cli.join.heartbeat import Heartbeat
+from thinwire.cli.join.registry import HEARTBEATS, STATES, WANTED, Registry
+from thinwire.coordination.machine.channel import transfer_of
+from thinwire.coordination.store.driver import Driver
+from thinwire.errors import ConfigError
+from thinwire.local_steps.join_protocol.model import requests
+from thinwire.local_steps.store_rounds.reader import STORE_TIMEOUT
+
+LINE_INTERVAL = 30.0
+"""Seconds between two lines that show the upload's progress."""
+
+
+def request_own_models(registry: Registry) -> None:
+    """Returns once the machines without rounds have stored their model.
+
+    Those train alone, or take synchronous steps.
+
+    Raises:
+        ConfigError: the most advanced one has ended while it was alone.
+    """
+
+    def states() -> set[str]:
+        return {n for n in registry.call(lambda: registry.store.names(STATES)) if "-" not in n}
+
+    def lacks_rounds(heartbeat: Heartbeat) -> bool:
+        return bool(heartbeat.trains) and (bool(heartbeat.alone) or not heartbeat.holds)
+
+    before = states()
+
+    def busy() -> bool:
+        training = _training(registry).values()
+        is_stored = bool(states() - before)
+        return not is_stored and any(lacks_rounds(each) or each.upload for each in training)
+
+    if any(map(lacks_rounds, _training(registry).values())):
+        show_log()
+        LOG.info("the run's folder lacks its newest model, so this command asks a machine for that")
+        name = f"{HEARTBEATS}/{WANTED}"
+        registry.call(lambda: registry.store.create(name, b""))
+        try:
+            quiet_polls = 0
+            while quiet_polls < 2:  # An upload may show only in the next heartbeat.
+                registry.system.sleep(timing.HEARTBEAT_INTERVAL)
+                quiet_polls = 0 if busy() else quiet_polls + 1
+        finally:
+            registry.call(lambda: registry.store.remove([name]))
+        if states() - before:
+            return
+    heartbeats = registry.heartbeats()
+    front = max(heartbeats, key=lambda machine: heartbeats[machine].step, default=None)
+    if front is None or "" not in heartbeats[front].alone:
+        return
+    # A script may take a few steps between `thinwire stop` and its end.
+    stored = max((int(name.partition(".")[0]) for name in states()), default=-1)
+    if stored < heartbeats[front].step and not (stored >= 0 and registry.stop):
+        raise ConfigError(
+            f"machine {front} has trained alone up to step {heartbeats[front].step:,}, so "
+            f"{registry.store} lacks its model. Take the one that its script has saved"
+        )
+
+
+def request_model(registry: Registry, store: Store) -> None:
+    """Returns once `store`, that of the run's latest phase, has a model, or no machine trains."""
+    _request(registry, store, "model", 0, lambda: bool(store.names("state")))
+
+
+def request_base(registry: Registry, store: Store) -> None:
+    """Like `request_model`, for the frozen tensors."""
+    _request(registry, store, "frozen tensors", None, lambda: "list" in store.names("frozen"))
+
+
+def _request(
+    registry: Registry, store: Store, what: str, round: int | None, is_stored: Callable[[], bool]
+) -> None:
+    system = registry.system
+    if not _training(registry):
+        return
+    show_log()
+    LOG.info("%s has no %s yet, so this command asks a machine for that", store, what)
+    driver = Driver(store, STORE_TIMEOUT)
+    name = driver.drive(requests.ask(registry.N, round, [], system.random_bytes(4).hex()))
+    next_line = -math.inf
+    try:
+        while not registry.call(is_stored) and (training := _training(registry)):
+            if why := driver.drive(requests.refusal_of(name)):
+                LOG.info("a machine could not store the %s: %s", what, why)
+                return
+            for machine, heartbeat in training.items():
+                if heartbeat.upload and system.monotonic() >= next_line:
+                    next_line = system.monotonic() + LINE_INTERVAL
+                    LOG.info("machine %d %s", machine, transfer_of(heartbeat.upload))
+            system.sleep(timing.HEARTBEAT_INTERVAL)
+    finally:
+        driver.drive(requests.withdraw(registry.N))
+
+
+def _training(registry: Registry) -> dict[int, Heartbeat]:
+    """Returns the heartbeats of the machines that train, and have not fallen silent."""
+    registry.call(lambda: registry.poll(reads_all=True))
+    return {m: each for m, each in registry.heartbeats().items() if each.state == "training"}

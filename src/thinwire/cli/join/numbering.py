@@ -1,0 +1,59 @@
+"""Gives a machine its number, unless the user has.
+
+Each start creates the object `machines/starts/NUMBER/START`, which only one launcher can do. A
+machine remembers both on its disk, and later asks for the next start of that number. So of two
+copies of a disk, only one gets it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from thinwire.cli.join import registry as timing
+from thinwire.cli.join.heartbeat import ENDED
+from thinwire.cli.join.host import Claim
+from thinwire.cli.join.registry import STARTS, Registry
+from thinwire.errors import ConfigError
+
+
+def take_number(registry: Registry, remembered: Sequence[Claim], first: int) -> Claim:
+    """Returns a number that no running machine has.
+
+    Args:
+        registry: has polled the run.
+        remembered: the claims on this machine's disk.
+        first: the lowest number; 1 if a listener has the 0.
+
+    Raises:
+        ConfigError: the run is full.
+    """
+    for claim in sorted(remembered, key=lambda each: not each.is_of_host):
+        machine = claim.machine
+        seen = registry.seen.get(machine)
+        has_ended = seen is not None and seen.heartbeat.state in ENDED
+        # The machine from which a disk was cloned may only have lost its link.
+        is_own = claim.is_of_host or has_ended
+        if not (is_own and first <= machine < registry.N):
+            continue
+        is_latest = registry.last_start(machine) <= claim.start
+        is_free = is_latest and not registry.alive([machine], timing.TAKEOVER_TIMEOUT)
+        if is_free and registry.claim(machine, claim.start + 1):
+            return Claim(machine, claim.start + 1)
+    numbers = range(first, registry.N)
+    used = registry.call(lambda: registry.store.names(STARTS))
+    for machine in numbers:
+        is_new = str(machine) not in used and machine not in registry.seen
+        if is_new and registry.claim(machine, 1):
+            return Claim(machine, 1)
+    # Over weeks, more machines may come and go than there are numbers.
+    starts = {machine: registry.last_start(machine) for machine in numbers}
+    alive = registry.alive(numbers, timing.TAKEOVER_TIMEOUT, every=True)
+    gone = {m: seen for m, seen in registry.seen.items() if m in numbers and m not in alive}
+    for machine in sorted(gone, key=lambda machine: gone[machine].heartbeat.time):
+        start = starts[machine]
+        if gone[machine].version.start == start and registry.claim(machine, start + 1):
+            return Claim(machine, start + 1)
+    raise ConfigError(
+        f"the run in {registry.store} is full: it has {registry.N} machines. Stop one of them; a "
+        "larger run needs --machines N on its first machine"
+    )

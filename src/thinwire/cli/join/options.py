@@ -1,0 +1,259 @@
+"""Parses the options of join mode, and rejects what cannot work with them."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from itertools import takewhile
+from pathlib import Path
+from typing import Any
+
+from thinwire.base.location import shown
+from thinwire.base.platforms import native
+from thinwire.base.store import Store
+from thinwire.base.system import REAL, System
+from thinwire.base.text import brief
+from thinwire.cli.addresses import WILDCARD_HOSTS
+from thinwire.cli.join import slurm
+from thinwire.cli.join.host import Admission
+from thinwire.cli.join.registry import DataOptions, Numbering, Registry
+from thinwire.cli.place import may_be_host, place_of
+from thinwire.errors import ConfigError
+from thinwire.transport.listener.address import SCHEME, Address
+
+MAX_ELASTIC_MACHINES = 16
+"""A run without `--machine` or `--machines` admits so many at a time."""
+_NUM_MACHINES_OPTION = re.compile(
+    r"(?:\b(?:accelerate|trl)\b.* (?=--num.machines)|\b(?:deepspeed|fabric)\b.* (?=--num.nodes)"
+    r"| (?=--nnodes))(\S+?[= ](?:\d+:)?(\d{1,9}))"
+)
+"""Matches a launcher's option for the number of machines; captures the option and the number."""
+
+
+@dataclass(frozen=True)
+class JoinOptions:
+    """The options with which this machine takes part in a run.
+
+    Args:
+        where: the absolute path of the run's folder, or its URL.
+        listen: the address at which this machine serves that folder, if it is the listener.
+        machine: this machine's number.
+        machines: the number of machines in the run.
+        own_data: whether each machine has its own data.
+        may_be_host: whether the user gave `where` as a bare name, which may be a host name.
+        speed: this machine's steps per second, in any unit that all machines share; None if the
+            user did not set it.
+        restarts: whether the launcher starts a command again that has failed, or hangs.
+        batch: "split" if the machines divide each step, or "keep" if they shard the data.
+        sync: "gradients" or "updates" if the user has chosen what machines exchange.
+        numbering: who gives the machines their numbers; see `Numbering`.
+        peer_port: whether its script may open a port for other machines.
+        is_sidecar: whether the launcher was started by a program that calls `thinwire.connect`.
+    """
+
+    where: str
+    listen: Address | None
+    machine: int
+    machines: int
+    own_data: bool
+    may_be_host: bool = False
+    speed: float | None = None
+    restarts: bool = False
+    batch: str = "keep"
+    numbering: Numbering = "user"
+    sync: str | None = None
+    peer_port: bool = True
+    is_sidecar: bool = False
+
+    @property
+    def is_elastic(self) -> bool:
+        """Whether machines may come and go, up to `machines`."""
+        return self.numbering == "elastic"
+
+    def as_admitted(self, admission: Admission) -> JoinOptions:
+        """Returns these options with what the run has decided for this machine."""
+        options = replace(self, machine=admission.machine)
+        if admission.numbering != "fixed":
+            return options
+        batch, own_data = admission.data
+        return replace(
+            options, machines=admission.machines, numbering="fixed", batch=batch, own_data=own_data
+        )
+
+    @property
+    def by_port(self) -> bool:
+        """Whether this machine's command reaches the run through a listener."""
+        return self.listen is not None or self.where.startswith(SCHEME)
+
+    @property
+    def is_bucket(self) -> bool:
+        """Whether the run is kept at a URL, and not by a listener."""
+        return "://" in self.where and not self.where.startswith(SCHEME)
+
+    @property
+    def may_replace_run(self) -> bool:
+        """Whether a changed command on this machine may begin a new experiment."""
+        return self.numbering != "user" and not self.where.startswith(SCHEME)
+
+    @property
+    def creates(self) -> bool | None:
+        """Whether this machine creates the run if there is none; None if any machine may."""
+        if self.by_port or self.may_be_host:
+            return self.listen is not None
+        return None
+
+
+def registry_for(options: JoinOptions, store: Store, system: System = REAL) -> Registry:
+    """Returns a reader that expects the run which these options describe."""
+    data = DataOptions()
+    if options.numbering == "fixed":
+        data = DataOptions(options.batch, options.own_data)
+    return Registry(store, options.machines, system, options.numbering, data)
+
+
+def parse_join_options(
+    join: str | None,
+    listen: str | None,
+    machine: str | None,
+    own_data: bool,
+    command: list[str],
+    has_key: bool = False,
+    has_invitation: bool = False,
+    machines: int | None = None,
+) -> JoinOptions:
+    """Parses the command-line options of these names; raises a ConfigError if they are invalid."""
+    if join == "" or (join is None and listen is None):
+        raise ConfigError("name the run: give --join FOLDER|URL|HOST:PORT, or --listen PORT")
+    if join is not None and join.startswith("memory://"):
+        raise ConfigError(f"--join {brief(join)} exists in one process only; give a folder")
+    if machine is None and Path(command[0]).name == "srun":
+        raise ConfigError(f"each machine needs its own `thinwire run`: {slurm.SRUN_HINT}")
+    if machines is not None:
+        if machine is not None:
+            raise ConfigError(
+                f"--machine {brief(machine)} names the number of machines already; leave out "
+                "either it or --machines"
+            )
+        if not 0 < machines < 1 << 16:
+            raise ConfigError(f"--machines {machines}: give the number of machines, such as 2")
+        options = parse_join_options(join, listen, f"0/{machines}", own_data, command, has_key)
+        return replace(options, batch="keep" if own_data else "split", numbering="fixed")
+    # A job's machines cannot know an invitation, so with one Slurm only provides this machine.
+    is_by_invitation = has_invitation or (listen is not None and not has_key)
+    if machine is None and is_by_invitation and not has_invitation and slurm.has_nodes(os.environ):
+        raise ConfigError(
+            "a port needs --key FILE in a job of several nodes; `thinwire key` makes one"
+        )
+    numbers = machine
+    if machine is None and not is_by_invitation:
+        numbers = slurm.machine_of(os.environ)
+    if numbers is None:
+        first = f"0/{MAX_ELASTIC_MACHINES}"
+        options = parse_join_options(join, listen, first, own_data, command, has_key)
+        return replace(options, batch="split", numbering="elastic")
+    number, N = _parse_machine(numbers)
+    if listen is None:
+        # With a key, this may be a listener's host name without its port. That does not apply to
+        # machine 0, which would be the listener itself.
+        is_bare_name = has_key and number > 0 and may_be_host(str(join))
+        return JoinOptions(place_of(str(join)), None, number, N, own_data, is_bare_name)
+    address = Address.of(f"0.0.0.0:{listen}" if listen.isdecimal() else listen)
+    where = place_of(join or f"thinwire-run-{address.port}")
+    if address.folder or "://" in where:
+        raise ConfigError(
+            f"--listen {brief(listen)} with the run in {shown(where)}: give --listen HOST:PORT, "
+            "and --join beside it only to name a folder of this machine"
+        )
+    if machine is not None or number == 0:
+        return JoinOptions(where, address, number, N, own_data)
+    # Slurm gives all machines the same command, so the first one listens and the others join it.
+    if address.host in WILDCARD_HOSTS:
+        raise ConfigError(f"--listen {listen}: under Slurm, give the name of the job's first node")
+    return JoinOptions(str(address), None, number, N, own_data)
+
+
+def _parse_machine(machine: str) -> tuple[int, int]:
+    """Returns this machine's number and the number of machines, from a value such as "0/2"."""
+    match = re.fullmatch(r"(\d{1,5})/(\d{1,5})", machine)
+    if match is None or not int(match[1]) < int(match[2]) < 1 << 16:
+        raise ConfigError(
+            f"--machine {brief(machine)}: give this machine's "
+            "number, counted from 0, and the number of machines, as in --machine 0/2"
+        )
+    return int(match[1]), int(match[2])
+
+
+def check(joining: JoinOptions, command: list[str], options: Mapping[str, Any]) -> None:
+    """Raises a ConfigError if the command or another option is incompatible with join mode."""
+    if Path(command[0]).stem == "torchrun" or "torch.distributed.run" in command[:3]:
+        native.require_posix("torchrun in join mode", "run one process, as in `python train.py`")
+    if joining.where.startswith(SCHEME) and not options["key"]:
+        raise ConfigError(
+            "a port needs --key FILE, or the invitation in THINWIRE_JOIN, which `thinwire invite` "
+            "prints on the listener's machine"
+        )
+    if joining.is_elastic and (joining.own_data or joining.batch == "keep"):
+        option = "--own-data" if joining.own_data else "--batch keep"
+        if joining.where.startswith(SCHEME):
+            raise ConfigError(
+                f"{option} is the listener's choice: leave it out here, and give --machines 2 "
+                f"{option} beside the listener's --listen"
+            )
+        raise ConfigError(
+            f"{option} needs the number of machines: give it beside --machines 2 on the first "
+            "machine, which tells the others. Or number each machine, as in --machine 0/2"
+        )
+    if joining.batch not in ("split", "keep"):
+        raise ConfigError(f"--batch {brief(joining.batch)}: give --batch split, or --batch keep")
+    if joining.batch == "split" and joining.own_data:
+        raise ConfigError(
+            "--batch split needs the same data on all machines, so it does not go with --own-data; "
+            "leave out one of them"
+        )
+    _check_sync(joining, options)
+    if joining.speed is not None and not 1e-6 <= joining.speed <= 1e6:
+        raise ConfigError(
+            f"--speed {joining.speed:g}: give a number from 1e-6 to 1e6, such as 0.25 for a "
+            "machine whose steps take four times as long"
+        )
+    if joining.speed is not None and isinstance(options["arguments"].get("H"), tuple):
+        raise ConfigError("--speed does not go with a schedule for --H; give a number, or auto")
+    settings = options["settings"]
+    for option, is_set in (
+        ("--ranks-per-worker", "ranks_per_worker" in settings),
+        ("--set fragments", settings.get("fragments", 1) != 1),
+        ("--set buffers", settings.get("buffers") in ("average", "broadcast")),
+    ):
+        if is_set:
+            raise ConfigError(f"{option} does not go with --join or --listen; leave it out")
+    # The arguments after the script's name belong to the script, and may mean anything.
+    launcher = " ".join(takewhile(lambda word: not word.endswith(".py"), command))
+    match = _NUM_MACHINES_OPTION.search(launcher)
+    if match is not None and int(match[2]) > 1:
+        raise ConfigError(
+            f"{match[1]}: with --join or --listen each machine runs the command that works on it "
+            "alone, such as `torchrun --standalone --nproc-per-node 8 train.py`"
+        )
+
+
+def _check_sync(joining: JoinOptions, options: Mapping[str, Any]) -> None:
+    if joining.sync not in (None, "gradients", "updates"):
+        raise ConfigError(f"--sync {brief(joining.sync)}: give --sync gradients, or --sync updates")
+    if joining.sync != "gradients":
+        return
+    if not joining.by_port:
+        raise ConfigError(
+            "--sync gradients needs a listener, since a folder or a bucket is too slow for an "
+            "exchange in every step: give --listen PORT on the first machine"
+        )
+    if options["preset"] or options["arguments"]:
+        raise ConfigError(
+            "--H, --preset and a preset's arguments are for local steps, so they do not go "
+            "with --sync gradients; leave out one of them"
+        )
+    if joining.batch == "keep":
+        raise ConfigError(
+            "--sync gradients needs split steps: give --batch split, and no --own-data"
+        )

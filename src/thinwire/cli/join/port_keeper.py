@@ -1,0 +1,130 @@
+"""Decides for how long a listener's port stays open after its own command has ended.
+
+The launcher serves while its command runs, and after a normal end. If the command fails or is
+preempted, the launcher must exit, so that a loop can start it again. Then a successor serves.
+
+The successor also stays for a while to tell absent machines that the run has ended, so that their
+loops end, too. It exits when a new launcher wants its port.
+"""
+
+from __future__ import annotations
+
+import math
+import signal
+from collections.abc import Callable, Container
+from contextlib import suppress
+
+from thinwire.base.log import LOG
+from thinwire.cli.join import registry as timing
+from thinwire.cli.join.heartbeat import BY_REQUEST, Heartbeat
+from thinwire.cli.join.host import Port
+from thinwire.cli.join.registry import SILENCE_TIMEOUT, Registry
+from thinwire.cli.signals import Interrupted
+from thinwire.coordination.machine.channel import RUNNING, State
+
+LINGER_TIMEOUT = 600.0
+"""Seconds for which a successor waits for absent machines of a run that has ended."""
+DRAIN_SECONDS = 0.8
+"""Seconds for which a port stays open at its end, while the last heartbeats are read."""
+QUIET_WAIT = 3.0
+"""Seconds within which the machines of a run usually end; the log names only a longer wait."""
+
+
+class PortKeeper:
+    """Finds out which machines need a port, and waits for them.
+
+    Args:
+        port: is open.
+        registry: reads the port's folder directly.
+        machine: the listener's number.
+    """
+
+    def __init__(self, port: Port, registry: Registry, machine: int) -> None:
+        self._port = port
+        self._registry = registry
+        self._system = registry.system
+        self._machine = machine
+
+    def serve_after_command(self, has_failed: bool, stopped_by: int) -> None:
+        """Returns when the launcher may exit; `stopped_by` is the signal that it has got."""
+        with suppress(Interrupted, OSError):
+            self._find_run()
+            had_clients = bool(self._running())
+            if had_clients and not (has_failed or stopped_by):
+                self._serve_while(self._running, QUIET_WAIT)
+                if late := self._running():
+                    LOG.info(
+                        "the command has ended, and the port stays open for machines %s. Ctrl-C "
+                        "closes it; they then wait until you run this command again", late,
+                    )  # fmt: skip
+                self._serve_while(self._running)
+            if waiting := self._need_successor(has_failed, stopped_by):
+                self._port.hand_over(waiting)
+            elif had_clients or self._registry.stop:
+                # `thinwire stop` reads the heartbeats to their end.
+                self._system.sleep(DRAIN_SECONDS)
+
+    def _need_successor(self, has_failed: bool, stopped_by: int) -> list[int]:
+        if stopped_by:
+            # After Ctrl-C nothing may stay behind. A machine that is preempted serves while it can.
+            return self._running(RUNNING) if stopped_by == signal.SIGTERM else []
+        return self._running() or self._uninformed() or (self._unstarted() if has_failed else [])
+
+    def serve_as_successor(self) -> None:
+        """Returns when no machine needs the port any more, or a new launcher wants it."""
+        self._find_run()
+        began = self._system.monotonic()
+        deadline = began + LINGER_TIMEOUT
+
+        def is_needed() -> bool:
+            nonlocal deadline
+            if not self._port.is_claimed():
+                return False
+            is_early = self._system.monotonic() - began < SILENCE_TIMEOUT
+            if self._running() or (is_early and self._unstarted()):
+                deadline = self._system.monotonic() + LINGER_TIMEOUT
+                return True
+            return self._system.monotonic() < deadline and bool(self._uninformed())
+
+        self._serve_while(is_needed)
+        self._serve_while(self._port.is_claimed, DRAIN_SECONDS)
+
+    def _find_run(self) -> None:
+        """Reads which run the folder holds; the methods below are about that one."""
+        self._registry.seed = self._registry.stored_seed() or 0
+
+    def _others(self) -> dict[int, Heartbeat]:
+        self._registry.poll()
+        heartbeats = self._registry.heartbeats()
+        heartbeats.pop(self._machine, None)
+        return heartbeats
+
+    def _running(self, states: Container[State] = (*RUNNING, "stopping")) -> list[int]:
+        """Returns the other machines that need the port now."""
+        return [machine for machine, each in self._others().items() if each.state in states]
+
+    def _unstarted(self) -> list[int]:
+        """Returns the other machines without a heartbeat, which may be calling just now."""
+        if self._registry.is_elastic:
+            return []
+        return sorted({*range(self._registry.N)} - self._others().keys() - {self._machine})
+
+    def _uninformed(self) -> list[int]:
+        """Returns the other machines that do not know yet that the run has ended."""
+        others = self._others()
+        if not self._registry.stop and self._registry.finisher() is None:
+            return []
+        return [machine for machine, each in others.items() if _may_return(each)]
+
+    def _serve_while(self, is_needed: Callable[[], object], timeout: float = math.inf) -> None:
+        """Returns when a function says no, when the folder is gone, or after the timeout."""
+        deadline = self._system.monotonic() + timeout
+        with suppress(OSError):
+            while self._port.has_folder() and self._system.monotonic() < deadline and is_needed():
+                self._system.sleep(timing.HEARTBEAT_INTERVAL / 10)
+
+
+def _may_return(last: Heartbeat) -> bool:
+    # One that has failed before any step, as when it was refused, would only fail again.
+    was_refused = last.state == "failed" and not last.reached
+    return not (was_refused or last.state == "finished" or last.reason == BY_REQUEST)

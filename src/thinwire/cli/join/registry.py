@@ -1,0 +1,605 @@
+"""A run's heartbeats in its store: who may start, who is alive, and whether the run is done.
+
+    machines/run                the number of machines and a random seed, which names the run
+    machines/tried/2            machine 2 has called
+    machines/starts/2/3         machine 2 was admitted for the third time
+    machines/records/2.3.17.1   the 17th heartbeat of that start; its urgent part has changed once
+    machines/records/stop       `thinwire stop` was called
+    machines/records/stop.over  the run has continued since, in a store that deletes nothing; the
+                                next request is then named stop-1
+    machines/records/wanted     `thinwire export` waits for a machine that trains alone
+    machines/history/2.3.17     its steps and losses over time
+
+No store can replace an object safely, so each heartbeat is a new one, and older ones are removed.
+One listing then shows who is alive and who has something urgent to say. No clocks are compared.
+
+Up to format 6 a run has none of these heartbeats, and `machines/ended/2` says that machine 2 has
+finished.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from itertools import count
+from typing import Literal, NamedTuple, TypeVar
+
+from thinwire.base.log import LOG
+from thinwire.base.store import EncryptedStore, Store, lasts
+from thinwire.base.system import REAL, System
+from thinwire.base.warning import log_warning
+from thinwire.cli.join.heartbeat import (
+    ENDED,
+    Event,
+    Heartbeat,
+    Point,
+    finisher,
+    read_events,
+    read_history,
+)
+from thinwire.coordination.machine.identity import KEEPS_SCRIPT_RNG
+from thinwire.errors import ConfigError
+
+R = TypeVar("R")
+HEARTBEAT_INTERVAL = 2.0
+"""Seconds between two heartbeats of a machine."""
+IDLE_INTERVAL = 5.0
+"""The same for a machine that takes no steps, in a bucket that bills each request."""
+TAKEOVER_TIMEOUT = 8.0
+"""Seconds without a new heartbeat after which a machine's number is free."""
+SILENCE_TIMEOUT = 60.0
+"""Seconds without a new heartbeat after which the other machines count it as gone."""
+CONNECT_TIMEOUT = 300.0
+"""Seconds for which a machine waits at its start for a listener, or for machine 0."""
+RESTORE_TIMEOUT = 3.0
+"""Seconds for which a listener with an empty folder waits for a machine that has the run."""
+MAX_MACHINES = 1 << 16
+RUN = "machines/run"
+HEARTBEATS = "machines/records"
+HISTORY = "machines/history"
+TRIED = "machines/tried"
+STOP = "stop"
+WANTED = "wanted"
+STARTS = "machines/starts"
+TRAINED = "run.json"
+"""Exists once a machine has begun to train. Repeats `store/layout.py`, which imports torch."""
+STATES = "states"
+"""Holds the model of a run with synchronous steps; see `sync/state/states.py`."""
+_NAME = re.compile(r"(\d{1,5})\.(\d{1,9})\.(\d{1,12})(?:\.(\d{1,9}))?")
+
+
+Numbering = Literal["user", "fixed", "elastic"]
+"""Who numbers a run's machines: the user, by `--machine`; the run, which has as many as
+`--machines` says; or the run, as they come and go."""
+
+
+class DataOptions(NamedTuple):
+    """What the first machine of a run with `--machines` chooses for all; see `JoinOptions`."""
+
+    batch: str = "split"
+    own_data: bool = False
+
+
+class OtherSize(ConfigError):
+    """The run has another number of machines than this one was told."""
+
+
+class Unreachable(ConfigError):
+    """The store has not answered in time, and may do so later."""
+
+
+class Version(NamedTuple):
+    """The numbers in a heartbeat's name, after that of its machine.
+
+    Args:
+        start: how often the machine was started.
+        beat: counts the heartbeats of that start.
+        changes: counts those whose urgent part was new.
+    """
+
+    start: int
+    beat: int
+    changes: int
+
+
+@dataclass
+class Seen:
+    """The newest heartbeat of a machine, as one reader has seen it.
+
+    Args:
+        heartbeat: its content; step and loss may be older than its name.
+        version: from its name.
+        at: the reader's `watched` when that name was new; None if it was there at the first poll.
+    """
+
+    heartbeat: Heartbeat
+    version: Version
+    at: float | None
+
+
+class Registry:
+    """The heartbeats of a run, for one reader.
+
+    Args:
+        store: where the run is kept.
+        machines: how many it must have; None takes the run's number.
+        system: has the clock.
+        numbering: of its machines; with no `machines`, as the run says. A reader that expects an
+            elastic run also takes a fixed one, whose first machine has chosen that.
+        data: the options of a fixed run that this reader creates.
+
+    Attributes:
+        seed: the run's, once `open` has returned.
+        seen: by machine.
+        names: those of all heartbeats at the last poll.
+        stop: whether `thinwire stop` was called.
+        has_other_run: whether the last poll has found a heartbeat of another run.
+        watched: seconds for which it has been polling, without those in which the store was away.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        machines: int | None = None,
+        system: System = REAL,
+        numbering: Numbering = "user",
+        data: DataOptions = DataOptions(),  # noqa: B008
+    ) -> None:
+        self.numbering = numbering
+        self.data = data
+        self._takes_any_size = numbering == "elastic"
+        self.store = store
+        self.system = system
+        self.N = machines or 0
+        self.seed = 0
+        self.seen: dict[int, Seen] = {}
+        self.names: set[str] = set()
+        self.stop = False
+        self.has_other_run = False
+        self.watched = 0.0
+        self._polled_at: float | None = None
+        self._has_reached_store = False
+
+    @property
+    def is_elastic(self) -> bool:
+        """Whether machines may come and go."""
+        return self.numbering == "elastic"
+
+    @property
+    def new_run(self) -> str:
+        """The sentence that tells this reader's user how to get a new run."""
+        if self.store.restarts:  # With a folder of its own, this machine would leave the listener.
+            return "For a new run, name another folder with --join, beside the listener's --listen"
+        return "For a new run, name another folder with --join"
+
+    # The run.
+
+    def open(self, machine: int, creates: bool | None) -> int:
+        """Returns the run's seed, once the place has a run.
+
+        Args:
+            machine: this one.
+            creates: whether it creates the run; None if all may, as far as the store allows.
+
+        Raises:
+            ConfigError: the place cannot be reached, or its run has another key or size.
+        """
+        store = self.store
+        began = self.system.monotonic()
+        seed = self.find()
+        if seed is None and self.call(self._holds_run_of_bucket):
+            raise ConfigError(f"{store} holds a run that did not begin with --join. {self.new_run}")
+        if creates is None:
+            is_exclusive = self.call(lambda: store.probe(f"{TRIED}/{machine}"))
+            if self.numbering != "user" and not is_exclusive:
+                raise ConfigError(
+                    f"{store} has no conditional writes, so it cannot number machines. Give each "
+                    "its number, as in --machine 0/2 --batch split"
+                )
+            creates = is_exclusive or machine == 0
+            if seed is None and not creates:
+                LOG.info("%s has no conditional writes, so this machine waits for machine 0", store)
+        elif seed is None and store.restarts:
+            self.call(lambda: store.create(f"{TRIED}/{machine}", b""))
+        # If only the heartbeats name the run, its own object is put back.
+        is_named = self.call(lambda: "run" in store.names("machines"))
+        if not is_named and (creates or seed is not None):
+            seed = KEEPS_SCRIPT_RNG | self.system.random_bits(31) if seed is None else seed
+            self.call(partial(self.name_run, seed))
+        while (seed := self.find()) is None:
+            if self.system.monotonic() - began > CONNECT_TIMEOUT:
+                raise ConfigError(f"no run has appeared in {store}: start machine 0 first")
+            self.system.sleep(HEARTBEAT_INTERVAL / 8)
+        if seed != self.seed:
+            self.seed = seed
+            self.seen = {}
+        return seed
+
+    def name_run(self, seed: int) -> None:
+        """Stores the run's size and seed, unless the store has them."""
+        self.store.create(RUN, self._run_object(seed))
+
+    def _run_object(self, seed: int) -> bytes:
+        run: dict[str, object] = {"machines": self.N, "seed": seed}
+        if self.numbering == "elastic":
+            run["elastic"] = True
+        elif self.numbering == "fixed":
+            run["fixed"] = self.data
+        return json.dumps(run).encode()
+
+    def wait_for_restore(self, machine: int) -> bool:
+        """Returns whether a client brings a run to an empty listener, which may replace another."""
+        # In an elastic run, a client has time for that while the script loads.
+        if self.is_elastic or self.find() is not None:
+            return False
+        deadline = self.system.monotonic() + RESTORE_TIMEOUT
+        others = {str(other) for other in range(self.N) if other != machine}
+        while self.find() is None:
+            if self.system.monotonic() > deadline:
+                return False
+            if others.issubset(self.call(lambda: self.store.names(TRIED))):
+                return False  # All are starting, so none has a run.
+            self.system.sleep(HEARTBEAT_INTERVAL / 20)
+        return True
+
+    def _holds_run_of_bucket(self) -> bool:
+        if TRAINED not in self.store.names(""):
+            return False
+        # In a store that lets old objects expire, `RUN` may be gone while the run continues.
+        if self.store.names("machines"):
+            return False
+        # A script that was joining may have put its settings into a new listener's folder.
+        try:
+            return not json.loads(self.store.get(TRAINED) or b"{}")["notes"]
+        except (ConfigError, ValueError, LookupError, TypeError):
+            return True
+
+    def find(self, timeout: float | None = None) -> int | None:
+        """Returns the seed of the run in the store; None if there is none."""
+        return self.call(self.stored_seed, timeout)
+
+    def stored_seed(self) -> int | None:
+        """Like `find`, but with a single try."""
+        store = self.store
+        try:
+            text = store.get(RUN) if "run" in store.names("machines") else None
+            if text is None:
+                return None if store.restarts else self._seed_of_heartbeats()
+        except ConfigError:
+            if not isinstance(store, EncryptedStore) or store.restarts:
+                raise
+            raise ConfigError(
+                f"the run in {store} began with another key than {store.key.name}, or with none: "
+                f"give all machines the same --key. {self.new_run}"
+            ) from None
+        try:
+            run = json.loads(text)
+            N = int(run["machines"])
+            seed = int(run["seed"])
+            data = DataOptions(*run.get("fixed", ()))
+        except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
+            N = seed = 0
+        if not 0 < N < MAX_MACHINES:
+            raise ConfigError(
+                f"{store}: {RUN} is encrypted or damaged; give the run's --key. {self.new_run}"
+            )
+        numbering: Numbering = "elastic" if run.get("elastic") else "user"
+        if "fixed" in run:
+            numbering = "fixed"
+        if self.N and not (self._takes_any_size and numbering != "user"):
+            self._check_size(numbering, N, data)
+        self.numbering = numbering
+        self.data = data
+        self.N = N
+        return seed
+
+    def _check_size(self, numbering: Numbering, N: int, data: DataOptions) -> None:
+        """Raises `OtherSize` unless the stored run is as this reader expects."""
+        store = self.store
+        if numbering != self.numbering:
+            how = {
+                "user": f"has {N} numbered machines: give --machine I/{N}",
+                "fixed": f"numbers its {N} machines itself: leave out --machine",
+                "elastic": "numbers its machines as they come: leave out --machine and --machines",
+            }[numbering]
+            raise OtherSize(f"the run in {store} {how}. {self.new_run}")
+        option, value = ("--machine", f"I/{N}") if numbering == "user" else ("--machines", N)
+        if self.N != N:
+            raise OtherSize(
+                f"{option} gives {self.N} machines, but the run in {store} has {N} machines: "
+                f"give {option} {value}. To change the number, call `thinwire stop`, and start all "
+                f"machines with the new one. {self.new_run}"
+            )
+        if numbering == "fixed" and data != self.data:
+            given = "--own-data" if data.own_data else f"--batch {data.batch}"
+            raise OtherSize(f"the run in {store} has begun with {given}: give that. {self.new_run}")
+
+    def _seed_of_heartbeats(self) -> int | None:
+        """Returns the seed that the heartbeats name: in some stores old objects expire."""
+        newest = _newest(self.store.names(HEARTBEATS), self.N or MAX_MACHINES)
+        for _, name in newest.values():
+            heartbeat = Heartbeat.read(self.store.get(f"{HEARTBEATS}/{name}"))
+            if heartbeat is not None:
+                self.N = self.N or 1 + max(newest)
+                return heartbeat.run
+        return None
+
+    # Reading.
+
+    def poll(self, reads_all: bool = False) -> None:
+        """Reads the heartbeats whose urgent part has changed; or all, for steps and losses."""
+        names = self.store.names(HEARTBEATS)
+        now = self.system.monotonic()
+        is_first = self._polled_at is None
+        if self._polled_at is not None:
+            self.watched += min(now - self._polled_at, 2 * HEARTBEAT_INTERVAL)
+        self._polled_at = now
+        self.names = set(names)
+        self.has_other_run = False
+        for machine, (version, name) in _newest(names, self.N).items():
+            old = self.seen.get(machine)
+            if old is not None and not reads_all and _says_the_same(old.version, version):
+                heartbeat: Heartbeat | None = old.heartbeat
+            else:
+                heartbeat = Heartbeat.read(self._get(f"{HEARTBEATS}/{name}"))
+            if heartbeat is None:
+                continue
+            if heartbeat.run != self.seed:
+                self.has_other_run = True
+                continue
+            at = old.at if old is not None and old.version == version else self.watched
+            self.seen[machine] = Seen(heartbeat, version, None if is_first else at)
+        stop = self._stop_name()
+        self.stop = stop in names and self._get(f"{HEARTBEATS}/{stop}") == self._stop_request()
+
+    def _get(self, name: str) -> bytes | None:
+        try:
+            return self.store.get(name)
+        except ConfigError:
+            return None  # Somebody without the key has written it.
+
+    def silent_for(self, machine: int) -> float:
+        """Returns the seconds for which this reader has seen no new heartbeat of a machine."""
+        return self.watched - (self.seen[machine].at or 0.0)
+
+    def heartbeats(self, timeout: float = SILENCE_TIMEOUT) -> dict[int, Heartbeat]:
+        """Returns all heartbeats; a machine that has sent none for `timeout` seconds is silent."""
+        found = {}
+        for machine, seen in sorted(self.seen.items()):
+            found[machine] = seen.heartbeat
+            if seen.heartbeat.state not in ENDED and self.silent_for(machine) > timeout:
+                found[machine] = replace(seen.heartbeat, state="silent")
+        return found
+
+    def alive(self, machines: Iterable[int], seconds: float, every: bool = False) -> list[int]:
+        """Polls for up to so many seconds, and returns those machines that send a heartbeat.
+
+        It returns at the first of them, or with `every` when all have.
+        """
+        machines = list(machines)
+        began = self.watched
+        while True:
+            known = (machine for machine in machines if machine in self.seen)
+            running = [m for m in known if self.seen[m].heartbeat.state not in ENDED]
+            alive = [m for m in running if (self.seen[m].at or 0.0) > began]
+            enough = len(running) if every else min(1, len(running))
+            if len(alive) >= enough or self.watched - began >= seconds:
+                return alive
+            self.system.sleep(HEARTBEAT_INTERVAL / 8)
+            self.call(self.poll)
+
+    def some_machine_has_finished(self) -> bool:
+        """Returns whether the last poll has shown one; that need not be the end of the run."""
+        return any(seen.heartbeat.state == "finished" for seen in self.seen.values())
+
+    def finisher(self) -> int | None:
+        """Returns a machine that has finished the run; None if the run is not done."""
+        if not self.seen:
+            ended = (int(name) for name in self.store.names("machines/ended") if name.isdecimal())
+            return min(ended, default=None)
+        if not self.some_machine_has_finished():
+            return None
+        self.poll(reads_all=True)
+        heartbeats = {machine: seen.heartbeat for machine, seen in self.seen.items()}
+        return finisher(heartbeats, TRAINED in self.store.names(""))
+
+    def histories(self, machines: Iterable[int]) -> dict[int, list[Point]]:
+        """Returns the history of each of these machines."""
+        return {m: read_history(data) for m, data in self._histories(machines).items()}
+
+    def events(self, machines: Iterable[int]) -> dict[int, list[Event]]:
+        """Returns what has happened to each of these machines."""
+        return {m: read_events(data) for m, data in self._histories(machines).items()}
+
+    def _histories(self, machines: Iterable[int]) -> dict[int, bytes | None]:
+        found: dict[int, bytes | None] = dict.fromkeys(machines)
+        for _ in range(2):  # Its writer may have replaced one meanwhile.
+            newest = _newest(self.store.names(HISTORY), self.N)
+            for machine in found.keys() & newest.keys():
+                found[machine] = found[machine] or self._get(f"{HISTORY}/{newest[machine].name}")
+            if all(found[machine] for machine in found.keys() & newest.keys()):
+                break
+        return found
+
+    def why_writes_fail(self) -> str:
+        """Returns the error with which the store answers a write; "" if it has none."""
+        name = f"{TRIED}/status"
+        try:
+            self.store.create(name, bytes(1 << 14))
+            self.store.remove([name])
+        except Exception as error:
+            # Whoever only watches a run need not have the right to write.
+            return "" if lasts(error) else self.store.explain(error)
+        return ""
+
+    # Writing.
+
+    def admit(self, machine: int) -> int:
+        """Takes a machine's number, and returns how often it has been started with this time.
+
+        Raises:
+            ConfigError: another launcher has it.
+        """
+        start = 1 + self.last_start(machine)
+        if self.alive([machine], TAKEOVER_TIMEOUT) or not self.claim(machine, start):
+            raise ConfigError(
+                f"machine {machine} of the run in {self.store} is running already: give this one "
+                "another number with --machine, or stop that one"
+            )
+        return start
+
+    def last_start(self, machine: int) -> int:
+        """Returns how often a machine has been started."""
+        names = self.call(lambda: self.store.names(f"{STARTS}/{machine}"))
+        self.call(self.poll)
+        with_heartbeats = [version.start for version, _ in _of_machine(self.names, machine)]
+        return max([0, *(int(name) for name in names if name.isdecimal()), *with_heartbeats])
+
+    def claim(self, machine: int, start: int) -> bool:
+        """Returns whether this launcher is the first to ask for this start of a machine."""
+        # Of two that start at once, neither has seen a heartbeat of the other.
+        if not self.call(lambda: self.store.create(f"{STARTS}/{machine}/{start}", b"")):
+            return False
+        if start > 3:
+            with suppress(Exception):
+                self.store.remove([f"{STARTS}/{machine}/{start - 3}"])
+        return True
+
+    def write(self, folder: str, machine: int, version: tuple[int, ...], data: bytes) -> str:
+        """Stores a machine's heartbeat or history, and removes older ones; returns its name."""
+        name = ".".join(map(str, (machine, *version)))
+        self.store.create(f"{folder}/{name}", data)
+        names = self.names if folder == HEARTBEATS else self.store.names(folder)
+        older = sorted(each for each in _of_machine(names, machine) if each.version < version)
+        # One stays: a listing may miss both a new name and one that is being removed.
+        with suppress(Exception):
+            self.store.remove(f"{folder}/{old.name}" for old in older[:-1])
+        return name
+
+    def ask_to_stop(self) -> None:
+        """Tells all machines to end after a last round."""
+        self.poll()
+        if self.stop:
+            return
+        self.continue_run()  # A request of another run may have the name.
+        self.store.create(f"{HEARTBEATS}/{self._stop_name()}", self._stop_request())
+
+    def continue_run(self) -> None:
+        """Takes back the request to stop."""
+        name = self._stop_name()
+        try:
+            if name in self.names:
+                self.store.remove([f"{HEARTBEATS}/{name}"])
+        except Exception as error:
+            if not lasts(error):
+                raise
+            self.store.create(f"{HEARTBEATS}/{name}.over", b"")
+            self.names.add(f"{name}.over")
+        self.stop = False
+
+    def _stop_name(self) -> str:
+        names = (f"{STOP}-{number}" if number else STOP for number in count())
+        return next(name for name in names if f"{name}.over" not in self.names)
+
+    def _stop_request(self) -> bytes:
+        return f"stop run {self.seed}".encode()
+
+    # A store that has lost the run.
+
+    def back_up(self, backup: dict[str, bytes]) -> None:
+        """Adds the small objects that a new machine needs to find its place in the run."""
+        store = self.store
+        phases = [f"machines/phases/{name}" for name in store.names("machines/phases")]
+        folders = ["machines/speeds", "machines/plans", "machines/ranks", *phases]
+        folders.append("machines/origins/0")
+        if self.is_elastic:
+            folders.append("machines/recipes/0")
+        inside = [f"{folder}/{name}" for folder in folders for name in store.names(folder)]
+        for name in inside:
+            if name not in backup and (data := self._get(name)):
+                backup[name] = data
+        # Not from the store, in which a new listener may just have named another run.
+        backup[RUN] = self._run_object(self.seed)
+
+    def has_only_its_name(self) -> bool:
+        """Returns whether a machine has named the run again, and what `back_up` takes is lost."""
+        names = self.store.names("machines")
+        return "run" in names and "ranks" not in names
+
+    def restore(self, backup: dict[str, bytes]) -> bool:
+        """Puts this run in the place of none, or of one that has not trained; returns if it has."""
+        store = self.store
+        for _, name in _newest(store.names(HEARTBEATS), MAX_MACHINES).values():
+            other = Heartbeat.read(self._get(f"{HEARTBEATS}/{name}"))
+            if other is not None and other.run != self.seed and (other.reached or other.holds):
+                return False
+        for machine, seen in self.seen.items():
+            if seen.heartbeat.state == "finished":  # Nobody else will say so again.
+                self.write(HEARTBEATS, machine, seen.version, seen.heartbeat.to_bytes())
+        # The run's name comes last: other launchers start their commands again when they see it.
+        for name in sorted(backup, key=lambda name: name == RUN):
+            if self._get(name) != backup[name]:
+                store.remove([name])
+                store.create(name, backup[name])
+        return True
+
+    def call(self, call: Callable[[], R], timeout: float | None = None) -> R:
+        """Calls the store, again if it may only be away; raises a ConfigError if that fails."""
+        store = self.store
+        timeout = CONNECT_TIMEOUT if timeout is None else timeout
+        began = self.system.monotonic()
+        has_warned = False
+        while True:
+            try:
+                result = call()
+                self._has_reached_store = True
+                return result
+            except ConfigError:
+                raise
+            except Exception as error:
+                # The error itself is not passed on: its text may hold a password.
+                why = store.explain(error)
+                is_refusal = lasts(error)
+            if is_refusal or not (store.restarts or self._has_reached_store):
+                raise ConfigError(f"{store} cannot be used: {why}. Check its name and your rights")
+            if (has_warned or not timeout) and self.system.monotonic() - began >= timeout:
+                advice = "it with `thinwire doctor`"
+                if store.restarts:
+                    advice = "the address, that the listener still runs, and that its port is open"
+                raise Unreachable(f"{store} cannot be reached ({why}). Check {advice}")
+            if not has_warned:
+                # Machines may start in any order, so the listener need not be there yet.
+                log_warning(
+                    "unreachable", "%s does not answer (%s); waiting up to %g s",
+                    store, why, timeout, mild=not self._has_reached_store,
+                )  # fmt: skip
+            has_warned = True
+            self.system.sleep(HEARTBEAT_INTERVAL / 4)
+            store.renew()
+
+
+class _Named(NamedTuple):
+    version: Version
+    name: str
+
+
+def _says_the_same(old: Version, new: Version) -> bool:
+    return old.start == new.start and old.changes == new.changes
+
+
+def _parsed(names: Iterable[str]) -> Iterator[tuple[int, _Named]]:
+    for found in filter(None, map(_NAME.fullmatch, names)):
+        version = Version(int(found[2]), int(found[3]), int(found[4] or 0))
+        yield int(found[1]), _Named(version, found[0])
+
+
+def _of_machine(names: Iterable[str], machine: int) -> list[_Named]:
+    return [named for number, named in _parsed(names) if number == machine]
+
+
+def _newest(names: Iterable[str], N: int) -> dict[int, _Named]:
+    return {machine: named for machine, named in sorted(_parsed(names)) if machine < N}

@@ -1,0 +1,87 @@
+"""Continues a stopped run with another number of machines, in the same place.
+
+The model and its rounds stay. What the machines have agreed on for their old number is removed:
+their shapes, speeds and plans. They then meet again, as at the start of a new run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+
+from thinwire.base.store import Store
+from thinwire.base.warning import log_warning
+from thinwire.cli.join import registry as timing
+from thinwire.cli.join.registry import HEARTBEATS, RUN, STATES, TRAINED, OtherSize, Registry
+
+OF_ONE_SIZE = ("machines/ranks", "machines/speeds", "machines/probes", "machines/plans")
+
+
+def settle_size(registry: Registry, decides: bool) -> None:
+    """Returns once the store has no run, or one with the registry's number of machines.
+
+    Args:
+        registry: has not opened the run.
+        decides: whether this is the listener, or machine 0 of a run without one.
+
+    Raises:
+        OtherSize: the run has another number, and is neither stopped nor without any step.
+    """
+    try:
+        registry.find()
+    except OtherSize:
+        old = Registry(registry.store, None, registry.system)
+        old.seed = old.find() or 0
+        changes_kind = (old.numbering, old.data) != (registry.numbering, registry.data)
+        if (old.N != registry.N or changes_kind) and _is_at_rest(old, changes_kind):
+            if decides:
+                _resize(old, registry)
+            else:
+                _await_resize(registry)
+        registry.find()
+
+
+def _is_at_rest(old: Registry, changes_kind: bool) -> bool:
+    old.call(old.poll)
+    has_trained = bool({TRAINED, STATES} & {*old.call(lambda: old.store.names(""))})
+    if changes_kind and (has_trained or any(each.heartbeat.reached for each in old.seen.values())):
+        return False  # The scripts' checkpoints may count other steps.
+    if not old.seen or (has_trained and not old.stop) or old.call(old.finisher) is not None:
+        return False
+    return not old.alive(old.seen, timing.TAKEOVER_TIMEOUT)
+
+
+def _resize(old: Registry, new: Registry) -> None:
+    store = new.store
+    new.call(lambda: store.remove([*_objects_of_one_size(store), RUN]))
+    new.call(lambda: new.name_run(old.seed))
+    # Last, since they have the seed while the run has no name. Their steps count other epochs.
+    new.call(lambda: store.remove(f"{HEARTBEATS}/{name}" for name in sorted(old.names)))
+    if old.numbering != new.numbering or old.N == new.N:
+        return  # It has not trained.
+    log_warning(
+        "old-run", "the run in %s has had %d machines, and continues with %d",
+        store, old.N, new.N, mild=True,
+    )  # fmt: skip
+
+
+def _objects_of_one_size(store: Store) -> Iterator[str]:
+    trainings = [f"{name}/" for name in store.names("") if name.startswith("training-")]
+    for folder in (training + each for training in ("", *trainings) for each in OF_ONE_SIZE):
+        yield from (f"{folder}/{name}" for name in store.names(folder))
+
+
+def _await_resize(registry: Registry) -> None:
+    system = registry.system
+    log_warning(
+        "waiting",
+        "the run in %s has another number of machines; waiting up to %g s for %s to start with %d",
+        registry.store, timing.CONNECT_TIMEOUT,
+        "the listener" if registry.store.restarts else "machine 0", registry.N,
+    )  # fmt: skip
+    deadline = system.monotonic() + timing.CONNECT_TIMEOUT
+    while system.monotonic() < deadline:
+        with suppress(OtherSize):
+            if registry.find() is not None:
+                return
+        system.sleep(timing.HEARTBEAT_INTERVAL)

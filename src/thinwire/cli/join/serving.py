@@ -1,0 +1,147 @@
+"""Opens a listener's port: in the launcher, or in its successor, which runs this module.
+
+port_keeper.py decides for how long. A successor holds the port while a claim file exists; a new
+launcher removes that file.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from thinwire.base.encryption import read_key_file
+from thinwire.base.log import LOG
+from thinwire.base.platforms import native
+from thinwire.base.store import open_store
+from thinwire.base.traffic import Traffic
+from thinwire.cli.join.port_keeper import PortKeeper
+from thinwire.cli.join.registry import Registry
+from thinwire.errors import ConfigError
+from thinwire.transport.listener import loading_grpc
+from thinwire.transport.listener.address import Address
+
+if TYPE_CHECKING:
+    from thinwire.transport.listener.listener import Listener
+
+HANDOVER_TIMEOUT = 10.0
+"""Seconds in which one listener must have given port and folder to the next."""
+
+
+class Server:
+    """The `Port` of a real listener.
+
+    Args:
+        folder: where the run is kept.
+        address: where to listen.
+        key: the run's key file.
+        machine: the launcher's.
+        traffic: counts what it exchanges with other machines.
+
+    Attributes:
+        has_successors: False if no process may stay behind.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        address: Address,
+        key: Path,
+        machine: int,
+        traffic: Traffic | None = None,
+    ) -> None:
+        self.has_successors = True
+        self._traffic = traffic
+        self._folder = folder
+        self._address = address
+        self._key = key
+        self._machine = machine
+        claim = f"thinwire-{native.user_number()}-port-{address.port}"
+        self._claim = Path(tempfile.gettempdir(), claim)
+        self._listener: Listener | None = None
+
+    def keeper(self) -> PortKeeper:
+        """Returns what decides for how long this port stays open."""
+        return PortKeeper(self, Registry(open_store(self._folder, key=self._key)), self._machine)
+
+    def open(self, is_successor: bool = False) -> None:
+        """Opens the port, after an earlier listener has left it.
+
+        Raises:
+            ConfigError: the port or the folder is in use.
+        """
+        with loading_grpc():
+            from thinwire.transport.listener.listener import Listener
+        follows_another = is_successor or self._claim.exists()
+        key = read_key_file(self._key)
+        if is_successor:
+            # The launcher waits for this line before it closes the port.
+            os.write(sys.stdout.fileno(), b"\n")
+            os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
+        else:
+            with suppress(OSError):
+                self._claim.unlink()
+        deadline = time.monotonic() + (HANDOVER_TIMEOUT if follows_another else 0.0)
+        while self._listener is None:
+            try:
+                self._listener = Listener(self._folder, self._address, key, self._traffic)
+            except ConfigError:
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(0.05)
+
+    def close(self) -> None:
+        """Closes the port."""
+        if self._listener is not None:
+            self._listener.close()
+        self._listener = None
+
+    def has_folder(self) -> bool:
+        return self._folder.is_dir()
+
+    def is_claimed(self) -> bool:
+        return self._claim.exists()
+
+    def hand_over(self, machines: list[int]) -> None:
+        if not self.has_successors:
+            return
+        with suppress(OSError):
+            os.close(os.open(self._claim, os.O_CREAT | os.O_WRONLY | native.NO_FOLLOW, 0o600))
+            arguments = (self._folder, self._address.target, self._key, self._machine)
+            # It stays in this process group, and so ends with the job.
+            words = [sys.executable, "-m", __name__, *map(str, arguments)]
+            null = subprocess.DEVNULL
+            successor = subprocess.Popen(words, stdin=null, stdout=subprocess.PIPE, stderr=null)
+            assert successor.stdout is not None
+            with successor.stdout as pipe:
+                pipe.readline()
+            successor.returncode = 0  # Else Python warns that nobody waits for it.
+            LOG.info(
+                "process %d keeps the port open for machines %s. It ends when they have, or when "
+                "this command is run again", successor.pid, machines,
+            )  # fmt: skip
+
+    def succeed(self) -> None:
+        """Serves as the successor of a launcher."""
+        keeper = self.keeper()
+        self.open(is_successor=True)
+        try:
+            keeper.serve_as_successor()
+        finally:
+            is_own = self._claim.exists()
+            self.close()
+            if is_own:
+                self._claim.unlink(missing_ok=True)
+
+
+def _main(folder: str, address: str, key: str, machine: str) -> None:
+    Server(Path(folder), Address.of(address), Path(key), int(machine)).succeed()
+
+
+if __name__ == "__main__":
+    _main(*sys.argv[1:])

@@ -1,0 +1,151 @@
+"""The launcher's two reasons to end its command: `thinwire stop`, and a run that is done."""
+
+from __future__ import annotations
+
+import math
+import signal
+from contextlib import suppress
+from typing import NamedTuple
+
+from thinwire.base.units import format_seconds
+from thinwire.base.warning import log_warning
+from thinwire.cli.join.heartbeat import BY_REQUEST, Heartbeat
+from thinwire.cli.join.host import Command
+from thinwire.cli.join.registry import STATES, TRAINED, Registry
+from thinwire.coordination.machine.channel import HALTED, STOPPING, Status, transfer_of
+
+LAST_ROUND_TIMEOUT = 600.0
+SAVE_TIMEOUT = 300.0
+"""Seconds that `thinwire stop` gives a script for its last round, and then for saving."""
+MAX_STEPS_TO_ROUND = 1024
+"""Rounds may be long, so each step restarts `LAST_ROUND_TIMEOUT`, for up to this many steps."""
+CATCH_UP_TIMEOUT = 300.0
+"""A script that is behind a finished run is ended, if it needs more seconds to reach its end."""
+MAX_STEPS_AFTER_END = 8
+"""A script that does not show its end is behind if it takes more steps after the run's end."""
+
+
+class _LastRound(NamedTuple):
+    """When a script was first seen without a new round in a finished run, and its counts then."""
+
+    time: float
+    steps_taken: int
+    rounds: int
+
+
+class Shutdown:
+    """Decides when one start of the command must end, and ends it.
+
+    Attributes:
+        reason: why it has told the command to stop: `BY_REQUEST`, or because the run is done.
+    """
+
+    def __init__(self, registry: Registry, command: Command) -> None:
+        self.reason = ""
+        self._registry = registry
+        self._command = command
+        self._channel = command.channel
+        self._requested_at = math.inf
+        # The script's steps when the stop was first seen, and when it was last seen.
+        self._steps_at_request = 0
+        self._steps_seen = 0
+        self._signalled_at = math.inf
+        self._has_seen_finisher = False
+        self._run_is_done = False
+        self._last_round: _LastRound | None = None
+
+    def why_it_stops(self) -> str:
+        """Returns the reason of a machine that was told to stop."""
+        if self.reason or self._channel.has(HALTED):
+            return self.reason or BY_REQUEST
+        with suppress(ValueError):
+            return f"by {signal.Signals(int(self._channel.text_of(STOPPING))).name}"
+        return "by a signal"
+
+    def kill_if_overdue(self, now: float) -> None:
+        """Kills a command that has had its time to save."""
+        if now - self._signalled_at > SAVE_TIMEOUT:
+            log_warning(
+                "stopped",
+                "the command still runs %.0f s after its SIGTERM, and is killed", SAVE_TIMEOUT,
+            )  # fmt: skip
+            self._signalled_at = math.inf
+            self._command.kill()
+
+    def obey_stop(self, own: Heartbeat, status: Status, now: float) -> None:
+        """Ends the command after a last round, if `thinwire stop` was called."""
+        is_halted = self._channel.has(HALTED)
+        if self.reason or not (self._registry.stop or is_halted):
+            return
+        if self._requested_at == math.inf:
+            log_warning(
+                "stopped", "`thinwire stop` was called, so this machine ends after a last exchange"
+            )
+            self._requested_at = now
+            self._steps_at_request = status.taken
+        # A script that is in no round now has nothing that a last one would wait for.
+        has_model = status.holds or (status.trains and status.taken)
+        # Without rounds, only its next step stores what it has trained.
+        is_idle = own.idle_at > 0 and status.rounds > 1
+        has_round = bool(has_model) and not (is_halted or is_idle)
+        is_stepping = self._steps_seen < status.taken <= self._steps_at_request + MAX_STEPS_TO_ROUND
+        self._steps_seen = status.taken
+        # A listener's own calls are quick, so only the others' heartbeats show the transfer.
+        peers = self._channel.view().peers.values()
+        if is_stepping or own.is_transferring or any(peer.is_transferring for peer in peers):
+            self._requested_at = now  # Its last round is under way.
+        if not has_round or self._run_is_done or now - self._requested_at > LAST_ROUND_TIMEOUT:
+            self._end_command(BY_REQUEST)
+
+    def end_if_done(self, own: Heartbeat, status: Status, has_read_all: bool, now: float) -> None:
+        """Ends a command that can add nothing to a finished run, and would cost much time."""
+        registry = self._registry
+        if self.reason or not registry.some_machine_has_finished():
+            return
+        # To find the finisher costs reads, so it is repeated only when all were read anyway.
+        if self._has_seen_finisher and not has_read_all:
+            return
+        self._has_seen_finisher = True
+        finisher = registry.finisher()
+        if finisher is None:
+            return
+        self._run_is_done = True
+        why = self._why_futile(own, status, registry.seen[finisher].heartbeat.step, now)
+        if why:
+            log_warning(
+                "uneven-end",
+                "machine %d has finished the run, and %s. So it is ended", finisher, why,
+            )  # fmt: skip
+            self._end_command(f"machine {finisher} has finished the run")
+
+    def _why_futile(self, own: Heartbeat, status: Status, final_step: int, now: float) -> str:
+        """Returns why the script should not reach its end by itself; "" if it should."""
+        if self._last_round is None or self._last_round.rounds != status.rounds:
+            self._last_round = _LastRound(now, status.taken, status.rounds)
+        has_stepped = status.taken > self._last_round.steps_taken + MAX_STEPS_AFTER_END
+        steps_on = bool(own.holds or own.trains) and not own.idle_at and has_stepped
+        if own.speed and (own.holds or own.trains) and (own.steps or steps_on):
+            # With a part of the data, a slower machine's script may end at an earlier step.
+            last_step = min(own.steps or math.inf, final_step)
+            seconds_left = (last_step - own.step) * (1 - own.waiting) / own.speed
+            if seconds_left > CATCH_UP_TIMEOUT:
+                return f"this script would need {format_seconds(seconds_left)} to reach its end"
+        if steps_on and now - self._last_round.time > CATCH_UP_TIMEOUT:
+            return f"this script still takes steps after {format_seconds(CATCH_UP_TIMEOUT)}"
+        transfer = transfer_of(own.transfer)
+        if (
+            transfer is not None
+            and transfer.catches_up
+            and transfer.seconds_left > CATCH_UP_TIMEOUT
+        ):
+            return (
+                f"this machine would need {format_seconds(transfer.seconds_left)} to get its model"
+            )
+        if not status.taken and not {TRAINED, STATES} & {*self._registry.store.names("")}:
+            return "its model is no longer to be had"
+        return ""
+
+    def _end_command(self, reason: str) -> None:
+        self.reason = reason
+        self._signalled_at = self._registry.system.monotonic()
+        self._command.signal(signal.SIGTERM)

@@ -1,0 +1,150 @@
+"""The launcher of a program that calls `thinwire.connect`: its command is its parent process.
+
+thinwire/sync/connect/sidecar.py starts this module, and describes their messages.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import signal
+import sys
+import tempfile
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from thinwire.base.command import VARIABLE
+from thinwire.base.log import LOG
+from thinwire.base.system import REAL
+from thinwire.cli.invitation import Invitation
+from thinwire.cli.invite import invitation_in, key_of_listener
+from thinwire.cli.join.command import redact_secrets
+from thinwire.cli.join.host import Admission, Command
+from thinwire.cli.join.machine import RealHost, run_machine
+from thinwire.cli.join.options import JoinOptions, parse_join_options
+from thinwire.coordination.machine.channel import STOPPING, FolderChannel
+from thinwire.errors import ConfigError
+from thinwire.sync.connect.sidecar import Ending, Request
+from thinwire.transport.listener.address import Address
+
+
+def _tell(*message: Any) -> None:
+    with suppress(OSError):
+        os.write(sys.stdout.fileno(), json.dumps(message).encode() + b"\n")
+
+
+class _ParentLog(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        _tell("log", record.levelno, record.getMessage())
+
+
+class _SidecarHost(RealHost):
+    """A `Host` whose command runs already, and cannot be started again."""
+
+    def __init__(self, invitation: Invitation, started: threading.Event, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        self.invitation = invitation
+        self._started = started
+
+    @contextmanager
+    def new_command(self) -> Iterator[Command]:
+        if self._started.is_set():
+            raise ConfigError("the run has changed, as the log says. Call connect() again")
+        self._started.set()
+        with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as folder:
+            yield _Parent(self, FolderChannel(Path(folder)))
+
+    def _invite(self, options: JoinOptions, listen: Address) -> None:
+        LOG.info(
+            "to add a machine that reaches %s, give its connect() the invitation. That is "
+            "run.invitation here, and `thinwire invite` prints it, too",
+            " or ".join(each.target for each in self.invitation.addresses),
+        )
+
+
+class _Parent:
+    """The `Command`. It gets no real signal: its loop ends when it sees the channel's flag."""
+
+    def __init__(self, host: _SidecarHost, channel: FolderChannel) -> None:
+        self.channel = channel
+        self.stopped_by = 0
+        self._host = host
+        self._ending = Ending("its process has ended without a word")
+        self._has_ended = threading.Event()
+
+    def run(self, admission: Admission) -> int:
+        host = self._host
+        host.greet(admission)
+        host.traffic.on_count = self.channel.publish_traffic
+        options = json.loads(host.environment(admission, self.channel.folder)[VARIABLE])
+        _tell("ready", options, host.invitation.text)
+        REAL.start_thread(self._await_ending, "thinwire-parent")
+        self._has_ended.wait()
+        if self._ending.is_interrupted:
+            self.stopped_by = signal.SIGINT
+            self.signal(self.stopped_by)
+        return 1 if self._ending.error else 0
+
+    def _await_ending(self) -> None:
+        with suppress(ValueError):
+            self._ending = Ending(*json.loads(_read_line()))
+        self._has_ended.set()
+
+    def signal(self, number: int) -> None:
+        self.channel.mark(STOPPING, str(int(number)))
+
+    def kill(self) -> None:
+        self._has_ended.set()
+
+    def training_has_failed(self) -> bool:
+        return bool(self._ending.error)
+
+    def error(self) -> str:
+        return redact_secrets(self._ending.error, self._host.words, os.environ)
+
+
+def _read_line() -> bytes:
+    # Unbuffered, since Python cannot exit while a thread holds the lock of `sys.stdin`.
+    with open(sys.stdin.fileno(), "rb", buffering=0, closefd=False) as lines:
+        return lines.readline()
+
+
+def _serve(request: Request) -> None:
+    given = None if request.invitation is None else Invitation.read(request.invitation)
+    place = request.folder if given is None else given.address.target
+    options = parse_join_options(place, request.listen, None, False, [""], has_invitation=True)
+    options = replace(options, is_sidecar=True)
+    with ExitStack() as stack:
+        if given is None:
+            assert options.listen is not None
+            key = key_of_listener(Path(options.where), options.listen, None)
+        else:
+            key = stack.enter_context(given.key_file())
+        invitation = given or invitation_in(Path(options.where))
+
+        def variables(join: dict[str, Any]) -> dict[str, str]:
+            return {VARIABLE: json.dumps({"key": str(key.resolve()), "join": join})}
+
+        new_host = partial(_SidecarHost, invitation, threading.Event())
+        run_machine(
+            options, request.experiment, key, [], variables, None, invitation.alternatives, new_host
+        )
+
+
+def _main() -> None:
+    LOG.addHandler(_ParentLog())
+    LOG.setLevel(logging.INFO)
+    try:
+        _serve(Request(*json.loads(_read_line())))
+    except ConfigError as error:
+        _tell("error", str(error))
+
+
+if __name__ == "__main__":
+    _main()

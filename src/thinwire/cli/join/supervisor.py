@@ -1,0 +1,395 @@
+"""The launcher's thread: sends this machine's heartbeats, and acts on those of the others."""
+
+from __future__ import annotations
+
+import math
+import threading
+from dataclasses import replace
+from typing import NamedTuple
+
+from thinwire.base.system import Thread
+from thinwire.base.units import format_seconds
+from thinwire.base.warning import log_warning
+from thinwire.cli.join import registry as timing
+from thinwire.cli.join.experiment import ExperimentChoice
+from thinwire.cli.join.hangs import HangWatch
+from thinwire.cli.join.heartbeat import ENDED, Heartbeat
+from thinwire.cli.join.host import Command
+from thinwire.cli.join.meter import History, Meter, event_between
+from thinwire.cli.join.peer_log import PeerLog
+from thinwire.cli.join.registry import (
+    HEARTBEATS,
+    HISTORY,
+    SILENCE_TIMEOUT,
+    WANTED,
+    Registry,
+    Version,
+)
+from thinwire.cli.join.shutdown import Shutdown
+from thinwire.coordination.machine.channel import (
+    RESTART,
+    ClusterView,
+    Peer,
+    State,
+    Status,
+    transfer_of,
+)
+from thinwire.errors import ConfigError
+
+READ_ALL_INTERVAL = 20.0
+"""Seconds after which all heartbeats are read again, for their steps and losses."""
+IDLE_REFRESH = 120.0
+"""The same, and the seconds between two histories, while a machine saves requests."""
+
+
+class Intervals(NamedTuple):
+    """Seconds between two reads of the script's status, and between two polls of the store.
+
+    While the script takes no steps, polls and heartbeats are at least `idle` seconds apart.
+    """
+
+    status: float
+    store: float
+    idle: float
+
+
+class Supervisor:
+    """Runs beside one start of the command.
+
+    Args:
+        registry: has admitted this machine.
+        machine: its number.
+        heartbeat: its first one.
+        command: has not started yet.
+        checksum: of that command.
+        intervals: how often it looks.
+        kills: how often the command was killed for a hang; None if nothing would restart it.
+        choice: decides whether the command belongs to this run.
+
+    Attributes:
+        shutdown: ends the command when it must.
+        why_restart: why it has killed the command, which must start again at once; else "".
+        hung_for: the seconds without progress after which it has killed the command; else 0.
+    """
+
+    def __init__(
+        self,
+        registry: Registry,
+        machine: int,
+        heartbeat: Heartbeat,
+        command: Command,
+        checksum: int,
+        intervals: Intervals,
+        kills: int | None,
+        choice: ExperimentChoice,
+    ) -> None:
+        self.shutdown = Shutdown(registry, command)
+        self.why_restart = ""
+        self.hung_for = 0.0
+        self._choice = choice
+        self._hangs = HangWatch(kills or 0)
+        self._ends_hangs = kills is not None
+        self._began = registry.system.monotonic()
+        self._registry = registry
+        self._system = registry.system
+        self._machine = machine
+        self._command = command
+        self._channel = command.channel
+        self._checksum = checksum
+        self._intervals = intervals
+        self._peer_log = PeerLog(machine)
+
+        self._heartbeat = heartbeat
+        self._status = Status()
+        self._meter = Meter()
+        points = registry.call(lambda: registry.histories([machine]))[machine]
+        events = registry.call(lambda: registry.events([machine]))[machine] if points else []
+        self._history = History(points, timing.HEARTBEAT_INTERVAL, events)
+        self._stored_events = events
+        last = registry.seen.get(machine)
+        if last is not None and last.heartbeat.state not in ENDED:
+            self._history.add_event(last.heartbeat, "has fallen silent")
+        self._final: tuple[State, str] | None = None
+
+        # The last heartbeat that the store has taken.
+        self._sent: Heartbeat | None = None
+        self._sent_name = ""
+        self._version = Version(heartbeat.start, beat=0, changes=0)
+        self._sent_at = -math.inf
+        self._changed_at = self._began
+        self._history_sent_at = -math.inf
+        self._polled_at = -math.inf
+        self._read_all_at = -math.inf
+
+        self._backup: dict[str, bytes] = {}
+        self._store_was_lost = False
+        self._may_write = True
+        self._thread: Thread | None = None
+        self._wake = threading.Event()
+
+    def start(self) -> None:
+        """Sends the first heartbeat, gives the command its first view, and starts the thread."""
+        self._registry.call(self._send_heartbeat)
+        self._publish_view()
+        self._thread = self._system.start_thread(self._run, "thinwire-heartbeats")
+
+    def end(self, state: State, reason: str, timeout: float) -> bool:
+        """Sends the last heartbeat; returns whether the store has taken it within the timeout."""
+        assert self._thread is not None
+        self._final = (state, reason)
+        self._wake.set()
+        self._thread.join(timeout)
+        is_sent = not self._thread.is_alive()
+        self._may_write = False
+        return is_sent
+
+    def _run(self) -> None:
+        has_failed = False
+        has_restarted = False
+        while self._heartbeat.state not in ENDED or (self._may_write and self._has_urgent_news):
+            self._system.wait(self._wake, self._sleep_seconds)
+            self._wake.clear()
+            now = self._system.monotonic()
+            self._measure(now)
+            self.shutdown.kill_if_overdue(now)
+            if not has_restarted and self._channel.has(RESTART):
+                has_restarted = True
+                self._command.kill()  # Its `run` sees the flag, and starts it again.
+            if self._final is None:
+                self.shutdown.obey_stop(self._heartbeat, self._status, now)
+            # The progress of a transfer can wait for the next poll.
+            is_urgent = self._has_urgent_news and not (has_failed or self._heartbeat.transfer)
+            interval = self._intervals.idle if self._saves_requests(now) else self._intervals.store
+            if not is_urgent and now - self._polled_at < interval:
+                continue
+            try:
+                self._exchange(now)
+                has_failed = not self._may_write
+            except Exception:
+                has_failed = True  # The command uses the same store, and reports its failures.
+                self._registry.store.renew()
+            if has_failed:
+                self._channel.publish(self._channel.view()._replace(is_connected=False))
+
+    @property
+    def _sleep_seconds(self) -> float:
+        """The time until the next look: short while this machine's state is changing."""
+        is_settled = self._system.monotonic() - self._changed_at > timing.HEARTBEAT_INTERVAL
+        if is_settled and self._heartbeat.state == "training":
+            return max(self._intervals.status, timing.HEARTBEAT_INTERVAL / 4)
+        return self._intervals.status
+
+    @property
+    def _has_urgent_news(self) -> bool:
+        return self._sent is None or self._sent.urgent != self._heartbeat.urgent
+
+    @property
+    def reached(self) -> int:
+        """The highest step of all the machine's starts."""
+        return self._heartbeat.reached
+
+    def _saves_requests(self, now: float) -> bool:
+        """Returns whether requests cost money, and no round of this machine needs fresh news."""
+        status = self._status
+        has_no_rounds = (
+            not (status.holds or status.waits_since) and now - self._began > SILENCE_TIMEOUT
+        )
+        is_idle = self._heartbeat.idle_at > 0 or has_no_rounds
+        return is_idle and self._intervals.idle > 0 and self._final is None
+
+    # This machine's heartbeat.
+
+    def _measure(self, now: float) -> None:
+        status = self._status = self._channel.status() or self._status
+        heartbeat = self._meter.update_heartbeat(self._heartbeat, status, now)
+        before = self._heartbeat
+        self._watch_for_hang(status, now)
+        state, reason = self._final or self._running_state()
+        if state in ENDED:
+            heartbeat = replace(
+                heartbeat, holds=[], idle_at=0, is_transferring=False, transfer=[], upload=[]
+            )
+        self._heartbeat = replace(
+            heartbeat,
+            state=state,
+            reason=reason,
+            error=reason if state == "failed" else heartbeat.error,
+            command=self._checksum if status.taken else heartbeat.command,
+            is_hung=self._hangs.is_hung and state == "training",
+            may_replace=self._choice.may_replace,
+        )
+        if before.urgent != self._heartbeat.urgent:
+            self._changed_at = now
+        if event := event_between(before, self._heartbeat):
+            self._history.add_event(replace(heartbeat, time=round(self._system.time(), 1)), event)
+
+    def _watch_for_hang(self, status: Status, now: float) -> None:
+        hangs = self._hangs
+        was_hung = hangs.is_hung
+        others = (each.heartbeat for m, each in self._registry.seen.items() if m != self._machine)
+        hangs.look(status, others, now)
+        if hangs.is_hung and not was_hung:
+            log_warning(
+                "machine-away",
+                "this machine's script seems to hang at step %d: it has made no progress for %s. "
+                "%s killed and started again if that lasts while the others train on",
+                status.step, format_seconds(round(hangs.seconds)),
+                "It is" if self._ends_hangs else "With --restart, it would be",
+            )  # fmt: skip
+        if hangs.is_hopeless and self._ends_hangs and not (self.hung_for or self._final):
+            self.hung_for = hangs.seconds
+            self._command.kill()
+
+    def _running_state(self) -> tuple[State, str]:
+        if self._channel.is_stopping():
+            return "stopping", self.shutdown.why_it_stops()
+        return "training" if self._status.first_step >= 0 else "starting", ""
+
+    def _send_heartbeat(self) -> None:
+        start, beat, changes = self._version
+        if self._has_urgent_news:
+            changes += 1
+        self._version = Version(start, beat + 1, changes)
+        heartbeat = replace(self._heartbeat, time=round(self._system.time(), 1))
+        now = self._system.monotonic()
+        # The history comes first: a listener may exit once it has seen the last heartbeat.
+        if self._status.taken:
+            self._send_history(heartbeat, now)
+        data = heartbeat.to_bytes()
+        self._sent_name = self._registry.write(HEARTBEATS, self._machine, self._version, data)
+        self._sent = heartbeat
+        self._sent_at = now
+
+    def _send_history(self, heartbeat: Heartbeat, now: float) -> None:
+        is_last = heartbeat.state in ENDED
+        has_new_point = self._history.add(heartbeat, is_last)
+        interval = IDLE_REFRESH if self._saves_requests(now) else 3 * timing.HEARTBEAT_INTERVAL
+        is_due = now - self._history_sent_at >= interval
+        has_new_event = self._history.events != self._stored_events
+        if is_last or has_new_event or (has_new_point and is_due):
+            data = self._history.to_bytes()
+            self._registry.write(HISTORY, self._machine, self._version[:2], data)
+            self._history_sent_at = now
+            self._stored_events = self._history.events
+
+    # The heartbeats of all.
+
+    def _exchange(self, now: float) -> None:
+        registry = self._registry
+        self._polled_at = now
+        saves = self._saves_requests(now)
+        reads_all = now - self._read_all_at > (IDLE_REFRESH if saves else READ_ALL_INTERVAL)
+        registry.poll(reads_all)
+        if registry.has_other_run or self._sent_name not in registry.names:
+            self._check_run()
+        self._check_number()
+        if not self._may_write:
+            return
+        has_news = self._has_urgent_news
+        is_due = now - self._sent_at > timing.HEARTBEAT_INTERVAL - self._intervals.store / 2
+        if has_news or is_due:
+            self._send_heartbeat()
+        if self._final is not None:
+            return
+        heartbeats = self._publish_view()
+        self._choice.look(self._status, now)
+        if self._choice.is_open:
+            return
+        self._peer_log.log_stops(heartbeats)
+        if reads_all:
+            self._peer_log.log_outliers(heartbeats)
+        if (reads_all or has_news) and self._status.first_step >= 0 and not saves:
+            if self._status.taken and registry.has_only_its_name():
+                self._restore_store()
+            registry.back_up(self._backup)
+        if reads_all:
+            self._read_all_at = now
+        self.shutdown.end_if_done(self._heartbeat, self._status, reads_all, now)
+
+    def _publish_view(self) -> dict[int, Heartbeat]:
+        """Tells the command what the others' heartbeats say, and returns all heartbeats."""
+        registry = self._registry
+        heartbeats = registry.heartbeats()
+        peers = {}
+        for machine, heartbeat in heartbeats.items():
+            if machine == self._machine:
+                continue
+            was_there_first = registry.seen[machine].at is None
+            peers[machine] = Peer(
+                state=heartbeat.state,
+                incarnation=heartbeat.incarnation,
+                is_old=was_there_first and self._system.time() - heartbeat.time > SILENCE_TIMEOUT,
+                first_step=heartbeat.first_step,
+                holds=tuple(heartbeat.holds),
+                has_rounds=heartbeat.has_rounds,
+                idle_at=heartbeat.idle_at,
+                steps=heartbeat.steps,
+                listens=heartbeat.listens,
+                is_transferring=heartbeat.is_transferring,
+                transfer=transfer_of(heartbeat.transfer),
+                uploads=bool(heartbeat.upload),
+                trains=tuple(heartbeat.trains),
+                alone=tuple(heartbeat.alone),
+                is_hung=heartbeat.is_hung,
+            )
+        is_wanted = WANTED in registry.names
+        view = ClusterView(peers, registry.stop, self._store_was_lost, wants_model=is_wanted)
+        self._channel.publish(view)
+        return heartbeats
+
+    # A store that has lost this run, or holds another.
+
+    def _check_run(self) -> None:
+        registry = self._registry
+        has_trained = self._status.taken > 0
+        try:
+            stored = registry.stored_seed()
+        except ConfigError:
+            stored = -1  # A run of another size.
+        if stored == registry.seed:
+            if not (self.why_restart or self._final):
+                self._may_write = True  # Another machine may have put back what this one could not.
+            if self._sent_name not in registry.names:
+                self._sent = None
+                # Another machine has been the first to restore it.
+                if has_trained and "run" in registry.store.names("machines"):
+                    self._store_was_lost = True
+        elif has_trained:
+            # A folder without any run may be a mount that has dropped, and will return.
+            if stored is not None or registry.store.restarts:
+                self._may_write = self._restore_store() or stored is None
+        elif stored is not None:
+            self._restart(
+                "another machine has brought the run that it trains, so the command starts again "
+                "and continues that run. For a new run, stop all machines first"
+            )
+        else:
+            raise ConnectionError  # Its listener has yet to name a run.
+
+    def _check_number(self) -> None:
+        """Gives up this machine's number if the run has given it to another."""
+        seen = self._registry.seen.get(self._machine)
+        if seen is None or seen.heartbeat.incarnation == self._heartbeat.incarnation:
+            return
+        if self._registry.numbering != "user" and seen.version > self._version:
+            self._restart(
+                f"another machine has the number {self._machine}, which was given out while one "
+                "of them was away. So the command starts again, under a new number"
+            )
+
+    def _restart(self, why: str) -> None:
+        self.why_restart = why
+        self._may_write = False
+        self._command.kill()
+
+    def _restore_store(self) -> bool:
+        """Names this run in a store that has lost it; the command then stores the model."""
+        registry = self._registry
+        if not (self._backup and registry.restore(self._backup)):
+            return False
+        log_warning(
+            "unreachable", "%s has lost the run, and this machine puts it back", registry.store
+        )
+        self._sent = None
+        self._store_was_lost = True
+        return True

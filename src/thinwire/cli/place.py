@@ -1,0 +1,109 @@
+"""Reads the place of a run, for all commands: a folder, a URL, or a listener's HOST:PORT."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Annotated
+
+import typer
+
+from thinwire.base.location import locate, shown
+from thinwire.base.text import brief
+from thinwire.cli.invitation import VARIABLE, Invitation, looks_like_one, take_from_environment
+from thinwire.cli.listener_key import ADDRESS_FILE, KEY_FILE
+from thinwire.cli.reach import find_listener
+from thinwire.errors import ConfigError
+from thinwire.transport.listener.address import HOST_AND_PORT, SCHEME, Address
+
+Place = Annotated[
+    str,
+    typer.Argument(
+        metavar="PLACE",
+        envvar=VARIABLE,
+        help="The run's folder, its bucket's URL, or its listener's HOST:PORT. An invitation also "
+        "works, but is safer in the environment variable.",
+    ),
+]
+Key = Annotated[Path | None, typer.Option(help="The run's key file, if it has one.")]
+_HOST = re.compile(
+    r"""localhost([\W_].*)?
+    | \d{1,3}(\.\d+){2,}(\W.*)?     # IPv4
+    | .*[:@].* | \[.*\].*           # a wrong port, a user's name, IPv6
+    | ([\w-]+\.){2,}[a-z]{2,}       # a name in a domain
+    | [\w-]+\.(com|net|org|io|ai|edu|gov|dev|cloud|local|lan|internal|example)
+    """,
+    re.VERBOSE | re.IGNORECASE | re.DOTALL,
+)
+_OTHER_SCHEME = re.compile(r"(tcp|grpc|https?)://[^/]*")
+
+
+def place_of(text: str) -> str:
+    """Returns an absolute folder, a URL, or a listener's "thinwire://HOST:PORT".
+
+    Raises:
+        ConfigError: it looks like an address, but is none.
+
+    Example:
+        >>> place_of("10.0.0.1:7077"), place_of("s3://team/run/")
+        ('thinwire://10.0.0.1:7077', 's3://team/run')
+    """
+    first = re.split(r"[/\\]", text)[0]
+    if not text:
+        raise ConfigError("the place is empty: give a folder, a URL, or a listener's HOST:PORT")
+    if looks_like_one(text):
+        raise ConfigError(
+            f"other users can read a command's arguments: put the invitation in {VARIABLE}"
+        )
+    if os.path.isdir(text) or re.fullmatch("[a-zA-Z]:", first):
+        return str(locate(text))
+    if HOST_AND_PORT.fullmatch(first) or text.startswith(SCHEME):
+        return str(Address.of(text))
+    place = locate(text)
+    if isinstance(place, str) and not _OTHER_SCHEME.fullmatch(place):
+        return place
+    is_host = _HOST.fullmatch(first) or text == socket.gethostname()
+    if isinstance(place, str) or (is_host and not os.path.exists(first)):
+        hidden = re.sub(r"(?<=:)[^/]+(?=@)", "***", shown(text))
+        raise ConfigError(
+            f"{brief(hidden)} is no address: write HOST:PORT, without a user's name or a scheme, "
+            "and with an IPv6 address in brackets. If you mean a folder, put ./ before it"
+        )
+    return str(place)
+
+
+def may_be_host(text: str) -> bool:
+    """Returns whether a place that was read as a folder could be a host without its port."""
+    return bool(re.fullmatch(r"\w[\w.-]*", text)) and not os.path.exists(text)
+
+
+@contextmanager
+def place_and_key(text: str | None, key: Path | None) -> Iterator[tuple[str, Path | None]]:
+    """Completes what the user has given by an invitation, or by the key in a listener's folder."""
+    if text == os.environ.get(VARIABLE):
+        text = None  # Even a damaged one is no place, which an error would repeat.
+    if text is not None and looks_like_one(text):
+        invitation: Invitation | None = Invitation.read(text)
+        text = None
+    else:
+        is_listener = text is None or place_of(text).startswith(SCHEME)
+        invitation = take_from_environment() if is_listener and key is None else None
+    if invitation is not None:
+        with invitation.key_file() as file:
+            if text is None and invitation.alternatives:
+                text = find_listener(invitation.addresses, file, timeout=0.0).target
+            yield text or invitation.address.target, file
+        return
+    if text is None:
+        raise ConfigError(f"with --key, give the run's PLACE, and not only {VARIABLE}")
+    where = place_of(text)
+    folder = Path(f"thinwire-run-{Address.of(where).port}" if where.startswith(SCHEME) else where)
+    if key is None and "://" not in where.removeprefix(SCHEME):
+        # The folder of a later optimizer or training lies inside the run's.
+        files = (each / KEY_FILE for each in (folder, *folder.parents[:2]))
+        key = next((f for f in files if os.path.isfile(f.with_name(ADDRESS_FILE))), None)
+    yield text, key

@@ -1,0 +1,324 @@
+"""`thinwire plan --join`: a run's forecast in join mode, its start, and the size of its store."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from dataclasses import dataclass, replace
+from itertools import cycle, islice
+from typing import Literal
+
+import torch
+from typer import echo
+
+from thinwire.algorithm.forecast import (
+    MIN_SPEEDUP,
+    Forecast,
+    caution,
+    traffic_in_words,
+    why_it_does_not_pay,
+)
+from thinwire.algorithm.routes import MeasuredLink, Route, RouteKind
+from thinwire.algorithm.waits import Timing, Wait, probe_is_done, probe_sizes
+from thinwire.base.traffic import HEADERS
+from thinwire.base.units import format_seconds, format_size
+from thinwire.cli.invitation import VARIABLE
+from thinwire.cli.shells import command_line
+from thinwire.kernels.gradient_format import BLOCK, blocks_of
+from thinwire.local_steps.join_protocol.model.provider import CHECKPOINT_INTERVAL, CHECKPOINT_MODELS
+from thinwire.local_steps.runtime.pacer import round_seconds
+from thinwire.local_steps.simulate.plan import DEFAULT, Job, cost, options
+from thinwire.local_steps.simulate.plan_auto import joined_forecast, link_to_store
+from thinwire.sync.costs.choice import (
+    LOCAL,
+    StepCosts,
+    best_bits,
+    expected_overlap,
+    expected_wait,
+    gradients_on_link,
+    why_local,
+)
+from thinwire.sync.gradients.codec import encoded_bytes
+
+WIDTH = 78
+BUCKET = "s3://team/run"
+STATE_BYTES = 12
+"""For each parameter: its weight and Adam's state, in float32."""
+
+
+@dataclass(frozen=True)
+class SynchronousPlan:
+    """A run with synchronous steps. The names of its fields are keys of `--json`.
+
+    Args:
+        bits: of a gradient's entries.
+        speedup: over the fastest machine alone, on the same data.
+        seconds: of all steps, without the time of compression.
+        wait_seconds: that the exchange adds to each step.
+        gradient_bytes: of one machine in one step, without the headers of packets.
+        sent_bytes, received_bytes: of each machine but the listener, in the whole run.
+        busiest_link: the bytes on that link, in one direction.
+        newcomer_seconds: for which all wait while a late machine gets weights and Adam's state.
+        hidden_seconds: of each transfer that overlap the backward pass.
+        speedup_by_listener: with the same bits, if the machines can reach only the listener.
+    """
+
+    bits: int
+    speedup: float
+    seconds: float
+    wait_seconds: float
+    gradient_bytes: int
+    sent_bytes: int
+    received_bytes: int
+    busiest_link: int
+    newcomer_seconds: float
+    hidden_seconds: float
+    speedup_by_listener: float
+
+
+@dataclass(frozen=True)
+class JoinedPlan:
+    """A run in join mode. The names of its fields are keys of `--json`.
+
+    All its figures are those of local steps, except for those in `synchronous`.
+
+    Args:
+        through: a "listener" or a "bucket".
+        speedup: over the fastest machine alone, on the same data.
+        seconds: from the first step to the end of the last round.
+        seconds_alone: of that machine.
+        H, late: the steps of its later rounds, and those that each overlaps.
+        rounds: how many it has.
+        sent_bytes, received_bytes: of each machine but a listener, in the whole run.
+        busiest_link: the bytes on that link, in one direction.
+        first_step_seconds: from when all scripts are ready, if they have the same weights.
+        first_step_seconds_with_model: the same if all but one must receive the model, in float32.
+        store_bytes: the most that the run's store holds.
+        sync: what machines that split their steps choose to exchange, as a value of `--sync`.
+        synchronous: the same job with synchronous steps; None through a bucket.
+    """
+
+    through: RouteKind
+    speedup: float
+    seconds: float
+    seconds_alone: float
+    H: int
+    late: int
+    rounds: int
+    sent_bytes: int
+    received_bytes: int
+    busiest_link: int
+    first_step_seconds: float
+    first_step_seconds_with_model: float
+    store_bytes: int
+    sync: Literal["gradients", "updates"] = "updates"
+    synchronous: SynchronousPlan | None = None
+
+
+def joined_plan(
+    job: Job, through: RouteKind, speeds: tuple[float, ...] = ()
+) -> tuple[JoinedPlan, Forecast]:
+    """Returns the plan of a job, and the forecast behind it.
+
+    Args:
+        job: its steps are those of the fastest machine.
+        through: where the machines meet.
+        speeds: that the machines have in turn; `job.step` is then a step at speed 1.
+    """
+    job, machines = _on_fastest(job, speeds)
+    default = next(option for option in options() if option.name == DEFAULT)
+    whole = joined_forecast(job, cost(default, job), through)
+    route = Route(through, job.workers)
+    link = link_to_store(job)
+    probes = _probe_seconds(job.params, link, route)
+    model = 4 * job.params
+    # A listener sends the model to each machine. To a bucket it is uploaded once.
+    download = (route.N - 1) * link.down if through == "listener" else link.up + link.down
+    updates = (1 + HEADERS) * whole.update_bytes
+    plan = JoinedPlan(
+        through=through,
+        speedup=machines * whole.steps / whole.time,
+        seconds=whole.time * job.step,
+        seconds_alone=machines * whole.steps * job.step,
+        H=whole.usual.H,
+        late=whole.usual.late,
+        rounds=whole.rounds,
+        sent_bytes=round(route.sent * updates),
+        received_bytes=round(route.received * updates),
+        busiest_link=round(route.busiest * updates),
+        first_step_seconds=probes,
+        first_step_seconds_with_model=probes + model * download,
+        store_bytes=_store_bytes(model, route.N * whole.update_bytes, whole.rounds),
+    )
+    if through == "listener":
+        costs = _step_costs(job)
+        plan = replace(
+            plan,
+            sync="updates" if best_bits(costs) == LOCAL else "gradients",
+            synchronous=_synchronous_plan(job, costs, machines),
+        )
+    return plan, whole
+
+
+def _on_fastest(job: Job, speeds: tuple[float, ...]) -> tuple[Job, float]:
+    """Returns the job with its fastest machine's step, and how many such machines all are worth."""
+    each = list(islice(cycle(speeds or (1.0,)), job.workers))
+    return replace(job, step=job.step / max(each)), sum(each) / max(each)
+
+
+def _step_costs(job: Job) -> StepCosts:
+    """Returns what a run through a listener would base its choice on, with one pass a step."""
+    wait = expected_wait(link_to_store(job), job.workers)
+    entries = BLOCK * blocks_of(job.params)
+    device = torch.device("cpu" if job.coding else "cuda")
+    overlap = expected_overlap(job.step, entries)
+    return StepCosts(job.step, wait, entries, round_seconds(entries, device), overlap)
+
+
+def _synchronous_plan(job: Job, costs: StepCosts, machines: float) -> SynchronousPlan:
+    """Returns the plan with synchronous steps; `machines` is the speed-up without any wait."""
+    bits = best_bits(costs)
+    if bits == LOCAL:  # Then only `--sync gradients` gives such steps.
+        bits = best_bits(costs, may_be_local=False)
+    gradient_bytes = encoded_bytes(costs.entries, bits) + 8 * job.channels
+    wait = costs.link.of(gradient_bytes) - costs.hidden(bits)
+    one_owner = gradients_on_link(job.workers, owners=1) / gradients_on_link(job.workers)
+    by_listener = costs._replace(link=Wait(costs.link.latency, one_owner * costs.link.per_byte))
+    on_link = round(gradients_on_link(job.workers) * (1 + HEADERS) * gradient_bytes * job.steps)
+    return SynchronousPlan(
+        bits=bits,
+        speedup=machines * job.step / (job.step + wait),
+        seconds=job.steps * (job.step + wait),
+        wait_seconds=wait,
+        gradient_bytes=gradient_bytes,
+        sent_bytes=on_link,
+        received_bytes=on_link,
+        busiest_link=on_link,
+        newcomer_seconds=STATE_BYTES * job.params * link_to_store(job).down,
+        hidden_seconds=costs.hidden(bits),
+        speedup_by_listener=machines * job.step / by_listener.seconds(bits),
+    )
+
+
+def _probe_seconds(parameters: int, link: MeasuredLink, route: Route) -> float:
+    """Returns how long the machines take to measure their links."""
+    timings: list[Timing] = []
+    for size in probe_sizes(parameters):
+        timings.append(Timing(size, link.trip + size * max(link.up, link.down)))
+        if probe_is_done(timings, link.trip):
+            break
+    turns = route.N - 1 if route.kind == "listener" else 1
+    return turns * sum(2 * link.trip + (link.up + link.down) * each.nbytes for each in timings)
+
+
+def _store_bytes(model: int, updates: int, rounds: int) -> int:
+    """Returns the most bytes in a store, given those of a model and of all updates of a run."""
+    of_interval = CHECKPOINT_INTERVAL * updates / rounds
+    between_models = of_interval * math.ceil(CHECKPOINT_MODELS * model / of_interval)
+    if updates < between_models:
+        return model + updates
+    # It keeps the newest two models, and the updates since the older one.
+    return 2 * model + min(updates, round(2 * between_models))
+
+
+def show_joined(
+    plan: JoinedPlan, whole: Forecast, job: Job, coding: str, speeds: tuple[float, ...]
+) -> None:
+    """Prints a plan, and the commands that start its run; `coding` says how that was timed."""
+    title = (
+        f"{job.params:,} trained parameters on {job.workers} machines, through a {plan.through}; "
+        f"a step of {format_seconds(job.step)}; {job.link.say()}"
+    )
+    echo(f"{textwrap.fill(title, WIDTH)}\n")
+    who = "the fastest machine" if len(set(speeds)) > 1 else "each machine"
+    length = (
+        f"for {job.steps:,} steps on {who} (--steps); alone {format_seconds(plan.seconds_alone)}"
+    )
+    local = _local_rows(plan, whole, job, length) | {"compression": coding}
+    if plan.synchronous is None:
+        _show_rows(local)
+    else:
+        ways = {
+            "gradients": ("Synchronous steps", _synchronous_rows(plan.synchronous, job, length)),
+            "updates": ("Local steps", local),
+        }
+        echo(textwrap.fill(_choice_in_words(plan, job, speeds), WIDTH))
+        for sync in sorted(ways, key=lambda each: each != plan.sync):
+            name, rows = ways[sync]
+            echo(f"\n{name} (--sync {sync}):")
+            _show_rows(rows)
+    echo("\nPut this before the command that works on each machine alone:\n")
+    if plan.through == "listener":
+        # Numbered machines would shard their data, and so never take synchronous steps.
+        echo(f"    thinwire run --listen 7077 --machines {job.workers}")
+        joins = command_line(["thinwire", "run"], variables={VARIABLE: "..."})
+        echo(f"    {joins}    # with the invitation of the first")
+    else:
+        for machine in (0, 1):
+            echo(
+                f"    thinwire run --join {BUCKET} --key run.key --machine {machine}/{job.workers}"
+            )
+
+
+def _show_rows(rows: dict[str, str]) -> None:
+    for name, text in rows.items():
+        echo(textwrap.fill(text, WIDTH, initial_indent=f"{name:13}", subsequent_indent=" " * 13))
+
+
+def _choice_in_words(plan: JoinedPlan, job: Job, speeds: tuple[float, ...]) -> str:
+    if plan.sync == "gradients":
+        return (
+            "The run would take synchronous steps. That needs a script whose steps can be split; "
+            "any other takes local steps."
+        )
+    fastest, _ = _on_fastest(job, speeds)
+    return f"The run would take local steps, since {why_local(_step_costs(fastest))}."
+
+
+def _synchronous_rows(plan: SynchronousPlan, job: Job, length: str) -> dict[str, str]:
+    verdict = _speedup_in_words(plan.speedup)
+    if plan.speedup < MIN_SPEEDUP:
+        verdict = f"These steps will not pay: they are {verdict}"
+    if job.workers > 2:
+        verdict += f"; {plan.speedup_by_listener:.2f} if the machines can reach only the listener"
+    hourly = format_size(plan.busiest_link * 3600 / plan.seconds)
+    traffic = f"Each link carries {hourly} an hour each way"
+    return {
+        "forecast": verdict,
+        "time": f"{format_seconds(plan.seconds)} {length}",
+        "gradients": f"{plan.bits} bits, or {format_size(plan.gradient_bytes)}, which add "
+        f"{format_seconds(plan.wait_seconds)} to each step, without the time of compression",
+        "overlap": f"the backward pass hides another {format_seconds(plan.hidden_seconds)}, but "
+        "less if a step has several passes, and none on a machine with several GPUs",
+        "traffic": f"{traffic}. {_busiest_in_words(plan.busiest_link)}",
+        "newcomer": f"all wait {format_seconds(plan.newcomer_seconds)} while a machine that comes "
+        "late gets the weights and Adam's state",
+    }
+
+
+def _local_rows(plan: JoinedPlan, whole: Forecast, job: Job, length: str) -> dict[str, str]:
+    route = Route(plan.through, job.workers)
+    verdict = _speedup_in_words(plan.speedup)
+    if plan.speedup < MIN_SPEEDUP:
+        verdict = f"This run will not pay: it is {verdict}. {why_it_does_not_pay(whole, route)}"
+    overlap = f", overlapped with the next {plan.late}" if plan.late else ""
+    traffic = traffic_in_words(route, whole.update_bytes, plan.seconds)
+    return {
+        "forecast": verdict,
+        "time": f"{format_seconds(plan.seconds)} {length}",
+        "rounds": f"{plan.rounds:,}; the later ones every {plan.H} steps{overlap}{caution(whole)}",
+        "traffic": f"{traffic}. {_busiest_in_words(plan.busiest_link)}",
+        "first step": f"after {format_seconds(plan.first_step_seconds)} if all machines load the "
+        f"same weights; else after {format_seconds(plan.first_step_seconds_with_model)}, or half "
+        "of that in bfloat16",
+        "store": f"up to {format_size(plan.store_bytes)} in the "
+        f"{'bucket' if route.is_billed else 'folder of the listener'}",
+    }
+
+
+def _speedup_in_words(speedup: float) -> str:
+    return f"{speedup:.2f} times as fast as the fastest machine alone"
+
+
+def _busiest_in_words(nbytes: int) -> str:
+    return f"In all, the busiest link carries {format_size(nbytes)} in one direction"

@@ -1,0 +1,436 @@
+"""`thinwire run`: starts a command, whose script then trains with other machines."""
+
+from __future__ import annotations
+
+import ast
+import json
+import os
+import re
+import signal
+import sys
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from typing import Annotated, Any, NoReturn
+
+import typer
+
+from thinwire.base.command import SETTINGS, VARIABLE
+from thinwire.base.encryption import read_key_file
+from thinwire.base.files import check_writable, encoding_of
+from thinwire.base.platforms import native, signals_named
+from thinwire.base.text import brief
+from thinwire.base.units import format_rate, rate_or_volume
+from thinwire.base.warning import WarningName, with_name
+from thinwire.cli.invitation import take_from_environment
+from thinwire.cli.invite import key_of_listener
+from thinwire.cli.join.child import cannot_run
+from thinwire.errors import ConfigError
+from thinwire.script import prefix
+from thinwire.transport.listener.address import Address
+
+PARSING = {"allow_interspersed_args": False}
+"""Everything after the command's name belongs to the command."""
+MIN_BANDWIDTH = 1e5
+INSIDE = "Put `thinwire run` inside it, right before torchrun or python"
+LAUNCHERS = {
+    **dict.fromkeys(("ssh", "pdsh", "sudo", "docker", "podman", "kubectl", "sky", "qsub"), INSIDE),
+    **dict.fromkeys(("mpirun", "mpiexec"), f"{INSIDE}, or give Open MPI -x PYTHONPATH"),
+    **dict.fromkeys(
+        ("ray", "torchx", "modal"),
+        "Use `from thinwire import DistributedDataParallel` in the script",
+    ),
+}
+"""Commands whose ranks may not inherit the environment, each with the way out."""
+
+# The panels of `--help`. Options without one are those that most runs need, and come first.
+TRAINING = "Sharing the work (join mode)"
+MACHINE = "This machine (join mode)"
+NETWORK = "Network"
+METHOD = "Local steps and advanced settings"
+
+
+def run(
+    command: Annotated[
+        list[str],
+        typer.Argument(metavar="COMMAND", help="Your training command, with its arguments."),
+    ],
+    listen: Annotated[
+        str | None,
+        typer.Option(
+            metavar="PORT",
+            help="Let other machines join at this PORT or HOST:PORT, and print their invitation. "
+            "The run is stored in the folder thinwire-run-PORT, or in the one that --join names.",
+        ),
+    ] = None,
+    join: Annotated[
+        str | None,
+        typer.Option(
+            metavar="PLACE",
+            help="Meet the other machines in a shared folder, in a bucket such as s3://team/run, "
+            "or at a listener's HOST:PORT. This overrides the address in an invitation.",
+        ),
+    ] = None,
+    machines: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            help="Wait for N machines, and start them together. Pass this on the first machine. "
+            "It is required if the script's steps cannot be split, and the data is then sharded.",
+        ),
+    ] = None,
+    log: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Record each synchronous step or round in this file, for `thinwire report`.",
+        ),
+    ] = None,
+    sync: Annotated[
+        str | None,
+        typer.Option(
+            metavar="gradients|updates",
+            help="Exchange gradients in every step (synchronous steps), or updates every few "
+            "steps (local steps). By default, the run measures the link and chooses.",
+            rich_help_panel=TRAINING,
+        ),
+    ] = None,
+    batch: Annotated[
+        str | None,
+        typer.Option(
+            metavar="split|keep",
+            help="Split each of the script's steps across the machines, or keep whole batches and "
+            "shard the data. The default is keep for numbered machines, and split otherwise.",
+            rich_help_panel=TRAINING,
+        ),
+    ] = None,
+    own_data: Annotated[
+        bool,
+        typer.Option(
+            "--own-data",
+            help="Do not shard the data. Each machine reads all of its own data, in its own order.",
+            rich_help_panel=TRAINING,
+        ),
+    ] = False,
+    restart: Annotated[
+        bool,
+        typer.Option(
+            "--restart",
+            help="Restart the command if it fails or hangs. Give up after a signal, or after five "
+            "failures in a row without progress.",
+            rich_help_panel=MACHINE,
+        ),
+    ] = False,
+    machine: Annotated[
+        str | None,
+        typer.Option(
+            metavar="I/N",
+            help="Run as machine I of a fixed N, counting from 0. The default comes from Slurm. "
+            "Without numbers, up to 16 machines can join and leave.",
+            rich_help_panel=MACHINE,
+        ),
+    ] = None,
+    speed: Annotated[
+        float | None,
+        typer.Option(
+            metavar="NUMBER",
+            help="Set this machine's relative speed, such as 0.25 if its steps take four times as "
+            "long. Machines without a value then count as 1. By default, speeds are measured.",
+            rich_help_panel=MACHINE,
+        ),
+    ] = None,
+    key: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Encrypt the traffic with this file from `thinwire key`. An invitation already "
+            "contains a key.",
+            rich_help_panel=NETWORK,
+        ),
+    ] = None,
+    max_bandwidth: Annotated[
+        str | None,
+        typer.Option(
+            metavar="RATE",
+            help="Limit this machine's traffic in each direction, such as to 20mbit or 5GB/h. The "
+            "run then trains as it would on a link of that speed.",
+            rich_help_panel=NETWORK,
+        ),
+    ] = None,
+    no_peer_port: Annotated[
+        bool,
+        typer.Option(
+            "--no-peer-port",
+            help="Do not open a port for other machines. With three or more machines, each opens "
+            "one by default, so that their traffic can bypass the listener.",
+            rich_help_panel=NETWORK,
+        ),
+    ] = False,
+    preset: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAME",
+            help="Take local steps with this method and its own H. The default method is isoloco "
+            "with --H auto.",
+            rich_help_panel=METHOD,
+        ),
+    ] = None,
+    H: Annotated[
+        str | None,
+        typer.Option(
+            "--H",
+            metavar="STEPS",
+            help="Take this many local steps in each round. Pass a number, auto, or a schedule "
+            "that a run has logged.",
+            rich_help_panel=METHOD,
+        ),
+    ] = None,
+    values: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--set",
+            metavar="NAME=VALUE",
+            help="Set an argument of the preset, such as density=0.02 or without=lookahead, or "
+            f"one of {', '.join(SETTINGS)}. This option can be repeated.",
+            rich_help_panel=METHOD,
+        ),
+    ] = None,
+    ranks_per_worker: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="RANKS",
+            help="In DDP mode, group this many ranks into one worker, which uses plain DDP "
+            "internally. The default is the ranks of one machine, or 1 on a single machine.",
+            rich_help_panel=METHOD,
+        ),
+    ] = None,
+) -> None:
+    """Train an unchanged script on several machines.
+
+    In join mode, each machine runs the command that works on it alone. The
+    first machine prints an invitation, with which others can join at any time:
+
+      thinwire run --listen 7077 python train.py
+      THINWIRE_JOIN=INVITATION thinwire run python train.py
+
+    In DDP mode, a job that already runs DDP across machines takes local steps:
+
+      thinwire run torchrun --nnodes 2 ... train.py
+
+    The output and the exit code are your command's. In join mode, the exit code
+    is 0 only if the run has finished, or after `thinwire stop`.
+    """
+    given = _once([*map(_named_value, values or ()), *([] if H is None else [("H", _steps(H))])])
+    settings = {name: given.pop(name) for name in SETTINGS if name in given}
+    settings |= {} if ranks_per_worker is None else {"ranks_per_worker": ranks_per_worker}
+    file = None if key is None else str(key.resolve())
+    chosen: dict[str, Any] = {"preset": preset, "arguments": given, "settings": settings}
+    chosen["key"] = file
+    if log is not None:
+        _check_log(log)
+        chosen["log"] = str(log.absolute())
+    limit = None if max_bandwidth is None else _bandwidth(max_bandwidth)
+    if limit is not None:
+        chosen["max_bandwidth"] = limit
+    invitation = take_from_environment()
+    alternatives: tuple[Address, ...] = ()
+    if invitation is not None and join is None and listen is None:
+        join = invitation.address.target
+        alternatives = invitation.alternatives
+    joining = None
+    if (
+        own_data
+        or restart
+        or no_peer_port
+        or (join, listen, machine, machines, speed, batch) != (None,) * 6
+    ):
+        from thinwire.cli.join.options import check, parse_join_options
+
+        joining = parse_join_options(
+            join,
+            listen,
+            machine,
+            own_data,
+            command,
+            key is not None,
+            invitation is not None,
+            machines,
+        )
+        joining = replace(
+            joining, speed=speed, restarts=restart, sync=sync, peer_port=not no_peer_port
+        )
+        if batch is not None:
+            joining = replace(joining, batch=batch)
+        check(joining, command, chosen | {"key": key or invitation})
+    elif sync is not None:
+        raise ConfigError(
+            "--sync is for join mode, with --listen or --join. In a script for DDP, "
+            "thinwire.gradient_hook compresses the gradients of every step"
+        )
+    else:
+        native.require_posix("DDP mode", "use join mode, with --listen PORT or an invitation")
+        if file:
+            read_key_file(file)
+    # The check imports torch, which takes seconds.
+    if preset or values or isinstance(given.get("H"), tuple):
+        _check(chosen)
+    if way_out := _loses_environment(command):
+        _warn(
+            "plain-ddp",
+            f"{Path(command[0]).name} may start ranks without this environment. Those would run "
+            f"plain DDP{', unencrypted' * bool(key)}. {way_out}",
+        )
+    if joining is None:
+        _start(command, chosen)
+    from thinwire.cli.join.machine import run_machine
+
+    typed = [
+        ("--key", key),
+        ("--batch", batch if machines is None else None),  # The run tells the others.
+        ("--sync", sync),
+        ("--preset", preset),
+        ("--H", H),
+        *(("--set", v) for v in values or ()),
+    ]
+    shared = [str(word) for option in typed if option[1] is not None for word in option]
+
+    def variables(join: dict[str, Any]) -> dict[str, str]:
+        return _variables(chosen | {"join": join})
+
+    with ExitStack() as stack:
+        if key is None and joining.listen is not None:
+            key = key_of_listener(Path(joining.where), joining.listen, invitation)
+        elif key is None and invitation is not None and joining.by_port:
+            key = stack.enter_context(invitation.key_file())
+        chosen["key"] = key and str(key.resolve())
+        code = run_machine(joining, command, key, shared, variables, limit, alternatives)
+    native.exit_like(code)
+
+
+def _bandwidth(text: str) -> float:
+    """Returns the bits a second of `--max-bandwidth`."""
+    limit = rate_or_volume(text)
+    if limit < MIN_BANDWIDTH:
+        raise ConfigError(
+            f"--max-bandwidth {brief(text)} is {format_rate(limit)}, which leaves no room beside "
+            f"the heartbeats; give at least {format_rate(MIN_BANDWIDTH)}"
+        )
+    return limit
+
+
+def _warn(name: WarningName, text: str) -> None:
+    print(f"thinwire: {with_name(name, text)}", file=sys.stderr, flush=True)
+
+
+def _once(typed: list[tuple[str, Any]]) -> dict[str, Any]:
+    """Returns the values by name; raises a ConfigError if a name has two."""
+    given = dict(typed)
+    for name, value in typed:
+        if value is not given[name] and value != given[name]:
+            raise ConfigError(
+                f"{brief(name)} is given twice, as {brief(value)} and as {brief(given[name])}: "
+                "leave one out"
+            )
+    return given
+
+
+def _loses_environment(command: list[str]) -> str | None:
+    """Returns the way out if the command's ranks may not inherit the environment; else None."""
+    name, words = Path(command[0]).name, " ".join(command[1:])
+    if re.search(rf"\b({VARIABLE}|PYTHONPATH)\b(?!=)", words):
+        return None  # It passes one of them on.
+    if name in ("srun", "sbatch") and re.search(r"--export[= ](?!ALL\b)", words):
+        return "Give it --export=ALL"
+    return LAUNCHERS.get(name)
+
+
+def _steps(text: str) -> Any:
+    """Returns the value of `--H`.
+
+    Example:
+        >>> _steps("16"), _steps("auto"), _steps("((0, 8, 0, 0), (3, 8, 8, 10))")[1]
+        (16, 'auto', (3, 8, 8, 10))
+    """
+    if text == "auto":
+        return text
+    try:
+        H = int(text) if text.isdecimal() else ast.literal_eval(text)
+    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+        H = None
+    rows = isinstance(H, tuple) and all(
+        isinstance(row, tuple) and all(type(n) is int for n in row) for row in H
+    )
+    if not (rows or (type(H) is int and H >= 1)):
+        raise ConfigError(
+            f"--H {brief(text)}: give a whole number of at least 1, auto, or in quotes a schedule "
+            "that a run has logged"
+        )
+    return H
+
+
+def _named_value(text: str) -> tuple[str, Any]:
+    """Returns name and value of a `--set`.
+
+    Example:
+        >>> _named_value("density=0.02"), _named_value("outer-on=cpu")
+        (('density', 0.02), ('outer_on', 'cpu'))
+    """
+    name, equals, value = text.partition("=")
+    if not (name and equals):
+        raise ConfigError(f"--set {brief(text)}: write NAME=VALUE, such as --set late=2")
+    try:
+        return name.replace("-", "_"), json.loads(value)
+    except ValueError:
+        return name.replace("-", "_"), value
+
+
+def _check_log(file: Path) -> None:
+    """Raises a ConfigError if the log cannot be written, or would replace another kind of file."""
+    check_writable(file)
+    try:
+        if not file.is_file():
+            return
+        with file.open("r+b") as held:
+            head = held.read(4096)
+    except OSError as error:
+        raise ConfigError(f"--log {brief(str(file))}: {error.strerror}") from None
+    if head and not re.match(r'\s*\{.*"event"', head.decode(encoding_of(head), "replace")):
+        raise ConfigError(f"--log {file} holds no log, and would be overwritten: name another file")
+
+
+def _check(chosen: dict[str, Any]) -> None:
+    """Raises a ConfigError now for what each rank would refuse once the script has loaded."""
+    from thinwire.local_steps.resolve import preset_of, resolve
+    from thinwire.local_steps.worker.settings import Settings
+
+    Settings.of(options := resolve({}, "wrapper", chosen)).check()
+    if (preset := preset_of(chosen)) != chosen["preset"]:
+        name = min(chosen["arguments"].keys() - {"H"})
+        sparse = ", one bit an entry, no denser first rounds" * ("density" in chosen["arguments"])
+        _warn(
+            "preset-changed",
+            f"--set {name} selects the preset {preset} in place of the default: "
+            f"H={options['H']}{sparse}, and no orthogonalization. That can cost loss. If you want "
+            f"it, add --preset {preset}",
+        )
+
+
+def _variables(chosen: dict[str, Any]) -> dict[str, str]:
+    """Returns the environment variables that bring thinwire and its options into a command."""
+    startup, options = Path(prefix.__file__).with_name("startup"), json.dumps(chosen)
+    # Some launchers pass on PYTHONPATH alone, so it carries the options, too; see sitecustomize.py.
+    own = str(startup), str(startup / options.encode().hex())
+    path = os.pathsep.join(filter(None, [*own, os.environ.get("PYTHONPATH")]))
+    return {VARIABLE: options, "PYTHONPATH": path}
+
+
+def _start(command: list[str], chosen: dict[str, Any]) -> NoReturn:
+    """Replaces this process by the command."""
+    # Python ignores these, and the command would inherit that.
+    for number in signals_named("SIGPIPE", "SIGXFSZ"):
+        signal.signal(number, signal.SIG_DFL)
+    try:
+        os.execvpe(command[0], command, {**os.environ, **_variables(chosen)})
+    except OSError as error:
+        raise cannot_run(command, error.strerror) from None

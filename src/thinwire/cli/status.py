@@ -1,0 +1,138 @@
+"""`thinwire status` and `thinwire stop`: a run of joined machines, from anywhere."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+import time
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from rich.console import Console
+
+from thinwire.cli.output import echo
+from thinwire.cli.overview import overview
+from thinwire.cli.place import Key, Place, place_and_key, place_of
+from thinwire.errors import ConfigError
+
+if TYPE_CHECKING:
+    from thinwire.cli.join.registry import Registry
+
+UNHEALTHY = 3
+"""The exit code for a run that needs attention."""
+
+
+def status(
+    place: Place,
+    key: Key = None,
+    watch: Annotated[
+        bool, typer.Option("--watch", help="Refresh every few seconds until the run ends.")
+    ] = False,
+    as_json: Annotated[
+        bool, typer.Option("--json", help="Print one line of JSON instead of the table.")
+    ] = False,
+) -> None:
+    """Show what each machine of a run is doing, and when the run will end.
+
+    This takes a few seconds, and does not disturb the training.
+
+    The exit code is 3 if no machine of an unfinished run is working. In a run
+    with --machine or --machines, it is 3 if any machine has failed, is hung or
+    is away.
+    """
+    from thinwire.cli.join.registry import HEARTBEAT_INTERVAL
+
+    registry = open_run(place, key)
+    now = overview(registry)
+    while True:
+        if as_json:
+            typer.echo(json.dumps(now.to_json()))
+        else:
+            if watch and sys.stdout.isatty():
+                Console().clear()
+            for line in (*now.lines(), *[""] * watch):
+                echo(line)
+        if not (watch or now.is_healthy):
+            raise typer.Exit(UNHEALTHY)
+        if not watch or now.state in ("finished", "stopped"):
+            return
+        time.sleep(HEARTBEAT_INTERVAL)
+        try:
+            now = overview(registry, is_first=False)
+        except ConfigError:
+            # A listener exits with the last machine.
+            if any(
+                heartbeat.state in ("finished", "stopping") for heartbeat in now.heartbeats.values()
+            ):
+                return
+            registry.call(registry.poll)
+
+
+def stop(place: Place, key: Key = None) -> None:
+    """Stop all machines of a run, and wait until they have stopped.
+
+    After a last exchange, each script receives SIGTERM so that it can save, and
+    each `thinwire run` exits with 0. To resume, run the same commands again.
+    """
+    from thinwire.cli.join.heartbeat import BY_REQUEST, ENDED
+    from thinwire.cli.join.registry import HEARTBEAT_INTERVAL, TAKEOVER_TIMEOUT
+
+    registry = open_run(place, key)
+    registry.call(registry.poll, 0)
+    if registry.call(registry.finisher, 0) is not None and not registry.alive(
+        registry.seen, TAKEOVER_TIMEOUT
+    ):
+        echo(f"the run in {registry.store} has finished already")
+        return
+    registry.call(registry.ask_to_stop, 0)
+    echo(f"the machines of {registry.store} are told to stop after a last exchange")
+    ended: set[int] = set()
+    while True:
+        heartbeats = registry.heartbeats(2 * TAKEOVER_TIMEOUT)
+        for machine in (m for m, r in heartbeats.items() if r.state in ENDED and m not in ended):
+            ended.add(machine)
+            last = heartbeats[machine]
+            echo(f"machine {machine} has {last.state} at step {last.step:,}")
+        if all(heartbeat.state in (*ENDED, "silent") for heartbeat in heartbeats.values()):
+            break
+        time.sleep(HEARTBEAT_INTERVAL / 10)
+        try:
+            registry.call(registry.poll, 0)
+        except ConfigError:
+            if any(r.state in ("starting", "training") for r in heartbeats.values()):
+                registry.call(registry.poll, 2 * TAKEOVER_TIMEOUT)
+            else:
+                break  # The listener has exited with the last machine.
+    has_obeyed = {
+        m for m, r in heartbeats.items() if r.reason == BY_REQUEST or r.state == "finished"
+    }
+    if away := sorted(heartbeats.keys() - has_obeyed):
+        echo(f"machines {away} are away; each will exit with 0 when it is started next")
+    echo("the run is stopped, and the same commands continue it")
+
+
+def open_run(place: str | None, key: Path | None) -> Registry:
+    """Returns the registry of the join-mode run at a place that the user has given.
+
+    Raises:
+        ConfigError: there is none, or it needs another key.
+    """
+    from thinwire.cli.join.registry import RESTORE_TIMEOUT, Registry
+    from thinwire.transport.listener import open_place
+
+    with place_and_key(place, key) as (text, key_file):
+        where = place_of(text)
+        if "://" not in where and not os.path.isdir(where):
+            raise ConfigError(f"{where} is not a folder; give what the machines give to --join")
+        registry = Registry(open_place(where, key=key_file))
+    if registry.store.restarts and registry.find(0) is None:
+        time.sleep(RESTORE_TIMEOUT)  # A new listener first asks its callers for a run.
+    if (seed := registry.find(0)) is None:
+        raise ConfigError(
+            f"{registry.store} holds no run of `thinwire run --join`. For workers with tw.Bucket "
+            "use `thinwire bucket-status`, and for a hub `thinwire hub-status`"
+        )
+    registry.seed = seed
+    return registry

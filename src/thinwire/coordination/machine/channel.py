@@ -1,0 +1,383 @@
+"""The channel between a machine's launcher and the processes of its command: a private folder.
+
+    view            from the launcher: what the heartbeats of the other machines say
+    status          from the script's first rank, after each step
+    traffic         from the launcher: the bytes that it has sent and received
+    stopping        exists once either has seen a signal to stop
+    halted          exists after the last round that `thinwire stop` asks for
+    notified        exists for a few steps after SIGUSR1 or SIGUSR2, which may mean "save and exit"
+    restart         the script has saved nothing yet, and must start again with sharded data
+    undecided       from the launcher: the run may yet be replaced by a new experiment
+    first_step      the steps that the script had when it came to its first one
+    begun, trained  the last training that a process of the command has begun, and has finished
+    trains.123      the process with this number has rounds
+    signalled.123   its own handler has been called
+    error.123       the error with which it has ended
+
+The launcher alone writes and reads heartbeats in the run's store, so rounds send nothing for them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any, Literal, NamedTuple
+
+from thinwire.base.platforms import native
+from thinwire.base.units import format_seconds, format_size
+
+State = Literal["starting", "training", "stopping", "stopped", "failed", "finished", "silent"]
+"""What a machine is doing. It is "silent" if its launcher has sent no heartbeat for a while."""
+RUNNING: tuple[State, ...] = ("starting", "training")
+STOPPING = "stopping"
+HALTED = "halted"
+NOTIFIED = "notified"
+RESTART = "restart"
+UNDECIDED = "undecided"
+FIRST_STEP = "first_step"
+BEGUN = "begun"
+TRAINED = "trained"
+STATUS_BYTES = 3072
+TransferKind = Literal[
+    "model", "frozen", "rounds", "send", "receive", "store", "store frozen", "state"
+]
+ACTIVITIES: dict[TransferKind, str] = {
+    "model": "receives the run's model",
+    "frozen": "receives the run's frozen tensors",
+    "rounds": "replays the run's latest rounds",
+    "send": "sends its update",
+    "receive": "receives a round's updates",
+    "store": "stores the run's model in the background",
+    "state": "stores the run's state",
+    "store frozen": "stores the run's frozen tensors in the background",
+}
+
+
+class Transfer(NamedTuple):
+    """A long transfer of one machine, of which `done` of `total` bytes have crossed its link.
+
+    Example:
+        >>> print(Transfer("model", 12_000_000, 48_000_000, 90.0))
+        receives the run's model: 12.0 MB of 48.0 MB (25 %), 90 s left
+    """
+
+    kind: TransferKind
+    done: int
+    total: int
+    seconds_left: float
+    """0 if that is not known."""
+
+    @property
+    def catches_up(self) -> bool:
+        """Whether its machine is on its way to the run's newest model."""
+        return self.kind in ("model", "frozen", "rounds")
+
+    def __str__(self) -> str:
+        percent = 100 * self.done // max(1, self.total)
+        left = (
+            f", {format_seconds(round(self.seconds_left))} left" if self.seconds_left >= 1 else ""
+        )
+        sizes = f"{format_size(self.done)} of {format_size(self.total)}"
+        return f"{ACTIVITIES[self.kind]}: {sizes} ({percent} %){left}"
+
+
+def transfer_of(data: Sequence[Any] | None) -> Transfer | None:
+    """Returns the transfer in plain data; None for none."""
+    return Transfer(*data) if data else None
+
+
+class ExchangeStatus(NamedTuple):
+    """How a machine exchanges its gradients. The names of its fields are keys of `status --json`.
+
+    Args:
+        bits: of each entry.
+        owners: how many machines sum shards; 0 if two swap their gradients.
+        is_owner: 1 if this is one of them.
+        relayed: how many machines it reaches only through the listener.
+        gradients_on_link: those that the busiest link carries each way in a step.
+        overlap: the share of the transfer that runs during the backward pass.
+    """
+
+    bits: int
+    owners: int
+    is_owner: int
+    relayed: int
+    gradients_on_link: float
+    overlap: float
+
+    def __str__(self) -> str:
+        route = "swapped between two machines"
+        if self.owners:
+            route = f"summed by {self.owners} of the machines"
+        return (
+            f"gradients: {self.bits} bits, {route}; the busiest link carries "
+            f"{self.gradients_on_link:.3g} per step, {self.overlap:.0%} of it during the backward "
+            "pass"
+        )
+
+
+class Peer(NamedTuple):
+    """What the rounds need of another machine's heartbeat.
+
+    Args:
+        state: what it is doing.
+        incarnation: a random number that names this start of its command.
+        is_old: whether it had ended a while before this machine started.
+        first_step: the steps that its script had when it began; -1 before that.
+        holds: the folders of the phases whose model it has.
+        has_rounds: whether it has taken part in a round since its start.
+        idle_at: the step at which its script has paused for long; else 0.
+        steps: at which its script is expected to end; 0 if that is not known.
+        listens: whether the run's store is on its own disk.
+        is_transferring: whether a call of its rounds has been moving bytes for a while.
+        transfer: the progress of that, if it is known.
+        uploads: whether it stores the model in the background.
+        trains, alone: see `Status`.
+        is_hung: whether its script has made no progress for minutes.
+    """
+
+    state: State
+    incarnation: int = 0
+    is_old: bool = False
+    first_step: int = -1
+    holds: tuple[str, ...] = ()
+    has_rounds: bool = False
+    idle_at: int = 0
+    steps: int = 0
+    listens: bool = False
+    is_transferring: bool = False
+    transfer: Transfer | None = None
+    uploads: bool = False
+    trains: tuple[str, ...] = ()
+    alone: tuple[str, ...] = ()
+    is_hung: bool = False
+
+
+class ClusterView(NamedTuple):
+    """What the launcher has read in the run's store.
+
+    Args:
+        peers: the other machines that have a heartbeat.
+        stop: whether `thinwire stop` was called.
+        store_was_lost: whether the store has lost the run, and has its name again.
+        is_connected: False while the store does not answer, and the rest is out of date.
+        wants_model: whether `thinwire export` waits for a machine that trains alone.
+    """
+
+    peers: dict[int, Peer]
+    stop: bool = False
+    store_was_lost: bool = False
+    is_connected: bool = True
+    wants_model: bool = False
+
+
+@dataclass
+class Status:
+    """How far a script is.
+
+    Args:
+        first_step: the steps that it had when it began; -1 before that.
+        step: those that it has now.
+        steps: at which it is expected to end; 0 if that is not known.
+        taken: the steps that this process has taken itself.
+        step_weight: what each adds to `step`; above 1 if the script keeps up on a slower machine.
+        round: the run's, after its last one.
+        rounds: in how many this process has taken part.
+        holds: the folders of the phases whose model it has.
+        loss_sum, losses: the sum of the losses of so many steps.
+        waited: seconds for which rounds have held it up.
+        waits_since: the monotonic clock when the current wait began; else 0.
+        has_open_round: whether a round of its own has begun, and not ended.
+        moving_since: like `waits_since`, for a store call that may move many bytes.
+        transfer_since: the same for `transfer`.
+        transfer: a `Transfer` for which its rounds wait; empty if there is none.
+        upload: one in the background.
+        activity: counts its evaluations' batches and its transfers, which show that it is alive.
+        H: the local steps of its rounds.
+        traffic: the bytes that its machine has sent and received.
+        left_out: the share of the data so far that machines which were away have not trained on.
+        trains: if steps are split, the folder of each optimizer that trains or is about to.
+        alone: those of them whose newest model is on this machine only.
+        share: the fraction of each step that it computes; -1 unless steps are split.
+        behind: the steps by which the run is ahead of it.
+        exchange: an `ExchangeStatus`; empty unless it takes synchronous steps with others.
+    """
+
+    first_step: int = -1
+    step: int = 0
+    steps: int = 0
+    taken: int = 0
+    step_weight: float = 1.0
+    round: int = 0
+    rounds: int = 0
+    holds: list[str] = field(default_factory=list)
+    loss_sum: float = 0.0
+    losses: int = 0
+    waited: float = 0.0
+    waits_since: float = 0.0
+    has_open_round: bool = False
+    moving_since: float = 0.0
+    transfer_since: float = 0.0
+    transfer: Sequence[Any] = ()
+    upload: Sequence[Any] = ()
+    activity: int = 0
+    H: int = 0
+    traffic: Sequence[int] = (0, 0)
+    left_out: float = 0.0
+    trains: list[str] = field(default_factory=list)
+    alone: list[str] = field(default_factory=list)
+    share: float = -1.0
+    behind: int = 0
+    exchange: Sequence[float] = ()
+
+
+class Channel(ABC):
+    """What launcher and command share: flags, the launcher's view, and the script's status."""
+
+    @abstractmethod
+    def mark(self, flag: str, text: str = "") -> None:
+        """Sets a flag."""
+
+    @abstractmethod
+    def unmark(self, flag: str) -> None:
+        """Clears a flag, if it is set."""
+
+    @abstractmethod
+    def has(self, flag: str) -> bool:
+        """Returns whether a flag is set."""
+
+    @abstractmethod
+    def text_of(self, flag: str) -> str:
+        """Returns the text with which a flag was set; "" if it is not set."""
+
+    @abstractmethod
+    def publish(self, view: ClusterView) -> None:
+        """Gives the command the launcher's view."""
+
+    @abstractmethod
+    def view(self) -> ClusterView:
+        """Returns the launcher's newest view."""
+
+    @abstractmethod
+    def report(self, status: Status) -> None:
+        """Gives the launcher the script's status."""
+
+    def report_soon(self, status: Status) -> None:
+        """Like `report`, for what changes in every step. It may arrive a little later."""
+        self.report(status)
+
+    @abstractmethod
+    def status(self) -> Status | None:
+        """Returns the script's status; None if it has none, or is just writing it."""
+
+    def is_stopping(self) -> bool:
+        """Returns whether this machine was told to stop."""
+        return self.has(STOPPING)
+
+    def is_notified(self) -> bool:
+        """Returns whether it has just had a signal that may mean "save and exit"."""
+        return self.has(NOTIFIED)
+
+    def was_signalled(self) -> bool:
+        """Returns whether a signal may be the reason if the script ends now."""
+        return self.has(STOPPING) or self.has(NOTIFIED)
+
+    def halt(self) -> None:
+        """Records that the script has had the last round that `thinwire stop` asks for."""
+        self.mark(HALTED)
+        self.mark(STOPPING)
+
+
+class FolderChannel(Channel):
+    """The private folder. A full disk only makes its content stale."""
+
+    def __init__(self, folder: Path) -> None:
+        self.folder = folder
+        self._view = ClusterView({})
+        self._view_text = b""
+        self._status_file: int | None = None
+
+    def mark(self, flag: str, text: str = "") -> None:
+        with suppress(OSError):
+            (self.folder / flag).write_text(text)
+
+    def unmark(self, flag: str) -> None:
+        with suppress(OSError):
+            native.remove(self.folder / flag)
+
+    def has(self, flag: str) -> bool:
+        return os.path.exists(self.folder / flag)
+
+    def text_of(self, flag: str) -> str:
+        with suppress(OSError, ValueError):
+            return (self.folder / flag).read_text()
+        return ""
+
+    def publish(self, view: ClusterView) -> None:
+        text = json.dumps(view).encode()
+        if text == self._view_text and self.has("view"):
+            return
+        with suppress(OSError):
+            self.folder.mkdir(0o700, exist_ok=True)  # Systems clean up their temporary folders.
+            (self.folder / "view.part").write_bytes(text)
+            native.replace(self.folder / "view.part", self.folder / "view")
+            self._view = view
+            self._view_text = text
+
+    def view(self) -> ClusterView:
+        with suppress(OSError):
+            text = (self.folder / "view").read_bytes()
+            if text != self._view_text:
+                peers, *flags = json.loads(text)
+                self._view = ClusterView({int(m): _peer(peer) for m, peer in peers.items()}, *flags)
+                self._view_text = text
+        return self._view
+
+    def publish_traffic(self, sent: int, received: int) -> None:
+        """Gives the command the bytes that the launcher has moved over this machine's link."""
+        with suppress(OSError):
+            # One write in place, since each message calls this.
+            file = os.open(f"{self.folder}/traffic", os.O_WRONLY | os.O_CREAT, 0o600)
+            try:
+                os.write(file, b"%20d %20d" % (sent, received))
+            finally:
+                os.close(file)
+
+    def traffic(self) -> tuple[int, int]:
+        """Returns what `publish_traffic` was last given."""
+        with suppress(ValueError):
+            sent, received = map(int, self.text_of("traffic").split())
+            return sent, received
+        return 0, 0
+
+    def report(self, status: Status) -> None:
+        # One write in place, since this is called many times a second.
+        with suppress(OSError):
+            if self._status_file is not None and not os.fstat(self._status_file).st_nlink:
+                os.close(self._status_file)
+                self._status_file = None
+            if self._status_file is None:
+                self._status_file = os.open(self.folder / "status", os.O_WRONLY | os.O_CREAT, 0o600)
+            text = json.dumps(vars(status)).encode()
+            native.overwrite(self._status_file, text.ljust(STATUS_BYTES))
+
+    def close(self) -> None:
+        """Closes the file of the status."""
+        if self._status_file is not None:
+            os.close(self._status_file)
+        self._status_file = None
+
+    def status(self) -> Status | None:
+        with suppress(OSError, ValueError, TypeError):
+            return Status(**json.loads((self.folder / "status").read_bytes()))
+        return None
+
+
+def _peer(data: Sequence[Any]) -> Peer:
+    peer = Peer(*data)
+    return peer._replace(transfer=transfer_of(peer.transfer))

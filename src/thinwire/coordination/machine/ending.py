@@ -1,0 +1,18 @@
+"""Keeps a late machine from training a finished run again."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from thinwire.coordination.machine.channel import Peer
+from thinwire.errors import ConfigError
+
+
+def refuse_after_end(peers: Mapping[int, Peer]) -> None:
+    """Raises a ConfigError if a machine without the run's model would repeat a finished run."""
+    for machine, peer in peers.items():
+        if peer.state == "finished" and peer.first_step >= 0:
+            raise ConfigError(
+                f"this machine has come too late: machine {machine} has finished the training "
+                "meanwhile. Take the model that its script has saved"
+            )

@@ -1,0 +1,61 @@
+"""Follows a long transfer: for the log, and through the launcher for the other machines."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from thinwire.base.log import LOG
+from thinwire.base.system import System
+from thinwire.coordination.machine.channel import Transfer, TransferKind
+
+FIRST_LINE = 5.0
+MAX_LINE_INTERVAL = 120.0
+"""Seconds before a transfer's first line in the log. Each further gap is twice as long, up to the
+second number."""
+
+
+class TransferMeter:
+    """Follows the transfers of one thread, one after another.
+
+    Args:
+        name: the machine's, for the log.
+        system: has the clock.
+
+    Attributes:
+        on_change: gets the transfer whenever it changes, and None when it has ended.
+        current: the transfer that is running.
+    """
+
+    def __init__(self, name: str, system: System) -> None:
+        self.on_change: Callable[[Transfer | None], None] = lambda transfer: None
+        self.current: Transfer | None = None
+        self._name = name
+        self._system = system
+        self._began = 0.0
+        self._done_at_begin = 0
+        self._next_line = 0.0
+        self._line_interval = FIRST_LINE
+
+    def update(self, kind: TransferKind, done: int, total: int) -> None:
+        """Takes the progress of a transfer; the first call begins it."""
+        now = self._system.monotonic()
+        if self.current is None:
+            self._began = now
+            self._done_at_begin = done
+            self._line_interval = FIRST_LINE
+            self._next_line = now + FIRST_LINE
+        moved = done - self._done_at_begin
+        total = max(done, total)
+        seconds_left = round((now - self._began) * (total - done) / moved, 1) if moved > 0 else 0.0
+        self.current = Transfer(kind, done, total, seconds_left)
+        if now >= self._next_line and moved > 0:
+            self._line_interval = min(MAX_LINE_INTERVAL, 2 * self._line_interval)
+            self._next_line = now + self._line_interval
+            LOG.info("%s %s", self._name, self.current)
+        self.on_change(self.current)
+
+    def end(self) -> None:
+        """Ends the transfer, if one is running."""
+        if self.current is not None:
+            self.current = None
+            self.on_change(None)

@@ -1,0 +1,128 @@
+"""Refuses a machine that has loaded the checkpoint of another run, with any kind of steps.
+
+    machines/origins/0/2    the `Origin` with which machine 2 has begun the script's optimizer 0
+
+A checkpoint names its origin: the seed of the run that has trained it from the start. A run that
+begins from a checkpoint inherits that name. The machine with the lowest number defines it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from thinwire.coordination.machine.channel import RUNNING, Channel
+from thinwire.coordination.membership.arrival import MIN_WAIT, POLL_INTERVAL
+from thinwire.coordination.membership.rendezvous import START_TIMEOUT
+from thinwire.coordination.store.calls import (
+    Get,
+    Names,
+    Pause,
+    StoreCoroutine,
+    now,
+    replace_object,
+)
+from thinwire.coordination.store.layout import DEFAULT_WAIT, numbers
+from thinwire.errors import ConfigError
+
+ORIGINS = "machines/origins"
+
+
+class Origin(NamedTuple):
+    """Where a machine's model comes from.
+
+    Args:
+        name: in its checkpoint; "" if it has none, or if that names no run.
+        is_plain: whether it has a checkpoint that names no run, as one saved without thinwire.
+    """
+
+    name: str = ""
+    is_plain: bool = False
+
+
+@dataclass(frozen=True)
+class OriginCheck:
+    """The check of one optimizer.
+
+    Args:
+        machine: this machine's number.
+        optimizer: the optimizer's.
+        seed: the run's.
+        channel: to the launcher; None if this host has none.
+        name_in_rounds: returns the origin in the settings of the run's rounds; None without any.
+            Earlier releases have stored it only there, or "" if they did not know it.
+    """
+
+    machine: int
+    optimizer: int
+    seed: int
+    channel: Channel | None
+    name_in_rounds: Callable[[], str | None]
+
+    def admit(self, own: Origin, may_wait: bool = True) -> StoreCoroutine[str]:
+        """Returns the name for this machine's checkpoints. It `may_wait` for the first machine.
+
+        Raises:
+            ConfigError: its checkpoint is of another run.
+        """
+        is_foreign = own.name not in ("", name_of_run(self.seed))
+        stored = yield from self._read(awaits_first=may_wait and (is_foreign or own.is_plain))
+        if not stored and (yield Names("states")):
+            own = own._replace(is_plain=True)  # An earlier release may have left out the name.
+        # A machine that has been the only one may change its mind.
+        is_first = all(each > self.machine for each in stored) or {*stored} == {self.machine}
+        names = [] if is_first else [each.name for each in stored.values()]
+        if (is_first or is_foreign) and (in_rounds := self.name_in_rounds()) is not None:
+            names.insert(0, in_rounds)
+        is_of_other = is_foreign and bool(names) and not {"", own.name} & {*names}
+        # A script may save its optimizer in a way that drops our name, and resume from that.
+        is_new = not is_first and self.machine not in stored
+        is_only_plain = own.is_plain and is_new and not any(o.is_plain for o in stored.values())
+        if is_of_other or is_only_plain:
+            raise ConfigError(
+                "this machine has loaded a checkpoint of another run than the one that it joins. "
+                "Start it without that checkpoint; or copy the checkpoint to all machines, and "
+                "give a new folder"
+            )
+        name = next(filter(None, [own.name, *names]), name_of_run(self.seed))
+        if (admitted := own._replace(name=name)) != stored.get(self.machine):
+            path = f"{ORIGINS}/{self.optimizer}/{self.machine}"
+            yield from replace_object(path, json.dumps(admitted).encode())
+        return name
+
+    def _read(self, awaits_first: bool) -> StoreCoroutine[dict[int, Origin]]:
+        """Returns what the machines have stored, in their order."""
+        folder = f"{ORIGINS}/{self.optimizer}"
+        began = yield from now()
+        while True:
+            machines = numbers((yield Names(folder)))
+            waited = (yield from now()) - began
+            lowest = min([*machines, self.machine])
+            if not awaits_first or self.machine in machines or not self._expects(lowest, waited):
+                break
+            yield Pause(POLL_INTERVAL)
+        objects = yield Get(tuple(f"{folder}/{machine}" for machine in machines))
+        stored = {}
+        for machine, data in zip(machines, objects, strict=True):
+            with suppress(ValueError, TypeError):
+                name, is_plain = json.loads(data or b"")
+                stored[machine] = Origin(str(name), bool(is_plain))
+        return stored
+
+    def _expects(self, below: int, waited: float) -> bool:
+        """Returns whether a machine with a lower number is yet to store its origin."""
+        if self.channel is None:
+            return below > 0 and waited < DEFAULT_WAIT
+        peers = self.channel.view().peers
+        is_coming = any(m < below and peer.state in RUNNING for m, peer in peers.items())
+        # A launcher needs a heartbeat to learn of another machine.
+        is_unknown = any(m not in peers for m in range(below)) and waited < MIN_WAIT
+        return is_unknown or (is_coming and waited < START_TIMEOUT)
+
+
+def name_of_run(seed: int) -> str:
+    """Returns the origin of a run that has begun without any checkpoint."""
+    return f"{seed:08x}"

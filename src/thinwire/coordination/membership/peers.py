@@ -1,0 +1,106 @@
+"""What the heartbeats of the other machines mean for this one's waits. No clock, and no store."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from thinwire.coordination.machine.channel import RUNNING, ClusterView, Peer
+
+Peers = Mapping[int, Peer]
+
+
+def excused(peers: Peers, is_early: bool) -> set[int]:
+    """Returns the machines whose heartbeats say why they miss a round.
+
+    If a round ends early, the machine that has ended it has read a reason sooner than this one.
+    """
+    unexplained = ("silent",) if is_early else ("silent", "training")
+    return {m for m, peer in peers.items() if peer.state not in unexplained or peer.idle_at}
+
+
+def longest_scripts(peers: Peers) -> set[int]:
+    """Returns the machines whose scripts are not known to end before another's."""
+    most = max((peer.steps for peer in peers.values()), default=0)
+    return {machine for machine, peer in peers.items() if peer.steps == most}
+
+
+def just_ended(peers: Peers) -> set[int]:
+    """Returns the machines that a new run begins without. An older failure may be fixed by now."""
+    return {m for m, peer in peers.items() if peer.state not in RUNNING and not peer.is_old}
+
+
+def holding(peers: Peers, folder: str) -> list[int]:
+    """Returns the machines that train, and have the newest model of the phase in this folder."""
+    training = (m for m, p in peers.items() if p.state == "training" and folder in p.holds)
+    return sorted(set(training) - catching_up(peers) - training_alone(peers, folder))
+
+
+def optimizer_folder(folder: str) -> str:
+    """Returns the folder of an optimizer's first phase, given that of any."""
+    return folder.partition("/phase-")[0]
+
+
+def partners(peers: Peers, folder: str) -> set[int]:
+    """Returns the machines that could split the steps of this folder's optimizer."""
+    own = optimizer_folder(folder)
+    return {m for m, peer in peers.items() if peer.state in RUNNING and own in peer.trains}
+
+
+def training_alone(peers: Peers, folder: str) -> set[int]:
+    """Returns those `partners` that have a model which the store lacks."""
+    return {m for m in partners(peers, folder) if optimizer_folder(folder) in peers[m].alone}
+
+
+def must_join(view: ClusterView, folder: str, was_cut_off: bool) -> bool:
+    """Returns whether a machine that trains alone must now take its model to the store."""
+    is_asked = view.stop or view.wants_model or bool(partners(view.peers, folder))
+    return view.is_connected and (is_asked or was_cut_off)
+
+
+def catching_up(peers: Peers) -> set[int]:
+    """Returns the machines that are on their way to the run's newest model."""
+    running = {m: peer for m, peer in peers.items() if peer.state in RUNNING}
+    return {m for m, peer in running.items() if peer.transfer and peer.transfer.catches_up}
+
+
+def turn_to_store(peers: Peers, folder: str, machine: int, listens: bool) -> int:
+    """Returns how many machines should store the model rather than this one.
+
+    A listener comes first, since its store is on its own disk.
+
+    Example:
+        >>> peers = {0: Peer("training", holds=("",)), 2: Peer("starting", listens=True)}
+        >>> turn_to_store(peers, "", 1, listens=False), turn_to_store(peers, "", 1, listens=True)
+        (1, 0)
+    """
+    able = [m for m in holding(peers, folder) if not peers[m].idle_at]
+    return sum((not peers[m].listens, m) < (not listens, machine) for m in able)
+
+
+def seed_machine_of(
+    peers: Peers, machine: int, usual: int, own: int | None, must_decide: bool
+) -> int | None:
+    """Returns the machine whose model seeds a new run; None if it is too early to tell.
+
+    That is the usual one, unless it has stopped, or it has no checkpoint and another one has.
+
+    Args:
+        peers: the heartbeats of the others.
+        machine: this one.
+        usual: the answer if nothing else is known.
+        own: the steps that this script had when it began; None if checkpoints do not matter.
+        must_decide: whether to decide without the machines that are still starting.
+
+    Example:
+        >>> seed_machine_of({1: Peer("training", first_step=800)}, 0, 0, 0, False)
+        1
+    """
+    steps = {m: peer.first_step for m, peer in peers.items() if peer.state in RUNNING}
+    steps[machine] = own or 0
+    if own is None:
+        return usual if usual in steps else min(steps)
+    if steps.get(usual, 0) > 0:
+        return usual
+    if min(steps.values()) < 0 and not must_decide:
+        return None
+    return max(steps, key=lambda m: (steps[m], m == usual, -m))

@@ -1,0 +1,124 @@
+"""The barrier at the start of a new run, at which machines learn each other's ranks and batches.
+
+    machines/ranks/2    the `MachineShape` of machine 2
+    machines/speeds/2   its `SpeedInfo`
+
+Each object is created once, so a machine that returns finds the shapes with which the run began.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from thinwire.base.backoff import doubling
+from thinwire.base.log import LOG
+from thinwire.coordination.machine.channel import Channel
+from thinwire.coordination.machine.identity import MachineId
+from thinwire.coordination.membership.peers import just_ended
+from thinwire.coordination.membership.waits import FIRST_REMINDER
+from thinwire.coordination.plans.shape import MachineShape
+from thinwire.coordination.store.calls import (
+    MIN_POLL,
+    REMINDER_INTERVAL,
+    Create,
+    Get,
+    Pause,
+    StoreCoroutine,
+    now,
+)
+
+START_TIMEOUT = 600.0
+"""Seconds for which a new run waits for all its machines."""
+_SHAPE = re.compile(rb"[1-9]\d{0,5}( \d{1,9} [1-9]\d{0,5}( [a-z]+(:\d{1,9}){3})?)?")
+"""Up to format 5, an object holds the number of ranks alone."""
+
+
+class SpeedInfo(NamedTuple):
+    """What a machine knows about its speed before its first step; 0 means unknown.
+
+    It is stored as a JSON list, so the order of the fields must not change.
+
+    Args:
+        user_speed: the value of its `--speed`.
+        step_seconds: the time of one step in its last run of this command.
+        hardware: a name that equally fast ranks share.
+        flops: the floating-point operations per second of one rank.
+    """
+
+    user_speed: float = 0.0
+    step_seconds: float = 0.0
+    hardware: str = ""
+    flops: float = 0.0
+
+    @staticmethod
+    def read(data: bytes | None) -> SpeedInfo:
+        """Parses a stored object; returns the defaults if it is missing or corrupt."""
+        with suppress(ValueError, TypeError):
+            known = SpeedInfo(*json.loads(data or b""))
+            numbers = (known.user_speed, known.step_seconds, known.flops)
+            if all(0 <= number < math.inf for number in numbers):
+                return known
+        return SpeedInfo()
+
+    def stored(self, machine: int, folder: str = "speeds") -> Create:
+        """Returns the request that writes this to the store."""
+        return Create(f"machines/{folder}/{machine}", json.dumps(self).encode())
+
+
+def exchange_shapes(
+    identity: MachineId, own: MachineShape, speed: SpeedInfo, channel: Channel | None, logs: bool
+) -> StoreCoroutine[list[MachineShape]]:
+    """Returns the shape with which each machine has begun; waits for those of a new run.
+
+    Args:
+        identity: this machine's.
+        own: its shape; it also stands in for those of machines that do not come.
+        speed: what it knows of its speed.
+        channel: to its launcher, which knows of machines that have failed.
+        logs: whether this process says what it waits for.
+    """
+    names = tuple(f"machines/ranks/{machine}" for machine in range(identity.machines))
+    text = " ".join(map(str, own)).strip().encode()
+
+    def store_own() -> StoreCoroutine[None]:
+        if identity.machines > 1:
+            yield speed.stored(identity.machine)  # First, so that it is there when the shape is.
+        yield Create(names[identity.machine], text)
+
+    yield from store_own()
+    if identity.is_elastic:  # It waits for nobody, and refuses a machine of another shape.
+        return [own] * identity.machines
+    began = yield from now()
+    pauses = doubling(MIN_POLL, 1.0)
+    next_reminder = FIRST_REMINDER
+    while None in (stored := (yield Get(names))):
+        missing = [machine for machine, data in enumerate(stored) if data is None]
+        if identity.machine in missing:  # A new listener has replaced the one that had it.
+            yield from store_own()
+        may_come = channel is None or not just_ended(channel.view().peers).issuperset(missing)
+        waited = (yield Pause(next(pauses))) - began
+        if identity.awaits_all:
+            if waited > next_reminder and logs:
+                next_reminder += REMINDER_INTERVAL
+                present = identity.machines - len(missing)
+                LOG.info("waiting for all %d machines; %d can begin", identity.machines, present)
+        elif waited > START_TIMEOUT or not may_come:
+            for machine in missing:
+                yield speed._replace(user_speed=0.0).stored(machine)
+                yield Create(names[machine], text)
+        elif waited > next_reminder and logs:
+            next_reminder += REMINDER_INTERVAL
+            LOG.info(
+                "machine %d waits for machines %s to start; in %.0f s it begins without them",
+                identity.machine, missing, START_TIMEOUT - waited,
+            )  # fmt: skip
+    return [_parsed(data) if _SHAPE.fullmatch(data) else own for data in stored]
+
+
+def _parsed(data: bytes) -> MachineShape:
+    fields: list[Any] = [int(word) if word.isdigit() else word for word in data.decode().split()]
+    return MachineShape(*fields)

@@ -1,0 +1,125 @@
+"""One machine's side of the plans: its part of each step, and how its steps count."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.log import log_plan
+from thinwire.coordination.plans.plan import Plan, Slot
+
+MAX_READ_AHEAD = 32
+"""No loader is expected to have cut the batches of more steps."""
+
+
+class Dealer:
+    """Deals this machine its items, and knows how far it has read.
+
+    Args:
+        machine: this machine's number.
+        logs: returns whether this process logs new plans.
+
+    Attributes:
+        cut: how the present training is split.
+        leader: what follows the optimizer whose rounds choose the plans.
+        plans: the run's latest; if a loader is sharded, all of them. Empty before the run's start.
+        skims: whether it runs through steps that need no training, on their smallest parts.
+    """
+
+    def __init__(self, machine: int, logs: Callable[[], bool] = lambda: True) -> None:
+        self.machine = machine
+        self.logs = logs
+        self.cut = Cut("batch")
+        self.leader: object = None
+        self.plans: list[Plan] = []
+        self.skims = False
+        self._furthest: Slot | None = None
+
+    def follow(self, plans: Sequence[Plan]) -> None:
+        """Takes the run's latest plans, and logs what they change."""
+        if self.plans and self.plans[-1] != plans[-1] and self.logs():
+            log_plan(self.plans[-1], plans[-1], self.cut, self.machine)
+        self.plans = list(plans)
+
+    def plan_at(self, epoch: int, at: int) -> Plan:
+        """Returns the plan that holds at a position."""
+        begun = [each for each in self.plans if (each.epoch, each.at) <= (epoch, at)]
+        return begun[-1] if begun else self.plans[0]
+
+    def deal(self, cut: Cut, slot: Slot) -> tuple[Callable[[int], list[int]], Plan]:
+        """Returns a function from a slot's size to this machine's indices, and the slot's plan.
+
+        The function can be pickled, since only a worker knows the size of a stream's batch.
+        """
+        self.cut = cut
+        self._furthest = max(self._furthest or slot, slot)
+        plan = self.plan_at(slot.epoch, slot.at)
+        if self.skims:
+            plan = plan.only_for(int(not self.machine))
+        shares = list(plan.shares)
+        if self.machine not in plan.members and not self.skims:
+            # Its optimizer warms up on a part like the one that it will have.
+            shares[self.machine] = math.ceil(sum(shares) / len(plan.takers))
+        step = slot.epoch * (slot.length or 1) + slot.at
+        return partial(cut.taken, shares, self.machine, step), plan
+
+    def valid_plan(self, plan: Plan | None) -> Plan:
+        """Returns the plan of a part; the newest if it was dealt before the run's were known."""
+        return plan if plan in self.plans else self.plans[-1]
+
+    def is_idle(self, plan: Plan | None) -> bool:
+        """Returns whether other machines train on a part that this plan has dealt."""
+        return not self.valid_plan(plan).shares[self.machine]
+
+    def take_unread(self, late: int, slots_per_step: int) -> tuple[int, ...]:
+        """Returns a report's `unread`; () if nothing was dealt since the previous call.
+
+        Args:
+            late: the steps that the machine takes until it has the round's result.
+            slots_per_step: how many it reads in each.
+        """
+        furthest = self._furthest
+        self._furthest = None
+        if furthest is None:
+            return ()
+        first = furthest.after((1 + math.ceil(1.5 * late)) * slots_per_step)
+        return first.epoch, first.at
+
+    def training_begins(self) -> None:
+        """Applies the newest plan of split steps at once, since slots may be counted anew."""
+        if self.plans and self.plans[-1].splits_steps:
+            self.plans = [self.plans[-1]._replace(epoch=0, at=0)]
+        self._furthest = None
+
+
+class StepWeights:
+    """Counts a machine's whole steps in steps of the fastest machine.
+
+    Example:
+        >>> weights = StepWeights((3, 2), machine=1)
+        >>> [weights.next() for _ in range(4)]
+        [2, 1, 2, 1]
+
+    Attributes:
+        steps: that each machine takes in the same time.
+    """
+
+    def __init__(self, steps: Sequence[int], machine: int) -> None:
+        self.steps = tuple(steps)
+        self._own = steps[machine]
+        # The fraction of a step that earlier steps have left uncounted, as a numerator. It is
+        # rounded up: a machine that is ahead in its count cannot end before the others.
+        self._remainder = max(0, self._own - 1)
+
+    def next(self) -> int:
+        """Returns the weight of a further step. The machine must have a share."""
+        self._remainder += max(self.steps)
+        weight = max(1, self._remainder // self._own)
+        self._remainder -= weight * self._own
+        return weight
+
+    def take_back(self, steps: int) -> None:
+        """Lets the next steps count for less, after so many were counted too early."""
+        self._remainder -= steps * self._own

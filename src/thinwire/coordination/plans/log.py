@@ -1,0 +1,77 @@
+"""Logs what a new assignment changes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
+from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.plans.ratio import MAX_SLOWDOWN, relative_times
+
+
+def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
+    """Logs what a plan changes, on the machine with this number."""
+    if plan.how == "alone" or machine not in plan.members:
+        return
+    takers = plan.takers
+    ratio = ":".join(str(plan.shares[each]) for each in plan.members)
+    division = "split each step" if plan.splits_steps else "take steps"
+    joined = sorted({*plan.members} - {*before.members})
+    left = sorted({*before.takers} - {*plan.members})
+    if joined or left:
+        events = [f"machine {each} has joined" for each in joined]
+        events += [f"machine {each} has left" for each in left]
+        result = f"machines {', '.join(map(str, plan.members))} {division} in the ratio {ratio}"
+        if len(takers) == 1:
+            result = f"machine {takers[0]} takes whole steps"
+        LOG.info("%s, so %s", " and ".join(events), result)
+    elif plan.shares != before.shares:
+        how = "given" if plan.how == "typed" else plan.how or "assumed"
+        LOG.info("by their %s speeds, the machines %s in the ratio %s", how, division, ratio)
+    for each in sorted({*joined, *before.takers} & {*plan.members} - {*takers}):
+        log_warning(
+            "slow-machine", "machine %d %s. You may stop it", each, _why_no_share(plan, cut)
+        )
+
+
+def _why_no_share(plan: Plan, cut: Cut) -> str:
+    if not plan.splits_steps:
+        return (
+            f"is slow: by its given speed, a step takes over {MAX_SLOWDOWN} times as long as on "
+            "the fastest. It would only hold up the others, so it takes no part, and gets their "
+            "model at the end"
+        )
+    why = "is slow: even with the smallest part of a step it would hold up the others"
+    if cut.why:
+        return "stands by, since these steps cannot be split"
+    if len(plan.takers) == cut.capacity:
+        why = f"is one too many: {len(plan.takers)} machines already share {cut.in_words}"
+    return f"{why}. They take all samples, and do not wait for it"
+
+
+def log_stragglers(before: Collection[int], now: Collection[int]) -> None:
+    """Logs which machines with a shard are no longer waited for, and which are again."""
+    for machine in sorted({*now} - {*before}):
+        log_warning(
+            "slow-machine",
+            "machine %d is slow: a step takes over %d times as long as on the fastest. Until it is "
+            "quicker, rounds do not wait for it, and some of its data is left out",
+            machine, MAX_SLOWDOWN,
+        )  # fmt: skip
+    for machine in sorted({*before} - {*now}):
+        LOG.info("machine %d is quicker again, so rounds wait for it", machine)
+
+
+def log_wrong_ratio(plan: Plan, speeds: Sequence[float], speedup: float, why_fixed: str) -> None:
+    """Logs which `--speed` values a new run should get, since this one's plan cannot change."""
+    times = relative_times(plan.steps, speeds)
+    flags = [f"--speed {s:.2g} on machine {m}" for m, s in enumerate(speeds) if 0 < s < 1]
+    log_warning(
+        "slow-machine",
+        "machine %d is slow for its part of the steps, so the others wait, and the run takes "
+        "%.2g times as long as it could. %s. For a new run, give %s",
+        times.index(max(times)), speedup, why_fixed,
+        f"{', '.join(flags)}, and none on the others" if flags else "--speed 1 on all machines",
+    )  # fmt: skip

@@ -1,0 +1,293 @@
+"""The planner: who takes what from which step on, and whom a round waits for.
+
+`replan` is a pure function of the last assignment and of the machines' reports. A machine that
+reports has arrived, and one that does not has left. The writer of a round's manifest calls it, and
+all others read the result there.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping, Sequence
+from statistics import fmean
+from typing import Any, NamedTuple
+
+from thinwire.algorithm.step_report import StepReport
+from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.plan import KEPT_PLANS, Plan, plans_in, stored_plans
+from thinwire.coordination.plans.ratio import (
+    EQUAL_IF_ESTIMATED,
+    MAX_SLOWDOWN,
+    Workload,
+    relative_epoch_time,
+    relative_times,
+    speeds_of,
+    step_ratio_for,
+)
+from thinwire.coordination.plans.shards import group_size
+from thinwire.coordination.plans.shares import shares_for, step_time
+from thinwire.coordination.plans.streak import MIN_ROUNDS, MIN_SPEEDUP, ImbalanceStreak
+
+MIN_REFINEMENT = 1.04
+"""Unequal shares of a step change even for this speedup. A step's fixed cost hides a part of the
+difference between machines, so the first change falls short."""
+LARGE_SPEEDUP_IN_LOCKSTEP = 3.0
+MIN_SAVED_MS_IN_LOCKSTEP = 20_000
+"""Replace the usual limits while scripts without a sharded loader take equally many steps. Another
+ratio makes their step counts diverge for good, so that they evaluate and save different models."""
+MAX_DELAY = 1.25
+"""A machine with the smallest share of the batches may lengthen the rounds by this factor."""
+SLOW_ROUNDS = 3
+"""After so many rounds in a row in which it was slower, it is not waited for."""
+
+Reports = Mapping[int, StepReport]
+"""Those of one round, by machine."""
+
+
+class Review(NamedTuple):
+    """What the latest rounds show about the newest plan.
+
+    Args:
+        streak: the rounds in a row in which other shares would have been faster.
+        is_balanced: whether all machines were measured, and no other shares are much faster.
+        speeds: each machine's, relative to the fastest, once the evidence for other shares is
+            enough; else empty.
+        speedup: the factor by which those shares would be faster.
+    """
+
+    streak: ImbalanceStreak = ImbalanceStreak()
+    is_balanced: bool = False
+    speeds: tuple[float, ...] = ()
+    speedup: float = 1.0
+
+
+class Assignment(NamedTuple):
+    """The planner's state.
+
+    Args:
+        plans: the run's latest, the newest last.
+        awaited: the machines that a round waits for, unless their heartbeats say otherwise.
+        slow_rounds: for each machine, the rounds in a row in which it was too slow for any ratio.
+        review: of the newest plan.
+    """
+
+    plans: tuple[Plan, ...]
+    awaited: tuple[int, ...]
+    slow_rounds: tuple[int, ...] = ()
+    review: Review = Review()
+
+    @staticmethod
+    def of(plans: Sequence[Plan]) -> Assignment:
+        """Returns the assignment of these plans before any report."""
+        return Assignment(tuple(plans), tuple(plans[-1].takers))
+
+    @property
+    def newest(self) -> Plan:
+        """The plan that holds for all that is unread."""
+        return self.plans[-1]
+
+    @property
+    def stragglers(self) -> list[int]:
+        """The machines that have a share, and are too slow to be waited for."""
+        return sorted({*self.newest.takers} - {*self.awaited})
+
+    def forgetting(self, machines: Collection[int]) -> Assignment:
+        """Returns one in which those of these machines that have no share count as new."""
+        plan = self.newest
+        members = tuple(m for m in plan.members if plan.shares[m] or m not in machines)
+        if members == plan.members:
+            return self
+        following = plan._replace(members=members, number=plan.number + 1)
+        return self._replace(plans=(*self.plans, following))
+
+    def to_json(self) -> tuple[list[Any], list[Any]]:
+        """Returns the values of `RoundManifest.shares` and `RoundManifest.planner`."""
+        return stored_plans(self.plans[-KEPT_PLANS:]), list(self[1:])
+
+    def with_stored(self, plans: Sequence[Any] | None, rest: Sequence[Any] | None) -> Assignment:
+        """Returns the assignment that `to_json` has described; this one if that has no plan."""
+        later = plans_in(plans, self.newest)
+        if not later:
+            return self
+        if rest is None:  # An earlier release has stored it.
+            return Assignment.of(later)
+        awaited, slow_rounds, (streak, is_balanced, speeds, speedup) = rest
+        review = Review(ImbalanceStreak(*streak), is_balanced, tuple(speeds), speedup)
+        return Assignment(tuple(later), tuple(awaited), tuple(slow_rounds), review)
+
+
+def replan(before: Assignment, reports: Reports, work: Workload, H: int) -> Assignment:
+    """Returns the assignment after a round of H steps.
+
+    Example:
+        >>> first = Assignment.of([Plan.of_all("micro-batch", (1, 1))])
+        >>> reports = {m: StepReport(0, t, 0.5, unread=(0, 8)) for m, t in enumerate((0.1, 0.3))}
+        >>> plan = replan(first, reports, Workload([1, 1], cut=Cut("micro-batch", 8)), H=8).newest
+        >>> plan.shares, plan.at
+        ((3, 1), 8)
+    """
+    plan = before.newest
+    if plan.splits_steps and work.cut.unit == "batch":
+        return before  # A later training of the script cannot be split.
+    if plan.splits_steps:
+        review = _review_of_split_steps(before, reports, work.cut, H)
+    else:
+        review = _review_of_whole_steps(before, reports, work, H)
+    plans = before.plans
+    if (following := _next_plan(plan, review, reports, work)) is not None:
+        plans = (*plans, following)
+        review = Review()
+    slow_rounds = _slow_rounds(plans[-1], before.slow_rounds, reports)
+    return Assignment(plans, _awaited(plans, slow_rounds, reports), slow_rounds, review)
+
+
+# Speeds.
+
+
+def _review_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: int) -> Review:
+    plan = before.newest
+    whole_steps = []
+    for machine, share in enumerate(plan.shares):
+        report = reports.get(machine, StepReport())
+        is_timed = report.seconds > 0 and report.plan == plan.number
+        if share and not is_timed:
+            return Review()
+        whole_steps.append(report.seconds / report.fraction if is_timed else math.inf)
+    if any(each.speed for each in reports.values()):
+        return Review(is_balanced=True)
+    speeds = speeds_of(whole_steps)
+    present = step_time(plan.shares, speeds)
+    speedup = present / step_time(shares_for(speeds, cut), speeds)
+    has_equal_shares = len(set(plan.shares) - {0}) == 1
+    if speedup < (MIN_SPEEDUP if has_equal_shares else MIN_REFINEMENT):
+        return Review(is_balanced=True)
+    streak = before.review.streak.after(H * min(whole_steps) * present, speedup)
+    is_small = speedup < MIN_SPEEDUP
+    if is_small:
+        # The more plans a run has had, the longer a small gain must last, so shapes change rarely.
+        is_proven = streak.rounds >= MIN_ROUNDS * (1 + plan.number)
+    else:
+        is_proven = streak.is_enough_for(speedup)
+    return Review(streak, is_small, tuple(speeds) if is_proven else (), speedup)
+
+
+def _review_of_whole_steps(before: Assignment, reports: Reports, work: Workload, H: int) -> Review:
+    steps = before.newest.shares
+    seconds = [reports.get(m, StepReport()).seconds if n else math.inf for m, n in enumerate(steps)]
+    if not min(seconds) > 0:
+        return Review()  # A machine is absent, or has not measured its steps yet.
+    speeds = speeds_of(seconds)
+    best = step_ratio_for(speeds, work)
+    present = max(relative_times(steps, speeds))
+    speedup = max(
+        present / max(relative_times(best, speeds)),
+        relative_epoch_time(steps, speeds, work) / relative_epoch_time(best, speeds, work),
+    )
+    if speedup < MIN_SPEEDUP:
+        return Review(is_balanced=True)
+    streak = before.review.streak.after(H * min(seconds) * present, speedup)
+    is_lockstep = max(steps) == 1 and not work.has_shards and _can_change(reports)
+    if is_lockstep and speedup < LARGE_SPEEDUP_IN_LOCKSTEP:
+        is_proven = streak.rounds >= MIN_ROUNDS and streak.saved_ms >= MIN_SAVED_MS_IN_LOCKSTEP
+    else:
+        is_proven = streak.is_enough_for(speedup)
+    return Review(streak, False, tuple(speeds) if is_proven else (), speedup)
+
+
+def _can_change(reports: Reports) -> bool:
+    return all(each.unread for each in reports.values())
+
+
+# The next plan.
+
+
+def _next_plan(plan: Plan, review: Review, reports: Reports, work: Workload) -> Plan | None:
+    """Returns the plan for other machines, or for other speeds; None if this one stays."""
+    is_typed = any(each.speed for each in reports.values())
+    has_same_machines = {*plan.takers} <= reports.keys() <= {*plan.members}
+    is_outdated = not has_same_machines or (is_typed and plan.how != "typed")
+    # A sharded epoch has its length, so nobody can take over the shard of an absent machine.
+    if is_outdated and (plan.splits_steps or work.is_elastic):
+        shares = _shares_for(plan, _speeds_of_members(plan, reports), work)
+        members = tuple(reports)
+        how = "typed" if is_typed else ""
+    elif review.speeds and _can_change(reports):
+        shares = _shares_for(plan, review.speeds, work)
+        members = plan.members
+        how = "measured"
+    else:
+        return None
+    unread = max(tuple(each.unread) for each in reports.values())
+    if plan.splits_steps and not unread:
+        return None
+    # Without a loader, a plan holds at once.
+    return beginning_at(plan, shares, unread or (0, 0), work)._replace(members=members, how=how)
+
+
+def beginning_at(
+    last: Plan, shares: tuple[int, ...], unread: Sequence[int], work: Workload
+) -> Plan:
+    """Returns the plan after `last`, which begins as early as it can from an unread position."""
+    epoch, at = unread
+    if not last.splits_steps:
+        epoch, at = max((epoch, at), (last.epoch, last.at))
+        # It begins where a group of batches ends under both plans, so that a stream which resumes
+        # later finds the boundaries of its groups.
+        groups = (group_size(work.samples, each) for each in (last.shares, shares))
+        at += -at % math.lcm(*groups)
+    return last._replace(shares=shares, epoch=epoch, at=at, number=last.number + 1)
+
+
+def _shares_for(plan: Plan, speeds: Sequence[float], work: Workload) -> tuple[int, ...]:
+    if plan.splits_steps:
+        return shares_for(speeds, work.cut)
+    return step_ratio_for([speed / max(speeds) for speed in speeds], work)
+
+
+def _speeds_of_members(plan: Plan, reports: Reports) -> list[float]:
+    """Returns the speed of each machine that has reported, and 0 for the others."""
+    machines = range(len(plan.shares))
+    if not plan.splits_steps or any(each.speed for each in reports.values()):
+        # Whole steps begin in lockstep, which only lasting evidence may end.
+        return [reports[m].speed or 1.0 if m in reports else 0.0 for m in machines]
+    known = {m: each.whole for m, each in reports.items() if each.is_measured}
+    for machine, report in reports.items():
+        if machine in plan.members and report.seconds:
+            known[machine] = report.seconds / report.fraction
+    usual = fmean(known.values()) if known else max(1.0, *(r.seconds for r in reports.values()))
+    # A newcomer's first steps say little of its speed.
+    whole = {m: known.get(m, max(usual, report.seconds)) for m, report in reports.items()}
+    return speeds_of([whole.get(machine, math.inf) for machine in machines], EQUAL_IF_ESTIMATED)
+
+
+# Whom a round waits for.
+
+
+def _slow_rounds(plan: Plan, before: Sequence[int], reports: Reports) -> tuple[int, ...]:
+    """Counts the rounds in which a machine holds up the others even with a single step."""
+    steps = plan.shares
+    seconds = {m: each.seconds for m, each in reports.items() if each.seconds and steps[m]}
+    # With equal steps, the run would lose a whole share of its data.
+    if plan.splits_steps or len(seconds) < 2 or not (any(before) or max(steps) > 1):
+        return tuple(before)
+    counts = list(before or [0] * len(steps))
+    speeds = speeds_of([*seconds.values()])
+    times = relative_times([steps[machine] for machine in seconds], speeds)
+    for machine, speed, time in zip(seconds, speeds, times, strict=True):
+        is_slow = speed * MAX_SLOWDOWN < 1 and time > MAX_DELAY and steps[machine] == 1
+        counts[machine] = min(SLOW_ROUNDS, counts[machine] + 1) if is_slow else 0
+    return tuple(counts)
+
+
+def _awaited(
+    plans: Sequence[Plan], slow_rounds: Sequence[int], reports: Reports
+) -> tuple[int, ...]:
+    plan = plans[-1]
+    stragglers = {machine for machine, count in enumerate(slow_rounds) if count == SLOW_ROUNDS}
+    # A machine that loses its share has samples until the newest plan deals its steps.
+    finishing = {
+        machine
+        for machine in reports.keys() & {*plan.members}
+        if any(each.shares[machine] for each in plans if each.number >= reports[machine].plan)
+    }
+    return tuple(sorted(({*plan.takers} | finishing) - stragglers))

@@ -1,0 +1,51 @@
+"""Computes the shares of a split step that fit the machines' speeds."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.ratio import TOLERANCE
+
+CYCLES = (1, 2, 4, 8)
+"""Shares are whole items in so many steps. With 1, a machine's batches keep their shape."""
+
+
+def shares_for(speeds: Sequence[float], cut: Cut) -> tuple[int, ...]:
+    """Returns the shares with which steps are quickest; 0 for a machine that would slow them.
+
+    Example:
+        >>> [shares_for([1, 1 / 3], Cut("micro-batch", items)) for items in (8, 2)]
+        [(3, 1), (1, 0)]
+    """
+    fastest = sorted(range(len(speeds)), key=lambda machine: -speeds[machine])[: cut.capacity]
+    speeds = [speed if machine in fastest else 0 for machine, speed in enumerate(speeds)]
+    if len(set(speeds) - {0}) == 1:
+        return tuple(int(speed > 0) for speed in speeds)
+    bundles = cut.items // cut.multiple
+    least = cut.least // cut.multiple
+    # In this order, more machines come before fewer, and steady shapes before rotating ones.
+    candidates = [
+        _filled([s if s >= slowest else 0 for s in speeds], cycle * bundles, cycle * least)
+        for slowest in sorted(set(speeds) - {0})
+        for cycle in CYCLES
+    ]
+    shortest = min(step_time(each, speeds) for each in candidates)
+    best = next(each for each in candidates if step_time(each, speeds) <= TOLERANCE * shortest)
+    return tuple(share // math.gcd(*best) for share in best)
+
+
+def _filled(speeds: Sequence[float], items: int, least: int) -> list[int]:
+    """Returns the number of items for each machine with which the last one is done soonest."""
+    takers = [machine for machine, speed in enumerate(speeds) if speed]
+    spare = (items - least * len(takers)) / sum(speeds)
+    counts = [max(least, int(spare * speed)) if speed else 0 for speed in speeds]
+    for _ in range(items - sum(counts)):
+        counts[min(takers, key=lambda machine: (counts[machine] + 1) / speeds[machine])] += 1
+    return counts
+
+
+def step_time(shares: Sequence[int], speeds: Sequence[float]) -> float:
+    """Returns the time of a split step, in whole steps of a machine of speed 1."""
+    return max(n / speed for n, speed in zip(shares, speeds, strict=True) if n) / sum(shares)

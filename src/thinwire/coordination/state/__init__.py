@@ -1,0 +1,1 @@
+"""The trainings of a run, and the phases of each training."""

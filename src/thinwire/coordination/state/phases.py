@@ -1,0 +1,77 @@
+"""A run's phases. A new one starts when more tensors train, or the script replaces the weights.
+
+Updates carry neither change to a machine that is away. So each phase is a run of its own, in a
+folder such as `phase-2`. The object `machines/phases/0/2` announces that phase of optimizer 0.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from thinwire.coordination.store.calls import Create, Names, StoreCoroutine, get
+from thinwire.coordination.store.layout import SETTINGS, numbers
+
+
+class Phase(NamedTuple):
+    """One phase of an optimizer's run.
+
+    Args:
+        optimizer: which of the script's optimizers it serves.
+        number: counted from 0.
+        step: the steps that the script had taken before it.
+        seed_machine: the machine that seeds the phase with its model.
+        trained: the optimizer's indices of the tensors that rounds synchronize; empty if unknown.
+        training: which of the command's trainings it belongs to. Its folder shows that, so it is
+            not stored.
+    """
+
+    optimizer: int = 0
+    number: int = 0
+    step: int = 0
+    seed_machine: int = 0
+    trained: Sequence[int] = ()
+    training: int = 0
+
+    @property
+    def folder(self) -> str:
+        """Its path inside the run's folder.
+
+        Example:
+            >>> Phase().folder, Phase(1, 2).folder
+            ('', '/optimizer-1/phase-2')
+        """
+        parts = (("training", self.training), ("optimizer", self.optimizer), ("phase", self.number))
+        return "".join(f"/{word}-{number}" for word, number in parts if number)
+
+    def fits(self, held: int) -> bool:
+        """Returns whether an optimizer with `held` tensors can take part; it may get more later."""
+        return max(self.trained, default=0) < held
+
+
+def has_rounds(optimizer: int, held: int) -> StoreCoroutine[bool]:
+    """Returns whether this training's folder has a run for an optimizer's newest phase."""
+    phase = yield from read_newest_phase(optimizer, held)
+    return SETTINGS in (yield Names(phase.folder.lstrip("/")))
+
+
+def announce_phase(phase: Phase) -> StoreCoroutine[None]:
+    """Announces a phase to all machines, unless another machine has done so."""
+    yield Create(
+        f"machines/phases/{phase.optimizer}/{phase.number}", json.dumps(phase[:5]).encode()
+    )
+
+
+def read_phase(optimizer: int, number: int) -> StoreCoroutine[Phase | None]:
+    """Returns a phase, if a machine has announced it."""
+    text = yield from get(f"machines/phases/{optimizer}/{number}")
+    return Phase(*json.loads(text)) if text else None
+
+
+def read_newest_phase(optimizer: int, held: int) -> StoreCoroutine[Phase]:
+    """Returns the newest phase that `fits` an optimizer."""
+    for number in numbers((yield Names(f"machines/phases/{optimizer}")))[::-1]:
+        if (phase := (yield from read_phase(optimizer, number))) and phase.fits(held):
+            return phase
+    return Phase(optimizer)

@@ -1,0 +1,88 @@
+"""Tells a command's trainings apart, as in `python pretrain.py && python finetune.py`.
+
+A process that starts after another one has trained to its end is a new training, with a folder of
+its own in the run, such as `training-1`. After a failure or a signal it is the same one again.
+
+A machine that restarts may leave out the trainings that it has finished. So the store remembers a
+checksum of each one's arguments:
+
+    machines/trainings/2/1.40961.600    training 1 of machine 2, its checksum, and the steps before
+"""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
+from thinwire.coordination.machine.channel import BEGUN, TRAINED, Channel
+from thinwire.coordination.store.calls import Create, Names, StoreCoroutine
+
+
+class Training(NamedTuple):
+    """One training of a command.
+
+    Args:
+        number: counted from 0.
+        arguments: a checksum of its process's arguments, too short to reveal a token.
+        steps: those of all trainings before it; once it has finished, with its own.
+    """
+
+    number: int = 0
+    arguments: int = 0
+    steps: int = 0
+
+    def __str__(self) -> str:
+        return ".".join(map(str, self))
+
+    @staticmethod
+    def read(text: str) -> Training | None:
+        """Returns the training that `str` has described; None for any other text."""
+        is_valid = re.fullmatch(r"\d{1,9}\.\d{1,9}\.\d{1,18}", text)
+        return Training(*map(int, text.split("."))) if is_valid else None
+
+
+def last_finished(channel: Channel | None) -> Training | None:
+    """Returns the last training that has finished since the launcher started the command."""
+    return None if channel is None else Training.read(channel.text_of(TRAINED))
+
+
+def begin_training(channel: Channel, training: Training, script_steps: int) -> None:
+    """Logs what a later process of the command is taken for, given the steps of its checkpoint."""
+    before = Training.read(channel.text_of(BEGUN)) or training
+    channel.mark(BEGUN, str(training))
+    is_other_script = before.arguments != training.arguments and not script_steps
+    if before.number == training.number and is_other_script:
+        log_warning(
+            "old-run",
+            "the process before this one had other arguments, but has not finished its training. "
+            "So this one continues that training, with its model. If it is another training, give "
+            "it its own `thinwire run`, with a new folder",
+        )
+    elif training.number:
+        LOG.info("this process runs a new training, in the folder training-%d", training.number)
+
+
+def checksum_of_arguments(arguments: Sequence[str]) -> int:
+    """Returns a number that is the same on all ranks of a machine."""
+    shared = [each for each in arguments if not re.match(r"--local[-_]rank", each)]
+    return zlib.crc32(repr(shared).encode(errors="replace")) & 0xFFFFF
+
+
+def find_training(machine: int, arguments: int, last: Training | None) -> StoreCoroutine[Training]:
+    """Returns the training of a process with these arguments, which follows `last`."""
+    folder = f"machines/trainings/{machine}"
+    following = Training(0, arguments)
+    if last is not None:
+        following = Training(last.number + 1, arguments, last.steps)
+    for known in sorted(filter(None, map(Training.read, (yield Names(folder))))):
+        if known.number >= following.number and known.arguments == arguments:
+            return known
+    if last is not None:
+        if last.number == 0:  # A command with only one training stores nothing.
+            yield Create(f"{folder}/{last._replace(steps=0)}", b"")
+        yield Create(f"{folder}/{following}", b"")
+    return following

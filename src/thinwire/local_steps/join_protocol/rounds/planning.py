@@ -1,0 +1,85 @@
+"""Runs the planner in one optimizer's rounds, and gives its plans to the machine's dealer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from thinwire.base.schedules import H_at
+from thinwire.coordination.plans.dealer import Dealer
+from thinwire.coordination.plans.log import log_stragglers
+from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.plans.planner import Assignment, Reports, replan
+from thinwire.coordination.plans.ratio import Workload
+from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
+from thinwire.local_steps.runtime.runner import RoundRunner
+
+
+class Planning:
+    """A script's optimizers read the same data, so the rounds of one, the leader, plan for all.
+
+    Args:
+        protocol: runs the optimizer's rounds.
+        runner: of those rounds.
+        dealer: this process's.
+        work: returns what a plan must fit.
+        store: keeps new plans of sharded data for the machines that start later.
+    """
+
+    def __init__(
+        self,
+        protocol: JoinProtocol,
+        runner: RoundRunner,
+        dealer: Dealer,
+        work: Callable[[], Workload],
+        store: Callable[[Sequence[Plan]], object],
+    ) -> None:
+        self._protocol = protocol
+        self._runner = runner
+        self._dealer = dealer
+        self._work = work
+        self._store = store
+        self._stragglers: list[int] = []
+        dealer.leader = dealer.leader or self
+        protocol.assign = self._assign
+
+    @property
+    def leads(self) -> bool:
+        """Whether these rounds choose the plans."""
+        return self._dealer.leader is self
+
+    def resign(self) -> None:
+        """Leaves the plans to the next optimizer that steps."""
+        if self.leads:
+            self._dealer.leader = None
+
+    def _assign(self, reports: Reports) -> Assignment:
+        before = self._protocol.state.assignment
+        if not self.leads:
+            before = before._replace(plans=tuple(self._dealer.plans))
+            reports = {machine: each._replace(unread=()) for machine, each in reports.items()}
+        worker = self._runner.worker
+        return replan(before, reports, self._work(), H_at(worker.settings.H, worker.round))
+
+    def unread_slot(self, slots_per_step: int) -> tuple[int, ...]:
+        """Returns the `unread` of split steps, for the round that has just begun."""
+        runner = self._runner
+        late = runner.pacer.late_at(max(0, runner.begun - 1))
+        return self._dealer.take_unread(late, slots_per_step) if self.leads else ()
+
+    def round_is_applied(self) -> None:
+        """Takes the run's assignment. All ranks of the machine do so at the same step."""
+        assignment = self._protocol.state.assignment
+        dealer = self._dealer
+        plan = assignment.newest
+        if plan.splits_steps:
+            self._runner.pacer.follow_ratio(plan.steps, plan.shares, dealer.machine)
+        if not self.leads:
+            return
+        new = [each for each in assignment.plans if each.number > dealer.plans[-1].number]
+        dealer.follow(assignment.plans)
+        if self._runner.worker.site.rank:
+            return
+        log_stragglers(self._stragglers, assignment.stragglers)
+        self._stragglers = assignment.stragglers
+        if new and not self._protocol.membership.takes_over:
+            self._store(new)

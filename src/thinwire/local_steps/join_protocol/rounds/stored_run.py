@@ -1,0 +1,166 @@
+"""Writes a machine's state into a store that lacks it: after a loss, or after training alone.
+
+A model that was trained alone replaces the run's in a round of its own. That round's manifest is
+created once, like any other, so machines agree on which model is kept. It names no stored update,
+and whoever reads it asks for a checkpoint.
+"""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+
+from thinwire.base.backoff import doubling
+from thinwire.base.schedules import Stages
+from thinwire.base.system import System
+from thinwire.base.warning import log_warning
+from thinwire.coordination.plans.planner import Assignment
+from thinwire.coordination.store.calls import (
+    MIN_POLL,
+    Create,
+    Names,
+    Pause,
+    StoreCoroutine,
+    get,
+    now,
+)
+from thinwire.coordination.store.layout import RoundManifest, numbers
+from thinwire.errors import ConfigError
+from thinwire.local_steps.join_protocol.model.sync import ModelSync
+from thinwire.local_steps.join_protocol.rounds.links import STAGES
+from thinwire.local_steps.join_protocol.state.members import MachineMembership
+from thinwire.local_steps.join_protocol.state.run_state import (
+    STAGES_IN_MANIFEST,
+    MostAdvanced,
+    RunState,
+)
+from thinwire.local_steps.store_rounds.checkpoints import StoredCheckpoint
+from thinwire.local_steps.store_rounds.manifests import (
+    Manifests,
+    WorkerConfig,
+)
+from thinwire.local_steps.store_rounds.membership import Incarnation, RoundMembership
+from thinwire.local_steps.store_rounds.opening import (
+    write_settings,
+)
+from thinwire.local_steps.store_rounds.site import WholeWorker
+from thinwire.local_steps.store_rounds.statistics import PostedStatistics
+from thinwire.local_steps.worker.worker import Worker
+
+START = "start"
+"""Holds the running statistics with which the run began."""
+
+
+@dataclass
+class StoredRun:
+    """A run that a machine has opened, with the parts by which it writes there."""
+
+    config: WorkerConfig
+    site: WholeWorker
+    incarnation: Incarnation
+    manifests: Manifests
+    statistics: PostedStatistics
+    model: ModelSync
+    membership: MachineMembership
+    system: System
+
+    def share_first_statistics(self, is_created: bool, timeout: float) -> StoreCoroutine[None]:
+        """Gives a machine with the run's first weights its first running statistics, too."""
+        own = self.statistics.behind_state(0)
+        # A store that was lost has neither these nor the first round.
+        if not own or numbers((yield Names("rounds")))[:1] not in ([], [0]):
+            return
+        began = yield from now()
+        pauses = doubling(MIN_POLL, 1.0)
+        while (frame := (yield from get(START))) is None:
+            if is_created or (yield Pause(next(pauses))) - began > timeout:
+                yield Create(START, own)
+        self.site.whole.write_statistics(self.statistics.of_state(frame, 0))
+
+    def restore(self, worker: Worker) -> StoreCoroutine[StoredCheckpoint | None]:
+        """Stores the run as this machine knows it.
+
+        Several machines may do so, each at its own round. Those that are behind then find a later
+        checkpoint, as after any lost manifest. If they have got past this machine's round already,
+        with other updates, their model holds, and is returned.
+        """
+        log_warning(
+            "unreachable",
+            "machine %d: %s has lost the run, so this machine stores it again, as of round %d",
+            self.config.rank, self.config.place, worker.round,
+        )  # fmt: skip
+        last = self.manifests.last
+        nobody = RoundMembership.of([], None)
+        # These come before the settings: a machine that finds those must see how far the run is.
+        if last is not None:
+            yield Create(f"lists/{worker.round - 1}", last.to_bytes())
+            yield nobody.mark(worker.round, self.config.rank, "here")
+        # Else a machine that comes later would train on from a finished model.
+        finished = {
+            machine for machine, peer in self.membership.peers.items() if peer.state == "finished"
+        }
+        for machine in sorted((finished | self.manifests.left) - {self.config.rank}):
+            yield nobody.mark(worker.round, machine, "left")
+        if last is None and (statistics := self.statistics.behind_state(0)):
+            yield Create(START, statistics)
+        if last is None and isinstance(H := self.site.H, Stages) and H.auto:
+            # Else a new listener would choose other ones, and plan without this machine's overlap.
+            yield Create(STAGES, json.dumps(H.since(0)).encode())
+        yield from self.incarnation.put_back()
+        stored = None if last is None else (yield from self.manifests.read(worker.round - 1))
+        if last is not None and stored is not None and stored.digest != last.digest:
+            if self.site.round is None:
+                return None
+            return (yield from self.model.downloader.cheapest(None))
+        # The manifests that lead on from the cached model are lost. Once the settings are stored,
+        # no new run can begin, so the model must outlive this process by then.
+        self.model.provider.save_in_cache(worker, last)
+        # Of the machines at one round, the first one stores the model.
+        if (yield write_settings(self.incarnation.run, f"settings/{worker.round}")):
+            yield from self.model.provider.store_again(worker, last)
+        return None
+
+    def replace_model(
+        self, state: RunState, own: MostAdvanced, last: RoundManifest | None
+    ) -> StoreCoroutine[RoundManifest | None]:
+        """Makes the worker's model the run's, and begins to store it.
+
+        Args:
+            state: this machine's.
+            own: how far its model is.
+            last: the store's last manifest.
+
+        Returns:
+            The new manifest; None if the others have decided a further round meanwhile.
+        """
+        worker = self.site.worker
+        # In a store that has lost the run, machines that are behind must find a later round.
+        round = last.of[1] + 1 if last and last.of else worker.round
+        before = state.assignment.with_stored(last.shares if last else None, None)
+        shares, planner = Assignment.of([before.newest.only_for(own.rank)]).to_json()
+        stages = last.stages if last else state.stages
+        manifest = RoundManifest(
+            ranks=[own.rank],
+            sums=[self.system.random_bits(31)],  # So that no other manifest has its digest.
+            of=[self.config.run, round],
+            after=last.digest if last else None,
+            front=[*own],
+            stages=stages and stages[-STAGES_IN_MANIFEST:],
+            total=last.total if last else 0,
+            shares=shares,
+            planner=planner,
+            base=round + 1,
+        )
+        if not (yield Create(f"lists/{round}", manifest.to_bytes())):
+            # The answer to a first try may have been lost.
+            stored = yield from self.manifests.read(round)
+            if stored is None:
+                raise ConfigError(f"{self.config.place}: lists/{round} is damaged")
+            if stored.digest != manifest.digest:
+                return None
+        self.site.renumber(round + 1)
+        self.manifests.last = manifest
+        yield RoundMembership.of([], None).mark(round + 1, own.rank, "here")
+        copy = yield from self.model.provider.store_again(worker, manifest)
+        self.model.provider.renew_cache(worker, manifest, copy)
+        return manifest

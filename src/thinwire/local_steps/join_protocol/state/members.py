@@ -1,0 +1,306 @@
+"""Who takes part in a run: whom its rounds wait for, who has left, and whether it has ended.
+
+This reads the launcher's view and the round metadata. It has no clock, and no store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
+from thinwire.coordination.machine.channel import RUNNING, Channel, ClusterView, Peer
+from thinwire.coordination.machine.identity import MachineId
+from thinwire.coordination.membership.peers import (
+    Peers,
+    excused,
+    longest_scripts,
+    partners,
+)
+from thinwire.coordination.plans.planner import Assignment
+from thinwire.coordination.store.layout import DEFAULT_WAIT, RoundManifest
+from thinwire.local_steps.join_protocol.state.run_state import (
+    Metadata,
+    RunState,
+    has_ended,
+    most_advanced_of,
+    repeats_own_end,
+)
+from thinwire.local_steps.store_rounds.membership import RoundMembership
+from thinwire.local_steps.store_rounds.metadata import RoundMetadata
+
+PAUSE_TIMEOUT = 10.0
+"""Seconds for which a round waits for a machine that takes no steps, as in an evaluation."""
+
+
+class PeerTracker:
+    """Decides whom the rounds of one machine wait for.
+
+    A heartbeat lags by a second or two, and rounds may be shorter. So round metadata names the
+    incarnation of its machine: a heartbeat that still says "starting" then belongs to a machine
+    that takes part.
+
+    Args:
+        machine: its number.
+        machines: how many the run has.
+    """
+
+    def __init__(self, machine: int, machines: int) -> None:
+        self._machine = machine
+        self._machines = machines
+        # The incarnation of each machine that has sent an update, and this machine's step then.
+        self._incarnations: dict[int, int] = {}
+        self._step = 0
+
+    def take(self, metadata: Mapping[int, RoundMetadata]) -> None:
+        """Takes the metadata of a round in which this machine has taken part."""
+        self._incarnations |= {
+            machine: each.sender.incarnation for machine, each in metadata.items()
+        }
+        if self._machine in metadata:
+            self._step = metadata[self._machine].script.step
+
+    def expected(
+        self, peers: Peers, known: set[int], members: RoundMembership, is_long: bool
+    ) -> set[int]:
+        """Returns the machines that a round waits for.
+
+        Args:
+            peers: the heartbeats of the others.
+            known: the machines that have taken part, or have just arrived.
+            members: of the round.
+            is_long: whether the round has waited long enough for a machine that has paused.
+        """
+        running = {machine: peer for machine, peer in peers.items() if peer.state in RUNNING}
+        if not (self._incarnations or any(peer.has_rounds for peer in running.values())):
+            # The run begins, or begins again. Else the quickest machine would get ahead for good.
+            return {*running} - members.left
+
+        def will_come(machine: int, peer: Peer) -> bool:
+            has_sent = self._incarnations.get(machine) == peer.incarnation
+            is_new = peer.state == "starting" or machine in self._incarnations
+            if is_new and not has_sent and machine not in members.arrived:
+                return False
+            # After a pause at its last step, it saves its model, which must be that of all.
+            pauses_before_end = 0 < peer.idle_at < max(peer.steps, self._step)
+            return not (is_long and pauses_before_end)
+
+        return {m for m in known if m in running and will_come(m, running[m])}
+
+    def away(self, peers: Peers, present: set[int]) -> list[int]:
+        """Returns the machines that have stopped, of those that are not `present` in a round."""
+        others = set(range(self._machines)) - present - {self._machine}
+        return sorted(m for m in others if m not in peers or peers[m].state not in RUNNING)
+
+
+class MachineMembership:
+    """What one machine knows of the others in one optimizer's rounds.
+
+    Args:
+        identity: this machine's.
+        channel: to its launcher; None if that runs on another host.
+        folder: that of the rounds' phase.
+        assignment: the run's first, or its latest.
+
+    Attributes:
+        assignment: as of the last round.
+        takes_over: whether the others take over the share of a machine that is away, so that any
+            one machine can finish the training.
+        waited: the seconds for which the present round has waited.
+        was_last_round: whether `thinwire stop` has made the latest round the last.
+    """
+
+    def __init__(
+        self, identity: MachineId, channel: Channel | None, folder: str, assignment: Assignment
+    ) -> None:
+        self.identity = identity
+        self.channel = channel
+        self.folder = folder
+        self.assignment = assignment
+        self.takes_over = assignment.newest.splits_steps or identity.is_elastic
+        self.waited = 0.0
+        self.was_last_round = False
+        self._machine = identity.machine
+        self._tracker = PeerTracker(identity.machine, identity.machines)
+        self._last_steps: dict[int, int] = {}
+        # The same, with the rounds that it has only replayed.
+        self._seen_steps: dict[int, int] = {}
+
+    @property
+    def view(self) -> ClusterView:
+        """What the launcher has read last."""
+        return ClusterView({}) if self.channel is None else self.channel.view()
+
+    @property
+    def peers(self) -> Peers:
+        """The heartbeats of the other machines."""
+        return self.view.peers
+
+    @property
+    def size(self) -> int:
+        """How many machines the run has; an elastic one, just now."""
+        if self.identity.is_elastic:
+            return 1 + len(partners(self.peers, self.folder))
+        return self.identity.machines
+
+    @property
+    def lacks_share(self) -> bool:
+        """Whether other machines take all samples of split steps."""
+        return self.takes_over and not self.assignment.newest.shares[self._machine]
+
+    @property
+    def is_excluded(self) -> bool:
+        """Whether the speed that the user has set leaves this machine no batch of its own."""
+        return not (self.takes_over or self.assignment.newest.shares[self._machine])
+
+    @property
+    def takers(self) -> set[int]:
+        """The machines that share each step; none if each has a shard of its own."""
+        return set(self.assignment.newest.takers) if self.takes_over else set()
+
+    @property
+    def not_awaited(self) -> set[int]:
+        """The machines whose updates only count if they come in time."""
+        return set(range(self.identity.machines)) - {*self.assignment.awaited}
+
+    def is_running(self, machine: int) -> bool:
+        """Returns True unless a heartbeat shows that a machine has ended."""
+        peers = self.peers
+        return machine not in peers or peers[machine].state in RUNNING
+
+    def is_at_start(self, machine: int) -> bool:
+        """Returns whether a machine takes part in the start of a new run."""
+        if self.identity.is_elastic:
+            return machine in {self._machine, *partners(self.peers, self.folder)}
+        return self.is_running(machine)
+
+    def still_running(self, metadata: Metadata) -> Metadata:
+        """Leaves out machines that have ended since they posted, unless all have."""
+        return {m: each for m, each in metadata.items() if self.is_running(m)} or metadata
+
+    # The decision of a round.
+
+    def expected(
+        self, ranks: set[int], members: RoundMembership, waited: float, took: float
+    ) -> set[int]:
+        """Returns whom a round waits for, after local steps that `took` so many seconds."""
+        too_slow = self.not_awaited
+        if self.channel is None:
+            return ranks - too_slow
+        self.waited = waited
+        peers = self.peers
+        if self.lacks_share:  # A round without them would have no samples.
+            at_work = {m for m, p in peers.items() if p.state == "training" and not p.is_hung}
+            return ({*self.assignment.awaited} & at_work) - members.left
+        # Machines that evaluate at the same step need not take equally long for it.
+        is_long = waited > max(PAUSE_TIMEOUT, took / 4)
+        return (
+            self._tracker.expected(peers, ranks | self.takers, members, is_long)
+            - too_slow
+            - members.left
+        )
+
+    def has_ended(
+        self, metadata: Metadata, last: RoundManifest | None, members: RoundMembership, H: int = 1
+    ) -> bool:
+        """Returns whether the model is final for the scripts with this metadata."""
+        if has_ended(metadata, last, members.left, H):
+            return True
+        if self._repeats_finished_steps(metadata, last, members.left - metadata.keys()):
+            return True
+        # Of several machines at the last step, a manifest names one, which may have failed since.
+        advanced = most_advanced_of(last)
+        if (
+            last is None
+            or advanced is None
+            or self._last_steps.get(self._machine, 0) >= advanced.step
+        ):
+            return False
+        finished = members.left & {*last.ranks} & longest_scripts(self.peers)
+        return bool(finished) and all(
+            each.script.step <= advanced.step for each in metadata.values()
+        )
+
+    def _repeats_finished_steps(
+        self, metadata: Metadata, last: RoundManifest | None, left: set[int]
+    ) -> bool:
+        """Returns whether a machine has saved its model after these steps, though another leads.
+
+        A slower machine never leads by a few steps, nor does an idle one. Of two machines at the
+        same step, only one does.
+        """
+        advanced = most_advanced_of(last)
+        if advanced is None:
+            return False
+        end = max((self._seen_steps.get(machine, 0) for machine in left), default=0)
+        return end >= max([1, advanced.step, *(each.script.step for each in metadata.values())])
+
+    def comes_after_end(
+        self, own: RoundMetadata, last: RoundManifest | None, members: RoundMembership
+    ) -> bool:
+        """Returns whether the model is final for the script that has just joined."""
+        # Machines that all start again may mean to train for longer.
+        is_saved = any(peer.state == "finished" for peer in self.peers.values())
+        if is_saved and repeats_own_end(self._machine, own.script.step, last, members.left):
+            return True
+        return self.has_ended({self._machine: own}, last, members)
+
+    # What a round shows.
+
+    def see_round(self, metadata: Metadata) -> None:
+        """Takes any round that this machine applies, also one that it only replays."""
+        self._seen_steps |= {machine: each.script.step for machine, each in metadata.items()}
+
+    def take_round(
+        self, state: RunState, own: RoundMetadata, manifest: RoundManifest, metadata: Metadata
+    ) -> None:
+        """Writes into the run state what a round shows in which this machine has posted."""
+        self._last_steps |= {machine: each.script.step for machine, each in metadata.items()}
+        state.finished_earlier = {
+            machine: step
+            for machine, step in self._last_steps.items()
+            if machine in manifest.left and machine not in metadata and step < own.script.step
+        }
+        others = (each.script for machine, each in metadata.items() if machine != self._machine)
+        state.join_blocks = [each.block for each in others if each.block]
+        steps = {each.script.step for each in metadata.values()}
+        state.steps_differ = len(steps) > 1 or 0 < len(metadata) < self.size
+        epochs = [each.script.epoch for each in (own, *metadata.values())]
+        state.shares_epochs = all(epoch and epoch == epochs[0] for epoch in epochs)
+        self.was_last_round = any(each.sender.stop for each in metadata.values())
+        if last_step := max((each.script.last_step for each in metadata.values()), default=0):
+            state.last_step = last_step
+        self._tracker.take(metadata)
+
+    def read_launcher(self, state: RunState, last: RoundManifest | None) -> None:
+        """Writes into the run state what the launcher knows at the end of a round."""
+        if self.channel is None:
+            return
+        if self.was_last_round:
+            self.channel.halt()
+        state.is_stopping = self.channel.is_stopping()
+        if last is not None and not self.takes_over:
+            state.away = self._tracker.away(self.peers, {*last.ranks, *last.left})
+
+    def excused(self) -> set[int]:
+        """Returns the machines whose absence the log has explained already."""
+        is_early = self.waited < DEFAULT_WAIT / 2
+        return excused(self.peers, is_early) | self.not_awaited | self.takers
+
+    def log_changes(self, round: int, manifest: RoundManifest, last: RoundManifest | None) -> None:
+        """Logs which other machines have come into a round, or have dropped out unexplained."""
+        if self.takes_over:
+            return  # The line on the new shares names them.
+        # Before a stop the run may have had more machines.
+        before = {
+            machine for machine in (last or manifest).ranks if machine < self.identity.machines
+        }
+        explained = {*manifest.ranks, *manifest.left, *self.excused(), self._machine}
+        for machine in sorted(before - explained):
+            log_warning(
+                "machine-away",
+                "round %d: machine %d has sent nothing in time, and the others train on. If it has "
+                "stopped, the same command brings it back", round, machine,
+            )  # fmt: skip
+        for machine in sorted({*manifest.ranks} - before - {self._machine} - self.not_awaited):
+            LOG.info("round %d: machine %d takes part again", round, machine)

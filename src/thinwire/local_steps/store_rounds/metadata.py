@@ -1,0 +1,194 @@
+"""Round metadata: what a machine of `thinwire run --join` sends beside its update.
+
+It is the last frame in the update's object, so the checksums of a round manifest cover it. Workers
+of `tw.Bucket` send none. `local_steps/join_protocol/rounds/protocol.py` writes it, and acts on it.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any, NamedTuple, cast
+
+from thinwire.algorithm.exchange.beside import largest_of
+from thinwire.algorithm.serialization.frame import WATCH_PART, Address, Kind, part_of, seal, unseal
+from thinwire.algorithm.serialization.statistics import split_statistics
+from thinwire.algorithm.step_report import StepReport
+from thinwire.errors import FrameError
+
+IN_BLOCK = 1
+"""A script is inside a `join()` block."""
+BLOCK_ENDED = 2
+"""A script is at the end of such a block, where it waits for the other machines."""
+
+
+class Sender(NamedTuple):
+    """The machine that has posted an update.
+
+    Args:
+        incarnation: names this start of the machine, as its heartbeat does.
+        stop: whether `thinwire stop` was called, which makes this round the last.
+        dropped: the step of a model that it has trained alone, and has just given up.
+    """
+
+    incarnation: int = 0
+    stop: bool = False
+    dropped: int = 0
+
+
+class UpdateInfo(NamedTuple):
+    """How an update counts.
+
+    Args:
+        weight: the samples or tokens behind it; 0 if its machine cannot tell.
+        is_idle: whether its machine has had no share in these steps, so that it counts for nothing.
+        times: the `Times` of its machine's pacer.
+        sparsity: in round 0, its `Stage.sparsity`.
+    """
+
+    weight: int = 0
+    is_idle: bool = False
+    times: Sequence[int] = ()
+    sparsity: int = 0
+
+
+class ScriptProgress(NamedTuple):
+    """How far a machine's script is.
+
+    Args:
+        step: how many steps it has taken.
+        rates: its learning rate for each group of parameters.
+        lead: if it takes fewer steps than others, by how much `step` may be ahead of theirs.
+        last_step: at which its trainer ends, if other machines are slower.
+        block: `IN_BLOCK`, `BLOCK_ENDED`, or 0.
+        epoch: numbers that are equal on machines whose epochs end together; empty if unknown.
+        saved: the position of the last epoch's end after which it has read its model.
+    """
+
+    step: int = 0
+    rates: Sequence[float | None] = ()
+    lead: int = 0
+    last_step: int = 0
+    block: int = 0
+    epoch: Sequence[int] = ()
+    saved: int = 0
+
+
+class DataEvidence(NamedTuple):
+    """What the other machines compare of a machine's data.
+
+    Args:
+        position: its `DataPosition`, if a loader is sharded.
+        trained: the samples that such loaders have given it since its last round.
+        sketch: without such a loader, bits that are equal for equal samples, behind a first 1.
+        hashes: a number that depends on PYTHONHASHSEED.
+        probe: a `Probe` of its dataset, in the first round after that has begun to train.
+        digests: those of its first training batches that no earlier round has carried.
+    """
+
+    position: Sequence[int] = ()
+    trained: int = 0
+    sketch: int = 0
+    hashes: int = 0
+    probe: Sequence[list[float] | None] = ()
+    digests: Sequence[int] = ()
+
+
+class RoundMetadata(NamedTuple):
+    """What one machine says in a round. It is stored as one flat JSON object."""
+
+    sender: Sender = Sender()
+    update: UpdateInfo = UpdateInfo()
+    script: ScriptProgress = ScriptProgress()
+    data: DataEvidence = DataEvidence()
+    report: StepReport = StepReport()
+
+    def seal(self, run: int, round: int, rank: int) -> bytes:
+        """Returns its frame."""
+        stored = {
+            _STORED_KEYS.get(name, name): value
+            for part, usual in zip(self, RoundMetadata(), strict=True)
+            for name, value in cast(Any, part)._asdict().items()
+            if value not in (getattr(usual, name), [])
+        }
+        text = json.dumps(stored, separators=(",", ":"))
+        return seal(Kind.HELLO, Address(run, round, rank, WATCH_PART), text.encode())
+
+    def as_idle(self) -> RoundMetadata:
+        """Returns it for an update whose samples are in the model already."""
+        return self._replace(
+            update=self.update._replace(is_idle=True), data=self.data._replace(trained=0)
+        )
+
+
+_STORED_KEYS = {
+    "incarnation": "life",
+    "weight": "samples",
+    "is_idle": "idle",
+    "lead": "slower",
+    "last_step": "last",
+    "position": "data",
+    "is_measured": "measured",
+    "unread": "from",
+}
+"""The keys of the fields that are not stored under their names."""
+
+
+def _part_of(stored: Mapping[str, Any], default: Any) -> Any:
+    keys = {name: _STORED_KEYS.get(name, name) for name in default._fields}
+    return default._replace(**{name: stored[key] for name, key in keys.items() if key in stored})
+
+
+def frames_in(data: bytes) -> tuple[bytes, bytes, bytes]:
+    """Returns the update, the statistics and the metadata in a worker's object; b"" for none."""
+    update, rest = split_statistics(data)
+    if part_of(rest) == WATCH_PART:
+        return update, b"", rest
+    statistics, metadata = split_statistics(rest)
+    return update, statistics, metadata
+
+
+def read_metadata(frame: bytes, run: int, round: int, rank: int) -> RoundMetadata:
+    """Returns the metadata in a frame.
+
+    Raises:
+        FrameError: it is damaged.
+    """
+    _, body = unseal(frame, Address(run, round, rank, WATCH_PART), Kind.HELLO)
+    try:
+        # Other releases send keys that this one does not need.
+        stored = dict(json.loads(bytes(body)).items())
+        return RoundMetadata(*(_part_of(stored, default) for default in RoundMetadata()))
+    except (ValueError, TypeError, AttributeError) as error:
+        raise FrameError(f"the metadata of machine {rank}, round {round}: {error}") from None
+
+
+def metadata_in(objects: Mapping[int, bytes], run: int, round: int) -> dict[int, RoundMetadata]:
+    """Returns the metadata in a round's objects, in rank order."""
+    frames = {rank: frames_in(objects[rank])[2] for rank in sorted(objects)}
+    return {rank: read_metadata(frame, run, round, rank) for rank, frame in frames.items() if frame}
+
+
+def largest_times(metadata: Mapping[int, RoundMetadata], own: list[int]) -> list[int]:
+    """Returns the largest of each number in the machines' `times`; `own` if none has any.
+
+    A round may hold the update of an incarnation with an earlier release, whose numbers differ.
+    """
+    notes = [
+        [*each.update.times] for each in metadata.values() if len(each.update.times) == len(own)
+    ]
+    return largest_of(notes or [own])
+
+
+def weights_of(metadata: Mapping[int, RoundMetadata]) -> tuple[float, ...]:
+    """Returns a factor for each update, by its samples; none if these are equal or not known.
+
+    Example:
+        >>> weights_of({m: RoundMetadata(update=UpdateInfo(n)) for m, n in enumerate((8, 24))})
+        (0.5, 1.5)
+    """
+    updates = [each.update for each in metadata.values()]
+    samples = [0 if each.is_idle else each.weight for each in updates]
+    if len(set(samples)) < 2 or any(each.weight < 1 for each in updates):
+        return ()
+    return tuple(n * len(samples) / sum(samples) for n in samples)

@@ -1,0 +1,114 @@
+"""Finds out which ranks share a machine, and so one link to the others.
+
+Each rank describes its own machine (`here`). Whoever has the descriptions of all ranks numbers the
+machines (`numbered`), so all ranks come to the same answer, whatever each launcher has set.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from hashlib import sha256
+from itertools import count
+from typing import Any
+
+from thinwire.base.platforms import linux
+from thinwire.transport.ranks.board import Board
+
+KEY = "thinwire/machines"
+OWN_KEY = "thinwire/machine/{}"
+"""Where 0.1.0 writes and reads a rank's machine."""
+PATIENCE = 60.0
+"""Seconds to wait for the entry of a rank that has connected; it has posted that before."""
+NODE = ("GROUP_RANK", "NODE_RANK", "SLURM_NODEID")
+"""The variables in which torchrun, Lightning and Slurm number their machines."""
+LOCAL = (
+    ("LOCAL_RANK", "LOCAL_WORLD_SIZE"),
+    ("OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
+    ("MPI_LOCALRANKID", "MPI_LOCALNRANKS"),
+    ("MV2_COMM_WORLD_LOCAL_RANK", "MV2_COMM_WORLD_LOCAL_SIZE"),
+)
+"""A rank's number on its machine, and how many ranks that has: torchrun, Open MPI, MPICH, MVAPICH.
+The number alone does not count: scripts set LOCAL_RANK=0 wherever a rank sees only one GPU."""
+
+
+def here(environment: Mapping[str, str] | None = None) -> list[str]:
+    """Returns a name of this rank's machine, and the rank's number on it or "", as JSON."""
+    given = os.environ if environment is None else environment
+    node = next((given[name] for name in NODE if given.get(name)), "")
+    local = next((given[rank] for rank, size in LOCAL if given.get(rank) and given.get(size)), "")
+    # The host counts even beside a launcher's number, which other machines may have inherited.
+    return [sha256(f"{node} {_host()}".encode()).hexdigest()[:16], "" if node else local]
+
+
+def _host() -> str:
+    # Machines made from one image have one name.
+    names = socket.gethostname(), linux.boot_id(), linux.network_namespace()
+    return " ".join(filter(None, names))
+
+
+def numbered(described: Sequence[Sequence[str]]) -> tuple[int, ...]:
+    """Returns the number of each rank's machine; they count from 0, in the order of first ranks.
+
+    MPI names no machines. But ranks that have the same number on their machine are on different
+    ones, whether the launcher fills one machine after another or takes them in turns.
+
+    Args:
+        described: what `here` has returned on each rank.
+
+    Example:
+        >>> numbered([["a", ""], ["b", ""], ["a", ""]])
+        (0, 1, 0)
+        >>> numbered([["a", "0"], ["a", "1"], ["a", "0"], ["a", "1"]])
+        (0, 0, 1, 1)
+    """
+    seen, numbers = Counter[tuple[str, str]](), dict[tuple[str, int], int]()
+    found = []
+    for name, local in described:
+        found.append(numbers.setdefault((name, seen[name, local]), len(numbers)))
+        seen[name, local] += bool(local)
+    return tuple(found)
+
+
+def ranks_by_machine(machines: Sequence[int]) -> list[list[int]]:
+    """Returns the ranks of each machine.
+
+    Example:
+        >>> ranks_by_machine((0, 1, 0))
+        [[0, 2], [1]]
+    """
+    found: dict[int, list[int]] = {}
+    for rank, machine in enumerate(machines):
+        found.setdefault(machine, []).append(rank)
+    return list(found.values())
+
+
+def post_machine(store: Any, rank: int) -> None:
+    """Writes a global rank's machine to torch's store; call it before the ranks connect."""
+    Board(store, KEY).post(str(rank), here())
+    store.set(OWN_KEY.format(rank), json.dumps(here()))
+
+
+def posted_machines(store: Any, ranks: Sequence[int]) -> tuple[int, ...]:
+    """Returns the machines of these global ranks, `numbered`; call it once they have connected.
+
+    Cost: one round trip to the store.
+    """
+    calls = count()
+
+    def found(entries: dict[str, Any]) -> tuple[int, ...] | None:
+        # The first call comes before the board is read. After that, ranks of 0.1.0 are missing.
+        for rank in ranks if next(calls) else ():
+            if str(rank) not in entries and store.check([key := OWN_KEY.format(rank)]):
+                entries[str(rank)] = json.loads(store.get(key))
+        described: list[Any] = [entries.get(str(rank)) for rank in ranks]
+        return None if None in described else numbered(described)
+
+    # The rank that runs the store may belong to another group, and have ended.
+    with suppress(RuntimeError):
+        return Board(store, KEY).until(found, PATIENCE) or ()
+    return ()

@@ -1,0 +1,186 @@
+"""A miniature of an optimizer: its class and its settings, over a few entries for each parameter.
+
+It shares no object with the real one, so its steps cannot reach the model. What cannot be copied
+is left out, and an optimizer that needs it fails in its first step.
+"""
+
+from __future__ import annotations
+
+import copy
+import random
+import warnings
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, nullcontext
+from enum import Enum
+from itertools import accumulate
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from thinwire.base import host
+from thinwire.base.private_apis.torch import (
+    allow_hooks,
+    eagerly,
+    is_hook_table,
+    without_collectives,
+)
+from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.site import local
+
+SIDE, DEEPEST = 8, 8
+"""The longest side of a miniature's tensors, and how many objects deep it is copied."""
+SMALL = 4096
+"""Other tensors, such as counters and tables, are copied if they have at most so many entries."""
+SHARED = (
+    type(None), bool, int, float, complex, str, bytes, type, Enum, ModuleType, BuiltinFunctionType,
+    np.generic, torch.dtype, torch.device,
+)  # fmt: skip
+
+
+def small_shape(p: Tensor) -> list[int]:
+    """Returns the shape of a parameter's miniature."""
+    return [min(n, SIDE if axis < 2 else 3) for axis, n in enumerate(p.shape)]
+
+
+def miniature(
+    inner: torch.optim.Optimizer,
+    small: list[Tensor],
+    weights: Mapping[int, list[Tensor]],
+    fresh: bool,
+) -> torch.optim.Optimizer:
+    """Returns a miniature of an optimizer.
+
+    Args:
+        inner: the optimizer.
+        small: takes the place of each of its parameters.
+        weights: by the address of each tensor that holds weights, its parameter and the later
+            ones, which a flat buffer holds, too. Others of a parameter's shape become zeros.
+        fresh: empties the state, for an optimizer that makes it in its first step.
+    """
+    params, device = params_of(inner), small[0].device
+    made: dict[int, Any] = dict(zip(map(id, params), small, strict=True))
+    shapes, identities = {p.shape for p in params}, {t: id(p) for t, p in made.items()}
+
+    def of_tensor(value: Tensor) -> Any:
+        if owners := weights.get(local(value).data_ptr()):
+            if value.shape == owners[0].shape:
+                return made[id(owners[0])].detach().clone()
+            ends = accumulate(p.numel() for p in owners)
+            inside = [p for p, end in zip(owners, ends, strict=True) if end <= value.numel()]
+            return torch.cat([made[id(p)].detach().flatten() for p in inside])
+        there = host.CPU if value.device == host.CPU else device
+        if value.dim() and value.shape in shapes:
+            dtype = torch.float32 if value.is_floating_point() else value.dtype
+            return torch.zeros(small_shape(value), dtype=dtype, device=there)
+        return value.detach().to(there, copy=True) if value.numel() <= SMALL else object()
+
+    def of_module(module: nn.Module) -> Any:
+        # bitsandbytes looks up the weights of the embeddings that a Trainer has named, even frozen.
+        own = {
+            name: made[id(p)] if id(p) in identities else torch.zeros(small_shape(p), device=device)
+            for name, p in module.named_parameters(recurse=False, remove_duplicate=False)
+        }
+        return type("Layer", (), own)()
+
+    def of_object(value: Any, depth: int) -> Any:
+        kind = type(value)
+        if isinstance(value, nn.Module):
+            return of_module(value)
+        # A copy of an object that frees something would free the real one's.
+        if hasattr(kind, "__del__") or kind.__new__ is not _NEW:
+            return object()
+        new = made[id(value)] = object.__new__(kind)
+        if fresh and isinstance(value, torch.optim.Optimizer) and id(value.state) not in made:
+            flags = {p: _flags(each) for p, each in value.state.items()}
+            made[id(value.state)] = defaultdict(
+                dict, {made[id(p)]: each for p, each in flags.items() if id(p) in made and each}
+            )
+        for name, each in getattr(value, "__dict__", {}).items():
+            # A scheduler replaces `step` on the object, by a function that steps the real one.
+            if not (is_hook_table(name) or callable(getattr(kind, name, None))):
+                vars(new)[name] = None if name in SCALING else copied(each, depth + 1)
+        if isinstance(new, torch.optim.Optimizer):
+            allow_hooks(new)
+        return new
+
+    def copied(value: Any, depth: int) -> Any:
+        if isinstance(value, SHARED):
+            return identities.get(value, value) if type(value) is int else value
+        if id(value) not in made:
+            made[id(value)] = object() if depth > DEEPEST else anew(value, depth)
+        return made[id(value)]
+
+    def anew(value: Any, depth: int) -> Any:
+        if isinstance(value, Tensor):
+            return of_tensor(value)
+        if isinstance(value, dict):
+            items = {copied(k, depth + 1): copied(v, depth + 1) for k, v in value.items()}
+            return (
+                defaultdict(value.default_factory, items) if type(value) is defaultdict else items
+            )
+        if type(value) in (list, tuple, set, deque):
+            return type(value)(copied(each, depth + 1) for each in value)
+        if isinstance(value, MethodType):
+            return MethodType(value.__func__, copied(value.__self__, depth + 1))
+        if isinstance(value, FunctionType):
+            # A closure may hold the real model, unless a decorator has made it.
+            return object() if "<locals>" in value.__qualname__ and value.__closure__ else value
+        if isinstance(value, random.Random | torch.Generator):
+            return copy.deepcopy(value)
+        return of_object(value, depth)
+
+    found: torch.optim.Optimizer = copied(inner, 0)
+    return found
+
+
+_NEW: Any = object.__new__
+SCALING = ("grad_scale", "found_inf")
+"""What a `GradScaler` leaves on an optimizer during its step."""
+
+
+def _flags(state: Any) -> dict[str, Any]:
+    """Returns the part of a parameter's state that is a setting, such as which rule it takes."""
+    items = state.items() if isinstance(state, dict) else ()
+    return {name: value for name, value in items if isinstance(value, bool | str)}
+
+
+@contextmanager
+def _seeded_mps() -> Iterator[None]:
+    state = torch.mps.get_rng_state()
+    torch.mps.manual_seed(0)
+    try:
+        yield
+    finally:
+        torch.mps.set_rng_state(state)
+
+
+@contextmanager
+def isolated(device: torch.device) -> Iterator[None]:
+    """Lets a miniature step without a message, a warning or a trace in the global generators."""
+    states = random.getstate(), np.random.get_state()
+    devices = [device] if device.type == "cuda" else []
+    with (
+        torch.random.fork_rng(devices),
+        _seeded_mps() if device.type == "mps" else nullcontext(),
+        warnings.catch_warnings(),
+        without_collectives(),
+        eagerly(),
+    ):
+        warnings.simplefilter("ignore")
+        # All ranks must come to the same verdict, also of an optimizer that draws.
+        for each in (
+            torch.default_generator,
+            *(torch.cuda.default_generators[d.index] for d in devices),
+        ):
+            each.manual_seed(0)
+        random.seed(0)
+        np.random.seed(0)
+        try:
+            yield
+        finally:
+            random.setstate(states[0])
+            np.random.set_state(states[1])

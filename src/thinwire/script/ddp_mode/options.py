@@ -1,0 +1,54 @@
+"""Validates a wrapper's settings when it is constructed, rather than at the first step."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import torch.distributed as dist
+
+from thinwire.base.arguments import close_to
+from thinwire.errors import ConfigError
+from thinwire.local_steps.process_group.group import as_group
+from thinwire.local_steps.resolve import PLAIN, resolve, resolve_ranks
+from thinwire.local_steps.runtime.group import Group
+from thinwire.trainers.sites import ARGUMENT, check_size
+
+KNOWN_OPTIONS = (*PLAIN, "group", "site", "on_round", ARGUMENT)
+
+
+def complete_options(
+    given: Mapping[str, Any], process_group: dist.ProcessGroup | None
+) -> dict[str, Any]:
+    """Validates the script's arguments, and returns them with `group` and `ranks_per_worker` set.
+
+    Raises:
+        ConfigError: an argument is unknown or invalid, or there is no process group.
+    """
+    for name in given.keys() - KNOWN_OPTIONS:
+        closest = close_to(name, KNOWN_OPTIONS)
+        guess = f"; did you mean {closest}?" if closest else ""
+        raise ConfigError(f"DistributedDataParallel has no argument {name!r}{guess}")
+    if given.get("site") is not None:
+        raise ConfigError(
+            "DistributedDataParallel takes no site=: the ranks of each machine are one by "
+            f"themselves. For sites of another size give {ARGUMENT}="
+        )
+    settings = resolve(given, "wrapper")
+    options = {**given, ARGUMENT: resolve_ranks(given.get(ARGUMENT))}
+    if options.get("group") is None:
+        options["group"] = process_group
+    if isinstance(options["group"], Group):
+        size = options.get(ARGUMENT)
+        if size not in (None, 1):
+            raise ConfigError(f"{ARGUMENT}={size} needs a process group, not {options['group']!r}")
+    else:
+        if process_group is None:
+            raise ConfigError(
+                "DistributedDataParallel needs a process group: call "
+                "torch.distributed.init_process_group() first, or give group= a Bucket, a Quorum "
+                "or a HubGroup"
+            )
+        check_size(options[ARGUMENT])
+        as_group(options["group"]).settings_for(settings).check()
+    return options

@@ -1,0 +1,112 @@
+"""Counts the steps of an optimizer that has no rounds, and notes them in its checkpoints."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from torch.optim import Optimizer
+
+from thinwire.base.private_apis.torch import never_compiled
+from thinwire.coordination.state.phases import Phase
+from thinwire.local_steps.worker.held import params_of
+from thinwire.script.follower import ScriptFollower
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.optimizers.state import with_position
+
+TRAINED_INTERVAL = 16
+"""Steps between two looks for tensors that have begun to train."""
+
+
+class CountedSteps:
+    """Follows one optimizer, without keeping it alive.
+
+    Args:
+        optimizer: is about to step.
+        phase: has its number, its steps so far, and the tensors that it trains.
+        origin: names the run in its checkpoints.
+        data: this process's.
+        follower: this process's.
+
+    Attributes:
+        steps: the script's.
+        was_idle: whether its last step has only been run through, since the run had taken it.
+        trained: the indices of all tensors that it has trained.
+        on_step, on_end: are called after each step, and if it ends without any rounds.
+    """
+
+    def __init__(
+        self,
+        optimizer: Optimizer,
+        phase: Phase,
+        origin: str,
+        data: MachineData,
+        follower: ScriptFollower,
+    ) -> None:
+        self.phase = phase
+        self.origin = origin
+        self.steps = phase.step
+        self.was_idle = False
+        self.trained = set(phase.trained)
+        self.on_step: Callable[[], None] = lambda: None
+        self.on_end: Callable[[], None] = lambda: None
+        self._data = data
+        self._follower = follower
+        # The backward passes before a step that has begun, and is not counted yet.
+        self._begun_at: int | None = follower.passes
+        self._hooks = [
+            optimizer.register_step_post_hook(never_compiled(self._after_step)),
+            optimizer.register_state_dict_post_hook(self._with_position),
+        ]
+
+    @property
+    def steps_behind(self) -> int:
+        """How many of the run's steps the script has yet to run through."""
+        return 0
+
+    @property
+    def why_local(self) -> str:
+        """Why the run has turned from synchronous steps to local ones; "" if it has not."""
+        return ""
+
+    @property
+    def has_trained(self) -> bool:
+        """False if it has only run through steps that the run had taken."""
+        return True
+
+    def _is_new_step(self, optimizer: Optimizer) -> bool:
+        passes = self._follower.passes
+        if self._begun_at == passes:
+            return False  # A scaler, or a subclass, has announced this step already.
+        self._after_step(optimizer)  # A scaler may have skipped the last one, which counts, too.
+        self._begun_at = passes
+        return True
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if self._begun_at is None:
+            return
+        self._begun_at = None
+        self.steps += 1
+        if self.steps % TRAINED_INTERVAL == 0:
+            self._look_at_tensors(optimizer)
+        self._step_is_counted()
+        self.on_step()
+
+    def _step_is_counted(self) -> None:
+        self._data.splitter.plain_steps = self.steps - self.phase.step
+
+    def _look_at_tensors(self, optimizer: Optimizer) -> None:
+        self.trained.update(n for n, p in enumerate(params_of(optimizer)) if p.requires_grad)
+
+    def _with_position(self, _: Optimizer, state: dict[str, Any]) -> dict[str, Any]:
+        return with_position(state, self._data, self.phase.optimizer, self.steps, self.origin)
+
+    def remove_hooks(self) -> None:
+        """Stops counting."""
+        for hook in self._hooks:
+            hook.remove()
+
+    def end(self) -> None:
+        """Runs when its training ends."""
+        self.remove_hooks()
+        self.on_end()

@@ -1,0 +1,134 @@
+"""Gives a machine that joins a run with local steps what its training has learned besides weights.
+
+    handovers/0.1.7    in training 0, for the machines that plan 7 of optimizer 1 has taken in
+
+All machines learn of that plan in the same round. The first of the earlier ones then stores its
+state, and the new ones read it.
+"""
+
+from __future__ import annotations
+
+import io
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch.optim import Optimizer
+
+from thinwire.base import tensor_file
+from thinwire.base.heap import objects_of
+from thinwire.base.log import LOG
+from thinwire.coordination.membership.arrival import ASSUMED_LINK
+from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.store.calls import Create, Names, Pause, Remove, StoreCoroutine, get, now
+from thinwire.errors import ThinwireError
+from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
+from thinwire.local_steps.worker.held import params_of
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.optimizers.learned import (
+    load_state,
+    read_learned,
+    state_of,
+    write_learned,
+)
+from thinwire.script.join_mode.process.broadcast import broadcast_value
+from thinwire.script.join_mode.process.machine import own_ranks
+from thinwire.script.join_mode.process.store import open_driver, own_training
+from thinwire.trainers.rollouts import tensors_in
+from thinwire.trainers.site_join import OPEN_BLOCKS
+
+FOLDER = "handovers"
+MAX_SECONDS = 5.0
+MAX_BYTES = 1 << 28
+"""An optimizer's state is sent if it crosses the link in so many seconds, and is no larger."""
+TIMEOUT = 3 * MAX_SECONDS
+POLL_INTERVAL = 0.1
+
+
+class Handover:
+    """One optimizer's side of it, as giver and as taker.
+
+    Args:
+        data: this process's.
+        protocol: runs the optimizer's rounds.
+        is_late: whether the run has had steps that this script has not.
+    """
+
+    def __init__(self, data: MachineData, protocol: JoinProtocol, is_late: bool) -> None:
+        self._data = data
+        self._protocol = protocol
+        self._is_late = is_late
+        self._seen = protocol.state.assignment.newest
+
+    def step_ends(self, optimizer: Optimizer) -> None:
+        """Runs on all ranks, after each step at which the script is not behind the run."""
+        before = self._seen
+        plan = self._seen = self._data.plans[-1]
+        machine = self._data.machine
+        givers = sorted({*before.takers} & {*plan.members})
+        if plan == before or not givers or not {*plan.members} - {*before.members}:
+            return
+        if machine == givers[0] and own_ranks()[0] == 0:
+            with suppress(ThinwireError):  # The newcomer has warmed up, and can do without.
+                self._give(optimizer, plan)
+        elif self._is_late and machine not in before.members and not OPEN_BLOCKS:
+            self._is_late = False
+            self._take(optimizer, plan)
+
+    def _name_of(self, plan: Plan) -> str:
+        return f"{own_training().number}.{self._protocol.phase.optimizer}.{plan.number}"
+
+    def _give(self, optimizer: Optimizer, plan: Plan) -> None:
+        given: dict[str, Any] = {"learned": read_learned(optimizer, self._data)}
+        given["scalers"] = [each.state_dict() for each in _scalers(optimizer)]
+        # A sharded optimizer's state is a collective, and another on each rank.
+        if own_ranks()[1] == 1 and self._protocol.may_pause and self._is_affordable(optimizer):
+            state = state_of(optimizer)
+            given |= {"optimizer": state} if tensor_file.is_plain(state) else {}
+        file = io.BytesIO()
+        tensor_file.save(given, file)
+        open_driver(timeout=0.0).drive(_store(self._name_of(plan), file.getvalue()))
+
+    def _is_affordable(self, optimizer: Optimizer) -> bool:
+        size = sum(each.nbytes for each in tensors_in([*optimizer.state.values()]))
+        probed = self._protocol.state.probed
+        seconds = size / ASSUMED_LINK if probed is None else probed.of(size)
+        return size <= MAX_BYTES and seconds <= MAX_SECONDS
+
+    def _take(self, optimizer: Optimizer, plan: Plan) -> None:
+        rank, size = own_ranks()
+        given: dict[str, Any] = {}
+        if rank == 0:
+            with suppress(ThinwireError, ValueError):
+                data = open_driver(timeout=0.0).drive(_await(self._name_of(plan)))
+                given = tensor_file.load(io.BytesIO(data)) if data else {}
+        if size > 1:
+            given.pop("optimizer", None)
+            given = broadcast_value(given, params_of(optimizer)[0].device)
+        if (state := given.get("optimizer")) is not None:
+            load_state(optimizer, state.pop("state"), state)
+        write_learned(optimizer, self._data, given.get("learned", {}))
+        for scaler, state in zip(_scalers(optimizer), given.get("scalers", ()), strict=False):
+            scaler.load_state_dict(state)
+        if rank == 0 and "optimizer" in given:
+            LOG.info("this machine has taken over the optimizer's state of the run")
+
+
+def _scalers(optimizer: Optimizer) -> list[Any]:
+    scalers = objects_of(torch.amp.GradScaler, optimizer)  # type: ignore[attr-defined, unused-ignore]
+    return [each for each in scalers if each.is_enabled()]
+
+
+def _store(name: str, data: bytes) -> StoreCoroutine[None]:
+    of_optimizer = name.rpartition(".")[0] + "."
+    older = [each for each in (yield Names(FOLDER)) if each.startswith(of_optimizer)]
+    yield Remove(tuple(f"{FOLDER}/{each}" for each in older))
+    yield Create(f"{FOLDER}/{name}", data)
+
+
+def _await(name: str) -> StoreCoroutine[bytes | None]:
+    began = yield from now()
+    while (data := (yield from get(f"{FOLDER}/{name}"))) is None:
+        if (yield Pause(POLL_INTERVAL)) - began > TIMEOUT:
+            break
+    return data

@@ -1,0 +1,101 @@
+"""What a training has learned besides its weights, as a machine that comes late gets it.
+
+A schedule that follows the step needs no transfer, since the newcomer runs through the steps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from torch import Tensor
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
+
+from thinwire.base import tensor_file
+from thinwire.base.heap import objects_of
+from thinwire.local_steps.worker.held import params_of
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.loads import ROUNDS_STATE_KEY
+from thinwire.sync.common.objects import OF_MACHINE
+from thinwire.trainers.hooked import innermost
+
+OWN_KEYS = ("params", "param_names", "lr", "initial_lr")
+"""Of a parameter group. A script that runs through missed steps computes its rate from its own."""
+Learned = dict[str, Any]
+"""Plain data and tensors, as they are stored."""
+
+
+def read_learned(optimizer: Optimizer, data: MachineData) -> Learned:
+    """Returns the rates, and the state of the schedulers and of the trainer's callbacks."""
+    by_metric, by_step = _schedulers_of(optimizer)
+    learned: Learned = {"schedulers": [each.state_dict() for each in by_metric]}
+    if by_metric or not by_step:
+        rates = (group.get("lr") for group in optimizer.param_groups)
+        learned["rates"] = [None if rate is None else float(rate) for rate in rates]
+    if data.trainer_state is not None:
+        learned["trainer"] = data.trainer_state.read()
+    return {name: each for name, each in learned.items() if tensor_file.is_plain(each)}
+
+
+def write_learned(optimizer: Optimizer, data: MachineData, learned: Learned) -> None:
+    """Gives a script what `read_learned` has returned on another machine."""
+    by_metric, _ = _schedulers_of(optimizer)
+    for scheduler, state in zip(by_metric, learned.get("schedulers", ()), strict=False):
+        scheduler.load_state_dict(state)
+    set_rates(optimizer, learned.get("rates", ()))
+    if data.trainer_state is not None and "trainer" in learned:
+        data.trainer_state.write(learned["trainer"])
+
+
+def _schedulers_of(optimizer: Optimizer) -> tuple[list[Any], list[Any]]:
+    """Returns those that follow a metric, and the others."""
+    every = objects_of(LRScheduler, optimizer)
+    own = [s for s in every if innermost(getattr(s, "optimizer", None)) is optimizer]  # type: ignore[arg-type]
+    by_metric = [each for each in own if hasattr(each, "patience")]
+    return by_metric, [each for each in own if each not in by_metric]
+
+
+def set_rates(optimizer: Optimizer, rates: Sequence[float | None]) -> None:
+    """Sets the learning rate of each parameter group that has one."""
+    for group, rate in zip(optimizer.param_groups, rates, strict=False):
+        own = group.get("lr")
+        if rate is None or own is None or float(own) == rate:
+            continue
+        if isinstance(own, Tensor):
+            own.fill_(rate)
+        else:
+            group["lr"] = rate
+
+
+def state_of(optimizer: Optimizer) -> dict[str, Any]:
+    """Returns its `state_dict`, without the script's position."""
+    return {key: each for key, each in optimizer.state_dict().items() if key != ROUNDS_STATE_KEY}
+
+
+def load_state(
+    optimizer: Optimizer, state: dict[int, Any], rest: dict[str, Any], casts: bool = False
+) -> None:
+    """Loads the state of each tensor, and the rest of a `state_dict`, but for the rates.
+
+    With `casts`, the sender's weights have another dtype, so the state takes this machine's.
+    """
+    groups = optimizer.param_groups
+    for group, sent in zip(groups, rest.get("param_groups", ()), strict=False):
+        sent.update({key: group[key] for key in OF_MACHINE if key in group})
+    if state:
+        optimizer.state.clear()  # A GPU may have no room for the old state beside the new one.
+    optimizer.load_state_dict({**rest, "state": state})
+    # Schedulers and trainers may hold the groups themselves.
+    for group, loaded in zip(groups, optimizer.param_groups, strict=True):
+        group.update({key: value for key, value in loaded.items() if key not in OWN_KEYS})
+    optimizer.param_groups = groups
+    # torch casts all state to its parameter's dtype, but some optimizers keep a wider one.
+    for index, p in enumerate(params_of(optimizer)):
+        own = optimizer.state.get(p, {})
+        for key, sent in state.get(index, {}).items():
+            held = own.get(key)
+            if not (isinstance(sent, Tensor) and isinstance(held, Tensor)):
+                continue
+            if held.dtype != sent.dtype and not (casts and sent.is_floating_point()):
+                own[key] = sent.to(held.device)

@@ -1,0 +1,83 @@
+"""Counts the steps of an optimizer that has no rounds yet, since no other machine trains.
+
+So a machine alone keeps no copy of its model, and computes what the plain script would.
+"""
+
+from __future__ import annotations
+
+from torch.optim import Optimizer
+
+from thinwire.base.private_apis.torch import default_store
+from thinwire.coordination.machine.channel import Channel
+from thinwire.coordination.membership.peers import must_join
+from thinwire.coordination.plans.timer import StepTimer, StepTimes, TimedStep
+from thinwire.coordination.state.phases import Phase
+from thinwire.local_steps.worker.held import params_of
+from thinwire.script.ending import all_agree
+from thinwire.script.follower import Deferred, ScriptFollower
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
+from thinwire.script.join_mode.optimizers.ddp import store_key
+from thinwire.script.join_mode.process.machine import own_ranks
+from thinwire.trainers.site_join import OPEN_BLOCKS
+
+RANKS_TIMEOUT = 2.0
+"""Seconds for which a rank waits for those that may learn of another machine a step later."""
+
+
+class PlainSteps(CountedSteps, Deferred):
+    """Follows one optimizer until another machine comes.
+
+    Args:
+        optimizer, phase, origin, data, follower: see `CountedSteps`.
+        channel: to the launcher.
+        was_cut_off: whether it trains alone because the store has failed.
+    """
+
+    def __init__(
+        self,
+        optimizer: Optimizer,
+        phase: Phase,
+        origin: str,
+        data: MachineData,
+        follower: ScriptFollower,
+        channel: Channel,
+        was_cut_off: bool,
+    ) -> None:
+        super().__init__(optimizer, phase, origin, data, follower)
+        self._channel = channel
+        self._was_cut_off = was_cut_off
+        self._times = StepTimes()
+        self._timer = StepTimer(params_of(optimizer)[0].device, self._times.add)
+
+    def needs_rounds(self, optimizer: Optimizer) -> bool:
+        if not (self._is_new_step(optimizer) and self._is_wanted()):
+            return False
+        self._look_at_tensors(optimizer)
+        return True
+
+    def count_step(self, optimizer: Optimizer) -> None:
+        self._after_step(optimizer)
+
+    def _is_wanted(self) -> bool:
+        view = self._channel.view()
+        # The shares of another optimizer's rounds cut this one's batches, too.
+        shares_batches = view.is_connected and bool(self._follower.rounds)
+        if not (shares_batches or must_join(view, self.phase.folder, self._was_cut_off)):
+            return False
+        if any(block.has_idle_ranks for block in OPEN_BLOCKS):
+            return False
+        _, size = own_ranks()
+        key = f"thinwire/wanted/{store_key(self.phase.optimizer, self._follower.passes)}"
+        return size == 1 or all_agree(default_store(), key, size, True, RANKS_TIMEOUT)
+
+    def _step_is_counted(self) -> None:
+        super()._step_is_counted()
+        self._data.splitter.take_weight(())  # Its passes must not count in a later step.
+        self._timer.step_ends(TimedStep(1.0))
+        self._timer.step_begins()
+
+    def remove_hooks(self) -> None:
+        whole_steps = self._data.splitter.whole_steps
+        whole_steps.seconds = self._times.seconds_alone() or whole_steps.seconds
+        super().remove_hooks()

@@ -1,0 +1,306 @@
+"""The optimizers of a script: their numbers, their loaded steps, and their way into the run."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TypeVar
+from weakref import WeakKeyDictionary
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from thinwire.base.command import command_options
+from thinwire.coordination.membership.arrival import Arrival
+from thinwire.coordination.membership.origin import Origin, OriginCheck, name_of_run
+from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.state.phases import Phase, has_rounds, read_newest_phase
+from thinwire.coordination.state.trainings import begin_training
+from thinwire.local_steps.store_rounds.opening import find_run
+from thinwire.local_steps.worker.held import params_of, steps_taken
+from thinwire.script.follower import ScriptFollower
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.data.sample_counts import SampleCounts
+from thinwire.script.join_mode.launcher import launcher_channel
+from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
+from thinwire.script.join_mode.optimizers.plain_steps import PlainSteps
+from thinwire.script.join_mode.optimizers.state import (
+    IN_DATA,
+    OPTIMIZER,
+    RUN,
+    training_in,
+)
+from thinwire.script.join_mode.process.board import MachineBoard
+from thinwire.script.join_mode.process.fallback import confirm_split
+from thinwire.script.join_mode.process.machine import (
+    own_identity,
+    own_ranks,
+)
+from thinwire.script.join_mode.process.recipe import (
+    TrainingRecipe,
+    check_data_between_systems,
+    check_recipe,
+)
+from thinwire.script.join_mode.process.store import (
+    newest_phase,
+    of_first_rank,
+    open_driver,
+    own_training,
+    training_driver,
+)
+from thinwire.script.join_mode.progress.reporter import Reporter
+from thinwire.script.join_mode.watch.activity import SavedPosition
+from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY, WAS_LOADED
+from thinwire.transport.listener.address import SCHEME
+
+Counted = TypeVar("Counted", bound=CountedSteps)
+
+
+class OptimizerRoster:
+    """What both kinds of steps need to know of this process.
+
+    Args:
+        data: this process's.
+        follower: this process's.
+        on_step: is called after each step of any optimizer.
+
+    Attributes:
+        sample_counts: of all machines.
+        reporter: reports the script's progress to the launcher; None if this host has no launcher.
+        new: the optimizers that were made since the last step, with the backward passes until then.
+        numbers: that of each optimizer that has trained.
+        step_of_trainer: at which a trainer with split steps has resumed; else 0.
+    """
+
+    def __init__(
+        self, data: MachineData, follower: ScriptFollower, on_step: Callable[[], None]
+    ) -> None:
+        self.data = data
+        self.follower = follower
+        self.sample_counts = SampleCounts()
+        launcher = launcher_channel()
+        self.reporter = Reporter(launcher, data, self.sample_counts) if launcher else None
+        self.new: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
+        self.numbers: list[int] = []
+        self.step_of_trainer = 0
+        self._on_step = on_step
+        self._origins: dict[int, str] = {}
+        self._has_begun = False
+
+    def stepped(self) -> None:
+        """Notes a step of any optimizer."""
+        self.new.clear()
+        self._on_step()
+
+    def loaded_steps(self, optimizer: Optimizer) -> int:
+        """Returns the steps in an optimizer's state, but not those that its hooks have taken."""
+        # Plain SGD counts none.
+        steps = steps_taken(optimizer) or self.step_of_trainer
+        passes = self.follower.passes - self.new.get(optimizer, self.follower.passes)
+        return steps if optimizer in WAS_LOADED or steps > passes else 0
+
+    def steps_of(self, optimizer: Optimizer) -> int:
+        """Returns the steps that the script has taken with an optimizer before this process."""
+        loaded = LOADED_STATES.get(optimizer, {})
+        return int(loaded.get(SCRIPT_STEPS_KEY, self.loaded_steps(optimizer)))
+
+    def loaded_position(self) -> SavedPosition | None:
+        """Returns the position in the data of a checkpoint that no step has followed."""
+        states = [
+            {SCRIPT_STEPS_KEY: self.loaded_steps(each), **LOADED_STATES.get(each, {})}
+            for each in self.new
+        ]
+        return max(
+            (SavedPosition(*s.get(IN_DATA, ())) for s in states if s[SCRIPT_STEPS_KEY]),
+            default=None,
+        )
+
+    def number_of(self, optimizer: Optimizer) -> int:
+        """Returns an optimizer's number among all; a script that resumes may skip the first."""
+        saved = LOADED_STATES[optimizer].get(OPTIMIZER, 0) if optimizer in LOADED_STATES else None
+        held = len(params_of(optimizer))
+        used = self.numbers
+        if saved and not used and not newest_phase(saved, held, *own_ranks()).trained:
+            saved = None  # The checkpoint is from another run, and here this one is the first.
+        return max(used, default=-1) + 1 if saved is None or saved in used else saved
+
+    def arrive(self, optimizer: Optimizer, number: int, is_synchronous: bool = False) -> bool:
+        """Returns whether an optimizer begins with other machines.
+
+        Args:
+            optimizer: is about to take its first step.
+            number: its own.
+            is_synchronous: True if it is to take synchronous steps.
+
+        Raises:
+            ConfigError: an elastic run trains something else; or the optimizer has
+                loaded a checkpoint of another run.
+        """
+        data = self.data
+        data.training_begins()
+        confirm_split(data)
+        if number not in self._origins and (not self.numbers or self.steps_of(optimizer)):
+            check = partial(self._check_origin, optimizer, number, is_synchronous)
+            self._origins[number] = of_first_rank(check, *own_ranks())
+        if not (data.splits_steps or data.is_elastic) or self.reporter is None:
+            return True
+        find = partial(self._find_first_members, optimizer, number, is_synchronous)
+        members = of_first_rank(find, *own_ranks())
+        if members and data.is_elastic and not self.follower.rounds:
+            takers = members[: data.dealer.cut.capacity or None]
+            data.dealer.plans = [Plan.equal(data.plans[-1].unit, takers, data.machines)]
+        return bool(members)
+
+    def origin_of(self, number: int) -> str:
+        """Returns the name of the run for the checkpoints of the optimizer with this number."""
+        return self._origins.get(number) or name_of_run(command_options()["join"]["seed"])
+
+    def _check_origin(self, optimizer: Optimizer, number: int, is_synchronous: bool) -> str:
+        channel = launcher_channel()
+        if self.numbers and channel is not None and not channel.view().is_connected:
+            return ""
+        loaded = LOADED_STATES.get(optimizer, {})
+        has_steps = optimizer in WAS_LOADED and self.steps_of(optimizer) > 0
+        # Only with synchronous steps would a checkpoint without any name replace the run's model.
+        is_plain = is_synchronous and has_steps and not loaded.get(RUN)
+        in_rounds = partial(_name_in_rounds, number, len(params_of(optimizer)))
+        seed = command_options()["join"]["seed"]
+        check = OriginCheck(self.data.machine, number, seed, channel, in_rounds)
+        origin = Origin(str(loaded.get(RUN) or ""), is_plain)
+        # A machine without a checkpoint stores an origin only for its first optimizer.
+        return training_driver().drive(check.admit(origin, may_wait=not self.numbers))
+
+    def _find_first_members(
+        self, optimizer: Optimizer, number: int, is_synchronous: bool
+    ) -> list[int]:
+        data = self.data
+        channel = launcher_channel()
+        assert channel is not None
+        assert self.reporter is not None
+        if self.numbers and not channel.view().is_connected:
+            return []
+        steps = self.steps_of(optimizer)
+        folder = Phase(number, training=own_training().number).folder
+        arrival = arrival_of(optimizer, number)
+        drive = training_driver().drive
+        if data.is_elastic:
+            recipe = TrainingRecipe.of(data, optimizer, resumes=steps > 0)
+            drive(arrival.await_first_machine())
+            drive(check_recipe(recipe, data.machine, number, channel.view().peers))
+        elif data.splits_steps and command_options()["join"]["where"].startswith(SCHEME):
+            recipe = TrainingRecipe.of(data, optimizer, resumes=True)
+            drive(
+                check_data_between_systems(
+                    recipe, own_identity(), number, lambda: channel.view().peers
+                )
+            )
+        self.reporter.begins(number, steps, is_first=True)
+        self.reporter.tracker.trains(folder, is_alone=False)
+        nbytes = sum(p.nbytes for p in training_in(optimizer))
+        # With synchronous steps, machines that train alone give their state on request.
+        awaits_models = not is_synchronous
+        members = drive(arrival.first_members(steps, nbytes, data.plans[-1].takers, awaits_models))
+        return members or ([data.machine] if self.follower.rounds else [])
+
+    def defer(
+        self, optimizer: Optimizer, number: int, trained: list[int], was_cut_off: bool = False
+    ) -> PlainSteps:
+        """Lets an optimizer train alone until it needs rounds, and returns what follows it."""
+        data = self.data
+        channel = launcher_channel()
+        assert channel is not None
+        if not self.follower.rounds:
+            data.dealer.plans = [Plan.equal(data.plans[-1].unit, [data.machine], data.machines)]
+        kind = partial(PlainSteps, channel=channel, was_cut_off=was_cut_off)
+        plain = self.count_steps(optimizer, number, trained, kind, is_alone=True)
+        self.follower.defer(optimizer, plain)
+        return plain
+
+    def count_steps(
+        self,
+        optimizer: Optimizer,
+        number: int,
+        trained: list[int],
+        kind: Callable[[Optimizer, Phase, str, MachineData, ScriptFollower], Counted],
+        is_alone: bool,
+    ) -> Counted:
+        """Returns what counts the steps of an optimizer without rounds, and reports them."""
+        data = self.data
+        assert self.reporter is not None
+        steps = self.steps_of(optimizer)
+        origin = LOADED_STATES.get(optimizer, {}).get(RUN) or self.origin_of(number)
+        LOADED_STATES.pop(optimizer, None)
+        phase = Phase(number, 0, steps, data.machine, trained, own_training().number)
+        plain = kind(optimizer, phase, origin, data, self.follower)
+        plain.on_step = partial(self._stepped_alone, plain)
+        plain.on_end = partial(self._ended_alone, phase)
+        is_first = own_ranks()[0] == 0
+        if is_first:
+            self.training_begins(steps)
+        self.numbers.append(number)
+        self.reporter.begins(number, steps, is_first)
+        self.reporter.tracker.trains(phase.folder, is_alone)
+        self.follower.saves.follow_equal_weights(params_of(optimizer), lambda: plain.steps)
+        return plain
+
+    def _stepped_alone(self, plain: CountedSteps) -> None:
+        self.stepped()
+        self.data.activity.on_step(plain.phase.optimizer, plain.steps)
+        if self.reporter is not None:
+            last_step = self.data.last_step if self.data.has_trainer else 0
+            self.reporter.is_behind(plain.steps_behind, trains=not plain.was_idle)
+            self.reporter.stepped(plain.phase.optimizer, plain.steps, last_step, 1.0)
+
+    def training_begins(self, script_steps: int) -> None:
+        """Tells the launcher of the first optimizer that trains; only the first rank calls it."""
+        if self._has_begun:
+            return
+        self._has_begun = True
+        if self.data.machines > 1:
+            self.follower.saves.board = MachineBoard(own_identity(), launcher_channel())
+        if (channel := launcher_channel()) is not None:
+            begin_training(channel, own_training(), script_steps)
+
+    def _ended_alone(self, phase: Phase) -> None:
+        assert self.reporter is not None
+        self.reporter.tracker.has_trained(phase.folder)
+        self.optimizer_ended()
+
+    def optimizer_ended(self) -> None:
+        """Forgets the training, if no other optimizer takes part in it."""
+        if self.follower.rounds or self.follower.plain:
+            return
+        # A trainer's fit has ended.
+        self.step_of_trainer = 0
+        self.data.roles.forget_declared()
+        self.data.splitter.training_begins()
+        self.data.counts_epochs = None
+        self.data.activity.on_evaluation_begin(ends_visibly=False)
+        if self.reporter is not None:
+            self.reporter.training_ends()
+
+
+def arrival_of(optimizer: Optimizer, number: int) -> Arrival:
+    """Returns the way into the run for an optimizer with this number."""
+    channel = launcher_channel()
+    assert channel is not None
+    folder = Phase(number, training=own_training().number).folder
+    is_stored = partial(has_rounds, number, len(params_of(optimizer)))
+    return Arrival(own_identity(), channel, folder, is_stored)
+
+
+def _name_in_rounds(number: int, held: int) -> str | None:
+    """Returns the origin in the settings of an optimizer's rounds; None if it has had none."""
+    drive = training_driver().drive
+    if not drive(has_rounds(number, held)):
+        return None
+    phase = drive(read_newest_phase(number, held))._replace(training=own_training().number)
+    driver = open_driver(phase.folder)
+    run = driver.drive(find_run(str(driver.store)))
+    return None if run is None else str(run.get("origin", ""))
+
+
+def indices_of(some: list[Tensor], params: list[Tensor]) -> list[int]:
+    """Returns where some tensors are among all."""
+    chosen = set(map(id, some))
+    return [index for index, p in enumerate(params) if id(p) in chosen]

@@ -1,0 +1,118 @@
+"""Compares a run with the user's own command on one machine.
+
+Each machine times the steps that it takes with others, and sends that `Span` in its reports. All
+log the longest span of the last reports, so they log the same.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from thinwire.algorithm.step_report import StepReport
+from thinwire.base.units import format_seconds
+from thinwire.coordination.plans.streak import MIN_SPEEDUP
+
+FASTEST = -1
+
+
+class Span(NamedTuple):
+    """Steps with other machines, by one machine's clock.
+
+    Args:
+        seconds: that they have taken, with the evaluations and checkpoints between them.
+        alone: the seconds that one machine needs for the same work.
+        machine: that one's number, or `FASTEST`.
+    """
+
+    seconds: float
+    alone: float
+    machine: float
+
+
+class Clock(NamedTuple):
+    """One machine's counters at the end of a step; see `StepTimes` for `paused` and `shared`."""
+
+    steps: int = 0
+    seconds: float = 0.0
+    paused: float = 0.0
+    shared: float = 0.0
+
+
+class SpeedUp:
+    """Follows one machine's steps.
+
+    Attributes:
+        whole: the seconds of a step alone, as last measured; 0 before that.
+    """
+
+    def __init__(self) -> None:
+        self.whole = 0.0
+        self._machine = FASTEST
+        self._whole_sum = 0.0
+        self._rounds = 0
+        self._total = Clock()
+        self._last: Clock | None = None
+        self._longest: Span | None = None
+
+    def step_ends(self, now: Clock) -> None:
+        """Takes a step with other machines. The first one only begins the span."""
+        if self._last is not None:
+            columns = zip(self._total, now, self._last, strict=True)
+            steps, seconds, paused, shared = (total + new - old for total, new, old in columns)
+            # A GPU's steps are timed late, so a pause may be older than the span.
+            self._total = Clock(int(steps), seconds, min(paused, seconds), shared)
+        self._last = now
+
+    def is_alone(self) -> None:
+        """Leaves the time until the next `step_ends` out of the span."""
+        self._last = None
+
+    def span(self) -> tuple[float, ...]:
+        """Returns `StepReport.span`."""
+        steps, seconds, paused, shared = self._total
+        if not (self._rounds and seconds > 0):
+            return ()
+        alone = steps * self._whole_sum / self._rounds + paused + shared
+        return steps, *Span(round(seconds, 4), round(alone, 4), self._machine)
+
+    def take_reports(self, reports: Mapping[int, StepReport], covered: float = 1.0) -> None:
+        """Takes those of an exchange that has had this share of its steps' samples."""
+        measured = {m: each.whole for m, each in reports.items() if each.is_measured and each.whole}
+        if measured:
+            machine = min(measured, key=measured.__getitem__)
+            self.whole = measured[machine]
+            self._machine = machine if _is_outpaced(machine, reports) else FASTEST
+        if self.whole:
+            self._whole_sum += covered * self.whole
+            self._rounds += 1
+        spans = {m: each.span for m, each in reports.items() if len(each.span) == 4}
+        if spans:
+            # Of equally long ones the fastest machine's, since its evaluations are the baseline's.
+            best = min(spans, key=lambda m: (-spans[m][0], measured.get(m, math.inf), m))
+            self._longest = Span(*spans[best][1:])
+
+    def ratio_in_words(self, ratio: float) -> str:
+        """Returns the words for a speed-up that is computed from `whole`."""
+        return _in_words(ratio, self._machine)
+
+    def in_words(self) -> str:
+        """Returns a sentence on the run; "" if its speed-up is not known."""
+        if self._longest is None or not self._longest.seconds > 0:
+            return ""
+        seconds, alone, machine = self._longest
+        return f"It took {format_seconds(seconds)}, and was {_in_words(alone / seconds, machine)}"
+
+
+def _is_outpaced(machine: int, reports: Mapping[int, StepReport]) -> bool:
+    """Returns whether a machine without a measured whole step seems faster than this one."""
+    own = reports[machine]
+    others = (each for each in reports.values() if each.seconds and not each.is_measured)
+    rates = (each.seconds / each.fraction for each in others)
+    return any(MIN_SPEEDUP * rate < own.seconds / own.fraction for rate in rates)
+
+
+def _in_words(ratio: float, machine: float) -> str:
+    name = "the fastest machine" if machine == FASTEST else f"machine {machine:.0f}"
+    return f"{ratio:.2f} times as fast as {name} alone"

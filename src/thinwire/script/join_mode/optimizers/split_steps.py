@@ -1,0 +1,233 @@
+"""Follows the split steps of one optimizer: their weights, their times, and what they gain."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import islice
+from statistics import fmean
+
+from torch import Tensor
+
+from thinwire.algorithm.step_report import StepReport
+from thinwire.base.system import REAL
+from thinwire.base.warning import log_warning
+from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.plans.planner import Assignment
+from thinwire.coordination.plans.timer import (
+    KEPT_STEPS,
+    MIN_STEPS,
+    StepTimer,
+    StepTimes,
+    TimedStep,
+)
+from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
+from thinwire.local_steps.runtime.forecaster import Elapsed
+from thinwire.local_steps.store_rounds.metadata import RoundMetadata, UpdateInfo
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.optimizers.speed_up import Clock, SpeedUp
+from thinwire.script.join_mode.split.part import StepPart
+from thinwire.script.join_mode.watch.advice import option_for_shards
+from thinwire.script.rounds import ScriptRounds
+
+MAX_WHOLE_STEPS = 64
+"""After so many in a row, the script is taken to get its batches past the splitter."""
+MAX_TIME_OF_PART = 0.9
+"""If a machine's part takes more of a whole step's time, splitting saves none."""
+MAX_JUDGED_FRACTION = 0.75
+"""A larger part of a step is expected to take most of its time."""
+SAVES_NO_TIME = (
+    "%.0f %% of a step takes %.0f %% of its time, so splitting saves almost none. If the script "
+    "counts epochs, a new run with %s ends sooner; otherwise take fewer, larger steps"
+)
+
+
+class SplitSteps:
+    """Follows one optimizer in a run with `--batch split`, also if that has fallen back to shards.
+
+    Args:
+        data: this process's data.
+        rounds: the optimizer's.
+        protocol: runs them.
+
+    Attributes:
+        parts_per_step: how many parts the last step has had.
+    """
+
+    def __init__(self, data: MachineData, rounds: ScriptRounds, protocol: JoinProtocol) -> None:
+        self._data = data
+        self._splitter = splitter = data.splitter
+        self._rounds = rounds
+        self._protocol = protocol
+        self._times = StepTimes()
+        self._timer = StepTimer(rounds.worker.named[0][1].device, self._times.add)
+        self._speed_up = SpeedUp()
+        self._baseline = rounds.runner.pacer.baseline
+        self._baseline.whole_seconds = 0.0
+        self._began_at = splitter.began_at or REAL.monotonic()
+        self._ended_at = self._began_at
+        self._counts = data.activity.counts._replace(backward=0)
+        self._seen_parts = 0
+        self.parts_per_step = 1
+        self._weight: float | Tensor = 0
+        self._base = protocol.state.base
+        self._idle_steps = 0
+        self._trained = 0
+        self._steps = splitter.plain_steps
+        self._whole_steps = 0
+        self._has_judged_gain = False
+        self._has_begun = False
+        rounds.after_step.append(self._step_begins)
+        splitter.on_micro_batch.append(self._timer.mark_micro_batch)
+        rounds.on_detach.callback(splitter.on_micro_batch.remove, self._timer.mark_micro_batch)
+        splitter.others.on_wait.append(self._timer.leave_out)
+        rounds.on_detach.callback(splitter.others.on_wait.remove, self._timer.leave_out)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the samples of the present step are in another update."""
+        is_repeat = self._protocol.state.repeats_round and not self._rounds.runner.on_way
+        return self._data.splits_steps and (self._splitter.is_idle or is_repeat)
+
+    # Steps.
+
+    def _step_begins(self) -> None:
+        self._timer.step_begins()
+        self._ended_at = REAL.monotonic()
+        if not self._has_begun:
+            self._has_begun = True
+            self._extend_span()
+
+    def _extend_span(self) -> None:
+        if self._data.activity.counts.eval_forwards == self._counts.eval_forwards:
+            self._ended_at = REAL.monotonic()  # A last round may come long after the last step.
+        self._speed_up.step_ends(Clock(self._steps, self._ended_at, self._times.paused))
+
+    def step_ends(self) -> None:
+        """Adds a step's weight to the next update, and times the step."""
+        data = self._data
+        counts = data.activity.counts
+        step = TimedStep(
+            fraction=1.0,
+            has_evaluated=counts.eval_forwards > self._counts.eval_forwards,
+            is_beside_round=bool(self._rounds.runner.on_way),
+        )
+        if data.splits_steps:
+            parts = self._take_parts(counts.backward - self._counts.backward)
+            plan = data.dealer.valid_plan(parts[0].plan)
+            step = step._replace(fraction=fmean(part.fraction for part in parts), plan=plan.number)
+            self._check(step, plan)
+        self._counts = counts
+        self._steps += 1
+        self._timer.step_ends(step)
+
+    def step_is_passed(self) -> None:
+        """Drops the parts and the time of a step that the script has only run through."""
+        self._counts = self._data.activity.counts
+        self._seen_parts = self._splitter.count
+        self._splitter.take_weight(())
+        self._data.samples_trained = self._trained
+        self._timer.step_begins()
+        self._speed_up.is_alone()
+
+    def _take_parts(self, backward_passes: int) -> list[StepPart]:
+        """Returns this machine's parts of the last step, the newest first."""
+        splitter = self._splitter
+        # A script that resumes has skipped some parts, and one that keeps its batches has no new.
+        self.parts_per_step = max(1, min(splitter.count - self._seen_parts, backward_passes))
+        self._seen_parts = splitter.count
+        parts = list(islice(reversed(splitter.parts), self.parts_per_step))
+        weight = splitter.take_weight(parts)
+        if self.is_idle:
+            self._idle_steps += 1
+            self._data.samples_trained = self._trained
+        else:
+            self._weight = self._weight + weight
+        self._trained = self._data.samples_trained
+        return parts
+
+    def _check(self, step: TimedStep, plan: Plan) -> None:
+        splitter = self._splitter
+        takers = len(plan.takers)
+        is_whole = step.fraction > 0.999 and takers > 1
+        # Lightning's tuner runs its trials without callbacks, so their windows stay whole.
+        is_trial = self._data.roles.newest_declared is not None and not self._data.has_trainer
+        self._whole_steps = self._whole_steps + 1 if is_whole and not is_trial else 0
+        if self._whole_steps == MAX_WHOLE_STEPS:
+            splitter.warn_of_whole_steps(f"the last {MAX_WHOLE_STEPS} steps could not be split")
+
+    # Rounds.
+
+    def take_update_info(self) -> UpdateInfo:
+        """Returns how the update of the steps since the last call counts."""
+        weight = round(float(self._weight))
+        lacks_share = self._data.machine not in self._data.plans[-1].takers
+        is_idle = not weight and (self._idle_steps > 0 or lacks_share)
+        self._weight = 0
+        self._idle_steps = 0
+        self._trained = 0
+        # Without any weight, all updates of the round would count equally.
+        return UpdateInfo(max(1, weight), is_idle)
+
+    def report(self, steps_alone: float) -> StepReport:
+        """Returns this machine's times, if alone it would take so many steps for each of these."""
+        steps = self._times.steps
+        self._extend_span()
+        data = self._data
+        # Any other machine has not taken the run's steps.
+        keeps_pace = self._rounds.runner.pacer.speed == 1 and data.fractions[data.machine]
+        span = self._speed_up.span() if keeps_pace else ()
+        if len(steps) < MIN_STEPS:
+            return StepReport(steps[-1].plan if steps else 0, span=span)
+        whole_steps = self._splitter.whole_steps
+        whole_steps.seconds = self._times.alone = self._times.alone or whole_steps.seconds
+        seconds, fraction = self._times.quick()
+        whole, is_measured = self._times.whole()
+        if is_measured and len(steps) == KEPT_STEPS and not self.is_idle:
+            self._judge_gain(fraction, self._times.usual_seconds() / whole)
+        whole *= steps_alone
+        seconds, fraction, whole = (float(f"{each:.3g}") for each in (seconds, fraction, whole))
+        return StepReport(steps[-1].plan, seconds, fraction, whole, is_measured, span=span)
+
+    def _judge_gain(self, fraction: float, share_of_time: float) -> None:
+        if self._has_judged_gain or fraction >= MAX_JUDGED_FRACTION:
+            return
+        self._has_judged_gain = True
+        if share_of_time > MAX_TIME_OF_PART and self._rounds.worker.site.rank == 0:
+            percentages = 100 * fraction, 100 * min(1, share_of_time)
+            log_warning("whole-steps", SAVES_NO_TIME, *percentages, option_for_shards())
+
+    def compare_times(self, metadata: Mapping[int, RoundMetadata]) -> None:
+        """Takes the machines' times in a round."""
+        fractions = self._data.fractions
+        covered = sum(fractions[machine] for machine in metadata)
+        self._speed_up.take_reports({m: each.report for m, each in metadata.items()}, covered)
+
+    def round_is_applied(self) -> None:
+        """Takes the run state. All ranks of the machine do so at the same step."""
+        state = self._protocol.state
+        if state.base != self._base:
+            # The model that has replaced its own has had the steps beside that round, too.
+            self._idle_steps += bool(self._weight)
+            self._weight = 0
+            with self._rounds.worker.moving():
+                self._rounds.worker.write_agreed()
+        self._base = state.base
+        self._tell_time_alone(state.assignment)
+
+    def _tell_time_alone(self, assignment: Assignment) -> None:
+        """Gives the forecast, and the run's last line, the time of one machine alone."""
+        data = self._data
+        plan = assignment.newest
+        times = self._times
+        baseline = self._baseline
+        speed_up = self._speed_up
+        # After a change of the shares, most of the steps that a forecast uses must be new ones.
+        new_steps = sum(step.plan == plan.number for step in times.steps)
+        is_steady = not plan.number or new_steps > KEPT_STEPS / 2
+        is_settled = assignment.review.is_balanced and is_steady and len(plan.members) > 1
+        baseline.whole_seconds = speed_up.whole if is_settled or not data.splits_steps else 0.0
+        baseline.paused = times.paused
+        if not self._splitter.plain_steps:  # Steps alone say nothing of what a newcomer adds.
+            baseline.elapsed = Elapsed(self._steps, REAL.monotonic() - self._began_at, times.paused)
+        if (summary := self._rounds.worker.summary) is not None:
+            summary.speed_up = speed_up.in_words()

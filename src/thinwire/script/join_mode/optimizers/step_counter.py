@@ -1,0 +1,396 @@
+"""Counts one optimizer's steps according to the run's step ratio."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from fractions import Fraction
+from threading import current_thread, main_thread
+
+from thinwire.algorithm.default_method.non_iid import Skew
+from thinwire.algorithm.step_report import StepReport
+from thinwire.base.command import command_options
+from thinwire.base.log import LOG
+from thinwire.base.schedules import H_at
+from thinwire.base.warning import log_warning
+from thinwire.coordination.plans.dealer import StepWeights
+from thinwire.coordination.plans.log import log_wrong_ratio
+from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.plans.planner import Assignment
+from thinwire.coordination.plans.stored import store_plans
+from thinwire.coordination.plans.streak import MIN_ROUNDS
+from thinwire.coordination.store.calls import unless_stopped
+from thinwire.local_steps.join_protocol.rounds.planning import Planning
+from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
+from thinwire.local_steps.store_rounds.metadata import RoundMetadata, UpdateInfo
+from thinwire.script.join_mode.data.batch_size import (
+    advice_for,
+    batch_factor,
+    note_on_fixed_steps,
+    warning_for,
+)
+from thinwire.script.join_mode.data.loaders import MachineData, OpenPass
+from thinwire.script.join_mode.optimizers.split_steps import SplitSteps
+from thinwire.script.join_mode.process.first_plan import cache_step_time
+from thinwire.script.join_mode.process.store import training_driver
+from thinwire.script.join_mode.watch.activity import SavedPosition
+from thinwire.script.loops import counts_epochs
+from thinwire.script.rounds import ScriptRounds
+from thinwire.trainers.follow import StepSkipper
+
+MAX_STEPS_WITHOUT_LEADER = 64
+"""If the optimizer that chooses the plans has paused for so many steps, another one chooses."""
+MIN_SPEEDUP_TO_WARN = 1.25
+"""If the plan cannot change, a warning is logged from this speedup on."""
+
+
+def _store(plans: Sequence[Plan]) -> None:
+    training_driver().drive(unless_stopped(store_plans(plans)))
+
+
+class StepCounter:
+    """Computes the weight of this machine's steps, in steps of the fastest machine.
+
+    A script that counts epochs ends together with the others, so its step count is scaled to
+    theirs. Any other script falls behind them, like one that has rejoined the run. A trainer then
+    skips to the run's step.
+
+    Args:
+        data: this process's data sharding, which holds the plans.
+        protocol: the group that runs the rounds.
+        rounds: the optimizer's rounds.
+
+    Attributes:
+        last_step: the step at which a trainer has said that it ends, by its own count; else 0.
+        in_block: whether the script has been inside a `join()` block.
+    """
+
+    def __init__(self, data: MachineData, protocol: JoinProtocol, rounds: ScriptRounds) -> None:
+        self._data = data
+        self._protocol = protocol
+        self._rounds = rounds
+        self._planning = Planning(protocol, rounds.runner, data.dealer, data.work, _store)
+        rounds.on_detach.callback(self._planning.resign)
+        self._speed = command_options()["join"].get("speed") or 0.0
+        self._rounds_seen = 0
+        # The step time is cached once a plan has proved wrong, and then at doubling intervals.
+        self._next_cache_round = math.inf
+        self.last_step = 0
+        self.in_block = False
+        self._steps: tuple[int, ...] = ()
+        self._weights: StepWeights
+        self._counted_in_epoch = 0
+        # A histogram of the number of batches between two steps.
+        self._batches: Counter[int] = Counter()
+        self._fetched = 0
+        self._may_advise = not protocol.phase.folder and rounds.worker.site.rank == 0
+        self._unread: list[int] = []
+        # These are copies, since an overlapped round runs in a thread, and ends at a different step
+        # on each rank.
+        self._last_of_fastest = 0
+        self._run_step = 0
+        self._is_shortened = False
+        self._split: SplitSteps | None = None
+        if data.wants_split:
+            self._split = SplitSteps(data, rounds, protocol)
+            protocol.on_metadata.append(self._split.compare_times)
+        data.on_epoch_end.append(self._epoch_ends)
+        rounds.on_detach.callback(data.on_epoch_end.remove, self._epoch_ends)
+        self._follow_plan()
+
+    @property
+    def speed(self) -> Fraction:
+        """This machine's steps per step of the fastest machine; 0 if it takes no part."""
+        return Fraction(self._steps[self._data.machine], max(self._steps))
+
+    @property
+    def scale(self) -> Fraction | None:
+        """The run's steps per step of the script; None while a trainer cannot know that yet."""
+        data = self._data
+        if self.speed in (0, 1):
+            return Fraction(1)
+        if self.last_step:
+            # The speed does not tell: the last step may be fixed, or depend on a loader's length.
+            return Fraction(self._last_of_fastest, self.last_step) or None
+        return 1 / self.speed if data.counts_epochs and data.shards_all_loaders else Fraction(1)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether other machines train on the samples of the present step."""
+        return self._split is not None and self._split.is_idle
+
+    def lead(self, skipper: StepSkipper, last_step: float) -> None:
+        """Tells a trainer's skipper where the run is by its count, which ends at `last_step`."""
+        self.last_step = int(last_step) if 0 < last_step < math.inf else 0
+        skipper.follow(self.scale, math.ceil(2 / self.speed) if 0 < self.speed < 1 else 0)
+
+    def count_step(self) -> tuple[int, int]:
+        """Returns the weight of a step for the rounds, and its weight for the script's progress."""
+        data = self._data
+        if data.counts_epochs is None:
+            data.counts_epochs = counts_epochs()
+        if (latest := data.latest_training_pass()) is not None:
+            fetched = latest.batches_yielded
+            is_same_pass = 0 < self._fetched <= fetched
+            # The key is added even with a count of 0, since the order of keys breaks ties.
+            self._batches[fetched - self._fetched] += 1 if is_same_pass else 0
+            self._fetched = fetched
+        self._follow_plan()
+        if latest is not None:
+            is_shortened = data.counts_epochs and latest.is_sharded and not data.splits_steps
+            if is_shortened != self._is_shortened:
+                self._is_shortened = is_shortened
+                self._tell_missing_steps()
+        runner = self._rounds.runner
+        if self._may_advise and runner.pacer.last_step:
+            steps = self.last_step or runner.pacer.last_step
+            if latest is not None or not data.activity.counts.fetches:
+                self._advise_on_batch_size(latest, steps)
+        if not self._steps[data.machine]:
+            return runner.until_meeting, 1  # It waits in that round until the run has ended.
+        step_weight = self._weights.next()
+        self._counted_in_epoch += step_weight
+        progress = step_weight if (self.scale or 1) > 1 else 1
+        if self._run_step - self._rounds.script_steps > 2 * max(self._steps):
+            # It has fallen behind while it was slow. It reads the rest of its small shard at the
+            # speed that the newest plan has measured, and so catches up.
+            newest = data.plans[-1].steps
+            if newest != self._steps and newest[data.machine]:
+                step_weight = min(step_weight, math.ceil(max(newest) / newest[data.machine]))
+        if runner.until_meeting <= step_weight:  # Later, the pass may no longer exist.
+            self._unread = self._first_unread(latest)
+        return step_weight, progress
+
+    def step_ends(self) -> None:
+        """Runs after each step that the optimizer has really taken, before any round."""
+        data = self._data
+        steps = data.activity.counts.steps
+        if data.dealer.leader is None or steps - data.leader_stepped_at > MAX_STEPS_WITHOUT_LEADER:
+            data.dealer.leader = self._planning
+        if self._planning.leads:
+            data.leader_stepped_at = steps
+        if self._split is not None:
+            self._split.step_ends()
+
+    def step_is_passed(self) -> None:
+        """Runs after a step that the script has only run through."""
+        if self._split is not None:
+            self._split.step_is_passed()
+
+    def _tell_missing_steps(self) -> None:
+        """Tells the method how many times this run's steps one machine would take."""
+        factor = batch_factor(self._data.work().samples, self._steps)
+        self._rounds.worker.set_step_ratio(factor if self._is_shortened else 1.0)
+
+    def _advise_on_batch_size(self, latest: OpenPass | None, steps: int) -> None:
+        """Logs what sharding means for this run, once its length is known."""
+        self._may_advise = False
+        data = self._data
+        # Without a loader, each machine draws its own batches.
+        is_sharded = data.sharding_enabled if latest is None else latest.is_sharded
+        if not is_sharded or self.speed != 1 or data.splits_steps:
+            return
+        factor = batch_factor(data.work().samples, self._steps)
+        may_split = not data.wants_split and len(set(data.shapes())) == 1
+        role = None if latest is None else latest.role
+        can_split = may_split and data.splitter.cut_for(role).unit != "batch"
+        if data.counts_epochs and latest is not None:
+            if can_split and (advice := advice_for(steps, factor)):
+                LOG.info("%s", advice)
+            if warning := warning_for(steps, factor):
+                log_warning("short-run", "%s", warning)
+            return
+        # A plain loop may have computed its steps from the loader's length.
+        is_fixed = latest is None or data.has_trainer or not data.roles.length_was_used
+        note = note_on_fixed_steps(steps, factor, can_split)
+        if note and is_fixed and not data.wants_split:
+            LOG.info("%s", note)
+
+    def _follow_plan(self) -> None:
+        data = self._data
+        steps = data.plan.steps
+        if steps == self._steps:
+            return
+        self._steps = steps
+        self._weights = StepWeights(steps, data.machine)
+        self._tell_ratio()
+        if self._is_shortened:
+            self._tell_missing_steps()
+
+    def _tell_ratio(self) -> None:
+        data = self._data
+        members = {*data.plans[-1].members, data.machine}
+        samples = [n if m in members else 0 for m, n in enumerate(data.work().samples)]
+        self._rounds.runner.pacer.follow_ratio(self._steps, samples, data.machine)
+
+    def _epoch_ends(self, ended: OpenPass) -> None:
+        """Corrects for machines that round an epoch's steps differently, with accumulation."""
+        rounds = self._rounds
+        batches = self._batches_per_step
+        # A trainer's epochs have whole steps, and a thread of the script must not begin a round.
+        is_uneven = batches > 1 and 0 < self.speed < 1 and not self.last_step
+        if not is_uneven or current_thread() is not main_thread():
+            self._counted_in_epoch = 0
+            return
+        coming = int(ended.role.prefetches_last_batch / self.speed)
+        ahead = self._counted_in_epoch + coming - math.ceil(ended.batches_of_fastest() / batches)
+        # More than two steps apart, the epoch was resumed, or this optimizer has not had all of it.
+        if abs(ahead) > 2 / self.speed:
+            ahead = 0
+        self._counted_in_epoch = max(0, ahead) - coming
+        self._weights.take_back(max(0, ahead))
+        if ahead < 0 and not (rounds.state_keeper.run_has_ended or rounds.is_stepping):
+            rounds.count_steps_of_faster_machine(-ahead)
+
+    @property
+    def _batches_per_step(self) -> int:
+        return max(self._batches, key=self._batches.__getitem__, default=1) or 1
+
+    # Round metadata and run state.
+
+    def _why_plan_is_fixed(self) -> str:
+        """Returns why the plan cannot change; "" if it can."""
+        data = self._data
+        if data.plans[0].how == "typed":
+            return "The speeds were set by --speed"
+        if data.plans[0].splits_steps:
+            return "The run has begun with split steps"
+        if data.H:
+            return "With a fixed H all machines take equally many steps, unless --speed is given"
+        if self.in_block or (data.counts_epochs and not data.shards_all_loaders):
+            return "Each machine reads all its data, unless --speed is given"
+        if data.has_promised_length or sum(each.trains for each in data.open_passes()) > 1:
+            return "The script's epochs cannot change their length; its next run remembers this"
+        return ""
+
+    def _first_unread(self, latest: OpenPass | None) -> list[int]:
+        """Returns the epoch and the position from which another plan could shard the data."""
+        if latest is None or not latest.is_sharded:
+            return [] if self._data.sharded_loaders else [0, 0]
+        rounds = self._rounds
+        begun = rounds.runner.begun
+        # The machine continues to read until it has the round's result.
+        steps = H_at(rounds.H, begun) / 4 + 1.5 * rounds.runner.pacer.late_at(begun)
+        return latest.first_unread_position(steps * float(self.speed) * self._batches_per_step)
+
+    def _weight(self, samples: int) -> int:
+        """Returns the weight of this machine's update, given its number of samples.
+
+        A slower machine's update is shorter, and also has fewer samples. With non-IID data, the
+        other machines would thus outweigh it twice. It then counts as if it had taken all steps.
+        """
+        data = self._data
+        worker = self._rounds.worker
+        speed = self.speed
+        if not speed or worker.monitor.skew is Skew.NONE:
+            return samples
+        power = 1 if data.sharded_loaders else -1
+        speeds = [Fraction(own, max(self._steps)) for own in self._steps]
+        each = [(n * s**power, s) for n, s in zip(data.work().samples, speeds, strict=True) if s]
+        mean = sum(weight * s for weight, s in each) / sum(weight for weight, _ in each)
+        worker.drift.stretch = float(mean / speed)
+        return round(samples * speed ** (power - 1))
+
+    def fill_metadata(self, metadata: RoundMetadata) -> RoundMetadata:
+        """Returns this machine's round metadata with its weight, and its report for the planner."""
+        is_slower = self.speed < 1
+        is_fastest_of_unequal = not is_slower and len(set(self._steps)) > 1
+        script = metadata.script._replace(
+            lead=2 * max(self._steps) if is_slower else 0,
+            last_step=self.last_step if is_fastest_of_unequal else 0,
+        )
+        split = self._split
+        report = StepReport() if split is None else split.report(self._steps_alone())
+        if split is not None and self._data.splits_steps:
+            update = split.take_update_info()
+            unread = self._planning.unread_slot(split.parts_per_step)
+        else:
+            update = UpdateInfo(self._weight(metadata.update.weight))
+            can_change = self._data.machines > 1 and not self._why_plan_is_fixed()
+            unread = tuple(self._unread) if can_change else ()
+            seconds = float(f"{self._rounds.runner.pacer.quick_step_seconds:.3g}")
+            report = report._replace(plan=self._data.plan.number, seconds=seconds)
+        self._unread = []
+        report = report._replace(speed=self._speed, unread=unread)
+        return metadata._replace(update=update, script=script, report=report)
+
+    def _steps_alone(self) -> float:
+        """Returns how many steps this machine's command takes alone for each step of the run."""
+        data = self._data
+        is_fixed = not data.sharded_loaders or (data.has_trainer and not data.counts_epochs)
+        if data.splits_steps or is_fixed or not self.speed:
+            return 1.0
+        return float(self.speed) / data.fractions[data.machine]
+
+    def apply_run_state(self) -> None:
+        """Applies the last round's run state. All ranks of the machine do so at the same step."""
+        data = self._data
+        state = self._protocol.state
+        before = data.plans[-1]
+        self._planning.round_is_applied()
+        self._last_of_fastest = state.last_step
+        self._run_step = state.most_advanced.step if state.most_advanced else 0
+        if not before.splits_steps:
+            self._tell_ratio()
+            if self._rounds.worker.site.rank == 0:
+                self._review_ratio(before, state.assignment)
+        if self._split is not None:
+            self._split.round_is_applied()
+
+    def _review_ratio(self, before: Plan, assignment: Assignment) -> None:
+        """Remembers this machine's speed if a plan has proved wrong; warns if that must stay."""
+        review = assignment.review
+        plan = assignment.newest
+        self._rounds_seen += 1
+        has_changed = plan.number > before.number and plan.how == "measured"
+        if review.speeds or has_changed:
+            self._next_cache_round = min(self._next_cache_round, self._rounds_seen)
+        seconds = self._protocol.metadata.report.seconds
+        if seconds and (has_changed or self._rounds_seen >= self._next_cache_round):
+            self._next_cache_round = 2 * self._rounds_seen
+            cache_step_time(seconds)
+        is_lasting = review.speeds and review.streak.rounds >= MIN_ROUNDS
+        is_new = not self._data.has_suggested_speeds
+        if is_lasting and is_new and review.speedup >= MIN_SPEEDUP_TO_WARN:
+            self._data.has_suggested_speeds = True
+            why = self._why_plan_is_fixed() or "Another machine's script holds the plan"
+            log_wrong_ratio(plan, review.speeds, review.speedup, why)
+
+    def check_checkpoint(self, saved: list[int]) -> None:
+        """Warns if a checkpoint counted its steps at another speed, `Fraction(*saved)`."""
+        data = self._data
+        speed = Fraction(*saved)
+        if speed != self.speed and data.has_promised_length and self._rounds.worker.site.rank == 0:
+            log_warning(
+                "slow-machine",
+                "%s has loaded a checkpoint from a run in which its speed was %.3g, and here it is "
+                "%.3g. So its epochs have another length, and its count of steps does not fit "
+                "them. Start a new run with --speed %.3g on this machine",
+                self._protocol.name, speed, self.speed, speed,
+            )  # fmt: skip
+
+    def check_machines(self, saved: SavedPosition) -> None:
+        """Warns if a checkpoint counted its batches among another number of machines."""
+        N = self._data.shards
+        if saved.machines in (0, N) or self._rounds.worker.site.rank:
+            return
+        batches = saved.fetches * abs(N - saved.machines)
+        effect = ""
+        if batches:
+            verb = "are left out" if saved.machines < N else "train twice"
+            effect = (
+                f" If the script skips the {saved.fetches:,} batches that it has had in this "
+                f"epoch, up to {batches:,} batches {verb}."
+            )
+        way_out = ""
+        if saved.machines == 1 or self._data.splits_steps:
+            batch = "split" if saved.machines == 1 else "keep"
+            way_out = f". Split steps count as one machine's: start a new run with --batch {batch}"
+        log_warning(
+            "partial-resume",
+            "%s has loaded a checkpoint from %d machines, and the run now has %d, so an epoch has "
+            "%.2g times as many steps.%s A script that derives its epoch and its schedule from its "
+            "step is off by that factor, too%s",
+            self._protocol.name, saved.machines, N, saved.machines / N, effect, way_out,
+        )  # fmt: skip

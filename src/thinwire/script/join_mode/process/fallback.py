@@ -1,0 +1,67 @@
+"""Starts the command again with shards, if split steps turn out not to work.
+
+Some reasons against splitting show only in the first passes, when the script has long computed its
+schedule from `len(loader)`. Shards would change that length. But nothing has trained yet, so the
+launcher can start the command again.
+
+The run's first plan is the decision. A machine stores one with shares at its first step, or one
+without when it finds such a reason. Only one can be created, and all machines follow it.
+"""
+
+from __future__ import annotations
+
+from typing import NoReturn
+
+from thinwire.base.system import REAL
+from thinwire.coordination.machine.channel import RESTART
+from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.stored import read_plans, store_plans
+from thinwire.errors import ConfigError
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.launcher import launcher_channel
+from thinwire.script.join_mode.process.machine import initial_plans
+from thinwire.script.join_mode.process.store import own_training, training_driver
+
+RESTART_TIMEOUT = 60.0
+"""Seconds in which the launcher ends this process."""
+
+
+def _can_restart() -> bool:
+    """Returns whether a launcher can restart the command, and would repeat no earlier training."""
+    return launcher_channel() is not None and not own_training().number
+
+
+def fall_back(data: MachineData, why: str) -> None:
+    """Has the command start again with shards; returns only if it is too late for that."""
+    if not _can_restart():
+        return
+    choice = initial_plans(data, data.first_shapes, Cut("batch", why=why))
+    if not choice.plans[0].splits_steps:
+        _restart()
+
+
+def confirm_split(data: MachineData) -> None:
+    """Makes split steps the run's choice, unless this machine or another has found a reason."""
+    splitter = data.splitter
+    if splitter.fall_back is None or not data.plans[0].splits_steps:
+        return
+    # The model may have been built after the machines chose what to split.
+    cuts = [each.cut for each in data.open_passes() if each.cut is not None]
+    if cuts and all(cut.unit == "batch" for cut in cuts):
+        splitter.fall_back(cuts[0].why)
+    splitter.fall_back = None
+    drive = training_driver().drive
+    drive(store_plans(data.plans[:1]))
+    if not drive(read_plans(data.work()))[0].splits_steps:
+        _restart()
+
+
+def _restart() -> NoReturn:
+    # The script could catch an error, and save a checkpoint that its next start would load.
+    if (channel := launcher_channel()) is not None:
+        channel.mark(RESTART)
+        REAL.sleep(RESTART_TIMEOUT)
+    raise ConfigError(
+        "this run's steps cannot be split, so its machines shard their data. That changes the "
+        "length of an epoch: run the same command again"
+    )

@@ -1,0 +1,197 @@
+"""Chooses a run's first plan, from speeds that are set by the user, remembered or estimated.
+
+    machines/probes/2     the result of machine 2's benchmark, if one was needed
+    machines/plans/why    why steps are not split, although the command has asked for it
+
+Later plans come from coordination/plans/planner.py.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import torch
+
+from thinwire.base.backoff import doubling
+from thinwire.base.command import command_options
+from thinwire.base.warning import log_warning
+from thinwire.coordination.membership.rendezvous import SpeedInfo
+from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.plans.ratio import (
+    EQUAL_IF_ESTIMATED,
+    Workload,
+    speeds_of,
+    step_ratio_for,
+)
+from thinwire.coordination.plans.shape import MachineShape
+from thinwire.coordination.plans.shares import shares_for
+from thinwire.coordination.plans.stored import read_plans, store_plans
+from thinwire.coordination.store.calls import (
+    MIN_POLL,
+    Create,
+    Get,
+    Names,
+    Pause,
+    StoreCoroutine,
+    get,
+)
+from thinwire.coordination.store.layout import SETTINGS
+from thinwire.local_steps.resolve import resolve
+from thinwire.runs.machine import processor
+from thinwire.script.join_mode.data.loaders import InitialPlans
+from thinwire.script.join_mode.process import probe
+from thinwire.script.join_mode.watch.roles import is_first_rank
+
+WHY_SHARDED = "machines/plans/why"
+
+
+def own_speed() -> SpeedInfo:
+    """Returns what this machine knows about its speed."""
+    step_seconds = 0.0
+    file = _cache_file()
+    if file is not None:
+        with suppress(OSError, ValueError):
+            step_seconds = float(file.read_text())
+    user_speed = command_options()["join"].get("speed") or 0.0
+    return SpeedInfo(user_speed, step_seconds, probe.hardware())
+
+
+def _cache_file() -> Path | None:
+    """Returns the file that caches this command's step time; None if the command is unknown."""
+    command = command_options()["join"].get("command")
+    if not command:
+        return None
+    # The hardware is part of the key, since different machines may share a home folder.
+    key = f"{command} {processor()} {torch.cuda.device_count()}"
+    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    return Path(cache, "thinwire", "speeds", hashlib.sha256(key.encode()).hexdigest()[:32])
+
+
+def cache_step_time(seconds: float) -> None:
+    """Saves the step time for this machine's next run of the command; ignores disk errors."""
+    file = _cache_file()
+    if file is not None:
+        with suppress(OSError):
+            file.parent.mkdir(parents=True, exist_ok=True)
+            file.write_text(f"{seconds}\n")
+
+
+def fixed_H() -> int:
+    """Returns the sync interval H that the command sets: 0 for "auto", and 1 for a schedule."""
+    H = resolve({}, "wrapper", command_options())["H"]
+    if isinstance(H, int):
+        return H
+    return 0 if H == "auto" else 1
+
+
+def plans_at_start(
+    machine: int, shapes: Sequence[MachineShape], work: Workload, has_loader: bool, cut: Cut
+) -> StoreCoroutine[InitialPlans]:
+    """Returns the run's plans, after choosing the initial one if there is none.
+
+    A plan that splits steps is stored only at the first step; see fallback.py.
+
+    Args:
+        machine: this machine's index. All machines have already stored their `SpeedInfo`.
+        shapes: the ranks, batch size and gradient accumulation of each machine.
+        work: the workload that the plan must fit.
+        has_loader: whether a loader may be sharded, which needs the speeds before the first step.
+        cut: how all machines can split a step.
+    """
+    known = yield from _read_all("speeds", len(shapes))
+    options = command_options()["join"]
+    speed_has_changed = options.get("speed") not in (None, known[machine].user_speed)
+    if speed_has_changed and is_first_rank():
+        log_warning(
+            "slow-machine",
+            "--speed %g is ignored, since this run has begun with another speed for this machine. "
+            "It holds for a new run", options["speed"],
+        )  # fmt: skip
+    plans = yield from read_plans(work)
+    if plans:
+        why = yield from get(WHY_SHARDED)
+        return InitialPlans(plans, (why or b"").decode(errors="replace"))
+
+    if cut.unit != "batch":
+        # Shares can change in any round, so no estimate of the speeds is needed.
+        shares = shares_for([each.user_speed or 1.0 for each in known], cut)
+        how = "typed" if any(each.user_speed for each in known) else ""
+        if max(shares) < sum(shares):
+            return InitialPlans([Plan.of_all(cut.unit, shares, how)])
+    elif options.get("batch") == "split":
+        yield Create(WHY_SHARDED, cut.why.encode())
+
+    if SETTINGS in (yield Names("")):
+        # An earlier release started this run without a plan, and already sharded its data.
+        plan = Plan.of_all("batch", (1,) * len(shapes))
+    else:
+        plan = yield from _sharded_plan(machine, shapes, known, work, has_loader)
+    yield from store_plans([plan])
+    return InitialPlans((yield from read_plans(work)), cut.why)
+
+
+def _sharded_plan(
+    machine: int,
+    shapes: Sequence[MachineShape],
+    known: Sequence[SpeedInfo],
+    work: Workload,
+    has_loader: bool,
+) -> StoreCoroutine[Plan]:
+    """Returns the step ratio for what is known of the speeds, after a benchmark if need be."""
+    options = command_options()["join"]
+    step_times = [1.0] * len(shapes)
+    source = ""
+    if any(each.user_speed for each in known):
+        step_times = [1 / (each.user_speed or 1.0) for each in known]
+        source = "typed"
+    elif work.H or (options["own_data"] and has_loader):
+        # With a fixed H, every machine takes H steps. With --own-data, it is not known yet whether
+        # a slower machine may read only a part of its data.
+        pass
+    elif all(each.step_seconds for each in known):
+        step_times = [each.step_seconds for each in known]
+        source = "remembered"
+    elif has_loader and not _have_same_hardware(known):
+        probed = yield from _benchmark_all(machine, len(shapes))
+        if all(each.flops for each in probed) and not _have_same_hardware(probed):
+            # The number of ranks does not matter, since each has its own GPU and its own batch.
+            step_times = [
+                (shape.batch or 1) * shape.accumulates / result.flops
+                for shape, result in zip(shapes, probed, strict=True)
+            ]
+            source = "estimated"
+    if source != "remembered":
+        # These times are only relative, and `speeds_of` must not take them for a few milliseconds.
+        step_times = [each / min(step_times) for each in step_times]
+    speeds = speeds_of(step_times, 1.0 if source == "typed" else EQUAL_IF_ESTIMATED)
+    steps = step_ratio_for(speeds, work, exclude_slow=source == "typed")
+    return Plan.of_all("batch", steps, source)
+
+
+def _have_same_hardware(known: Sequence[SpeedInfo]) -> bool:
+    """Returns whether the hardware of all machines is known, and the same."""
+    first = known[0].hardware
+    return first != "" and all(each.hardware == first for each in known)
+
+
+def _read_all(folder: str, N: int) -> StoreCoroutine[list[SpeedInfo]]:
+    """Returns what each of the N machines has stored in a folder."""
+    stored = yield Get(tuple(f"machines/{folder}/{machine}" for machine in range(N)))
+    return list(map(SpeedInfo.read, stored))
+
+
+def _benchmark_all(machine: int, N: int) -> StoreCoroutine[list[SpeedInfo]]:
+    """Runs this machine's benchmark, waits for the others until a timeout, and returns all."""
+    start = yield Pause(0)
+    pauses = doubling(MIN_POLL, 1.0)
+    yield SpeedInfo(0, 0, *probe.measured()).stored(machine, "probes")
+    while len((yield Names("machines/probes"))) < N:
+        now = yield Pause(next(pauses))
+        if now - start > probe.TIMEOUT_SECONDS:
+            break
+    return (yield from _read_all("probes", N))

@@ -1,0 +1,137 @@
+"""Connects join mode's protocol to this process: its options, its store and its launcher."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from functools import partial
+from weakref import WeakSet
+
+import torch.distributed as dist
+
+from thinwire.algorithm.routes import RouteKind
+from thinwire.base.command import command_options
+from thinwire.base.platforms import native
+from thinwire.base.system import REAL
+from thinwire.base.traffic import LinkMeter
+from thinwire.coordination.machine.identity import MachineId
+from thinwire.coordination.membership.rendezvous import exchange_shapes
+from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.plans.shape import MachineShape
+from thinwire.coordination.state.phases import Phase
+from thinwire.coordination.store.driver import followed
+from thinwire.errors import ConfigError
+from thinwire.local_steps.join_protocol.rounds.environment import Environment
+from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
+from thinwire.local_steps.store_rounds.cache import DiskCache
+from thinwire.local_steps.store_rounds.cache_folder import open_cache
+from thinwire.script.join_mode.data.loaders import InitialPlans, MachineData
+from thinwire.script.join_mode.launcher import launcher_channel
+from thinwire.script.join_mode.process.first_plan import fixed_H, own_speed, plans_at_start
+from thinwire.script.join_mode.process.store import TRAFFIC, next_phase, open_driver, own_training
+from thinwire.sync.common.options import MachineOptions
+from thinwire.transport.listener.address import SCHEME
+
+SPANS_MACHINES = (
+    "this command spans several machines, but with --join or --listen each machine runs its own. "
+    "Give each the command that works on it alone, such as `torchrun --standalone "
+    "--nproc-per-node 8 train.py`"
+)
+
+
+def own_identity() -> MachineId:
+    """Returns which machine this process belongs to."""
+    return MachineId.of(command_options()["join"])
+
+
+def protocol_for(phase: Phase, plans: Sequence[Plan]) -> JoinProtocol:
+    """Returns this machine's protocol for the run of a phase."""
+    identity = own_identity()
+    phase = phase._replace(training=own_training().number)
+    route_kind = _route_kind(command_options()["join"]["where"])
+    has_peers = route_kind == "listener" and launcher_channel() is not None
+    environment = Environment(
+        driver=open_driver(phase.folder, followed(identity.machines)),
+        connect=partial(open_driver, phase.folder, timeout=0.0),
+        channel=launcher_channel(),
+        open_cache=partial(_open_cache, identity),
+        find_next_phase=partial(next_phase, phase),
+        route_kind=route_kind,
+        network=MachineOptions.of(command_options()).network(TRAFFIC) if has_peers else None,
+    )
+    protocol = JoinProtocol(identity, phase, environment, plans)
+    protocol.link_meter = _LINK.for_training()
+    protocol.on_round_end.append(protocol.link_meter.claim)
+    _PROTOCOLS.add(protocol)
+    if not command_options()["join"]["own_data"]:
+        # Round metadata compares the batches, which dropout cannot hide.
+        protocol.skip_first_checksum()
+    return protocol
+
+
+def _route_kind(where: str) -> RouteKind:
+    if where.startswith(SCHEME):
+        return "listener"
+    return "bucket" if "://" in where else "folder"
+
+
+def _open_cache(identity: MachineId, run: int, model_bytes: int) -> DiskCache | None:
+    # A folder, also that of this machine's own listener, is as near as the cache would be.
+    if identity.listens or "://" not in command_options()["join"]["where"]:
+        return None
+    return open_cache(run, identity.machine, model_bytes, REAL.time())
+
+
+def bytes_on_link() -> tuple[int, int]:
+    """Returns what this process and its launcher have sent and received."""
+    sent, received = TRAFFIC.on_link()
+    channel = launcher_channel()
+    of_launcher = (0, 0) if channel is None else channel.traffic()
+    return sent + of_launcher[0], received + of_launcher[1]
+
+
+_LINK = LinkMeter(bytes_on_link)
+_PROTOCOLS: WeakSet[JoinProtocol] = WeakSet()
+
+
+def stop_threads() -> None:
+    """Gives up all uploads, since a thread that works while Python exits can abort the process."""
+    for protocol in list(_PROTOCOLS):
+        protocol.stop_threads()
+
+
+def own_ranks() -> tuple[int, int]:
+    """Returns this process's rank in its machine, and the number of ranks there.
+
+    Raises:
+        ConfigError: its launcher has started ranks on other machines, too.
+    """
+    size = int(os.environ.get("WORLD_SIZE", "1"))
+    if int(os.environ.get("LOCAL_WORLD_SIZE", size)) < size:
+        raise ConfigError(SPANS_MACHINES)
+    if size > 1:
+        native.require_posix(f"a machine of {size} ranks", "run the script as one process")
+    if dist.is_available() and dist.is_initialized():
+        return dist.get_rank(), dist.get_world_size()
+    return int(os.environ.get("RANK", "0")), size
+
+
+def shapes_of_machines(batch: int, accumulates: int, cut: str) -> list[MachineShape]:
+    """Returns the shape with which each machine has begun, given this one's; waits for all."""
+    rank, size = own_ranks()
+    own = MachineShape(size, batch, accumulates, cut)
+    shapes = exchange_shapes(own_identity(), own, own_speed(), launcher_channel(), logs=rank == 0)
+    return open_driver().drive(shapes)
+
+
+def initial_plans(data: MachineData, shapes: Sequence[MachineShape], cut: Cut) -> InitialPlans:
+    """Returns the run's plans so far, once all machines have a shape."""
+    if data.machines == 1:
+        return InitialPlans([Plan.of_all("batch", (1,))])
+    data.H = fixed_H()
+    if data.is_elastic:
+        return InitialPlans([Plan.equal(cut.unit, [data.machine], data.machines)])
+    has_loader = data.roles.likeliest_training_loader() is not None
+    plans = plans_at_start(data.machine, shapes, data.work(shapes), has_loader, cut)
+    return open_driver().drive(plans)

@@ -1,0 +1,48 @@
+"""Keeps the script's RNG states at the start and the end of each epoch, for all machines.
+
+rng/0/5f3a09c1    those of rank 0 at one such point, from the first machine to get there
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import cache
+
+from thinwire.coordination.store.calls import Create, StoreCoroutine, get, unless_stopped
+from thinwire.coordination.store.driver import Driver
+from thinwire.errors import ThinwireError
+from thinwire.script.join_mode.launcher import launcher_channel
+from thinwire.script.join_mode.process.machine import own_ranks
+from thinwire.script.join_mode.process.store import open_driver
+from thinwire.script.join_mode.watch.generators import States, states_as_text, states_in
+
+TIMEOUT = 10.0
+"""Seconds after which a machine keeps its own states. The checks of the data show a difference."""
+
+
+def agreed_states(point: int, own: States) -> States:
+    """Returns the run's states at a point; stores this machine's if it is the first there."""
+    channel = launcher_channel()
+    if channel is not None and not channel.view().is_connected:
+        return own
+    name = f"rng/{own_ranks()[0]}/{point:08x}"
+    stored = None
+    with suppress(ThinwireError, OSError):
+        stored = _driver().drive(unless_stopped(_earlier(name, own)))
+    if stored is None:
+        return own
+    return states_in(stored) or own
+
+
+def _earlier(name: str, own: States) -> StoreCoroutine[bytes | None]:
+    if (yield Create(name, states_as_text(own).encode())):
+        return None
+    return (yield from get(name))
+
+
+@cache
+def _driver() -> Driver:
+    driver = open_driver(timeout=TIMEOUT)
+    driver.offline_after = TIMEOUT
+    driver.has_joined = True
+    return driver

@@ -1,0 +1,106 @@
+"""Opens the run's store for this process, and the folder of its training."""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+from collections.abc import Callable
+from functools import cache
+from itertools import count
+from typing import Any
+
+from thinwire.base.command import bandwidth_limit, command_options, key_of_run
+from thinwire.base.private_apis.torch import default_store
+from thinwire.base.system import REAL
+from thinwire.base.traffic import Traffic
+from thinwire.coordination.membership.waits import OFFLINE_AFTER
+from thinwire.coordination.state.phases import Phase, read_newest_phase, read_phase
+from thinwire.coordination.state.trainings import (
+    Training,
+    checksum_of_arguments,
+    find_training,
+    last_finished,
+)
+from thinwire.coordination.store.calls import unless_stopped
+from thinwire.coordination.store.driver import Driver
+from thinwire.coordination.store.layout import inside_place
+from thinwire.local_steps.store_rounds.rounds import DEFAULT_STORE_TIMEOUT
+from thinwire.script.join_mode.launcher import launcher_channel
+from thinwire.transport.listener import open_place
+from thinwire.transport.listener.messages import Follow
+
+_ASKED = count()
+
+
+TRAFFIC = Traffic(bandwidth_limit())
+"""What this process has exchanged with the run's store."""
+
+
+def newest_phase(optimizer: int, held: int, rank: int, size: int) -> Phase:
+    """Returns the newest phase that `fits`; all ranks of a machine call this, and get the same."""
+    return Phase(
+        *of_first_rank(
+            lambda: training_driver().drive(read_newest_phase(optimizer, held)), rank, size
+        )
+    )
+
+
+def of_first_rank(find: Callable[[], Any], rank: int, size: int) -> Any:
+    """Calls `find` on a machine's first rank, and returns its result on all, as JSON."""
+    key = f"thinwire/first-rank/{next(_ASKED)}"
+    if rank:
+        # It may wait for another machine, and for longer than the store's timeout.
+        began = REAL.monotonic()
+        while not default_store().check([f"{key}/{rank}"]):
+            REAL.sleep(min(0.2, 0.0005 + (REAL.monotonic() - began) / 50))
+        told = default_store().get(f"{key}/{rank}")
+        default_store().delete_key(f"{key}/{rank}")  # torchrun keeps its store over a restart.
+        return json.loads(told)
+    found = find()
+    for other in range(1, size):
+        default_store().set(f"{key}/{other}", json.dumps(found))
+    return found
+
+
+@cache
+def own_training() -> Training:
+    """Returns which of its command's trainings this process runs."""
+    channel = launcher_channel()
+    if channel is None:
+        return Training()
+    machine = command_options()["join"]["machine"]
+    finding = find_training(machine, checksum_of_arguments(sys.argv), last_finished(channel))
+    return _lasting_driver("").drive(finding)
+
+
+def open_driver(
+    folder: str | None = None, follow: Follow | None = None, timeout: float = DEFAULT_STORE_TIMEOUT
+) -> Driver:
+    """Returns a new driver for a folder of the run's store; by default, for this training's."""
+    if folder is None:
+        folder = Phase(training=own_training().number).folder
+    options = command_options()["join"]
+    where = inside_place(options["where"], folder)
+    is_own = options.get("listens", False)
+    store = open_place(where, None, key_of_run(None), follow, TRAFFIC, is_own)
+    return Driver(store, timeout, launcher_channel())
+
+
+def training_driver() -> Driver:
+    """Returns the driver for the small objects in this training's folder."""
+    return _lasting_driver(Phase(training=own_training().number).folder)
+
+
+@cache
+def _lasting_driver(folder: str, offline_after: float = math.inf) -> Driver:
+    driver = open_driver(folder)
+    driver.offline_after = offline_after
+    driver.has_joined = True  # The launcher has tried the store, so a refusal means expired keys.
+    return driver
+
+
+def next_phase(phase: Phase) -> Phase | None:
+    """Returns the phase after this one, if a machine has announced it."""
+    driver = _lasting_driver(Phase(training=own_training().number).folder, OFFLINE_AFTER)
+    return driver.drive(unless_stopped(read_phase(phase.optimizer, phase.number + 1)))

@@ -1,0 +1,186 @@
+"""Reports the script's step, loss, waiting time and received signals to the launcher."""
+
+from __future__ import annotations
+
+import math
+import os
+import signal
+import time
+from collections.abc import Callable
+from functools import partial
+from threading import current_thread, get_ident, main_thread
+from types import FrameType
+from typing import Any
+
+from thinwire.base.platforms import STOP_SIGNALS
+from thinwire.coordination.machine.channel import HALTED, NOTIFIED, STOPPING, TRAINED, Channel
+from thinwire.coordination.machine.polled import PolledChannel
+from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
+from thinwire.local_steps.join_protocol.rounds.status import StatusTracker
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.data.sample_counts import SampleCounts
+from thinwire.script.join_mode.process.store import own_training
+from thinwire.script.join_mode.progress.forward_watch import ForwardWatch
+from thinwire.script.loops import TotalStepsEstimator
+from thinwire.script.losses import LossSum
+from thinwire.script.precision import LossWatch
+from thinwire.script.rounds import ScriptRounds
+
+STOP_TIMEOUT = 120.0
+"""A script that still takes steps so many seconds after a signal to stop does not mean to stop."""
+MAX_STEPS_AFTER_NOTICE = 3
+"""The same for so many steps after SIGUSR1 or SIGUSR2."""
+HANDLER_INTERVAL = 0.02
+"""Steps shorter than so many seconds do not each look for new signal handlers."""
+
+
+class Reporter:
+    """Reports for one process. Every rank records its signals, and rank 0 reports the rest.
+
+    Args:
+        channel: the channel to this machine's launcher.
+        data: this process's data sharding.
+        counts: the samples of all machines.
+    """
+
+    def __init__(self, channel: PolledChannel, data: MachineData, counts: SampleCounts) -> None:
+        self._counts = counts
+        self._channel = channel
+        self.tracker = StatusTracker(channel)
+        self._status = self.tracker.status
+        self._losses = LossSum()
+        self._watch: ForwardWatch | None = None
+        self._fall = LossWatch() if data.machines > 1 else None
+        self._end = TotalStepsEstimator(data.batches_of_epoch)
+        # The step of each optimizer that has rounds, and the steps of all trainings before them.
+        self._steps: dict[int, int] = {}
+        self._earlier_steps = 0
+        self._steps_since_notice = 0
+        self._wrapped_at = -math.inf
+        self._stopping_since = math.inf
+
+    def joins(self, protocol: JoinProtocol, taken: int, is_first: bool) -> None:
+        """Records that an optimizer with `taken` steps is about to join its run."""
+        self.begins(protocol.phase.optimizer, taken, is_first)
+        self.tracker.joins(protocol, taken)
+
+    def begins(self, optimizer: int, taken: int, is_first: bool) -> None:
+        """Records that the optimizer with this number is about to train, with or without rounds."""
+        self.tracker.reports = is_first
+        if is_first and self._watch is None:
+            self._watch = ForwardWatch(
+                get_ident(), lambda: self._status.taken, self.tracker.shows_life
+            )
+            self._watch.start()
+        self._earlier_steps = max(self._earlier_steps, own_training().steps)
+        self._channel.mark(f"trains.{os.getpid()}")
+        self._channel.start()
+        self._wrap_signal_handlers()
+        self._count(optimizer, taken)
+        if self._fall is not None:
+            self._fall.training_begins()
+        self.tracker.begins(taken)
+
+    def has_joined(self, protocol: JoinProtocol, rounds: ScriptRounds) -> None:
+        """Follows the rounds of an optimizer that now has the run's model."""
+        self.tracker.has_joined(protocol, rounds.runner)
+        rounds.on_other_pass.append(self.tracker.shows_life)
+        rounds.on_detach.callback(self.tracker.has_left, protocol)
+
+    def backward_begins(self, losses: Any) -> None:
+        """Records the losses that the script passes to `backward()`."""
+        if self.tracker.reports:
+            self._losses.add(losses)
+            if self._fall is not None:
+                self._fall.look_at(losses)
+
+    def scaler_steps(self, scaler: Any) -> None:
+        """Removes the scale of a `GradScaler` from this step's loss."""
+        self._losses.unscale(scaler.scale)
+
+    def is_behind(self, steps: int, trains: bool) -> None:
+        """Records by how many steps the run is ahead. A step that does not train has no loss."""
+        self._status.behind = steps
+        if not trains:
+            self._losses.drop_step()
+
+    def stepped(self, optimizer: int, taken: int, last: int, weight: float) -> None:
+        """Reports a step.
+
+        Args:
+            optimizer: the number of its optimizer.
+            taken: that optimizer's step count.
+            last: the step count at which a trainer has said that it ends, or 0.
+            weight: how much one step adds to the step count.
+        """
+        if time.monotonic() > self._wrapped_at + HANDLER_INTERVAL:
+            self._wrap_signal_handlers()
+        if not self.tracker.reports:
+            return
+        status = self._status
+        status.taken += 1
+        status.step_weight = weight
+        status.left_out = self._counts.missed
+        self._count(optimizer, taken)
+        status.loss_sum, status.losses = self._losses.step_ends()
+        if self._fall is not None and status.holds and not status.alone:  # Only rounds can stray.
+            self._fall.step_ends(status.loss_sum, status.losses)
+        step = max(self._steps.values())
+        last = last or self._end.after_step(step)
+        status.steps = self._earlier_steps + max(last, step) if last else 0
+        self._forget_signals()
+        self.tracker.step_ends()
+
+    def _count(self, optimizer: int, taken: int) -> None:
+        self._steps[optimizer] = taken
+        self._status.step = self._earlier_steps + max(self._steps.values())
+
+    def training_ends(self) -> None:
+        """Records that no optimizer has rounds. A later one counts its steps from here."""
+        self._earlier_steps = self._status.step
+        self._steps = {}
+        self._end.forget()
+
+    def script_has_finished(self) -> None:
+        """Makes the command's next process a new training, unless a signal has ended this one."""
+        if self.tracker.reports and not self._channel.was_signalled():
+            self._channel.mark(TRAINED, str(own_training()._replace(steps=self._status.step)))
+
+    # Signals.
+
+    def _wrap_signal_handlers(self) -> None:
+        """Wraps the script's own handlers, since the launcher may not get the same signal."""
+        if current_thread() is not main_thread():
+            return
+        self._wrapped_at = time.monotonic()
+        for number in STOP_SIGNALS:
+            handler = signal.getsignal(number)
+            if callable(handler) and getattr(handler, "func", None) is not _record_signal:
+                signal.signal(number, partial(_record_signal, self._channel, os.getpid(), handler))
+
+    def _forget_signals(self) -> None:
+        """Withdraws a signal if the script has continued to train after it."""
+        channel = self._channel
+        now = time.monotonic()
+        self._steps_since_notice = self._steps_since_notice + 1 if channel.is_notified() else 0
+        if self._steps_since_notice > MAX_STEPS_AFTER_NOTICE:
+            channel.unmark(NOTIFIED)
+        if channel.is_stopping() and not (channel.has(HALTED) or channel.view().stop):
+            self._stopping_since = min(self._stopping_since, now)
+        else:
+            self._stopping_since = math.inf
+        if now - self._stopping_since > STOP_TIMEOUT:
+            channel.unmark(STOPPING)
+
+
+def _record_signal(
+    channel: Channel,
+    process: int,
+    handler: Callable[[int, FrameType | None], Any],
+    number: int,
+    frame: FrameType | None,
+) -> Any:
+    if os.getpid() == process:  # A forked worker has inherited the handler.
+        channel.mark(f"signalled.{process}")
+        channel.mark(STOPPING, str(int(number)))
+    return handler(number, frame)

@@ -1,0 +1,85 @@
+"""Finds what each term adds to a loss's value, for terms that count unequally in a part.
+
+Autograd keeps no value of a sum's operands. So once a script has such a loss, `+` and `-` of its
+scalars leave them in the metadata of the result's node.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire.script.join_mode.split.graph import Output, is_layer, operands_of, outputs_before
+from thinwire.script.join_mode.split.methods import patch_scalars
+from thinwire.script.join_mode.split.terms import factor_of
+
+_SIGNS = {"__add__": 1, "__radd__": 1, "__iadd__": 1, "__sub__": -1, "__isub__": -1}
+_OPERANDS = "thinwire.operands"
+Addends = dict[Any, float]
+"""By the node of each term; None stands for all that no sample changes."""
+
+
+def is_watching_sums() -> bool:
+    """Returns whether `watch_sums` was called."""
+    return "__add__" in vars(Tensor)
+
+
+def watch_sums() -> None:
+    """Notes the operands of the script's scalar sums from now on."""
+    if not is_watching_sums():
+        for name, sign in _SIGNS.items():
+            patch_scalars(name, partial(_add, sign))
+
+
+def _add(sign: int, method: Any, scalar: Tensor, other: Any) -> Any:
+    is_plain = type(other) in (int, float) or (type(other) is Tensor and other.numel() == 1)
+    if torch.compiler.is_compiling() or not (is_plain and torch.is_grad_enabled()):
+        return method(scalar, other)
+    operands = [_noted(scalar, 1), _noted(other, sign)]
+    result = method(scalar, other)
+    if result.grad_fn is not None:
+        result.grad_fn.metadata[_OPERANDS] = operands
+    return result
+
+
+def _noted(operand: Tensor | float, sign: int) -> tuple[bool, Tensor | float, int]:
+    if isinstance(operand, Tensor):
+        return operand.requires_grad, operand.data.clone(), sign
+    return False, operand, sign
+
+
+def addends_of(node: Any, value: float | None, terms: Collection[Any]) -> Addends | None:
+    """Returns what a scalar consists of; None if that is not known.
+
+    Args:
+        node: of the scalar.
+        value: its own, if that is known.
+        terms: the nodes of the sums and means over samples.
+    """
+    earlier = [each.node for each in operands_of(node)]
+    if _OPERANDS in node.metadata:
+        return _of_sum(node.metadata[_OPERANDS], earlier, terms)
+    if node not in terms and (factors := factor_of(node)):
+        found = addends_of(earlier[0], None, terms)
+        if found is not None and (number := float(factors[0].value)):
+            factor = 1 / number if factors[0].divides else number
+            return {term: factor * each for term, each in found.items()}
+    before = outputs_before([Output(node)], lambda each: each not in terms and not is_layer(each))
+    own = {each.node for each in before if each.node in terms} or {None}
+    return None if value is None or len(own) > 1 else {own.pop(): value}
+
+
+def _of_sum(operands: list[Any], nodes: list[Any], terms: Collection[Any]) -> Addends | None:
+    total: Addends = defaultdict(float)
+    for has_node, value, sign in operands:
+        found = addends_of(nodes.pop(0), float(value), terms) if has_node else {None: float(value)}
+        if found is None:
+            return None
+        for term, each in found.items():
+            total[term] += sign * each
+    return total

@@ -1,0 +1,151 @@
+"""Cuts the batches of one pass over a loader down to this machine's samples."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from math import prod
+from typing import Any
+
+import torch
+from numpy import ndarray
+from torch import Tensor
+
+from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.plan import Plan, Slot
+from thinwire.script.join_mode.split.counts import IGNORED_LABEL
+from thinwire.script.join_mode.split.coupling import BatchShape
+from thinwire.script.join_mode.split.part import StepPart
+from thinwire.script.join_mode.split.splitter import StepSplitter
+from thinwire.script.join_mode.watch.content import tensors_of
+from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
+
+
+class BatchCutter:
+    """Cuts one pass. A loader's workers read ahead, so a batch is cut long before it arrives.
+
+    Args:
+        splitter: this process's.
+        cut: how the loader is split.
+        role: the loader's.
+        first: the first slot of the pass, whose length counts the loader's batches.
+
+    Attributes:
+        is_cutting: False while batches must stay whole, since the pass may be an evaluation.
+        rests: what was cut off before the pass was seen to train. If it never does, it gets them
+            as further batches, so an evaluation loses no sample.
+        cut_batches: how many cut batches have arrived.
+        knows_places: False if another machine may give the same batch another index.
+    """
+
+    def __init__(self, splitter: StepSplitter, cut: Cut, role: LoaderRole, first: Slot) -> None:
+        self._splitter = splitter
+        self._cut = cut
+        self._role = role
+        # A rank that reads for all others must give each of them a batch of the same size.
+        self._per_slot = local_ranks() if role.read_mode == "dispatched" else 1
+        self._first = first._replace(length=first.length // self._per_slot)
+        self._read_ahead = self._per_slot if role.prefetches_last_batch else 0
+        self._readers = local_ranks() if role.read_mode == "split" else 1
+        self._may_train = torch.is_grad_enabled()
+        self._is_of_trainer = bool(role.declared)
+        self.is_cutting = False
+        self.rests: deque[Any] = deque()
+        self.cut_batches = 0
+        self.knows_places = True
+        self._trains = False
+        self._loading: deque[StepPart] = deque()
+        self._arrived: deque[StepPart] = deque()
+
+    def begin_amid_pass(self, loading: int) -> None:
+        """Accounts for so many whole batches that are being loaded, and for those read ahead."""
+        whole = StepPart(weight=self._cut.items)
+        self._loading.extend([whole] * loading)
+        self._arrived.extend([whole] * self._read_ahead)
+
+    def confirm(self) -> None:
+        """Marks the pass as training."""
+        self._trains = True
+        self.is_cutting = True
+        self.rests.clear()
+
+    def selection(self, index: int, samples: int) -> Callable[[int], list[int]] | None:
+        """Returns what selects this machine's samples of the batch that is loaded next, or None."""
+        slot = self._first._replace(at=index // self._per_slot)
+        place = (slot.epoch, slot.at) if self.knows_places else ()
+        if not (self.is_cutting and samples and self._splitter.applies(self._cut)):
+            plan = None
+            if self.is_cutting and (whole := self._splitter.one_machine) is not None:
+                _, plan = self._splitter.dealer.deal(whole, slot)
+            self._loading.append(StepPart(1.0, samples or 1, plan, place=place))
+            return None
+        select, plan = self._splitter.dealer.deal(self._cut, slot)
+        if self._stays_whole(plan):
+            is_copy = self._splitter.dealer.machine != min(plan.takers)
+            self._loading.append(StepPart(1.0, samples, plan, place=place, is_copy=is_copy))
+            return None
+        own = len(select(samples))
+        self._loading.append(StepPart(own / samples, own, plan, place=place))
+        return select
+
+    def _stays_whole(self, plan: Plan) -> bool:
+        whole_steps = self._splitter.whole_steps
+        dealer = self._splitter.dealer
+        if dealer.skims or dealer.machine not in plan.takers:
+            whole_steps.end()
+        return whole_steps.takes_whole(self._role, len(self._loading) + len(self._arrived))
+
+    def own_indices(self, index: int, batch: Any) -> Any:
+        """Returns this machine's part of what a batch sampler has yielded."""
+        samples = len(batch) if isinstance(batch, list | tuple | Tensor | ndarray) else 0
+        select = self.selection(index, samples)
+        if select is None:
+            return batch
+        own = select(samples)
+        if not self._trains and len(own) < samples:
+            self.rests.append(_picked(batch, sorted(set(range(samples)) - set(own))))
+        return _picked(batch, own)
+
+    def arrives(self, batch: Any) -> int:
+        """Records a loaded batch, or None for one that is lost, and returns its new samples."""
+        part = self._loading.popleft() if self._loading else StepPart(weight=self._cut.items)
+        if part.fraction < 1:
+            self.cut_batches += 1
+        shape = _shape_of(batch, int(part.weight) // self._readers)
+        arrived = part._replace(weight=_tokens_in(batch) or part.weight, shape=shape)
+        if self.is_cutting:
+            self._arrived.append(arrived)
+        elif self._may_train:
+            self._splitter.parts.append(arrived)  # So that its loss is probed, if it has one.
+        if len(self._arrived) > self._read_ahead:
+            self._splitter.record(self._arrived.popleft())
+        if part.fraction < 1 and not self._is_of_trainer:
+            self._splitter.watch_counts(batch, int(part.weight))
+        return 0 if part.is_copy else int(part.weight)
+
+    def pass_ends(self) -> None:
+        """Records the batches that Accelerate has read ahead, and the script gets only now."""
+        if not self._arrived:
+            self._splitter.batch_ends()
+        while self._arrived:
+            self._splitter.record(self._arrived.popleft())
+
+
+def _picked(batch: Any, positions: list[int]) -> Any:
+    if isinstance(batch, Tensor | ndarray):
+        return batch[positions]
+    return [batch[position] for position in positions]
+
+
+def _shape_of(batch: Any, samples: int) -> BatchShape | None:
+    tensors = tensors_of(batch)
+    lengths = {prod(each.shape[:dims]) for each in tensors for dims in (1, 2)}
+    return BatchShape(samples, lengths) if samples else None
+
+
+def _tokens_in(batch: Any) -> int:
+    """Returns the labelled tokens in a batch of sequences on the host; 0 for any other batch."""
+    labels = batch.get("labels") if isinstance(batch, Mapping) else None
+    if not isinstance(labels, Tensor) or labels.is_floating_point() or labels.dim() != 2:
+        return 0
+    return int((labels != IGNORED_LABEL).sum()) if labels.is_cpu else 0

@@ -1,0 +1,141 @@
+"""Finds what a loop does by its own count of samples, which a part of a batch makes too small.
+
+The loop's source only names the candidates. Their values show whether they count samples.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from torch import Tensor
+
+from thinwire.script.join_mode.watch.content import tensors_of
+from thinwire.script.loops import enclosing_loops, evaluate, evaluate_int
+
+IGNORED_LABEL = -100
+"""The default `ignore_index` of torch's cross-entropy."""
+WATCHED_BATCHES = 4
+MIN_MATCHES = 2
+"""A sum that counts something else may once grow by the batch's size, by chance."""
+SHOWS = re.compile(r"print|log|info|debug|write|scalar|postfix|description|format")
+"""Matches the names of functions that only show a value."""
+GUARD = re.compile(r"(max|float|1|1\.0|1e-\d+|[(), +])*")
+SIZE_OF_BATCH = re.compile(r"len\((.+)\)|(.+)\.size\(0\)|(.+)\.shape\[0\]")
+
+
+class CountWatch:
+    """Follows the sums of the script's loops over the first batches that are cut."""
+
+    def __init__(self) -> None:
+        self._batches = 0
+        self._values: dict[str, int] = {}
+        self._matches: dict[str, int] = {}
+        # A loader may be read ahead of the script.
+        self._sizes: deque[set[int]] = deque(maxlen=3)
+
+    def counter_before(self, batch: Any, samples: int) -> str:
+        """Takes the script's next part, and returns a variable that counts parts; else ""."""
+        self._batches += 1
+        if self._batches > WATCHED_BATCHES + MIN_MATCHES:
+            return ""
+        before = self._values
+        self._values = dict(_sums_that_matter())
+        sizes = set().union(*self._sizes) - {0, 1}
+        self._sizes.append({samples, *_sizes_of(batch)} if self._values else set())
+        for name, value in self._values.items():
+            if value - before.get(name, value) in sizes:
+                self._matches[name] = self._matches.get(name, 0) + 1
+                if self._matches[name] == MIN_MATCHES:
+                    return name
+        return ""
+
+
+def _sizes_of(batch: Any) -> Iterator[int]:
+    """Yields the numbers of tokens that a script might count in a batch."""
+    for tensor in tensors_of(batch):
+        yield tensor.numel()
+        if not tensor.is_floating_point():
+            yield int(tensor.count_nonzero())
+            yield int((tensor.long() != IGNORED_LABEL).sum())
+
+
+def _sums_that_matter() -> Iterator[tuple[str, int]]:
+    loops = list(enclosing_loops(inspect.currentframe()))
+    for loop, variables in loops[:2]:
+        targets = (each.target for each in ast.walk(loop) if isinstance(each, ast.AugAssign))
+        for target in targets:
+            name = ast.unparse(target)
+            value = _count_in(target, variables)
+            if value is not None and any(is_used(name, each) for each, _ in loops):
+                yield name, value
+
+
+def _count_in(target: ast.expr, variables: Any) -> int | None:
+    with suppress(Exception):
+        value = evaluate(target, variables)
+        if isinstance(value, Tensor) and not value.is_floating_point():
+            return int(value)
+    return evaluate_int(target, variables)
+
+
+def is_used(name: str, node: ast.AST) -> bool:
+    """Returns whether code reads a count for more than to show it, or to divide a sum by it.
+
+    Example:
+        >>> [is_used("n", ast.parse(each)) for each in ("a / max(n, 1)", "log(n)", "a / (9 + n)")]
+        [False, False, True]
+    """
+    if isinstance(node, ast.Name | ast.Attribute | ast.Subscript) and ast.unparse(node) == name:
+        return isinstance(node.ctx, ast.Load)
+    if isinstance(node, ast.JoinedStr | ast.Return):
+        return False
+    if isinstance(node, ast.Call) and SHOWS.search(ast.unparse(node.func).rpartition(".")[2]):
+        return False
+    if isinstance(node, ast.BinOp | ast.AugAssign) and isinstance(node.op, ast.Div):
+        sides = (
+            (node.left, node.right) if isinstance(node, ast.BinOp) else (node.target, node.value)
+        )
+        if not isinstance(sides[0], ast.Constant) and _is_only(name, sides[1]):
+            return is_used(name, sides[0])
+    if isinstance(node, ast.Compare) and ast.unparse(node.comparators[0]) == "0":
+        return not isinstance(node.left, ast.Name) and is_used(name, node.left)
+    return any(is_used(name, each) for each in ast.iter_child_nodes(node))
+
+
+def _is_only(name: str, divisor: ast.expr) -> bool:
+    """Returns whether a divisor is a count itself, perhaps kept from zero."""
+    rest = ast.unparse(divisor).replace(name, "", 1)
+    return name in ast.unparse(divisor) and bool(GUARD.fullmatch(rest))
+
+
+def line_that_skips_short_batches(samples: int) -> int:
+    """Returns the line at which the running loop would leave out a part; 0 if it has none."""
+    for loop, variables in list(enclosing_loops(inspect.currentframe()))[:1]:
+        for branch in (each for each in ast.walk(loop) if isinstance(each, ast.If)):
+            skips = any(isinstance(each, ast.Continue | ast.Break) for each in branch.body)
+            tests = (each for each in ast.walk(branch.test) if isinstance(each, ast.Compare))
+            if skips and any(_asks_for_size(each, samples, variables) for each in tests):
+                return branch.lineno
+    return 0
+
+
+def _asks_for_size(test: ast.Compare, samples: int, variables: Any) -> bool:
+    """Returns whether it compares the batch's size with a number that is equal now."""
+    sides = [test.left, *test.comparators]
+    others = [each for each in sides if not _is_size_of_batch(each, samples, variables)]
+    return len(others) == len(sides) - 1 == 1 and evaluate_int(others[0], variables) == samples
+
+
+def _is_size_of_batch(node: ast.expr, samples: int, variables: Any) -> bool:
+    if (match := SIZE_OF_BATCH.fullmatch(ast.unparse(node))) is None:
+        return False
+    with suppress(Exception):
+        sized = evaluate(ast.parse("".join(match.groups("")), mode="eval").body, variables)
+        return isinstance(sized, Tensor) and len(sized) == samples
+    return False

@@ -1,0 +1,176 @@
+"""Asks autograd whether a loss couples the samples of a batch, so that a part has another one.
+
+The passes cover only the operations after the model's layers, and leave no gradient. Any one of
+three findings suffices:
+
+    the gradient of one sample's output changes with other samples' outputs
+    a row and a column of a matrix each come from the outputs of several samples
+    row i of such a matrix is to choose column i, as with keys that get no gradient
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from math import inf, prod
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import GradientEdge
+
+from thinwire.script.join_mode.split.graph import (
+    Output,
+    is_function_of_weights,
+    is_layer,
+    operands_of,
+    outputs_before,
+)
+
+MAX_ENTRIES = 1 << 24
+"""A loss with a larger tensor is not probed, since the copies might not fit into memory."""
+MAX_PROBES = 4
+"""Of each kind."""
+MIN_ROWS_OF_DIAGONAL = 4
+"""Fewer labels may count upwards by chance."""
+VIEWS = (1, 2, 3)
+"""A model may get each sample several times, in one tensor."""
+
+
+class BatchShape(NamedTuple):
+    """The batch behind a loss.
+
+    Args:
+        samples: how many it has.
+        lengths: the first dimensions of its tensors, also with the second one flattened into it.
+    """
+
+    samples: int
+    lengths: Collection[int] = ()
+
+    def fits(self, length: int) -> bool:
+        """Returns whether a dimension of this length may count the batch's samples."""
+        is_known = length in self.lengths and length % self.samples == 0
+        return is_known or length / self.samples in VIEWS
+
+
+def couples_samples(loss: Tensor, batch: BatchShape, may_probe: bool = True) -> bool:
+    """Returns whether a loss has other terms than those of single samples.
+
+    Args:
+        loss: a scalar, whose backward pass has not run.
+        batch: that it is of.
+        may_probe: False if no further pass must run, so that only the graph's shapes can tell.
+    """
+    if loss.grad_fn is None or batch.samples < 2:
+        return False
+    every = list(outputs_before([Output(loss.grad_fn)], lambda node: not is_layer(node)))
+    squares = [each for each in every if _is_square(each, batch) and not is_layer(each.node)]
+    if not may_probe or max(prod(each.shape) for each in every) > MAX_ENTRIES:
+        return any(map(_is_product_of_outputs, squares))
+    layers = [each for each in every if is_layer(each.node) and not is_function_of_weights(each)]
+    outputs = [each for each in layers if each.shape and batch.fits(each.shape[0])]
+    for probe in (_has_diagonal, _has_mixed_rows, _has_cross_terms):
+        # Some operations have no second derivative, and a checkpoint may allow no such pass.
+        with suppress(RuntimeError, TypeError, AttributeError), torch.enable_grad():
+            if probe(_Head(loss, batch.samples, outputs, squares[:MAX_PROBES])):
+                return True
+    return False
+
+
+class _Head(NamedTuple):
+    """What the probes get.
+
+    Args:
+        loss, samples: see `couples_samples`.
+        outputs: the results of the last layers that have a row for each sample.
+        squares: the later tensors whose first two dimensions may both count samples.
+    """
+
+    loss: Tensor
+    samples: int
+    outputs: Sequence[Output]
+    squares: Sequence[Output]
+
+    def gradients(self, of: Sequence[Output], **options: Any) -> Sequence[Tensor | None]:
+        """Returns those of the loss, without a scaler's factor, at which they might overflow."""
+        size = self.loss.detach().abs().nan_to_num(1, 1).clamp(min=1)
+        return _backward(self.loss, 1 / size, of, **options)
+
+    def is_spread(self, gradient: Tensor | None) -> bool:
+        """Returns whether a gradient has entries in the rows of more than one sample."""
+        if gradient is None:
+            return False
+        is_set = gradient.isfinite() & (gradient != 0)
+        # Sequences may have their samples in the second dimension.
+        is_second = gradient.dim() > 2 and gradient.shape[1] == self.samples
+        rows = (is_set.transpose(0, dim) for dim in range(1 + is_second))
+        return all(
+            each.reshape(len(each), -1).any(1).sum() * self.samples > len(each) for each in rows
+        )
+
+
+def _backward(
+    start: Any, gradient: Tensor, ends: Sequence[Output], **options: Any
+) -> Sequence[Tensor | None]:
+    if not ends:
+        return ()
+    edges: Any = [GradientEdge(*each) for each in ends]
+    found: Sequence[Tensor | None] = torch.autograd.grad(
+        [start], edges, [gradient], retain_graph=True, allow_unused=True, **options
+    )
+    return found
+
+
+def _is_square(output: Output, batch: BatchShape) -> bool:
+    return len(output.shape) > 1 and all(map(batch.fits, output.shape[:2]))
+
+
+def _is_product_of_outputs(square: Output) -> bool:
+    return len(operands_of(square.node)) == 2 and square.node.name().startswith(("Mm", "Cdist"))
+
+
+def _has_diagonal(head: _Head) -> bool:
+    for gradient in head.gradients([each for each in head.squares if len(each.shape) == 2]):
+        if gradient is not None and len(gradient) >= MIN_ROWS_OF_DIAGONAL:
+            strides = set(gradient.argmin(1).diff().tolist())
+            if len(strides) == 1 and min(strides) > 0:
+                return True
+    return False
+
+
+def _has_mixed_rows(head: _Head) -> bool:
+    for square, gradient in zip(head.squares, head.gradients(head.squares), strict=True):
+        if gradient is None:
+            continue
+        row = _probe_at(gradient, 0)
+        column = _probe_at(gradient.transpose(0, 1), 0).transpose(0, 1)
+        passes = (_backward(GradientEdge(*square), each, head.outputs) for each in (row, column))
+        if all(any(map(head.is_spread, each)) for each in passes):
+            return True
+    return False
+
+
+def _has_cross_terms(head: _Head) -> bool:
+    # A pass to an earlier layer would cross the later ones, which takes memory, and BatchNorm.
+    operands = (each for output in head.outputs for each in operands_of(output.node))
+    earlier = {each.node for each in outputs_before(operands, lambda _: True, inf)}
+    last = [each for each in head.outputs if each.node not in earlier]
+    for gradient in head.gradients(last, create_graph=True)[:MAX_PROBES]:
+        if gradient is None or not gradient.requires_grad:
+            continue
+        # A sample without a label has no gradient.
+        sizes = gradient.detach().abs().reshape(*gradient.shape[: 1 + (gradient.dim() > 2)], -1)
+        largest = torch.unravel_index(sizes.sum(-1).argmax(), sizes.shape[:-1])
+        if any(map(head.is_spread, _backward(gradient, _probe_at(gradient, largest), last))):
+            return True
+    return False
+
+
+def _probe_at(like: Tensor, index: Any) -> Tensor:
+    """Returns zeros, with unequal numbers at an index. Equal ones would cancel in a softmax."""
+    probe = torch.zeros_like(like, requires_grad=False)
+    shape = probe[index].shape
+    numbers = torch.arange(1, prod(shape) + 1, device=like.device).sin()
+    probe[index] = numbers.reshape(shape).to(like.dtype)
+    return probe

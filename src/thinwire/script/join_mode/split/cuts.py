@@ -1,0 +1,83 @@
+"""Chooses what the machines split in each step, or says why nothing can be split."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from thinwire.coordination.plans.deal import Cut
+
+MIN_SAMPLES_FOR_BATCH_NORM = 8
+"""The statistics of fewer samples are so noisy that the model learns less."""
+MIN_SAMPLES = 2
+"""Of a single sample, `squeeze()` removes the batch's dimension, and a variance is NaN."""
+NO_LOADER = "the script trains without a DataLoader"
+
+
+class Recipe(NamedTuple):
+    """What is known of a script's step.
+
+    Args:
+        batch: the items of the dataset in a batch of its loader; 0 if that is unknown.
+        window: the micro-batches of a step if a trainer accumulates them; otherwise 1.
+        has_groups: whether it generates groups of answers, and reuses them in later batches.
+        coupled_by: names a loss that compares the samples of a batch; "" if none is known.
+        has_batch_norm: whether its model has BatchNorm.
+        multiple: a number by which the size of a batch must divide.
+        prefers_batch: whether its loop logs a loss that it divides by the window's length.
+        has_lists: whether a batch sampler yields the indices of each batch.
+        why_no_window: why micro-batches that it accumulates cannot be dealt out.
+    """
+
+    batch: int
+    window: int = 1
+    has_groups: bool = False
+    coupled_by: str = ""
+    has_batch_norm: bool = False
+    multiple: int = 1
+    prefers_batch: bool = False
+    has_lists: bool = False
+    why_no_window: str = ""
+
+
+def choose_cut(recipe: Recipe, machines: int) -> Cut:
+    """Returns how so many machines split a step.
+
+    A window comes first, since its micro-batches keep their shapes, their loss and their BatchNorm.
+
+    Example:
+        >>> [choose_cut(Recipe(16, window), 4).unit for window in (4, 2)]
+        ['micro-batch', 'sample']
+    """
+    if recipe.has_groups:
+        return Cut("batch", why="the trainer generates groups of answers for several batches")
+    of_batch = _cut_of_batch(recipe, machines)
+    if recipe.window >= machines and not (recipe.prefers_batch and of_batch.unit == "sample"):
+        return Cut("micro-batch", recipe.window)
+    return of_batch
+
+
+def for_one_machine(why: str) -> Cut:
+    """Returns the cut of a step that is a single item, so that only one machine gets a share."""
+    return Cut("sample", 1, why=why)
+
+
+def _cut_of_batch(recipe: Recipe, machines: int) -> Cut:
+    least = MIN_SAMPLES_FOR_BATCH_NORM if recipe.has_batch_norm else MIN_SAMPLES
+    # Until a batch sampler has yielded a batch, that is taken to be large enough.
+    batch = recipe.batch or (least * machines if recipe.has_lists else 0)
+    multiple = 1 if batch % recipe.multiple else recipe.multiple
+    least += -least % multiple
+    no_window = recipe.why_no_window or (
+        f"no Trainer, Lightning or `accelerator.accumulate` accumulates {machines} batches or more"
+    )
+    if batch <= 1:
+        why = f"its loader takes one item of the dataset at a time, and {no_window}"
+    elif batch < multiple * machines:
+        why = f"a batch of {batch} is too small for {machines} machines, and {no_window}"
+    elif recipe.coupled_by:
+        why = f"{recipe.coupled_by} compares the samples of a batch with each other"
+    elif recipe.has_batch_norm and batch < least * machines:
+        why = f"BatchNorm would see fewer than {least} of a batch's {batch} samples"
+    else:
+        return Cut("sample", batch, least, multiple)
+    return Cut("batch", why=why)

@@ -1,0 +1,187 @@
+"""Finds a script that decides by its training loss, as for a plateau or an early stop.
+
+A value has no history once it is a Python number, so this follows it through the source of the
+running calls: from the variables that hold the loss, to a comparison or a scheduler. A wrong yes
+costs a round trip in each step, and a wrong no leaves the warnings about machines that differ.
+"""
+
+from __future__ import annotations
+
+import ast
+import inspect
+import re
+import textwrap
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+from types import CodeType, FrameType
+from typing import Any
+
+from thinwire.script.join_mode.split.counts import SHOWS
+from thinwire.script.join_mode.split.script_frames import TRAINERS, frames_outside, scalars_in
+from thinwire.script.loops import COMPREHENSIONS
+
+COLLECTS = ("append", "extend", "update", "add")
+"""Methods after which an object holds what it was given."""
+DECIDES = re.compile(r"step|stop|plateau|schedul|adjust|best", re.IGNORECASE)
+"""Matches the names of functions that act on a score."""
+IGNORES_VALUE = re.compile(r"len|isinstance|is_?(nan|inf|finite|tensor)")
+ORDERS = (ast.Lt, ast.LtE, ast.Gt, ast.GtE)
+SCOPES = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
+OF_EVALUATION = re.compile(r"val|test|dev")
+"""Matches the usual names of metrics that no training step has computed."""
+
+
+def place_of_decision(nodes: Collection[Any]) -> str:
+    """Returns where the script decides by the loss with these autograd nodes; "" if nowhere."""
+    held: set[str] = set()
+    is_returned = False
+    for frame in frames_outside(TRAINERS):
+        if frame.f_code.co_name in (*COMPREHENSIONS, "<lambda>"):
+            continue
+        losses = {name for name, each in scalars_in(frame).items() if each.grad_fn in nodes}
+        flow = LossFlow(held, losses, frame.f_lineno, is_returned)
+        flow.follow(_body_of(frame))
+        if flow.decides_at:
+            return f"line {flow.decides_at} of {frame.f_code.co_filename}"
+        is_returned = flow.returns
+        held = {each for each in flow.held if not _is_local(each, frame.f_code)}
+    return ""
+
+
+def monitored_training_metric(names: Iterable[object]) -> str:
+    """Returns the first of a trainer's monitored metrics that seems to be of training; or ""."""
+    texts = (each for each in names if isinstance(each, str))
+    return next((each for each in texts if not OF_EVALUATION.search(each.lower())), "")
+
+
+def _is_local(name: str, code: CodeType) -> bool:
+    return name in code.co_varnames[code.co_argcount :]
+
+
+def _body_of(frame: FrameType) -> list[ast.stmt]:
+    with suppress(OSError, TypeError, SyntaxError, ValueError, RecursionError, Warning):
+        lines, first = inspect.getsourcelines(frame)
+        tree = ast.increment_lineno(ast.parse(textwrap.dedent("".join(lines))), max(0, first - 1))
+        is_function = frame.f_code.co_name != "<module>"
+        return list(getattr(tree.body[0], "body", [])) if is_function else tree.body
+    return []
+
+
+class LossFlow:
+    """Follows a loss through the statements of one call.
+
+    Example:
+        >>> flow = LossFlow([], ["loss"], 1, False)
+        >>> flow.follow(ast.parse("loss.backward(); mean = loss.item(); plateau.step(mean)").body)
+        >>> flow.decides_at
+        1
+
+    Args:
+        held: the expressions that hold the loss at the start.
+        losses: the variables that hold it at `line`.
+        line: at which the call is now.
+        is_returned: whether the call in that line returns it.
+
+    Attributes:
+        held: the expressions that hold the loss, or something computed from it.
+        returns: whether the call returns one.
+        decides_at: the first line that decides by one; 0 if there is none.
+    """
+
+    def __init__(
+        self, held: Iterable[str], losses: Iterable[str], line: int, is_returned: bool
+    ) -> None:
+        self.held = set(held)
+        self.returns = False
+        self.decides_at = 0
+        self._losses = set(losses)
+        self._line = line
+        self._is_returned = is_returned
+
+    def follow(self, body: list[ast.stmt], is_certain: bool = True) -> None:
+        """Takes statements; `is_certain` is False for those under a condition."""
+        for statement in body:
+            if isinstance(statement, SCOPES):
+                continue
+            # A loop's second pass sees what the first has left.
+            for _ in range(2 if isinstance(statement, ast.For | ast.While) else 1):
+                self._take(statement, is_certain)
+
+    def _take(self, statement: ast.stmt, is_certain: bool) -> None:
+        parts = list(_expressions_of(statement))
+        is_running = any(part.lineno <= self._line <= (part.end_lineno or 0) for part in parts)
+        if is_running:
+            self.held |= self._losses
+        is_source = is_running and self._is_returned
+        is_test = isinstance(statement, ast.If | ast.While)
+        if not isinstance(statement, ast.Assert):
+            for part in parts:
+                self._look_for_decision(part, is_test, is_source)
+        self._assign(statement, is_source or any(map(self._has_loss, parts)), is_certain)
+        handlers = getattr(statement, "handlers", [])
+        for block in (getattr(statement, name, []) for name in ("body", "orelse", "finalbody")):
+            self.follow(block, is_certain and not isinstance(statement, ast.If))
+        for handler in handlers:
+            self.follow(handler.body, is_certain=False)
+
+    def _assign(self, statement: ast.stmt, has_loss: bool, is_certain: bool) -> None:
+        value = getattr(statement, "value", None)
+        if isinstance(statement, ast.Return) or isinstance(value, ast.Yield):
+            self.returns |= has_loss
+        elif isinstance(statement, ast.Expr) and isinstance(value, ast.Call):
+            if has_loss and isinstance(value.func, ast.Attribute) and value.func.attr in COLLECTS:
+                self.held.add(ast.unparse(value.func.value))
+            return
+        names = set(_targets_of(statement))
+        # What the script reads before its backward pass is the same loss.
+        losses = names & self._losses if statement.lineno < self._line else set()
+        self.held |= names if has_loss else losses
+        if is_certain and not (has_loss or isinstance(statement, ast.AugAssign)):
+            self.held -= names - losses
+
+    def _has_loss(self, node: ast.AST) -> bool:
+        if isinstance(node, ast.Name | ast.Attribute | ast.Subscript):
+            if isinstance(node.ctx, ast.Store):
+                return False
+            if ast.unparse(node) in self.held:
+                return True
+        if isinstance(node, ast.JoinedStr) or IGNORES_VALUE.fullmatch(_function_of(node)):
+            return False
+        return any(map(self._has_loss, ast.iter_child_nodes(node)))
+
+    def _look_for_decision(self, node: ast.AST, is_test: bool, is_source: bool) -> None:
+        name = _function_of(node)
+        if self.decides_at or isinstance(node, ast.JoinedStr) or SHOWS.search(name):
+            return
+        operands: list[ast.expr] = []
+        if isinstance(node, ast.Compare) and (is_test or isinstance(node.ops[0], ORDERS)):
+            is_identity = isinstance(node.ops[0], ast.Is | ast.IsNot)
+            operands = [] if is_identity else [node.left, *node.comparators]
+        elif isinstance(node, ast.Call) and not IGNORES_VALUE.fullmatch(name):
+            acts = is_test or DECIDES.search(name)
+            operands = [*node.args, *(each.value for each in node.keywords)] if acts else []
+        has_result = is_source and any(isinstance(each, ast.Call) for each in operands)
+        if has_result or any(map(self._has_loss, operands)):
+            self.decides_at = getattr(node, "lineno", self._line)
+        for child in ast.iter_child_nodes(node):
+            self._look_for_decision(child, is_test, is_source)
+
+
+def _function_of(node: ast.AST) -> str:
+    return ast.unparse(node.func).rpartition(".")[2] if isinstance(node, ast.Call) else ""
+
+
+def _expressions_of(statement: ast.stmt) -> Iterator[ast.expr]:
+    """Yields a statement's own, without those of the statements in it."""
+    for child in ast.iter_child_nodes(statement):
+        if isinstance(child, ast.withitem):
+            yield child.context_expr
+        elif isinstance(child, ast.expr):
+            yield child
+
+
+def _targets_of(statement: ast.stmt) -> Iterator[str]:
+    targets = [*getattr(statement, "targets", []), getattr(statement, "target", None)]
+    for target in filter(None, targets):
+        is_several = isinstance(target, ast.Tuple | ast.List)
+        yield from map(ast.unparse, target.elts if is_several else [target])

@@ -1,0 +1,258 @@
+"""Makes the mean of the parts' gradients the gradient of the whole batch.
+
+A part's loss is S / D, with its sum S and its divisor D: samples, tokens, a mask, or weights. The
+whole batch's is sum(S) / sum(D), which is the parts' mean if each is weighted by its D. A term that
+grows with its samples, as a sum does, is first multiplied by the whole batch over the part.
+
+One weight does not suffice for terms with unlike divisors, or for several passes in a step. The
+machines then tell each other their divisors before each pass, and scale each term by its own share.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from math import isclose, prod
+from types import MappingProxyType
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from thinwire.script.join_mode.split.addends import addends_of, is_watching_sums, watch_sums
+from thinwire.script.join_mode.split.graph import operands_of
+from thinwire.script.join_mode.split.identities import TermNames
+from thinwire.script.join_mode.split.others import OtherParts
+from thinwire.script.join_mode.split.scalars import ScalarPart
+from thinwire.script.join_mode.split.shares import DivisorShares, LossPart, are_close
+from thinwire.script.join_mode.split.terms import LossGraph, Term, has_normalized_weights
+
+CHECKED_PASSES = 32
+"""So many parts are checked, which waits for a GPU."""
+MIN_EQUAL_PASSES = 8
+"""A loss that has the whole batch's shape in so many parts is not computed from them."""
+Divisor = float | Tensor
+
+
+class Weighing(NamedTuple):
+    """How one backward pass counts.
+
+    Args:
+        divisor: its weight among the machines; None if the graph does not show one.
+        scales: turn the value of each term, by its node, into an estimate of the whole batch's.
+    """
+
+    divisor: Divisor | None = None
+    scales: Mapping[Any, float] = MappingProxyType({})
+
+    def estimate(self, node: Any, own: Tensor) -> Tensor | float:
+        """Returns that of a scalar of the loss. A term without any label adds nothing."""
+        if set(self.scales.values()) <= {1}:
+            return own
+        if len(self.scales) == 1 and not is_watching_sums() and all(self.scales.values()):
+            return next(iter(self.scales.values())) * own  # It does not wait for a GPU.
+        value = float(own)
+        addends = addends_of(node, value, self.scales)
+        if addends is None:
+            return _common(list(self.scales.values()), 1.0) * value
+        pairs = ((self.scales.get(term, 1.0), each) for term, each in addends.items())
+        return sum(scale * each for scale, each in pairs if scale)
+
+
+@dataclass
+class _History:
+    """The values of one Python number in a loss, which may be a constant or a count."""
+
+    value: float
+    samples: int
+    has_varied: bool = False
+    has_had_other_samples: bool = False
+    powers: tuple[int, ...] = (1, -1)
+
+    def add(self, value: float, samples: int) -> None:
+        self.has_varied |= value != self.value
+        self.has_had_other_samples |= samples != self.samples
+        growth = samples / self.samples
+        self.powers = tuple(n for n in self.powers if isclose(value, self.value * growth**n))
+
+    @property
+    def power(self) -> int:
+        """1 if it has been shown to grow with the samples, -1 with their inverse; else 0."""
+        return self.powers[0] if len(self.powers) == 1 else 0
+
+    def is_count(self, whole: int) -> bool:
+        """Returns whether it seems to count something in the part; `whole` is the batch's size."""
+        if self.has_varied or self.has_had_other_samples:
+            return self.has_varied
+        return self.value % self.samples == 0 and (self.value != whole or self.samples == whole)
+
+
+class LossDivisors:
+    """Weighs the backward passes of one training.
+
+    Args:
+        others: have the other parts.
+        names: tells terms apart.
+
+    Attributes:
+        shares: asks for the others' divisors.
+        has_sum: whether the last loss grows with the samples of its part.
+        why_inexact: why no single weight makes a step one machine's; "" while one does.
+        ignores_parts: whether the loss has stayed as large as that of a whole batch.
+        has_ranks: whether DDP averages the gradients with those of other ranks. A machine's weight
+            is then its samples, and each rank makes up for its own divisors.
+    """
+
+    def __init__(self, others: OtherParts | None = None, names: TermNames | None = None) -> None:
+        self._others = others or OtherParts()
+        self.shares = DivisorShares(self._others)
+        self._names = names or TermNames()
+        self.has_sum = False
+        self.has_ranks = False
+        self.why_inexact = ""
+        self.ignores_parts = False
+        self._numbers: dict[tuple[int, str, int], _History] = {}
+        self._is_mean: dict[tuple[int, str], bool] = {}
+        self._has_one_divisor: bool | None = None
+        self._passes = 0
+        self._first: list[float] = []
+        self._first_shapes: list[tuple[int, ...]] = []
+        self._first_samples = 0
+        self._equal_passes = 0
+        self._last_of_step: list[float] = []
+
+    def weigh(
+        self, graph: LossGraph, samples: int, whole: int, is_first: bool, counts: bool = True
+    ) -> Weighing:
+        """Prepares a backward pass, and returns how it counts.
+
+        Args:
+            graph: of its loss.
+            samples: those of this machine's part.
+            whole: those of the batch.
+            is_first: whether it is the first pass of its step.
+            counts: False if other machines train on these samples.
+        """
+        self.shares.pass_begins(is_first)
+        terms = graph.of_samples
+        if not terms:
+            return Weighing()
+        divisors, scales = self._read_all(terms, samples, whole)
+        if self._passes < (CHECKED_PASSES if samples < whole else 1):
+            self._passes += 1
+            self._check([float(each) for each in divisors], samples, is_first)
+            self._check_shapes([operands_of(each.node)[0].shape for each in terms], samples)
+        by_divisor = bool(self._has_one_divisor) and not self.has_ranks
+        divisor = divisors[0] if by_divisor else samples
+        self.has_sum = max(scales) > 1
+        identities = map(partial(self._names.identify, samples=samples), terms, divisors)
+        fraction = counts * samples / whole
+        if agreed := self.shares.scales(divisors, identities, samples, fraction, by_divisor):
+            divisor, factors = agreed
+            scales = [scale * factor for scale, factor in zip(scales, factors, strict=True)]
+        for term, scale in zip(terms, scales, strict=True):
+            if samples < whole:
+                _correct(term, scale)
+        if len(graph.terms) > 1 and self._others.group and set(scales) != {1}:
+            watch_sums()
+        nodes = [term.node for term in terms]
+        return Weighing(divisor, dict(zip(nodes, scales, strict=True)))
+
+    def of_value(self, graph: LossGraph, value: float, samples: int, whole: int) -> ScalarPart:
+        """Returns what the other machines need of a scalar with this value."""
+        terms = graph.of_samples
+        divisors, scales = self._read_all(terms, samples, whole)
+        weights = [float(each) for each in divisors]
+        identities = map(partial(self._names.identify, samples=samples), terms, divisors)
+        nodes = [term.node for term in terms]
+        addends = addends_of(graph.scalars[0], value, nodes)
+        if addends is None:
+            values = [0.0] * len(terms)
+            rest = _common(scales, 1.0) * value
+        else:
+            pairs = zip(nodes, scales, strict=True)
+            values = [scale * addends.get(node, 0.0) for node, scale in pairs]
+            rest = addends.get(None, 0.0)
+        return ScalarPart(
+            kind=zlib.crc32(repr(graph.kind).encode()),
+            loss=LossPart(samples, list(identities), weights),
+            values=values,
+            rest=rest,
+            weight=_common(weights, float(samples)),
+            has_values=addends is not None,
+        )
+
+    def _read_all(
+        self, terms: Sequence[Term], samples: int, whole: int
+    ) -> tuple[list[Divisor], list[float]]:
+        """Returns each term's divisor, and the factor by which it grows up to the whole batch."""
+        found = [self._read(index, term, samples, whole) for index, term in enumerate(terms)]
+        return [each for each, _ in found], [(whole / samples) ** degree for _, degree in found]
+
+    def _read(self, index: int, term: Term, samples: int, whole: int) -> tuple[Divisor, int]:
+        """Returns a term's divisor, and the power of the samples with which the term grows."""
+        divisors: list[Any] = [] if term.entries is None else [term.entries]
+        degree = 0
+        for position, factor in reversed([*enumerate(term.factors)]):
+            if isinstance(factor.value, Tensor):
+                divisors += [factor.value] if factor.divides else []
+                continue
+            key = (index, term.node.name(), position)
+            history = self._numbers.setdefault(key, _History(factor.value, samples))
+            history.add(factor.value, samples)
+            if factor.divides and not divisors and history.is_count(whole):
+                divisors.append(factor.value)
+            else:
+                degree += -history.power if factor.divides else history.power
+        if divisors:
+            return prod(divisors), degree
+        name = (index, term.node.name())
+        if name not in self._is_mean:
+            self._is_mean[name] = has_normalized_weights(term)
+        return samples, degree + (not self._is_mean[name])
+
+    def _check(self, divisors: list[float], samples: int, is_first: bool) -> None:
+        if self._has_one_divisor is None:
+            # All machines must weigh in the same unit, so this choice stays.
+            self._has_one_divisor = are_close(divisors, divisors[:1] * len(divisors))
+            self._first = divisors
+            self._first_samples = samples
+        further = divisors[len(self._first) :]  # The first loss may have lacked some terms.
+        self._first = [*self._first, *(each * self._first_samples / samples for each in further)]
+        by_samples = [each * samples / self._first_samples for each in self._first]
+        is_regular = are_close(divisors, by_samples)
+        is_one = self._has_one_divisor and are_close(divisors, divisors[:1] * len(divisors))
+        is_same_in_step = is_first or are_close(divisors, self._last_of_step)
+        self._last_of_step = divisors
+        if not (is_regular or is_one):
+            self.why_inexact = "the loss adds means with different divisors"
+        elif not (is_regular or is_same_in_step):
+            self.why_inexact = "the script accumulates batches whose losses have unequal divisors"
+
+    def _check_shapes(self, shapes: list[tuple[int, ...]], samples: int) -> None:
+        self._first_shapes = self._first_shapes or shapes
+        if samples < self._first_samples and self._equal_passes >= 0:
+            self._equal_passes = self._equal_passes + 1 if shapes == self._first_shapes else -1
+            self.ignores_parts = self._equal_passes >= MIN_EQUAL_PASSES
+
+
+def _common(numbers: list[float], otherwise: float) -> float:
+    return numbers[0] if numbers and are_close(numbers, numbers[:1] * len(numbers)) else otherwise
+
+
+def _correct(term: Term, scale: float) -> None:
+    """Scales a term's gradient, and makes it zero, not NaN, if the part has no label."""
+    if scale != 1:
+        term.node.register_prehook(
+            lambda grads: tuple(g if g is None else g * scale for g in grads)
+        )
+    for factor in term.factors:
+        if factor.divides and (isinstance(factor.value, Tensor) or not factor.value):
+            factor.node.register_hook(partial(_zero_without_divisor, factor.value))
+
+
+def _zero_without_divisor(divisor: Divisor, grads: Sequence[Tensor | None], _: Any) -> Any:
+    is_empty = divisor == 0 if isinstance(divisor, Tensor) else torch.tensor(True, device="cpu")
+    return tuple(g if g is None else g.masked_fill(is_empty.to(g.device), 0) for g in grads)

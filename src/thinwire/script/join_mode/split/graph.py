@@ -1,0 +1,90 @@
+"""Reads the end of an autograd graph: the operations between a model's layers and its loss."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from math import prod
+from typing import Any, NamedTuple
+
+from torch.autograd.function import BackwardCFunction
+
+from thinwire.base.private_apis.torch import shape_of_output
+
+MAX_NODES = 256
+"""So many operations before a loss are searched."""
+MAX_HOPS = 3
+"""A layer may cast, transpose and reshape its weight."""
+LAYERS = ("Convolution", "BatchNorm", "LayerNorm")
+"""Parts of autograd's names for operations that are layers even if their weights are frozen."""
+
+
+class Output(NamedTuple):
+    """One result of an operation, as an edge of the graph."""
+
+    node: Any
+    number: int = 0
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        """That of the tensor."""
+        return shape_of_output(self.node, self.number)
+
+
+def operands_of(node: Any) -> list[Output]:
+    """Returns those of an operation's operands that get a gradient."""
+    return [Output(*each) for each in node.next_functions if each[0] is not None]
+
+
+def outputs_before(
+    last: Iterable[Output], passes: Callable[[Any], bool], most: float = MAX_NODES
+) -> Iterator[Output]:
+    """Yields these tensors and earlier ones, the nearest first; looks behind nodes that pass."""
+    queue = deque(last)
+    seen = set(queue)
+    while queue:
+        output = queue.popleft()
+        yield output
+        if len(seen) < most and passes(output.node):
+            new = [each for each in dict.fromkeys(operands_of(output.node)) if each not in seen]
+            seen.update(new)
+            queue.extend(new)
+
+
+def sizes_of_weights(node: Any) -> list[int]:
+    """Returns the number of entries in each trained tensor that an operation takes."""
+    return [weight.numel() for weight in weights_of(node)]
+
+
+def weights_of(node: Any) -> list[Any]:
+    """Returns the trained tensors that an operation takes."""
+    weights = []
+    for operand in operands_of(node):
+        earlier = operand.node
+        for _ in range(MAX_HOPS):
+            if len(earlier.next_functions) == 1 and earlier.next_functions[0][0] is not None:
+                # An embedding takes only its weight, too, but its result has another size.
+                is_same_size = prod(operands_of(earlier)[0].shape) == prod(operand.shape)
+                earlier = operands_of(earlier)[0].node if is_same_size else earlier
+        if hasattr(earlier, "variable") and earlier.variable.numel() > 1:
+            weights.append(earlier.variable)
+    return weights
+
+
+def is_layer(node: Any) -> bool:
+    """Returns whether an operation belongs to a model, or cannot be looked into."""
+    is_known = any(name in node.name() for name in LAYERS)
+    return is_known or isinstance(node, BackwardCFunction) or bool(sizes_of_weights(node))
+
+
+def is_function_of_weights(output: Output) -> bool:
+    """Returns whether a layer's result is only its weight in another form, as when normalized."""
+    if "mm" in output.node.name().lower():
+        return False  # With as many samples as features, a product has its weight's size.
+    return prod(output.shape) in sizes_of_weights(output.node)
+
+
+def depends_on_samples(node: Any) -> bool:
+    """Returns False for a penalty on the weights."""
+    operands = outputs_before(operands_of(node), lambda each: not is_layer(each))
+    return any(is_layer(each.node) and not is_function_of_weights(each) for each in operands)

@@ -1,0 +1,61 @@
+"""Names the terms of a loss alike on all machines, since a part may lack some of them."""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from torch import Tensor, nn
+
+from thinwire.base.private_apis.torch import saved_in
+from thinwire.script.join_mode.split.graph import is_layer, operands_of, outputs_before, weights_of
+from thinwire.script.join_mode.split.terms import Term
+
+SELECTIONS = ("Index", "MaskedSelect")
+
+
+class TermId(NamedTuple):
+    """One term.
+
+    Args:
+        key: a checksum of its reduction, and of the layers and columns that it reads; never 0.
+        counts_all: whether its divisor counts all samples, also those of a part without the term.
+    """
+
+    key: int
+    counts_all: bool
+
+
+class TermNames:
+    """Knows the layers of these models by their parameters' names."""
+
+    def __init__(self, models: Iterable[nn.Module] = ()) -> None:
+        self._models = models
+        self._names: dict[int, str] = {}
+
+    def identify(self, term: Term, divisor: float | Tensor, samples: int) -> TermId:
+        """Returns the identity of a term in a part with so many samples."""
+        operands = operands_of(term.node)
+        marks = {term.node.name()}
+        for node, _ in outputs_before(operands, lambda each: not is_layer(each)):
+            marks.update(map(self._layer_of, weights_of(node)))
+            name = node.name()
+            if name.startswith(SELECTIONS):
+                marks.add("selected")
+            elif name.startswith(("Slice", "Select")) and saved_in(node, "dim"):
+                marks.add(f"column {saved_in(node, 'start') or saved_in(node, 'index') or 0}")
+        if isinstance(divisor, Tensor):
+            counts_all = False
+        elif term.entries is None:
+            counts_all = divisor % samples == 0
+        else:
+            counts_all = "selected" not in marks and operands[0].shape[0] % samples == 0
+        return TermId(zlib.crc32(repr(sorted(marks)).encode()) | 1, counts_all)
+
+    def _layer_of(self, weight: Tensor) -> str:
+        if id(weight) not in self._names:
+            self._names[id(weight)] = ""
+            for model in self._models:
+                self._names |= {id(p): n.rpartition(".")[0] for n, p in model.named_parameters()}
+        return self._names[id(weight)]

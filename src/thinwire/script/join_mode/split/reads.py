@@ -1,0 +1,185 @@
+"""Gives a script the whole step's loss if it reads one before the backward pass.
+
+`item()`, `float()`, `detach()`, `isnan()` and comparisons then ask the other machines, so that all
+take the same branch. A loss that is read after that pass needs no question: see values.py.
+"""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections import defaultdict
+from collections.abc import Callable
+from functools import partial
+from threading import current_thread, main_thread
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire.base.private_apis.torch import in_backward, is_capturing
+from thinwire.script.join_mode.split.addends import watch_sums
+from thinwire.script.join_mode.split.divisors import LossDivisors
+from thinwire.script.join_mode.split.identities import TermNames
+from thinwire.script.join_mode.split.methods import patch_function, patch_scalars
+from thinwire.script.join_mode.split.others import OtherParts, weighted_mean
+from thinwire.script.join_mode.split.part import StepPart
+from thinwire.script.join_mode.split.scalars import ScalarPart, whole_scalar
+from thinwire.script.join_mode.split.script_frames import is_of_library
+from thinwire.script.join_mode.split.terms import LossGraph
+
+TESTS = ("isnan", "isinf", "isfinite")
+COMPARISONS = ("__gt__", "__ge__", "__lt__", "__le__")
+MAX_READS = 8
+"""So many scalars are made whole before one backward pass."""
+COMPARED_PASSES = 4
+"""The factors in the losses of so many first passes are compared, which waits for a GPU."""
+_HAS_HAD_PASS = "thinwire.has_had_pass"
+_WHOLE = "thinwire.whole"
+"""Keys in the metadata of autograd's nodes, which keep no graph alive."""
+
+
+def _is_called_by_library() -> bool:
+    """A trainer detaches every loss, and its decisions follow its metrics."""
+    frame = inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__package__") == __package__:
+        frame = frame.f_back
+    return frame is not None and is_of_library(frame)
+
+
+class LossReads:
+    """The scalars that a script reads of one part of a step.
+
+    Args:
+        others: have the other parts.
+        present_part: returns this machine's, and whether it counts; None while nothing trains.
+        names: tells terms apart.
+    """
+
+    def __init__(
+        self,
+        others: OtherParts,
+        present_part: Callable[[], tuple[StepPart, bool] | None],
+        names: TermNames | None = None,
+    ) -> None:
+        self._others = others
+        self._present_part = present_part
+        self._is_watching = False
+        self._passes = 0
+        self._compared = 0
+        self._factors: list[float] = []
+        self._may_feed_loss = False
+        self._reads = 0
+        self._earlier: defaultdict[int, list[float]] = defaultdict(list)
+        self._divisors: defaultdict[int, LossDivisors] = defaultdict(
+            partial(LossDivisors, names=names)
+        )
+
+    def part_begins(self) -> None:
+        """Runs before the script gets a part."""
+        self._passes = 0
+        self._reads = 0
+        self._earlier.clear()
+        if self._others.shares_losses and not self._is_watching:
+            self._is_watching = True
+            for name in ("item", "__float__", "detach"):
+                patch_scalars(name, self._read)
+            for name in (*TESTS, *COMPARISONS):
+                patch_scalars(name, self._test)
+            for name in TESTS:
+                patch_function(name, self._test)
+
+    def pass_begins(self, graph: LossGraph) -> None:
+        """Runs before the backward pass of a loss."""
+        self._compare_factors(graph)
+        self._passes += 1
+        self._reads = 0
+        for node in graph.scalars:
+            node.metadata[_HAS_HAD_PASS] = True
+
+    def _compare_factors(self, graph: LossGraph) -> None:
+        """Finds a loss that is scaled by what the script may have read, as by `loss.item()`."""
+        if self._compared >= COMPARED_PASSES:
+            return
+        self._compared += 1
+        values = (float(each.value) for term in graph.terms for each in term.factors)
+        factors = [each for each in values if not each.is_integer()]  # The others are counts.
+        self._may_feed_loss |= self._passes > 0 and factors != self._factors
+        self._factors = factors
+
+    def _read(self, method: Any, scalar: Tensor) -> Any:
+        own = method(scalar)
+        if torch.compiler.is_compiling() or scalar.grad_fn is None or _is_called_by_library():
+            return own
+        whole = self._whole(scalar)
+        if whole is None:
+            return own
+        return torch.full_like(own, whole) if isinstance(own, Tensor) else whole
+
+    def _test(self, method: Any, scalar: Tensor, *others: Any) -> Any:
+        if torch.compiler.is_compiling() or scalar.grad_fn is None or _is_called_by_library():
+            return method(scalar, *others)
+        present = self._present_part()
+        # One machine would test a micro-batch's own loss.
+        whole = self._whole(scalar) if present and present[0].shape else None
+        return method(scalar if whole is None else torch.full_like(scalar, whole), *others)
+
+    def _whole(self, scalar: Tensor) -> float | None:
+        """Returns the whole step's value of a scalar; None if it keeps its own."""
+        node: Any = scalar.grad_fn
+        if not self._others.shares_losses or has_had_pass(node):
+            return None
+        if _WHOLE not in node.metadata:
+            node.metadata[_WHOLE] = self._ask(scalar)
+        whole: float | None = node.metadata[_WHOLE]
+        return whole
+
+    def _ask(self, scalar: Tensor) -> float | None:
+        may_ask = current_thread() is main_thread() and not (in_backward() or is_capturing())
+        present = self._present_part() if may_ask and scalar.is_floating_point() else None
+        if present is None or self._reads >= MAX_READS:
+            return None
+        graph = LossGraph(scalar)
+        if not graph.is_of_samples or any(map(has_had_pass, graph.scalars)):
+            return None
+        part, counts = present
+        ask = self._of_micro_batch if part.shape is None else self._of_batch
+        self._reads += 1
+        return ask(graph, scalar.data.item(), part, part.fraction * counts)
+
+    def _of_batch(
+        self, graph: LossGraph, own: float, part: StepPart, fraction: float
+    ) -> float | None:
+        assert part.shape is not None
+        samples = part.shape.samples
+        whole = round(samples / part.fraction)
+        divisors = self._divisors[self._reads]
+        watch_sums()  # A later loss may have a term that another part lacks, and needs its value.
+        told = divisors.of_value(graph, own, samples, whole)
+        if self._passes and abs(told.rest + sum(told.values) - own) > 0.01 * abs(own):
+            return None  # It has a sum, which may be over other samples, as of a validation.
+        parts = [*map(ScalarPart.of, self._others.rows("loss", told.numbers(), fraction))]
+        return whole_scalar(parts) if parts else None
+
+    def _of_micro_batch(
+        self, graph: LossGraph, own: float, part: StepPart, fraction: float
+    ) -> float | None:
+        """The last one makes up for the earlier ones, so that their mean is the whole step's."""
+        values = self._earlier[self._reads]
+        before = sum(values)
+        values.append(own)
+        # One machine would scale a micro-batch's loss by that micro-batch's own value.
+        if self._passes + 1 != part.passes or self._may_feed_loss:
+            return None
+        numbers = [float(part.weight), (before + own) / len(values)]
+        rows = self._others.rows(f"loss {graph.kind}", numbers, fraction)
+        if not rows:
+            return None
+        weights, means = zip(*rows, strict=True)
+        mean = weighted_mean(means, weights)
+        return len(values) * mean - before if math.isfinite(before) else mean
+
+
+def has_had_pass(node: Any) -> bool:
+    """Returns whether a scalar's node belongs to a loss whose backward pass has begun."""
+    return _HAS_HAD_PASS in node.metadata

@@ -1,0 +1,81 @@
+"""Puts a scalar of the whole batch together from its parts, which may have different terms.
+
+The notes of all machines must have one topic and one length. Otherwise the step continues without
+any, and a term that only some parts have could not be weighted in the backward pass.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from thinwire.script.join_mode.split.others import weighted_mean
+from thinwire.script.join_mode.split.shares import TERMS_OF_NOTE, LossPart, are_ambiguous, total_of
+
+
+class ScalarPart(NamedTuple):
+    """What one machine tells of a scalar. All values are estimates of the whole batch's.
+
+    Args:
+        kind: a checksum of `LossGraph.kind`.
+        loss: its terms.
+        values: of each term; zeros if they are not known.
+        rest: what those leave of the scalar.
+        weight: of that rest.
+        has_values: whether they are known.
+    """
+
+    kind: int
+    loss: LossPart
+    values: list[float]
+    rest: float
+    weight: float
+    has_values: bool
+
+    def numbers(self) -> list[float]:
+        """Returns its note."""
+        padding = [0.0] * (-len(self.values) % TERMS_OF_NOTE)
+        head = [self.kind, self.has_values, self.weight]
+        return [*head, *self.loss.numbers(), *self.values, *padding, self.rest]
+
+    @staticmethod
+    def of(numbers: Sequence[float]) -> ScalarPart:
+        """Reads a note."""
+        kind, has_values, weight, samples, *of_terms, rest = numbers
+        first_value = len(of_terms) * 3 // 4  # A term has three numbers in `LossPart`, and a value.
+        loss = LossPart.of([samples, *of_terms[:first_value]])
+        values = of_terms[first_value : first_value + len(loss.terms)]
+        return ScalarPart(int(kind), loss, values, rest, weight, bool(has_values))
+
+
+def _have_same_terms(parts: Sequence[ScalarPart]) -> bool:
+    """Returns whether all machines have computed their scalars by the same operations."""
+    return len({(part.kind, len(part.values)) for part in parts}) == 1
+
+
+def whole_scalar(parts: Sequence[ScalarPart]) -> float | None:
+    """Returns the whole batch's value; None if the machines seem to have read different scalars."""
+    losses = [part.loss for part in parts]
+    if not _have_same_terms(parts) and are_ambiguous(losses):
+        return None
+    rests = [part.rest for part in parts]
+    samples = [loss.samples for loss in losses]
+    if all(part.has_values for part in parts):
+        return weighted_mean(rests, samples) + _sum_of_terms(parts)
+    if _have_same_terms(parts) and not any(part.has_values for part in parts):
+        return weighted_mean(rests, [part.weight for part in parts])
+    return weighted_mean([part.rest + sum(part.values) for part in parts], samples)
+
+
+def _sum_of_terms(parts: Sequence[ScalarPart]) -> float:
+    if _have_same_terms(parts):
+        values = zip(*(part.values for part in parts), strict=True)
+        divisors = zip(*(part.loss.divisors for part in parts), strict=True)
+        return sum(map(weighted_mean, values, divisors))
+    losses = [part.loss for part in parts]
+    whole = 0.0
+    for part in parts:
+        for name, index in part.loss.by_name().items():
+            if divisor := part.loss.divisors[index]:  # A term without any label is NaN.
+                whole += part.values[index] * divisor / total_of(name, losses)
+    return whole

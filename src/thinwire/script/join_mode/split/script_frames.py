@@ -1,0 +1,36 @@
+"""Tells the script's running calls from those of the libraries that train for it."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Iterator
+from types import FrameType
+
+from torch import Tensor
+
+from thinwire.base.callers import package_of
+from thinwire.base.private_apis.python import names_of
+from thinwire.script.loops import LIBRARY_PACKAGES
+
+TRAINERS = ("lightning", "pytorch_lightning", "transformers", "deepspeed")
+
+
+def is_of_library(frame: FrameType, packages: tuple[str, ...] = TRAINERS) -> bool:
+    """Returns whether a call runs in torch, in thinwire, or in one of these packages."""
+    package = package_of(frame)
+    return package in LIBRARY_PACKAGES or package in packages
+
+
+def frames_outside(packages: tuple[str, ...]) -> Iterator[FrameType]:
+    """Yields the running calls that are not `is_of_library`, innermost first."""
+    frame = inspect.currentframe()
+    while frame is not None:
+        if not is_of_library(frame, packages):
+            yield frame
+        frame = frame.f_back
+
+
+def scalars_in(frame: FrameType) -> dict[str, Tensor]:
+    """Returns the variables of a call that are scalars with a graph."""
+    tensors = ((name, each) for name, each in names_of(frame).items() if type(each) is Tensor)
+    return {name: t for name, t in tensors if t.grad_fn is not None and t.numel() == 1}

@@ -1,0 +1,192 @@
+"""Weighs a part whose terms or passes have unlike divisors, by those of the other parts."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from math import isclose
+from typing import NamedTuple
+
+from torch import Tensor
+
+from thinwire.script.join_mode.split.identities import TermId
+from thinwire.script.join_mode.split.others import OtherParts
+
+REGULAR_PASSES = 32
+"""If one weight has sufficed in so many passes, the machines stop asking."""
+TERMS_OF_NOTE = 16
+"""A note has room for a multiple of so many, since those of all machines must be equally long."""
+MIN_TERMS_OF_LOOP = 4
+
+
+class LossPart(NamedTuple):
+    """What a machine tells of its loss."""
+
+    samples: float
+    terms: list[TermId]
+    divisors: list[float]
+
+    def numbers(self) -> list[float]:
+        """Returns its note."""
+        numbers = [self.samples]
+        for term, divisor in zip(self.terms, self.divisors, strict=True):
+            numbers += [term.key, term.counts_all, divisor]
+        return numbers + [0, 0, 0] * (-len(self.terms) % TERMS_OF_NOTE)
+
+    @staticmethod
+    def of(numbers: Sequence[float]) -> LossPart:
+        """Reads a note."""
+        starts = [n for n in range(1, len(numbers), 3) if numbers[n]]
+        terms = [TermId(int(numbers[n]), bool(numbers[n + 1])) for n in starts]
+        return LossPart(numbers[0], terms, [numbers[n + 2] for n in starts])
+
+    def by_name(self) -> dict[tuple[int, int], int]:
+        """Returns each term's index, by its key and the number of earlier terms with that key."""
+        keys = [term.key for term in self.terms]
+        return {(key, keys[:index].count(key)): index for index, key in enumerate(keys)}
+
+
+class DivisorShares:
+    """Learns this machine's share of each divisor from the others, unless one weight suffices.
+
+    All machines see the same numbers, so they begin and end to ask in the same step.
+
+    Attributes:
+        is_ambiguous: whether it could not tell which of its terms another part has lacked.
+    """
+
+    def __init__(self, others: OtherParts) -> None:
+        self._others = others
+        self._group: object = ()
+        self._regular_passes = 0
+        self._needs_shares = False
+        self.is_ambiguous = False
+        self._has_several_terms = False
+        self._has_other_terms = False
+        self._unshared_terms = 0
+        self._accumulates = False
+        self._asks = False
+        # The weight of each pass of the step under way, and its share of all machines' weights.
+        self._weight: tuple[float, float] | None = None
+
+    def pass_begins(self, is_first: bool) -> None:
+        """Takes each backward pass, and whether it is the first of its step."""
+        self._accumulates |= not is_first
+        if not is_first:
+            return
+        if self._group != self._others.group:
+            self._group = self._others.group
+            self._regular_passes = 0
+            self._needs_shares = False
+            self._has_other_terms = False
+        self._asks = bool(self._group) and (
+            self._needs_shares or self._regular_passes < REGULAR_PASSES
+        )
+        self._weight = None
+
+    def expect_other_terms(self) -> None:
+        """Asks in every pass from now on, since the parts have had different terms."""
+        self._needs_shares = True
+        self._has_several_terms = True
+        self._has_other_terms = True
+
+    def take_terms(self) -> int:
+        """Returns the terms in the passes since the last call that no answer has covered."""
+        terms = self._unshared_terms
+        self._unshared_terms = 0
+        return terms
+
+    def scales(
+        self,
+        divisors: Sequence[float | Tensor],
+        identities: Iterable[TermId],
+        samples: int,
+        fraction: float,
+        by_divisor: bool,
+    ) -> tuple[float, list[float]] | None:
+        """Returns a pass's weight, and a factor for each term; None if its usual weight holds.
+
+        Args:
+            divisors: of its terms.
+            identities: of those; they are read only if it asks.
+            samples: those of the part.
+            fraction: see `OtherParts.rows`.
+            by_divisor: whether the usual weight is the first divisor; else it is the samples.
+        """
+        self._has_several_terms |= len(divisors) > 1
+        parts = []
+        if self._asks and (self._accumulates or self._has_several_terms or not by_divisor):
+            own = LossPart(samples, list(identities), [*map(float, divisors)])
+            parts = [*map(LossPart.of, self._others.rows("divisors", own.numbers(), fraction))]
+        if not parts:
+            if not _has_term_per_sample(len(divisors), samples):
+                self._unshared_terms += len(divisors)
+            return None
+        all_samples = sum(part.samples for part in parts)
+        if len({len(part.terms) for part in parts}) > 1:
+            if all(_has_term_per_sample(len(part.terms), part.samples) for part in parts):
+                return None
+            self.expect_other_terms()
+        if self._has_other_terms:
+            by_divisor = False  # The first divisor may be another one in each part.
+            self.is_ambiguous |= are_ambiguous(parts)
+            totals = [total_of(name, parts) for name in own.by_name()]
+        else:
+            totals = self._totals_of_same_terms(parts, by_divisor)
+        if len(parts) < 2 or not 0 < fraction < 1:
+            return None
+        if self._weight is None:
+            share = samples / all_samples
+            unit = totals[0] if by_divisor else all_samples
+            self._weight = share * (unit or all_samples), share
+        weight, share = self._weight
+        if self._has_other_terms and are_ambiguous(parts):
+            return weight, [1.0] * len(divisors)
+        pairs = zip(own.divisors, totals, strict=True)
+        return weight, [each / total / share if total else 0.0 for each, total in pairs]
+
+    def _totals_of_same_terms(self, parts: Sequence[LossPart], by_divisor: bool) -> list[float]:
+        rows = [[part.samples, *part.divisors] for part in parts]
+        totals = [sum(column) for column in zip(*rows, strict=True)]
+        keys = [{term.key for term in part.terms} for part in parts]
+        # Each part may have another optional term, or the same term may read other experts.
+        self.is_ambiguous |= set() < set.intersection(*keys) < set.union(*keys)
+        usual = int(by_divisor and not self._accumulates)
+        if all(_is_in_proportion(row, totals, usual) for row in rows):
+            self._regular_passes += 1
+        else:
+            self._needs_shares = True
+        return totals[1:]
+
+
+def _has_term_per_sample(terms: int, samples: float) -> bool:
+    """A loop over its samples has other terms in each part, and one weight suffices."""
+    return terms >= MIN_TERMS_OF_LOOP and terms % samples == 0
+
+
+def total_of(name: tuple[int, int], parts: Sequence[LossPart]) -> float:
+    """Returns the divisor that a term has in the whole batch."""
+    having = [(part, part.by_name()[name]) for part in parts if name in part.by_name()]
+    total = sum(part.divisors[index] for part, index in having)
+    if having and all(part.terms[index].counts_all for part, index in having):
+        total *= sum(part.samples for part in parts) / sum(part.samples for part, _ in having)
+    return total
+
+
+def are_ambiguous(parts: Sequence[LossPart]) -> bool:
+    """Returns whether a part has only some of several terms alike, or none in common."""
+    counts = [Counter(term.key for term in part.terms) for part in parts]
+    if not set.intersection(*map(set, counts)):
+        return True
+    return any(len({each[key] for each in counts} - {0}) > 1 for key in set().union(*counts))
+
+
+def _is_in_proportion(row: Sequence[float], totals: Sequence[float], usual: int) -> bool:
+    """Returns whether a machine has the same share of each divisor as of the usual weight."""
+    own = [each * totals[usual] for each in row[1:]]
+    return are_close(own, [total * row[usual] for total in totals[1:]])
+
+
+def are_close(first: Sequence[float], second: Sequence[float]) -> bool:
+    """Returns whether numbers differ by no more than float16 may have rounded them."""
+    return all(isclose(a, b, rel_tol=1e-3) for a, b in zip(first, second, strict=False))

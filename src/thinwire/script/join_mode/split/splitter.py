@@ -1,0 +1,470 @@
+"""Gives this machine its part of each step, under the run's plans."""
+
+from __future__ import annotations
+
+import sys
+from collections import defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
+from threading import current_thread, main_thread
+from typing import Any, NamedTuple
+
+from torch import Tensor
+
+from thinwire.base.log import LOG
+from thinwire.base.private_apis.torch import is_capturing
+from thinwire.base.system import REAL
+from thinwire.base.warning import log_warning, warn_once
+from thinwire.coordination.plans.deal import Cut
+from thinwire.coordination.plans.dealer import Dealer
+from thinwire.script.join_mode.split.choice import log_one_machine
+from thinwire.script.join_mode.split.counts import CountWatch, line_that_skips_short_batches
+from thinwire.script.join_mode.split.coupling import BatchShape, couples_samples
+from thinwire.script.join_mode.split.cuts import (
+    MIN_SAMPLES,
+    NO_LOADER,
+    Recipe,
+    choose_cut,
+    for_one_machine,
+)
+from thinwire.script.join_mode.split.decisions import place_of_decision
+from thinwire.script.join_mode.split.divisors import Divisor, LossDivisors, Weighing
+from thinwire.script.join_mode.split.figures import FigureWatch
+from thinwire.script.join_mode.split.identities import TermNames
+from thinwire.script.join_mode.split.modules import Modules, inspect_modules
+from thinwire.script.join_mode.split.others import OtherParts, weighted_mean
+from thinwire.script.join_mode.split.part import StepPart
+from thinwire.script.join_mode.split.reads import LossReads
+from thinwire.script.join_mode.split.terms import KnownTerms, LossGraph
+from thinwire.script.join_mode.split.values import LossValues
+from thinwire.script.join_mode.split.whole_steps import WholeSteps
+from thinwire.script.join_mode.watch.activity import Activity
+from thinwire.script.join_mode.watch.advice import option_for_shards
+from thinwire.script.join_mode.watch.roles import LoaderRole, is_first_rank, local_ranks
+
+KEPT_PARTS = 256
+"""No step is expected to have more batches."""
+NOT_SPLIT = (
+    "each machine now computes whole steps, so the run ends no sooner than on one machine: %s. "
+    "Start a new run with %s, which gives each machine other batches"
+)
+
+
+INEXACT = (
+    "%s, and with local steps a part of a batch has only one weight. So the parts count as under "
+    "DDP. They count exactly if a trainer or Accelerate accumulates micro-batches"
+)
+COUNTS_PARTS = (
+    "the script's `%s` counts only this machine's part of each step, so a schedule or a limit "
+    "that follows it is off by that share. Count steps instead"
+)
+OTHER_TERMS = (
+    "the parts of a batch have had different terms in their losses, as under `if mask.any():`, and "
+    "in at least one step such a term has counted as under DDP. For one machine's weights, compute "
+    "each term in every step, with a mask; or weigh the terms yourself, with thinwire.connect"
+)
+SEARCHED_PASSES = 2
+"""So many first passes are searched for a decision, since a GAN has two losses."""
+MAX_PROBED_LOSSES = 8
+"""A script may build another graph in every step."""
+
+
+class Loop(NamedTuple):
+    """What a library knows of the loop that trains; `Recipe` documents the fields."""
+
+    window: int = 1
+    coupled_by: str = ""
+    prefers_batch: bool = False
+    why_no_window: str = ""
+
+
+class StepSplitter:
+    """Follows what one process splits, and the parts that its script receives.
+
+    Args:
+        dealer: this process's.
+        machines: among how many a step must be divisible.
+        activity: tells when the script may have made another model.
+        is_elastic: whether the run has no way to fall back to shards.
+
+    Attributes:
+        plain_steps: those of the present training before it had rounds.
+        whole_steps: says which batches are not cut, so that they can be timed.
+        trainer: the loop of the trainer that has declared the training loader.
+        accelerated: returns the script's own loop, as Accelerate sees it.
+        parts: the latest ones that the script has received.
+        count: of all parts so far.
+        began_at: when the present training got its first part; 0 before.
+        losses: the scalars of the step under way, if the machines are to average them.
+        others: the machines with the other parts.
+        decision: where the script decides by its training loss; "" if it does not.
+        on_part: is called before the script gets a part.
+        on_batch_end: is called when the script is done with one; with its place if it has had no
+            backward pass, else with ().
+        trained_batches: how many have had such a pass.
+        passes_of_batch: those that the present one has begun; 0 if it has no place.
+        on_new_cut: is called when the first step has shown that micro-batches cannot be dealt.
+        fall_back: takes a reason, and has the command start again with shards if it still can.
+            None after the first step.
+        first_pass_at: when that training's first backward pass has ended; 0 before.
+        micro_batches_left: of this machine's part of a step, the backward passes that are still to
+            come; None unless micro-batches are split.
+        lacks_other_parts: whether the machines with the other parts of the step are gone.
+        can_skip: whether a trainer can skip steps, and their batches.
+        one_machine: the cut of an elastic run whose steps cannot be split; else None.
+        on_micro_batch: callbacks for the start of a window's first forward pass, and for the end of
+            each backward pass in it.
+    """
+
+    def __init__(
+        self, dealer: Dealer, machines: int, activity: Activity, is_elastic: bool = False
+    ) -> None:
+        self.dealer = dealer
+        self.machines = machines
+        self._is_elastic = is_elastic
+        self.plain_steps = 0
+        self.whole_steps = WholeSteps()
+        self._activity = activity
+        self.trainer = Loop()
+        self.accelerated: Callable[[], Loop] = Loop
+        self.parts = deque([StepPart()], KEPT_PARTS)
+        self.count = 0
+        self.began_at = 0.0
+        self.first_pass_at = 0.0
+        self.micro_batches_left: int | None = None
+        self.lacks_other_parts = False
+        self.can_skip = False
+        self.one_machine: Cut | None = None
+        self.losses = LossValues()
+        self.others = OtherParts()
+        self._reads = LossReads(self.others, self._present_part, TermNames(activity.models))
+        self.decision = ""
+        self.on_part: Callable[[], None] = lambda: None
+        self.on_batch_end: Callable[[tuple[int, ...]], None] = lambda _: None
+        self.trained_batches = 0
+        self.passes_of_batch = 0
+        self._begun_place: tuple[int, ...] = ()
+        # Those of the batch that the script has now, and of the last one with a backward pass.
+        self._open_place: tuple[int, ...] = ()
+        self._trained_place: tuple[int, ...] = ()
+        self._figures = FigureWatch(activity, self.others)
+        self.on_new_cut: Callable[[], None] = lambda: None
+        self.fall_back: Callable[[str], None] | None = None
+        self.on_micro_batch: list[Callable[[], None]] = []
+        self._modules: Modules | None = None
+        self._divisors = LossDivisors(self.others, TermNames(activity.models))
+        self._counts = CountWatch()
+        # The operations of each kind of loss that has been probed.
+        self._probed: set[tuple[str, ...]] = set()
+        self._known_terms: defaultdict[int, KnownTerms] = defaultdict(dict)
+        # Those of the backward passes since the last `take_weight`.
+        self._weights: list[Divisor | None] = []
+        self._keeps_batches = False
+        self._searched_passes = 0
+        self._has_warned = False
+        self._logged: set[Cut] = set()
+
+    # What is split.
+
+    def cut_for(self, role: LoaderRole | None, is_final: bool = False) -> Cut:
+        """Returns how a loader's steps can be split.
+
+        Args:
+            role: the loader's; None if the script has none.
+            is_final: False if the script may still give this loader to Accelerate.
+        """
+        if role is None:
+            return Cut("batch", why=NO_LOADER)
+        cut = self._best_cut(role, is_final)
+        return for_one_machine(cut.why) if cut.why and self._is_elastic else cut
+
+    def _best_cut(self, role: LoaderRole, is_final: bool) -> Cut:
+        loop = Loop()
+        if role.declared:
+            loop = self.trainer
+        elif role.prefetches_last_batch or not is_final:
+            loop = self.accelerated()
+        multiple = local_ranks() if role.read_mode == "split" else 1
+        if "timm.data.mixup" in sys.modules and role.batch_size >= 2 * multiple * self.machines:
+            multiple *= 2  # It refuses a batch of an odd size.
+        recipe = Recipe(
+            batch=role.batch_size or role.seen_batch_size,
+            has_lists=role.has_lists,
+            why_no_window=loop.why_no_window,
+            window=loop.window,
+            has_groups=role.group_size > 1 or role.repeats > 1,
+            multiple=multiple,
+            prefers_batch=loop.prefers_batch,
+        )
+        cut = choose_cut(recipe, self.machines)
+        if cut.unit != "sample":
+            return cut
+        # The search takes long, so it is repeated only where the model may be another one.
+        if self._modules is None or self._activity.has_new_optimizer:
+            self._modules = inspect_modules(made_after=self)
+        recipe = recipe._replace(
+            coupled_by=loop.coupled_by or self._modules.coupled_by,
+            has_batch_norm=self._modules.has_batch_norm,
+        )
+        return choose_cut(recipe, self.machines)
+
+    def announce(self, cut: Cut) -> None:
+        """Logs, once, how a loader is split that has been seen to train."""
+        if cut.unit == "batch":
+            self.warn_of_whole_steps(cut.why)
+        elif cut.why:
+            self._leave_to_one_machine(cut.why)
+        elif cut not in self._logged and self.applies(cut) and is_first_rank():
+            self._logged.add(cut)
+            LOG.info("the machines split %s", cut.in_words)
+
+    def _leave_to_one_machine(self, why: str) -> None:
+        if self.one_machine is None:
+            self.one_machine = for_one_machine(why)
+            self._has_warned = True
+            log_one_machine(why)
+        self.dealer.cut = self.one_machine
+        self._keeps_batches = True
+
+    def applies(self, cut: Cut) -> bool:
+        """Returns False if the script has turned out to need what this cut would divide."""
+        if cut.unit == "sample":
+            return not (self._keeps_batches or cut.why)
+        return cut.unit == "micro-batch"
+
+    @property
+    def cuts_batch_norm(self) -> bool:
+        """Whether a BatchNorm layer sees only a part of each batch."""
+        is_cut = self.dealer.cut.unit == "sample" and self.applies(self.dealer.cut)
+        return is_cut and self._modules is not None and self._modules.has_batch_norm
+
+    def keep_batches(self, why: str) -> None:
+        """Falls back to shards; if it is too late for that, cuts no further batch."""
+        if self.fall_back is not None:
+            self.fall_back(why)
+        self._keeps_batches = True
+        self.warn_of_whole_steps(why)
+
+    def trains_alone(self) -> None:
+        """Cuts no further batch, since no other machine could take the rest of it."""
+        self._keeps_batches = True
+        self._has_warned = True
+
+    def keep_windows(self, why: str) -> None:
+        """Cuts batches in place of micro-batches, if it can; `accelerated` knows the reason."""
+        if self.fall_back is not None:
+            self.fall_back(why)
+        self.on_new_cut()
+
+    def warn_of_whole_steps(self, why: str) -> None:
+        """Warns once that all machines do the same work."""
+        if not self._has_warned and is_first_rank():
+            log_warning("whole-steps", NOT_SPLIT, why, option_for_shards())
+        self._has_warned = True
+
+    # Losses.
+
+    def look_at(self, losses: Any) -> None:
+        """Takes the argument of a backward pass that trains, before that pass runs."""
+        self._count_pass()
+        given = losses if isinstance(losses, list | tuple) else (losses,)
+        loss = given[0] if len(given) == 1 else None
+        if not isinstance(loss, Tensor) or loss.numel() != 1 or is_capturing():
+            self._weights.append(None)
+            return
+        graph = LossGraph(loss, self._known_terms[min(len(self._weights), MAX_PROBED_LOSSES)])
+        self._reads.pass_begins(graph)
+        if not self.decision and self._searched_passes < SEARCHED_PASSES:
+            self._searched_passes += 1
+            self.decision = place_of_decision(graph.scalars)
+        part = self.parts[-1]
+        if part.shape is None or not self.applies(self.dealer.cut):
+            self._weights.append(None)
+            self._add_loss(loss, graph, Weighing())
+            return
+        self._probe(loss, graph, part.shape)
+        samples = part.shape.samples
+        whole = round(samples / part.fraction)
+        divisors = self._divisors
+        divisors.has_ranks = local_ranks() > 1
+        weighing = divisors.weigh(graph, samples, whole, not self._weights, not self.is_idle)
+        self._weights.append(weighing.divisor)
+        self._add_loss(loss, graph, weighing)
+        if divisors.ignores_parts:
+            self.keep_batches("the loss does not shrink with the batch, so it has other data")
+        # The kind of steps is chosen at the first of them.
+        may_ask = self.others.is_open or self._activity.has_new_optimizer
+        is_part = part.fraction < 1 and not self.is_idle
+        if divisors.why_inexact and is_part and not may_ask and is_first_rank():
+            warn_once("inexact-split", INEXACT % divisors.why_inexact)
+        if divisors.shares.is_ambiguous and is_first_rank():
+            warn_once("inexact-split", OTHER_TERMS)
+        has_own_loss = self.others.losses == "none" and not self._activity.has_new_optimizer
+        if divisors.has_sum and is_part and has_own_loss:
+            self._figures.loss_is_partial_sum()
+
+    def _count_pass(self) -> None:
+        place = self.parts[-1].place
+        if place != self._begun_place:
+            self._begun_place = place
+            self.passes_of_batch = 0
+        if place:
+            self.passes_of_batch += 1
+
+    def take_terms(self) -> int:
+        """Returns `BatchLabel.terms` for the backward passes since the last call."""
+        return self._divisors.shares.take_terms()
+
+    def terms_have_differed(self) -> None:
+        """Takes a step whose parts have had different terms, without knowing it."""
+        self._divisors.shares.expect_other_terms()
+        if is_first_rank():
+            warn_once("inexact-split", OTHER_TERMS)
+
+    def _add_loss(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
+        # Machines that start together cut their first step, but meet only in its exchange.
+        will_meet = self.fall_back is not None and local_ranks() == 1
+        if self.others.group or will_meet:
+            self.losses.add(loss, graph, weighing)
+
+    def _share_losses(self) -> None:
+        """Gives the script the whole step's value of the passes since the last call."""
+        part = self.parts[-1]
+        means = self.losses.means()
+        divisor = self._weights[-1] if self._weights else None
+        weight = float(part.weight if divisor is None else divisor)
+        fraction = part.fraction * (not self.is_idle)
+        rows = self.others.rows(f"losses {[*means]}", [weight, *means.values()], fraction)
+        if rows:
+            weights, *columns = zip(*rows, strict=True)
+            wholes = (weighted_mean(each, weights) for each in columns)
+            self.losses.write(dict(zip(means, wholes, strict=True)))
+        self.losses.clear()
+
+    def _probe(self, loss: Tensor, graph: LossGraph, shape: BatchShape) -> None:
+        """Looks for a reason against cut batches, once for each kind of loss."""
+        kind = graph.kind
+        if kind in self._probed or len(self._probed) >= MAX_PROBED_LOSSES:
+            return
+        is_first = not self._probed
+        self._probed.add(kind)
+        items = self.dealer.cut.items
+        why = ""
+        if couples_samples(loss, shape, not (self._modules and self._modules.has_backward_hooks)):
+            why = "the loss compares the samples of a batch with each other"
+        elif is_first and (line := line_that_skips_short_batches(shape.samples)):
+            why = f"line {line} of the script leaves out a batch that has fewer samples"
+        if why and is_first and self._is_elastic:
+            self._leave_to_one_machine(why)
+        if not why and items < MIN_SAMPLES * self.machines:
+            why = f"a batch of {items} would leave a machine with a single sample"
+        if why:
+            self.keep_batches(why)
+
+    def weight_of(self, parts: Sequence[StepPart]) -> Divisor:
+        """Returns how the backward passes since the last `take_weight` count, given their parts."""
+        known = [each for each in self._weights if each is not None]
+        # DDP gives all ranks the same weight, so they must have made up for their divisors.
+        is_valid = local_ranks() == 1 or self.others.is_open
+        if known and len(known) == len(self._weights) and is_valid:
+            return sum(known)
+        return sum(part.weight for part in parts)
+
+    def take_weight(self, parts: Sequence[StepPart]) -> Divisor:
+        """Returns `weight_of` a step that has ended."""
+        weight = self.weight_of(parts)
+        self._weights = []
+        return weight
+
+    def _present_part(self) -> tuple[StepPart, bool] | None:
+        return None if self._activity.is_evaluating else (self.parts[-1], not self.is_idle)
+
+    def whole_metrics(self, metrics: Mapping[str, float]) -> dict[str, float]:
+        """Returns the machines' mean of each of a trainer's metrics; none if it cannot ask."""
+        names = sorted(metrics)
+        fraction = self.parts[-1].fraction * (not self.is_idle)
+        numbers = [fraction, *(metrics[name] for name in names)]
+        rows = self.others.rows(f"metrics {names}", numbers, fraction)
+        if not rows:
+            return {}
+        fractions, *columns = zip(*rows, strict=True)
+        return {n: weighted_mean(each, fractions) for n, each in zip(names, columns, strict=True)}
+
+    @property
+    def has_read_loss(self) -> bool:
+        """Whether the script's own loop has read a loss of one of its first parts."""
+        return self._figures.has_read_loss
+
+    def watch_counts(self, batch: Any, samples: int) -> None:
+        """Takes a part of a batch or of a step, before the script gets it."""
+        if (name := self._counts.counter_before(batch, samples)) and is_first_rank():
+            log_warning("inexact-split", COUNTS_PARTS, name)
+        if is_first_rank():
+            self._figures.part_begins(batch, samples)
+
+    # Parts.
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether other machines train on the samples that the script has received last."""
+        return self.dealer.is_idle(self.parts[-1].plan)
+
+    def record(self, part: StepPart) -> None:
+        """Records a part that the script is about to train on."""
+        self.began_at = self.began_at or REAL.monotonic()
+        if current_thread() is not main_thread():
+            part = part._replace(place=())  # How far a thread has read differs between machines.
+        if part.place != self._open_place:  # Loaders side by side make up one batch.
+            self.batch_ends()
+        self._open_place = part.place
+        self.parts.append(part)
+        if self.fall_back is None and not self.others.group:
+            self.losses.clear()  # The first step may have had no exchange.
+        self.on_part()
+        self._reads.part_begins()
+        self.count += 1
+
+    def batch_ends(self) -> None:
+        """Runs when the script has asked for a further batch."""
+        place = self._open_place
+        self._open_place = ()
+        if place and current_thread() is main_thread():
+            self.on_batch_end(() if place == self._trained_place else place)
+
+    def fetch_begins(self) -> None:
+        """Runs before any loader loads a batch."""
+        self._figures.part_ends()
+
+    def backward_ended(self) -> None:
+        """Notes the time, and shares the loss if no exchange of gradients does."""
+        if self.parts[-1].place != self._trained_place:
+            self._trained_place = self.parts[-1].place
+            self.trained_batches += 1
+        self._figures.backward_ended()
+        if self.micro_batches_left is not None:
+            self.mark_micro_batch()
+        is_last = not (self.micro_batches_left or self._activity.is_evaluating or is_capturing())
+        if is_last and self.others.losses == "by notes":
+            self._share_losses()
+        self.first_pass_at = self.first_pass_at or REAL.monotonic()
+
+    def mark_micro_batch(self) -> None:
+        """Calls the functions in `on_micro_batch`."""
+        for call in self.on_micro_batch:
+            call()
+
+    def training_begins(self) -> None:
+        """Forgets what it knows of the last training."""
+        self.dealer.training_begins()
+        self.plain_steps = 0
+        self._divisors = LossDivisors(self.others, TermNames(self._activity.models))
+        self._counts = CountWatch()
+        self._probed = set()
+        self._known_terms.clear()
+        self._searched_passes = 0
+        self._keeps_batches = False
+        self.one_machine = None
+        self._modules = None
+        self.parts.append(StepPart())
+        self.began_at = 0.0
+        self.first_pass_at = 0.0
+        self.micro_batches_left = None

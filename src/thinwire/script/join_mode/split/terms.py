@@ -1,0 +1,211 @@
+"""Reads in a loss's autograd graph how it reduces its samples to one number.
+
+    loss = sum over its terms of  factors * (sum over samples) / divisors
+
+Autograd has saved the divisors for the backward pass, so they are the very ones of the script.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Sequence
+from functools import cached_property
+from itertools import compress
+from math import prod
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.autograd.function import BackwardCFunction
+
+from thinwire.base.private_apis.torch import saved_in
+from thinwire.script.join_mode.split.graph import Output, depends_on_samples, operands_of
+
+LINEAR = (
+    "Add", "Sub", "Rsub", "Neg", "Mul", "Div", "ToCopy", "Clone", "Alias", "View", "Reshape",
+    "Squeeze", "Unsqueeze", "Stack", "Cat", "Select", "Unbind", "AsStrided", "Copy", "CopySlices",
+)  # fmt: skip
+"""Autograd's names for the operations by which a loss is put together from its terms."""
+MAX_TERMS = 64
+"""A larger tensor holds samples, and no terms."""
+IS_LOSS_SCALE = "thinwire.is_loss_scale"
+"""A key in the metadata of a node."""
+MEAN = 1
+SUM = 2
+"""torch's numbers for the `reduction` of a loss function."""
+MAX_KNOWN = 256
+KnownTerms = dict[object, list[bool]]
+"""Which terms depend on samples, by a loss's operations and shapes. To find out takes long."""
+
+
+class Factor(NamedTuple):
+    """A scalar that multiplies a term, or divides it.
+
+    Args:
+        node: of that operation.
+        value: a tensor if the script has given one.
+        divides: whether it is a divisor.
+    """
+
+    node: Any
+    value: float | Tensor
+    divides: bool
+
+
+class Term(NamedTuple):
+    """One sum or mean over samples.
+
+    Args:
+        node: of that reduction.
+        entries: by which a mean divides; None for a sum.
+        factors: of the term, from the loss downwards.
+    """
+
+    node: Any
+    entries: float | Tensor | None
+    factors: tuple[Factor, ...]
+
+
+class LossGraph:
+    """The terms of a loss. What it cannot look into, such as a compiled function, has none.
+
+    Args:
+        loss: a scalar.
+        known: what earlier losses at this place of a step have shown, to which it adds.
+
+    Attributes:
+        terms: in an order that only the script's code decides.
+        scalars: the nodes of the loss, of its terms, and of all between them.
+    """
+
+    def __init__(self, loss: Tensor, known: KnownTerms | None = None) -> None:
+        self._known = {} if known is None else known
+        self.scalars: list[Any] = []
+        self.terms = [] if loss.grad_fn is None else list(self._terms(loss.grad_fn, ()))
+
+    @cached_property
+    def kind(self) -> tuple[str, ...]:
+        """The names of its `scalars`, without those that depend on the machine's precision."""
+        return tuple(_name_of(node) for node in self.scalars if not _is_of_precision(node))
+
+    def places(self, nodes: Container[Any]) -> dict[Any, int]:
+        """Numbers some of its `scalars` in the same way on machines of any precision."""
+        places: dict[Any, int] = {}
+        place = 0
+        for index, node in enumerate(self.scalars):
+            if node in nodes:
+                # A cast stands for its operand. What other machines may lack is numbered apart.
+                is_apart = IS_LOSS_SCALE in node.metadata or place in places.values()
+                places[node] = -1 - index if is_apart else place
+            place += not _is_of_precision(node)
+        return places
+
+    @cached_property
+    def of_samples(self) -> list[Term]:
+        """Its terms, without penalties on the weights."""
+        key = self.kind, tuple(operands_of(each.node)[0].shape for each in self.terms)
+        found = self._known.get(key) or [depends_on_samples(each.node) for each in self.terms]
+        if len(self._known) < MAX_KNOWN:
+            self._known[key] = found
+        return list(compress(self.terms, found))
+
+    @property
+    def is_of_samples(self) -> bool:
+        """Whether it is a sum or a mean over samples, or may be one that cannot be looked into."""
+        opaque = (each for each in self.scalars if isinstance(each, BackwardCFunction))
+        return bool(self.of_samples) or any(Output(each).shape == () for each in opaque)
+
+    def _terms(self, node: Any, factors: tuple[Factor, ...]) -> Iterator[Term]:
+        if node in self.scalars or len(self.scalars) > 4 * MAX_TERMS:
+            return
+        self.scalars.append(node)
+        operands = operands_of(node)
+        name = _name_of(node)
+        reduction = saved_in(node, "reduction")
+        if name in LINEAR:
+            factors = (*factors, *factor_of(node))
+            for operand in operands:
+                yield from self._terms(operand.node, factors)
+        elif operands and (name in ("Sum", "Mean") or reduction in (MEAN, SUM)):
+            may_hold_terms = reduction is None and prod(operands[0].shape) <= MAX_TERMS
+            known = len(self.scalars)
+            if may_hold_terms and (inner := list(self._terms(operands[0].node, factors))):
+                yield from inner
+                return
+            del self.scalars[known:]
+            if _reduces_first_dimension(node, operands[0]):
+                yield _term_of(node, operands[0], factors)
+
+
+def mark_loss_scale(scaled: Any) -> None:
+    """Takes what a `GradScaler` has made of a loss."""
+    if isinstance(scaled, Tensor) and scaled.grad_fn is not None:
+        node: Any = scaled.grad_fn
+        node.metadata[IS_LOSS_SCALE] = True
+
+
+def _is_of_precision(node: Any) -> bool:
+    return _name_of(node) == "ToCopy" or IS_LOSS_SCALE in node.metadata
+
+
+def _name_of(node: Any) -> str:
+    return str(node.name()).rpartition("::")[2].partition("Backward")[0]
+
+
+def _reduces_first_dimension(node: Any, operand: Output) -> bool:
+    rank = len(operand.shape)
+    # Autograd shows a negative dimension as an unsigned number.
+    dims = [(dim + (1 << 63)) % (1 << 64) - (1 << 63) for dim in saved_in(node, "dim") or [0]]
+    return rank > 0 and any(dim % rank == 0 for dim in dims)
+
+
+def _term_of(node: Any, operand: Output, factors: tuple[Factor, ...]) -> Term:
+    if _name_of(node) == "Sum":
+        inner = [each for scaling in _scalings(operand) for each in factor_of(scaling)]
+        return Term(node, None, (*factors, *inner))
+    if saved_in(node, "reduction") == SUM:
+        return Term(node, None, factors)
+    # That of a cross-entropy has the weights of the classes, and leaves out ignored labels.
+    weight = saved_in(node, "total_weight")
+    return Term(node, prod(operand.shape) if weight is None else weight, factors)
+
+
+def _scalings(output: Output) -> Iterator[Any]:
+    """Yields the operations that have multiplied a tensor by constants, the last one first."""
+    while _name_of(output.node) in ("Mul", "Div", "Neg") and len(operands_of(output.node)) == 1:
+        yield output.node
+        output = operands_of(output.node)[0]
+
+
+def _constant_of(node: Any) -> Any:
+    """Returns the operand without a gradient of a product or a quotient; None if it has none."""
+    name = _name_of(node)
+    if name not in ("Mul", "Div") or len(operands_of(node)) != 1:
+        return None
+    if node.next_functions[0][0] is not None:
+        return saved_in(node, "other")
+    return saved_in(node, "self") if name == "Mul" else None
+
+
+def factor_of(node: Any) -> Sequence[Factor]:
+    """Returns the scalar by which an operation multiplies or divides, if it has one."""
+    value = _constant_of(node)
+    if isinstance(value, Tensor):
+        if value.numel() != 1:
+            return ()
+        value = float(value) if _was_number(value) else value.detach().reshape(())
+    if value is None:
+        return ()
+    return [Factor(node, value, divides=_name_of(node) == "Div")]
+
+
+def _was_number(value: Tensor) -> bool:
+    """Returns whether torch has made a tensor of a Python number, which never decides a dtype."""
+    narrow = torch.float16 if value.is_floating_point() else torch.int8
+    return value.dtype != narrow == torch.result_type(value, value.new_empty((), dtype=narrow))
+
+
+def has_normalized_weights(term: Term) -> bool:
+    """Returns whether a sum is a weighted mean, since its weights add up to one."""
+    constants = map(_constant_of, _scalings(operands_of(term.node)[0]))
+    weights = (each for each in constants if isinstance(each, Tensor) and each.numel() > 1)
+    return any(abs(float(each.sum()) - 1) < 0.01 for each in weights)

@@ -1,0 +1,74 @@
+"""Gives a script the loss of the whole step, so that all machines decide alike by it.
+
+The script's own tensors are overwritten after the backward pass. reads.py serves a script that
+reads them before it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Mapping
+from itertools import islice
+from typing import SupportsFloat
+
+from torch import Tensor
+
+from thinwire.base.device_number import begin_read
+from thinwire.script.join_mode.split.divisors import Weighing
+from thinwire.script.join_mode.split.script_frames import frames_outside, scalars_in
+from thinwire.script.join_mode.split.terms import LossGraph
+
+SEARCHED_FRAMES = 3
+"""A loop may leave the backward pass to a function, and that one to another."""
+
+
+class LossValues:
+    """The scalars of one step's losses, each by its place in the `LossGraph`."""
+
+    def __init__(self) -> None:
+        self._passes = 0
+        # Those of all passes, as the script has them and as estimates of the whole batch's.
+        self._own: defaultdict[int, list[SupportsFloat]] = defaultdict(list)
+        self._estimates: defaultdict[int, list[SupportsFloat]] = defaultdict(list)
+        self._last: dict[int, Tensor] = {}
+
+    def add(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
+        """Takes a backward pass."""
+        tensors = {each.grad_fn: each for each in (loss, *_scalars_of_script())}
+        held = {place: tensors[node] for node, place in graph.places(tensors).items()}
+        self._last = {}
+        for place, tensor in held.items():
+            # It shares its memory with the script's tensor, but not its graph or its version.
+            own = self._last[place] = tensor.data
+            estimate = weighing.estimate(tensor.grad_fn, own)
+            if not all(weighing.scales.values()) and own.isnan():
+                own.fill_(estimate)  # Only this part has no label.
+            value = begin_read(own)
+            self._own[place].append(value)
+            self._estimates[place].append(value if estimate is own else begin_read(estimate))
+        self._passes += 1
+
+    def means(self) -> dict[int, float]:
+        """Returns the mean of each scalar over this machine's passes."""
+        return {n: sum(map(float, self._estimates[n])) / self._passes for n in self._last}
+
+    def write(self, means: Mapping[int, float]) -> None:
+        """Changes the last pass's scalars, so that those of all passes have these means."""
+        for place in means.keys() & self._last.keys():
+            before = sum(map(float, self._own[place][:-1]))
+            rest = self._passes * means[place] - before
+            self._last[place].fill_(rest if math.isfinite(before) else means[place])
+
+    def clear(self) -> None:
+        """Begins a new step."""
+        self._passes = 0
+        self._own.clear()
+        self._estimates.clear()
+        self._last = {}
+
+
+def _scalars_of_script() -> list[Tensor]:
+    """Returns the variables of the calling functions that are scalars with a graph."""
+    frames = islice(frames_outside(()), SEARCHED_FRAMES)
+    return [each for frame in frames for each in scalars_in(frame).values()]

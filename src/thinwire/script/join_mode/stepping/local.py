@@ -1,0 +1,381 @@
+"""Gives each optimizer local steps, with a run of its own in the folder of `--join`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, cast
+
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from thinwire.base.heap import Wrapper
+from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning
+from thinwire.coordination.state.phases import Phase, announce_phase
+from thinwire.coordination.store.calls import Offline, unless_stopped
+from thinwire.errors import ConfigError
+from thinwire.local_steps.store_rounds.metadata import RoundMetadata, ScriptProgress
+from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.parameters import Part, unwrapped_module
+from thinwire.script.backward_steps import BackwardSteps
+from thinwire.script.checks.settings import post_checks
+from thinwire.script.in_step import Peers
+from thinwire.script.join_mode.launcher import launcher_channel
+from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
+from thinwire.script.join_mode.optimizers.ddp import DDPTracker, store_key
+from thinwire.script.join_mode.optimizers.roster import OptimizerRoster, arrival_of, indices_of
+from thinwire.script.join_mode.optimizers.state import (
+    IN_DATA,
+    RUN,
+    SPEED,
+    StateInStore,
+    training_in,
+)
+from thinwire.script.join_mode.process.machine import (
+    own_ranks,
+    protocol_for,
+)
+from thinwire.script.join_mode.process.store import (
+    newest_phase,
+    of_first_rank,
+    training_driver,
+)
+from thinwire.script.join_mode.stepping.kind import Stepping
+from thinwire.script.join_mode.synchronous.support import (
+    has_listener,
+    log_local_steps,
+    refuse_if_asked,
+)
+from thinwire.script.join_mode.watch.activity import SavedPosition
+from thinwire.script.join_mode.watch.train_mode import TrainModeWatch
+from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY
+from thinwire.script.manual_steps import ManualSteps
+from thinwire.script.models import models_of
+from thinwire.script.rounds import ScriptRounds, requires_grad_inverted
+from thinwire.script.wrapped import ignored_by
+from thinwire.sync.membership.meeting import declare_local, why_not_local
+from thinwire.trainers.follow import Skipper, StepSkipper
+from thinwire.trainers.site_join import OPEN_BLOCKS
+
+CHECKPOINT_OF_DDP_MODE = (
+    "the optimizer has loaded a checkpoint that was saved without --join. Its state is kept, "
+    "and its weights only if this is a new run. Its round, its outer step and what it had not sent "
+    "yet are lost"
+)
+
+
+class LocalStepping(Stepping):
+    """Starts and ends the rounds of this process. A machine that is alone has none.
+
+    Args:
+        roster: this process's.
+        wrappers: follows the script's DDP wrappers.
+        train_mode: notices the end of an evaluation.
+    """
+
+    def __init__(
+        self, roster: OptimizerRoster, wrappers: DDPTracker, train_mode: TrainModeWatch
+    ) -> None:
+        self._roster = roster
+        self._data = roster.data
+        self._activity = roster.data.activity
+        self._follower = roster.follower
+        self._reporter = roster.reporter
+        self._wrappers = wrappers
+        self._train_mode = train_mode
+        self._why_local = ""
+        self._has_logged_local = False
+
+    def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
+        if self._roster.arrive(optimizer, number) or isinstance(optimizer, BackwardSteps):
+            self._attach_newest(optimizer, number, models)
+        else:
+            self._activity.models.update(map(unwrapped_module, models))
+            trained = indices_of(training_in(optimizer), params_of(optimizer))
+            self._roster.defer(optimizer, number, trained)
+        return True
+
+    def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
+        if not (rounds := self._follower.rounds):
+            return None
+        is_same = isinstance(last, StepSkipper) and last.rounds is rounds[-1]
+        return last if is_same else StepSkipper(rounds[-1], 0, resumed=False, anew=False)
+
+    def explain(self, why: str) -> None:
+        """Notes why this machine cannot take synchronous steps, and tells the others."""
+        refuse_if_asked(why)
+        if not self._why_local and has_listener() and own_ranks()[0] == 0:
+            self.refuse_if_others_insist(why)
+            training_driver().drive(unless_stopped(declare_local(why)))
+        self._why_local = self._why_local or why
+
+    def refuse_if_others_insist(self, why: str) -> None:
+        """Raises a ConfigError if this newcomer's local steps would end a running machine."""
+        channel = launcher_channel()
+        if channel is None or own_ranks()[0] or self._roster.numbers:
+            return
+        asking = unless_stopped(why_not_local(why, channel.view().peers))
+        if refusal := training_driver().drive(asking):
+            raise ConfigError(f"this machine cannot join the run, since {refusal}")
+
+    def take_over(self, plain: CountedSteps, optimizer: Optimizer, models: list[Any]) -> None:
+        """Gives rounds to an optimizer that has stepped without any."""
+        plain.remove_hooks()
+        number = plain.phase.optimizer
+        LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: plain.steps, RUN: plain.origin}
+        params = params_of(optimizer)
+        rank, size = own_ranks()
+        self._why_local = plain.why_local or self._why_local
+        if plain.why_local:
+            refuse_if_asked(plain.why_local)
+        if not plain.has_trained:
+            self._attach_newcomer(plain, optimizer, models)
+            return
+        newest = newest_phase(number, len(params), rank, size)
+        now = {*indices_of(training_in(optimizer), params)}
+        # A script that comes later trains the first tensors, unless a phase names others.
+        first = {*(newest.trained or plain.phase.trained)}
+        if rank == 0 and not (plain.trained == first == now):
+            trained = sorted(plain.trained | first)
+            _announce(Phase(number, newest.number + 1, plain.steps, self._data.machine, trained))
+        try:
+            self._attach_newest(optimizer, number, models, was_alone=True)
+        except Offline as error:
+            log_warning("unreachable", "%s, so this machine continues alone", error)
+            LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: plain.steps, RUN: plain.origin}
+            self._roster.defer(optimizer, number, sorted(plain.trained), was_cut_off=True)
+
+    def _attach_newcomer(
+        self, plain: CountedSteps, optimizer: Optimizer, models: list[Any]
+    ) -> None:
+        """Gives rounds to an optimizer that has found a run with local steps at its first ones."""
+        number = plain.phase.optimizer
+        if not plain.steps:
+            del LOADED_STATES[optimizer]
+        awaiting = arrival_of(optimizer, number).await_models
+        of_first_rank(lambda: training_driver().drive(awaiting()), *own_ranks())
+        self._roster.numbers.remove(number)
+        self._attach_newest(optimizer, number, models)
+
+    def _attach_newest(
+        self, optimizer: Optimizer, number: int, models: list[Any], was_alone: bool = False
+    ) -> StateInStore:
+        params = params_of(optimizer)
+        rank, size = own_ranks()
+        phase = newest_phase(number, len(params), rank, size)
+        own = indices_of(training_in(optimizer), params)
+        if not (
+            phase.trained
+            and (phase.number or optimizer in LOADED_STATES or self._roster.loaded_steps(optimizer))
+        ):
+            phase = phase._replace(trained=own)  # So another choice of tensors is refused.
+        with _trained_as_in(phase, params):
+            if not models or phase.trained != own:
+                models = models_of(optimizer)
+            rounds = self.start_phase(models, optimizer, phase, was_alone)
+        if not (rank or phase.number):
+            _announce(phase)
+        return cast(StateInStore, rounds.state_keeper)
+
+    def start_phase(
+        self,
+        models: list[Any],
+        optimizer: Optimizer,
+        phase: Phase,
+        was_alone: bool = False,
+        may_pause: bool = True,
+    ) -> ScriptRounds:
+        """Starts rounds with the other machines, for what an optimizer trains of these models.
+
+        Args:
+            models: hold the tensors.
+            optimizer: is about to step.
+            phase: whose run it joins.
+            was_alone: whether it has just taken steps without rounds.
+            may_pause: False if the rounds cannot end before the training does.
+        """
+        follower = self._follower
+        shapes = self._data.shapes()  # It waits for all, or a quick machine would train alone.
+        protocol = protocol_for(phase, self._data.plans)
+        protocol.may_pause = may_pause and _can_pause(optimizer) and self._reporter is not None
+        rank, size = own_ranks()
+        counted = shapes[protocol.rank].ranks
+        if counted != size and rank == 0:
+            log_warning(
+                "machines-differ",
+                "%s has %d ranks, but the data was sharded for %d. Its epochs may have another "
+                "length than the others': start a new run to fix that",
+                protocol.name, size, counted,
+            )  # fmt: skip
+        script_steps = self._roster.steps_of(optimizer)
+        loaded = LOADED_STATES.pop(optimizer, {})
+        if loaded and SCRIPT_STEPS_KEY not in loaded and rank == 0:
+            log_warning("partial-resume", CHECKPOINT_OF_DDP_MODE)
+        protocol.metadata = RoundMetadata(script=ScriptProgress(step=script_steps + 1))
+        protocol.origin = loaded.get(RUN, "" if script_steps or phase.step else None)
+        protocol.origin_of_run = self._roster.origin_of(phase.optimizer)
+        protocol.state.is_alone = was_alone
+        earlier = (r for r in follower.rounds if _keeper(r).phase.optimizer < phase.optimizer)
+        has_buffers = not any(m in old.models for old in earlier for m in models)
+        site = dist.group.WORLD if size > 1 else None
+        name = store_key(len(self._roster.numbers))
+        guard = next((w.peers.guard for w in follower.wrapped_of(optimizer)), None)
+        if self._reporter is not None:
+            self._reporter.joins(protocol, script_steps, is_first=rank == 0)
+        checks = []
+        if rank == 0:
+            if self._why_local and not self._has_logged_local:
+                self._has_logged_local = True
+                log_local_steps(self._why_local)
+            self._roster.training_begins(script_steps)
+            if (
+                board := follower.saves.board
+            ) is not None and phase.optimizer not in self._roster.numbers:
+                resumes = bool(script_steps or phase.number)
+                checks = post_checks(board, phase.optimizer, optimizer, models, resumes)
+        rounds = follower.start_rounds(
+            _part_of(models, optimizer, has_buffers),
+            Peers(site, name, guard),
+            partial(StateInStore, protocol, script_steps, self._data, self._roster.sample_counts),
+            group=protocol,
+            site=site,
+        )
+        self._roster.numbers.append(phase.optimizer)
+        if _keeper(rounds).steps_behind:
+            follower.saves.has_joined_at(rounds.position)
+        for check in checks:
+            check.compare()
+            rounds.runner.on_applied.append(check.compare)
+        if RUN in loaded and IN_DATA in loaded:
+            _keeper(rounds).step_counter.check_checkpoint(loaded.get(SPEED, [1, 1]))
+            _keeper(rounds).step_counter.check_machines(SavedPosition(*loaded[IN_DATA]))
+        if self._reporter is not None:
+            self._reporter.has_joined(protocol, rounds)
+        self._wrappers.attach(rounds)
+        _keeper(rounds).on_step.append(partial(self._stepped, rounds))
+        rounds.on_score.append(self._scored)
+        rounds.on_rollout.append(self._activity.resume_per_machine_rng)
+        rounds.on_training_pass.append(lambda _: self._activity.resume_per_machine_rng())
+        rounds.on_detach.callback(self._rounds_ended, rounds)
+        return rounds
+
+    def _stepped(self, rounds: ScriptRounds) -> None:
+        self._roster.stepped()
+        self._activity.models.update(map(unwrapped_module, rounds.models))
+        self._activity.has_rollouts |= self._follower.evaluation.rollouts.have_trained
+        self._activity.on_step(_keeper(rounds).phase.optimizer, rounds.script_steps)
+        if self._reporter is not None:
+            keeper = _keeper(rounds)
+            self._reporter.is_behind(keeper.steps_behind, trains=not keeper.passes_step)
+            step_weight = float(keeper.step_counter.scale or 1)
+            last_step = round(keeper.step_counter.last_step * step_weight)
+            self._reporter.stepped(
+                keeper.phase.optimizer, rounds.script_steps, last_step, step_weight
+            )
+
+    def _scored(self) -> None:
+        self._train_mode.start()
+        self._activity.count("eval_forwards")
+        self._activity.on_evaluation_begin(ends_visibly=False)
+
+    def _rounds_ended(self, rounds: ScriptRounds) -> None:
+        if not _keeper(rounds).changes_phase:
+            _keeper(rounds).checks.training_ends(is_last=not self._follower.rounds)
+            self._roster.optimizer_ended()
+
+    def before_step(self, rounds: ScriptRounds) -> bool:
+        """Ends an optimizer's rounds if it is alone, or a later phase is due; returns if it has."""
+        optimizer = rounds.inner
+        old = _keeper(rounds)
+        # A state that is loaded during training is ignored: the run's folder has the position.
+        LOADED_STATES.pop(optimizer, None)
+        # New rounds need a step of every rank, so they wait for the next `join()` block.
+        if rounds.is_stepping or not old.has_phases or any(b.has_idle_ranks for b in OPEN_BLOCKS):
+            return False
+        if old.is_alone:
+            return self._continue_alone(rounds)
+        phase = old.phase
+        params = params_of(optimizer)
+        replaced = old.were_replaced()
+        grown = False
+        if old.began_to_train():
+            now = _part_of(models_of(optimizer), optimizer, False).parameters()
+            moved = {id(p) for _, p in rounds.worker.named}
+            grown = bool({*map(id, now)} & {*map(id, training_in(optimizer))} - moved)
+        if not (replaced or grown or (old.next_phase and old.next_phase.fits(len(params)))):
+            return False
+        if rounds.worker.site.rank == 0:
+            trained = sorted({*phase.trained, *indices_of(training_in(optimizer), params)})
+            seed_machine = old.most_advanced.rank if old.most_advanced else phase.seed_machine
+            if replaced:  # Perhaps no other machine has these weights.
+                seed_machine = rounds.worker.members.rank
+            _announce(
+                Phase(phase.optimizer, phase.number + 1, rounds.script_steps, seed_machine, trained)
+            )
+            why = "more tensors train" if grown else "the model has changed on other machines"
+            LOG.info(
+                "step %d: %s, so the rounds begin anew, and the tensors that differ are sent once",
+                rounds.script_steps, "the script has replaced the weights" if replaced else why,
+            )  # fmt: skip
+        self._interrupt(
+            rounds, finish=(replaced or grown) and not old.run_has_ended, written=replaced
+        )
+        new = self._attach_newest(optimizer, phase.optimizer, [])
+        new.replaced_at = old.replaced_at
+        return new.phase.number > phase.number
+
+    def _continue_alone(self, rounds: ScriptRounds) -> bool:
+        keeper = _keeper(rounds)
+        if not keeper.may_pause:
+            return False  # Its rounds go on, and only keep its own steps.
+        self._interrupt(rounds, finish=True, written=False)
+        phase = keeper.phase
+        self._roster.defer(rounds.inner, phase.optimizer, list(phase.trained), keeper.was_cut_off)
+        return True
+
+    def _interrupt(self, rounds: ScriptRounds, finish: bool, written: bool) -> None:
+        """Ends an optimizer's rounds amid its training."""
+        if rounds.worker.summary is not None:
+            rounds.worker.summary.what = "a phase"
+            rounds.worker.summary.forget_start()  # A short phase is no run that was too short.
+        keeper = _keeper(rounds)
+        keeper.changes_phase = True
+        self._follower.release(rounds, finish, written=written)
+        LOADED_STATES[rounds.inner] = {SCRIPT_STEPS_KEY: rounds.script_steps, RUN: keeper.origin}
+
+
+def _can_pause(optimizer: Optimizer) -> bool:
+    """Returns False for what only stands for the script's steps, and keeps its first rounds."""
+    return not isinstance(optimizer, ManualSteps | BackwardSteps)
+
+
+def _announce(phase: Phase) -> None:
+    training_driver().drive(announce_phase(phase))
+
+
+@contextmanager
+def _trained_as_in(phase: Phase, params: Sequence[Tensor]) -> Iterator[None]:
+    """Lets the tensors of a phase train during a block, and no others of the optimizer."""
+    trained = set(phase.trained)
+    other = [p for n, p in enumerate(params) if trained and p.requires_grad != (n in trained)]
+    grads = [(p, p.grad) for p in other if p.requires_grad]
+    for p, _ in grads:
+        p.grad = None  # A tensor with a gradient counts as training.
+    try:
+        with requires_grad_inverted(other):
+            yield
+    finally:
+        for p, grad in grads:
+            p.grad = grad
+
+
+def _keeper(rounds: ScriptRounds) -> StateInStore:
+    return cast(StateInStore, rounds.state_keeper)
+
+
+def _part_of(models: list[Any], optimizer: Optimizer, has_buffers: bool) -> Part:
+    ignored = set[int]().union(*(ignored_by(m) for m in models if isinstance(m, Wrapper)))
+    return Part(models, ignored, optimizer, has_buffers)

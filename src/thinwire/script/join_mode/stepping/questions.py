@@ -1,0 +1,105 @@
+"""Lets a rank ask for the other parts of a step, where no exchange of gradients can do so.
+
+Under local steps a question costs a round trip that the step would not have, so only a script that
+decides by its training loss asks. Several ranks with synchronous steps also ask for divisors.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import cached_property
+
+from thinwire.base.log import LOG
+from thinwire.base.system import REAL
+from thinwire.base.warning import warn_once
+from thinwire.coordination.machine.channel import Channel
+from thinwire.coordination.membership.waits import OFFLINE_AFTER
+from thinwire.coordination.store.calls import unless_stopped
+from thinwire.coordination.store.driver import Driver
+from thinwire.script.join_mode.optimizers.roster import OptimizerRoster
+from thinwire.script.join_mode.process.machine import own_identity, own_ranks
+from thinwire.script.join_mode.process.store import open_driver
+from thinwire.sync.group.notes import Notes
+from thinwire.sync.group.stored_notes import NOTES, NoteFolder, Turn
+from thinwire.transport.listener.messages import Follow
+
+MIN_TIMEOUT = 30.0
+"""A rank waits so many seconds for a note, and twice the time since its previous part began."""
+DECIDES = (
+    "the script decides by its training loss (%s), so the machines tell each other theirs in every "
+    "step. That costs a round trip, which a decision by a validation score would not"
+)
+MISSED = (
+    "machine %d has not told its part of the loss in time, so the others go on without it until it "
+    "has caught up. What a script decides by its training loss may then differ between machines"
+)
+
+
+class RankQuestions:
+    """Opens and closes the splitter's `OtherParts`, unless a session with one rank does so.
+
+    Args:
+        roster: this process's.
+        channel: to the launcher.
+        script_steps: returns those of the newest optimizer.
+    """
+
+    def __init__(
+        self, roster: OptimizerRoster, channel: Channel, script_steps: Callable[[], int]
+    ) -> None:
+        self._roster = roster
+        self._data = roster.data
+        self._channel = channel
+        self._script_steps = script_steps
+        self._takers: list[int] = []
+        self._notes = Notes(roster.data.machine)
+        self._parts_at = deque([REAL.monotonic()], maxlen=2)
+        self._has_logged = False
+
+    def part_begins(self) -> None:
+        """Runs before the script gets its part of a step."""
+        self._parts_at.append(REAL.monotonic())
+        follower = self._roster.follower
+        splitter = self._data.splitter
+        rank, size = own_ranks()
+        is_synchronous = bool(follower.synchronous)
+        if is_synchronous and size == 1:
+            return
+        if not (is_synchronous or (splitter.decision and (follower.deferred or follower.rounds))):
+            splitter.others.close()
+            return
+        plan = self._data.dealer.valid_plan(splitter.parts[-1].plan)
+        has_others = len(plan.members) > 1 and not self._data.dealer.skims
+        self._takers = plan.takers
+        group = (*plan.takers, plan.members) if has_others else ()
+        splitter.others.follow(group, self._swap, "by notes" if splitter.decision else "none")
+        if splitter.others.shares_losses and not (self._has_logged or rank):
+            self._has_logged = True
+            LOG.info(DECIDES, splitter.decision)
+
+    @cached_property
+    def _folder(self) -> NoteFolder:
+        return NoteFolder(own_identity(), own_ranks()[0], self._channel.view)
+
+    @cached_property
+    def _driver(self) -> Driver:
+        ahead = 2 * self._data.machines * own_ranks()[1]
+        driver = open_driver(follow=Follow((NOTES,), (NOTES,), ahead))
+        driver.offline_after = OFFLINE_AFTER
+        driver.has_joined = True
+        return driver
+
+    def _swap(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
+        step = Turn(max(self._roster.numbers, default=0), self._script_steps())
+        # A slower machine also evaluates and saves for longer.
+        timeout = MIN_TIMEOUT + 2 * (REAL.monotonic() - self._parts_at[0])
+
+        def carrier(note: bytes) -> dict[int, bytes]:
+            gathering = self._folder.all_gather(step, self._takers, note, timeout)
+            return self._driver.drive(unless_stopped(gathering)) or {}
+
+        rows = self._notes.swap(step, topic, numbers, carrier)
+        if self._folder.missed and own_ranks()[0] == 0:
+            warn_once("machines-differ", MISSED % min(self._folder.missed))
+        return rows

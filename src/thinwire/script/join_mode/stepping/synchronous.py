@@ -1,0 +1,204 @@
+"""Gives an optimizer synchronous steps, if the script, the link and the run allow them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, MutableMapping, Sequence
+from functools import partial
+from typing import Any, cast
+from weakref import WeakKeyDictionary, WeakSet, ref
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from thinwire.coordination.state.phases import has_rounds
+from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.parameters import unwrapped_module
+from thinwire.script.join_mode.launcher import launcher_channel
+from thinwire.script.join_mode.optimizers.roster import OptimizerRoster, indices_of
+from thinwire.script.join_mode.optimizers.state import (
+    training_in,
+)
+from thinwire.script.join_mode.process.fallback import confirm_split
+from thinwire.script.join_mode.process.machine import (
+    own_ranks,
+)
+from thinwire.script.join_mode.process.store import (
+    of_first_rank,
+    training_driver,
+)
+from thinwire.script.join_mode.stepping.kind import Stepping
+from thinwire.script.join_mode.stepping.local import LocalStepping
+from thinwire.script.join_mode.synchronous.gradients import marks_of
+from thinwire.script.join_mode.synchronous.session import SyncSession
+from thinwire.script.join_mode.synchronous.steps import CatchUpSkipper, SynchronousSteps
+from thinwire.script.join_mode.synchronous.support import (
+    has_listener,
+    refuse_if_asked,
+    setting,
+    why_command_is_local,
+    why_unsupported,
+)
+from thinwire.sync.common.memory import compile_kernels
+from thinwire.sync.membership.candidate import HAS_ROUNDS
+from thinwire.sync.membership.meeting import read_why_local
+from thinwire.sync.state.states import stored_states
+from thinwire.trainers.follow import Skipper
+from thinwire.trainers.hooked import innermost
+
+
+class SynchronousStepping(Stepping):
+    """Starts this process's session, and tells its optimizers of the script's gradients.
+
+    Args:
+        roster: this process's.
+        local: is told why an optimizer cannot take synchronous steps.
+    """
+
+    def __init__(self, roster: OptimizerRoster, local: LocalStepping) -> None:
+        self._roster = roster
+        self._data = roster.data
+        self._follower = roster.follower
+        self._local = local
+        self._steps = cast(MutableMapping[Optimizer, SynchronousSteps], roster.follower.synchronous)
+        self._session: SyncSession | None = None
+        self._has_listener = has_listener()
+        self._scaler: Callable[[], Any] = lambda: None
+        # Of the gradients of each new optimizer, after the last backward pass.
+        self._marks: WeakKeyDictionary[Optimizer, list[Tensor]] = WeakKeyDictionary()
+        self._unscaled: WeakSet[Optimizer] = WeakSet()
+
+    @property
+    def session(self) -> SyncSession | None:
+        """None until an optimizer has taken a synchronous step."""
+        return self._session
+
+    def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
+        data = self._data
+        data.training_begins()
+        confirm_split(data)
+        if not (self._follower.plain or self._follower.rounds):
+            self._time_whole_steps(optimizer)
+        if data.machines == 1:
+            return False
+        if not data.splits_steps:
+            refuse_if_asked("its steps are not split")
+            return False
+        why = why_unsupported(optimizer, models, self._roster.reporter is not None)
+        if why:
+            self._local.explain(why)
+            return False
+        session = self._session
+        if session is None:
+            why, has_state = of_first_rank(
+                partial(_why_run_is_local, optimizer, number), *own_ranks()
+            )
+            if why and not has_state:
+                self._local.explain(why)
+                return False
+            if why:
+                self._local.refuse_if_others_insist(why)
+        elif session.why_local or self._follower.rounds:
+            return False
+        if session is None:  # Otherwise the machines have met for an earlier optimizer.
+            if own_ranks()[0] == 0:
+                compile_kernels(params_of(optimizer), setting("outer_on"))
+            self._roster.arrive(optimizer, number, is_synchronous=True)
+            assert self._roster.reporter is not None
+            channel = launcher_channel()
+            assert channel is not None
+            session = self._session = SyncSession(data, channel, self._roster.reporter.tracker, why)
+            session.replica.scaler = self._own_scaler
+        passes = self._roster.new.get(optimizer, self._follower.passes - 1)
+        data.activity.models.update(map(unwrapped_module, models))
+        trained = indices_of(training_in(optimizer), params_of(optimizer))
+        steps = self._roster.count_steps(
+            optimizer, number, trained, SynchronousSteps, is_alone=False
+        )
+        self._follower.synchronize(optimizer, steps)
+        marks = self._marks.pop(optimizer, [])
+        steps.synchronize(optimizer, session, models, passes, marks, optimizer in self._unscaled)
+        if session.why_local and not steps.steps_behind:
+            del self._steps[optimizer]
+            self._local.take_over(steps, optimizer, models)
+        return True
+
+    def _time_whole_steps(self, optimizer: Optimizer) -> None:
+        splitter = self._data.splitter
+        parameters = sum(p.numel() for p in training_in(optimizer))
+        passes = self._follower.passes - self._roster.new.get(optimizer, self._follower.passes)
+        batches = min(passes, self._data.activity.counts.fetches)
+        was_whole = splitter.parts[-1].fraction == 1
+        if splitter.whole_steps.first_step_ends(parameters, batches, was_whole) and self._session:
+            self._session.forget_times()
+
+    def gradients_are_needed(self, params: Sequence[Tensor]) -> None:
+        data = self._data
+        # A loop may clip after each micro-batch, of which machines have unequally many.
+        if not (data.splits_steps and self._has_listener) or data.splitter.micro_batches_left:
+            return
+        ids = set(map(id, params))
+        follower = self._follower
+        for optimizer in dict.fromkeys([*self._roster.new, *self._steps]):
+            if ids.isdisjoint(map(id, params_of(optimizer))):
+                continue
+            if optimizer not in self._steps and self._may_begin_early(optimizer):
+                follower.follow(optimizer)
+            if (steps := self._steps.get(optimizer)) is not None:
+                steps.gradient_is_needed(optimizer)
+
+    def scaler_has_unscaled(self, optimizer: Optimizer) -> None:
+        """Notes that, since a new optimizer may meet the other machines only at its step."""
+        self._unscaled.add(innermost(optimizer))
+
+    def scaler_has_stepped(self, optimizer: Optimizer) -> None:
+        """Runs after a scaler has stepped an optimizer, or has skipped that."""
+        if (steps := self._steps.get(innermost(optimizer))) is not None:
+            steps.scaler_has_stepped(innermost(optimizer))
+
+    def _may_begin_early(self, optimizer: Optimizer) -> bool:
+        """Returns whether a new optimizer is certain to take the step that is under way."""
+        params = set(map(id, params_of(optimizer)))
+        others = (each for each in self._roster.new if each is not optimizer)
+        is_only_one = all(params.isdisjoint(map(id, params_of(each))) for each in others)
+        is_new = optimizer not in self._follower.plain and not self._follower.rounds
+        is_plain = not (why_command_is_local() or why_unsupported(optimizer, [], True))
+        return is_new and is_only_one and is_plain and innermost(optimizer) is optimizer
+
+    def _own_scaler(self) -> Any:
+        return self._scaler()
+
+    def scaler_scales(self, scaler: Any) -> None:
+        self._scaler = ref(scaler)
+
+    def backward_begins(self) -> None:
+        self._unscaled.clear()
+        for steps in self._steps.values():
+            steps.backward_begins()
+
+    def backward_ended(self) -> None:
+        if not (self._data.splits_steps and self._has_listener):
+            return
+        for optimizer in self._roster.new:
+            self._marks[optimizer] = marks_of(optimizer)
+        for optimizer, steps in list(self._steps.items()):
+            steps.backward_ended(optimizer)
+
+    def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
+        if self._follower.rounds or not (self._steps and steps_of_epoch):
+            return None
+        *_, newest = self._steps.values()
+        is_same = isinstance(last, CatchUpSkipper) and last.steps is newest
+        return last if is_same else CatchUpSkipper(newest, steps_of_epoch)
+
+    def script_has_ended(self) -> None:
+        if self._session is not None:
+            self._session.script_ends()
+
+
+def _why_run_is_local(optimizer: Optimizer, number: int) -> tuple[str, bool]:
+    """Returns why the run takes local steps, or ""; and whether only a state has its model."""
+    drive = training_driver().drive
+    if drive(has_rounds(number, len(params_of(optimizer)))):
+        return why_command_is_local() or drive(read_why_local()) or HAS_ROUNDS, False
+    why = why_command_is_local()
+    return why, bool(why and drive(stored_states()))

@@ -1,0 +1,164 @@
+"""Lets all machines drop a batch that the script has skipped on one of them.
+
+Each frame names its batch, and an exchange of different batches is void. The machines at the
+furthest batch repeat it. The others take their steps up to that batch without any effect.
+
+A machine that sees its script skip a batch says so at once, in a frame without a gradient. So the
+others do not wait for its next batch, of which there may be none.
+
+A step that the others have taken cannot be dropped. A machine that has missed it gets their state.
+"""
+
+from __future__ import annotations
+
+import math
+
+from thinwire.base.warning import log_warning, warn_once
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.synchronous.replica import ScriptReplica, Trained
+from thinwire.script.join_mode.synchronous.schedules import Schedules
+from thinwire.sync.reducer.frames import BatchLabel, Frames, furthest_batch
+
+MAX_DROPS = 256
+"""A machine gives up after so many in a row."""
+MAX_ACCUMULATED_DROPS = 2
+"""The same for steps of several batches: loops that count those themselves never meet again."""
+MAX_NOTICES = 8
+"""A loop that leaves out batches before so many steps in a row no longer says so at once."""
+DROPPED = (
+    "the script has skipped a batch at step %d on machines %s only, so the others drop it, too "
+    "(%d such batches so far). Their optimizers and schedulers take no step, but the script's own "
+    "counts and sums include that batch. To decide alike on all machines, test the loss, as by "
+    "torch.isnan(loss)"
+)
+APART = (
+    "the machines average gradients of different batches, so the model is not one machine's. The "
+    "script has skipped a batch amid an accumulation on some machines only, or has continued at "
+    "another place in its data. Skip by the loss, as by torch.isnan(loss), and resume the loader "
+    "with the model; or take the steps yourself, with thinwire.connect"
+)
+
+
+class BatchDrops:
+    """One rank's. Only a machine's first rank sees frames, and tells the others what it finds."""
+
+    def __init__(self, data: MachineData, replica: ScriptReplica) -> None:
+        self._data = data
+        self._splitter = data.splitter
+        self._replica = replica
+        self._schedules = Schedules(replica, made_after=data)
+        self._furthest = BatchLabel()
+        self._trained_batches = 0
+        # Whether the last step had the same batch on all machines; None before the first.
+        self._was_together: bool | None = None
+        self._drops = 0
+        self._notices = 0
+        self._has_skipped = False
+        self._logged = 0
+        # The batch and the steps of each optimizer at its last gradient.
+        self._last_gradients: dict[int, tuple[tuple[int, ...], int]] = {}
+
+    def _place(self, trained: Trained) -> tuple[int, ...]:
+        if self._data.has_trainer:  # It counts a step for each batch, also for a skipped one.
+            return 0, trained.steps()
+        return self._splitter.parts[-1].place
+
+    def take_label(self, trained: Trained) -> BatchLabel:
+        """Returns that of the gradient which the script has just completed."""
+        batches = self._splitter.trained_batches - self._trained_batches
+        self._trained_batches += batches
+        if batches:
+            self._notices = self._notices + 1 if self._has_skipped else 0
+            self._has_skipped = False
+        place = self._place(trained)
+        # A script that has loaded a checkpoint may begin its data anywhere.
+        is_near = not trained.first_step if self._was_together is None else self._was_together
+        is_repeat = self._last_gradients.get(trained.number) == (place, trained.steps())
+        self._last_gradients[trained.number] = place, trained.steps()
+        limit = MAX_ACCUMULATED_DROPS if batches > 1 else MAX_DROPS
+        return BatchLabel(
+            place=place,
+            batches=0 if self._data.has_trainer else batches,
+            step=sum(self._replica.steps.values()),
+            may_drop=bool(place) and is_near and self._drops < limit,
+            is_repeat=is_repeat,
+        )
+
+    def notice_of_skip(self, trained: Trained, place: tuple[int, ...]) -> BatchLabel | None:
+        """Returns the label that tells of a skipped batch; None if the next gradient's must."""
+        self._has_skipped = True
+        has_gradient = self._splitter.trained_batches > self._trained_batches
+        is_known = place < self._furthest.place
+        if has_gradient or is_known or self._notices >= MAX_NOTICES or not self._was_together:
+            return None
+        epoch, index = place
+        return self.take_label(trained)._replace(
+            place=(epoch, index + 1),
+            is_empty=True,
+            schedule=self._schedules.steps(),
+            is_repeat=False,
+        )
+
+    @property
+    def is_dropping(self) -> bool:
+        """Whether the script has a batch that is known to be dropped."""
+        place = self._splitter.parts[-1].place
+        return not self._data.has_trainer and () < place < self._furthest.place
+
+    def follow(self, furthest: BatchLabel) -> None:
+        """Takes the result of a void exchange."""
+        self._furthest = furthest._replace(place=tuple(furthest.place))
+
+    def drops(self, trained: Trained, label: BatchLabel) -> bool:
+        """Returns whether the step under way must have no effect, and prepares that."""
+        if not (label.may_drop and label.place < self._furthest.place):
+            self._furthest = BatchLabel()
+            return False
+        self._drops += 1
+        trained.is_dropped = True
+        if _has_missed_step(label, self._furthest):
+            trained.is_counted = False  # So the next exchange shows it.
+            return True
+        trained.is_counted = label.step < self._furthest.step
+        if self._furthest.is_empty or not trained.is_counted:
+            self._schedules.save()
+        return True
+
+    def batch_ends(self) -> None:
+        """Runs when the script is done with a batch."""
+        self._schedules.restore_if_beyond(self._furthest.schedule)
+
+    def step_is_averaged(self, is_together: bool) -> None:
+        """Takes an exchange that was not void."""
+        self._was_together = is_together
+        self._drops = 0
+
+    def furthest_in(self, frames: Frames, step: int) -> BatchLabel:
+        """Returns what `follow` takes, and warns if a machine loses a gradient."""
+        headers = [frame.header for frame in frames.values()]
+        furthest = furthest_batch(headers)
+        if any(_has_missed_step(each.batch, furthest) for each in headers):
+            return furthest
+        behind = (each for each in headers if each.batch.place < furthest.place)
+        # A newcomer has run through the earlier steps without seeing which batches they skip.
+        if not all(each.batch.is_empty or each.is_newcomer for each in behind):
+            self._logged += 1
+            ahead = [m for m, frame in frames.items() if frame.header.batch.place == furthest.place]
+            if math.log10(self._logged).is_integer():
+                log_warning("machines-differ", DROPPED, step, ahead, self._logged)
+        return furthest
+
+
+def _has_missed_step(label: BatchLabel, furthest: BatchLabel) -> bool:
+    """Returns whether the others have stepped with the gradient that a further pass has changed."""
+    return label.is_repeat and label.place < furthest.place and label.step < furthest.step
+
+
+def check_same_batch(frames: Frames) -> bool:
+    """Returns whether all machines are at one batch, and warns if their gradients have others."""
+    named = [frame.header for frame in frames.values() if frame.header.batch.place]
+    places = {each.batch.place for each in named}
+    counts = {each.batch.batches for each in named if not each.is_newcomer}
+    if len(places) > 1 or len(counts) > 1:
+        warn_once("machines-differ", APART)
+    return len(places) < 2

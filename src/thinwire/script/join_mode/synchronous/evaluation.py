@@ -1,0 +1,108 @@
+"""Shares out the batches of one evaluation, a window at a time, where that saves time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from thinwire.base import tensor_file
+from thinwire.base.system import REAL
+from thinwire.coordination.plans.timer import StepTimes
+from thinwire.local_steps.join_protocol.rounds.status import StatusTracker
+from thinwire.script.join_mode.watch.content import tensors_of
+from thinwire.sync.common.batches import checksum_of_data
+from thinwire.sync.manager import Manager
+from thinwire.sync.reducer.checksums import checksum_of_tensors
+from thinwire.sync.shared_map import OtherTask, Task, own_items, swap_results
+
+WINDOW = 16
+"""So many batches are held at once. The machines wait for each other after each window."""
+MAX_RESULT_BYTES = 1 << 24
+"""Of one batch, since a window's results are held, too."""
+SECONDS_PER_BYTE = 4e-9
+"""The host's, to write, encrypt and read a result."""
+MAX_COST = 0.5
+"""A result is sent if that takes at most this share of the time in which it is computed."""
+MIN_TIMEOUT = 2.0
+
+
+class SharedEvaluation:
+    """One machine's side.
+
+    Args:
+        manager: this machine's.
+        name: is equal on machines that evaluate the same model.
+        tracker: is told of waits.
+        times: is told of the seconds that are saved.
+    """
+
+    def __init__(
+        self, manager: Manager, name: str, tracker: StatusTracker, times: StepTimes
+    ) -> None:
+        self._manager = manager
+        self._name = name
+        self._tracker = tracker
+        self._times = times
+        self._windows = 0
+        self._batches = 0
+        self._seconds = 0.0
+        self._sends = True
+        self._has_others = True
+
+    def results(self, batches: Sequence[Any], compute: Callable[[Any], Any]) -> dict[int, Any]:
+        """Returns those of some of a window's batches, by index; `compute` gives one on the CPU."""
+        if not self._has_others or self._manager.group is None:
+            return {}
+        self._windows += 1
+        own: dict[int, Any] = {}
+        sent: dict[int, Any] = {}
+        dealt = own_items(self._manager, len(batches), self._windows)
+        for index in dealt:
+            if self._sends:
+                checksum = _checksum(batches[index])
+                own[index] = self._timed(compute, batches[index])
+                self._sends = self._is_worth_sending(own[index], len(dealt))
+                if self._sends:
+                    sent[index] = checksum, own[index]
+        began = REAL.monotonic()
+        received = self._swap(sent, len(batches))
+        # A collator may draw random masks, and a script may give each machine other data.
+        valid = {n: result for n, (of, result) in received.items() if of == _checksum(batches[n])}
+        saved = len(valid.keys() - own.keys()) * self._seconds_of_batch
+        self._times.shared += saved - (REAL.monotonic() - began)
+        return valid | own
+
+    @property
+    def _seconds_of_batch(self) -> float:
+        return self._seconds / max(1, self._batches)
+
+    def _timed(self, compute: Callable[[Any], Any], batch: Any) -> Any:
+        began = REAL.monotonic()
+        result = compute(batch)
+        self._seconds += REAL.monotonic() - began
+        self._batches += 1
+        return result
+
+    def _is_worth_sending(self, result: Any, results: int) -> bool:
+        size = sum(each.nbytes for each in tensors_of(result))
+        link = self._manager.member.costs.link
+        cost = link.latency / results + size * (link.per_byte + SECONDS_PER_BYTE)
+        is_cheap = size <= MAX_RESULT_BYTES and cost <= MAX_COST * self._seconds_of_batch
+        return is_cheap and tensor_file.is_plain(result)
+
+    def _swap(self, sent: dict[int, Any], batches: int) -> dict[int, Any]:
+        # To wait for longer would cost more than to compute the window.
+        timeout = max(MIN_TIMEOUT, batches * self._seconds_of_batch) if self._sends else 0.0
+        task = Task(f"{self._name}, window {self._windows}", batches)
+        self._tracker.wait_begins()
+        try:
+            return swap_results(self._manager, task, sent, timeout=timeout)
+        except OtherTask:
+            self._has_others = False
+            return {}
+        finally:
+            self._tracker.wait_ends()
+
+
+def _checksum(batch: Any) -> list[int]:
+    return [checksum_of_data(batch), checksum_of_tensors(tensors_of(batch))]

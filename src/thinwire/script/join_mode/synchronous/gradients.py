@@ -1,0 +1,88 @@
+"""Finds the moment at which a step's gradient is complete, before the script looks at it.
+
+    split micro-batches    after the backward pass of this machine's last one
+    any other loop         after as many backward passes as its earlier steps have had
+    at the latest          before `clip_grad_*`, `unscale_` or the optimizer's step
+
+A guess that comes too early costs a second exchange, and no accuracy: the mean of a mean with
+further gradients is the whole mean. One that comes too late is seen in the gradients' values.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+from torch.optim import Optimizer
+
+from thinwire.base.private_apis.torch import norm_each
+from thinwire.local_steps.worker.held import params_of
+
+MAX_PASSES_OF_BATCH = 32
+"""A script with more keeps its batches, so their ends say nothing."""
+
+
+class PassCounter:
+    """Learns how many backward passes one optimizer's steps have.
+
+    Args:
+        passes: those of the process so far.
+    """
+
+    def __init__(self, passes: int) -> None:
+        self._usual = 0
+        self._latest = 0
+        self._at_step = passes
+        self._at_exchange = -1
+        # Which of a batch's passes have completed a step, and which had the last exchange.
+        self._completing: set[int] = set()
+        self._in_batch = 0
+
+    def step_ends(self) -> None:
+        """Notes a step after the last exchange. A single one of another length is an exception."""
+        count = self._at_exchange - self._at_step
+        if not self._usual or count == self._latest:
+            self._usual = count
+        self._latest = count
+        self._completing.add(min(self._in_batch, MAX_PASSES_OF_BATCH))
+        self._at_step = self._at_exchange
+
+    def is_last(self, passes: int) -> bool:
+        """Returns whether the pass that has just ended should be a step's last."""
+        # A script may have skipped the step after the last exchange.
+        return passes - max(self._at_step, self._at_exchange) == self._usual
+
+    def may_complete(self, in_batch: int) -> bool:
+        """Returns False for a pass of a batch that has so far served another optimizer.
+
+        A skipped or failed pass shifts the count of `is_last`, and on one machine only.
+        """
+        return in_batch in self._completing or not 0 < in_batch < MAX_PASSES_OF_BATCH
+
+    def exchanges(self, passes: int, in_batch: int = 0) -> bool:
+        """Returns whether a pass has run since the last exchange, and notes a new one."""
+        is_due = passes != self._at_exchange
+        self._at_exchange = passes
+        self._in_batch = in_batch
+        return is_due
+
+
+def marks_of(optimizer: Optimizer) -> list[Tensor]:
+    """Returns numbers that change with an optimizer's gradients, without waiting for a GPU."""
+    alike = defaultdict(list)
+    for grad in (p.grad for p in params_of(optimizer)):
+        if type(grad) is Tensor and grad.layout == torch.strided and grad.is_floating_point():
+            alike[grad.device, grad.dtype].append(grad)
+    with torch.no_grad():
+        return [norm_each(grads) for grads in alike.values()]
+
+
+def have_changed(marks: Sequence[Tensor], optimizer: Optimizer) -> bool:
+    """Returns whether the script has written the gradients since these marks were taken."""
+    pairs = zip(marks, marks_of(optimizer) if marks else (), strict=False)
+    return any(
+        before.shape != now.shape or bool((before.isfinite() & (before != now)).any())
+        for before, now in pairs
+    )

@@ -1,0 +1,382 @@
+"""The weights and the optimizer state of a script, as machines give them to each other.
+
+The entries of a state, for the optimizer with the number 0:
+
+    model/0/NAME      a tensor that has trained, or a buffer; for an export also a frozen one
+    export/0          what `thinwire export` needs beside those
+    state/0/7         the optimizer's state of its eighth tensor
+    optimizer/0       the rest of its `state_dict`
+    learned/0         its `Learned`: the rates, and what follows a metric
+    sizes/0           those of its `GradientCodec`
+    scaler            the state of the script's `GradScaler`
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from copy import deepcopy
+from typing import Any
+from weakref import ref
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.weak import WeakIdKeyDictionary
+
+from thinwire.base import tensor_file
+from thinwire.base.flat import unwrapped_name
+from thinwire.base.private_apis.torch import persistent_buffers
+from thinwire.errors import ConfigError
+from thinwire.local_steps.worker.fingerprints import fingerprints_of, may_be_same
+from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.model_files import files_beside
+from thinwire.local_steps.worker.parameters import unwrapped_module
+from thinwire.local_steps.worker.statistics import layers_of
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.optimizers.learned import (
+    load_state,
+    read_learned,
+    state_of,
+    write_learned,
+)
+from thinwire.script.join_mode.optimizers.state import training_in
+from thinwire.script.join_mode.synchronous.support import setting
+from thinwire.sync.costs.admission import Outlook
+from thinwire.sync.costs.choice import StepCosts
+from thinwire.sync.membership.candidate import CatchUp
+from thinwire.sync.reducer.checksums import are_finite, checksum_of_tensors
+from thinwire.sync.reducer.mean import GradientMean
+from thinwire.sync.state.replica import Content
+from thinwire.sync.state.states import Steps, TrainingState
+from thinwire.trainers.rollouts import tensors_in
+
+
+class Trained:
+    """One optimizer of the script, and the models that it trains.
+
+    Attributes:
+        steps: returns those that the script has taken with it.
+        add_steps: counts so many more.
+        first_step: those that it had when this process began.
+        mean: exists on the first rank while its machine is in a group.
+        is_unscaled: whether a scaler has already divided the gradient under way by its scale.
+        is_skipped: whether all machines skip the step under way.
+        is_dropped: whether that step has no effect, since another machine has skipped its batch.
+        place: that of the batch of its last gradient.
+        is_counted: False if that machine has taken no step for the batch.
+    """
+
+    def __init__(
+        self,
+        number: int,
+        optimizer: Optimizer,
+        models: Sequence[nn.Module],
+        steps: Callable[[], int],
+        add_steps: Callable[[int], None],
+    ) -> None:
+        self.number = number
+        self.optimizer = ref(optimizer)
+        self.steps = steps
+        self.add_steps = add_steps
+        self.first_step = steps()
+        self.is_unscaled = False
+        self.is_skipped = False
+        self.is_dropped = False
+        self.is_counted = True
+        self.place: tuple[int, ...] = ()
+        self.mean: GradientMean | None = None
+        self.has_ended = False
+        # A script's function may return, and drop its model, before the last state is stored.
+        self._held = [unwrapped_module(model) for model in models]
+        self._models = [ref(model) for model in self._held]
+        self._layers = [layer for model in self._held for layer in layers_of(model)]
+
+    @property
+    def models(self) -> list[nn.Module]:
+        """Those that still exist."""
+        return [model for each in self._models if (model := each()) is not None]
+
+    @property
+    def is_released(self) -> bool:
+        """Whether a later optimizer has taken its place."""
+        return not self._held
+
+    def release(self) -> None:
+        """Keeps nothing alive any more."""
+        self._held = []
+        self._layers = []
+        self.is_skipped = False
+        self.mean = None
+
+    def _named(
+        self, of_model: Callable[[nn.Module], Iterable[tuple[str, Any]]]
+    ) -> dict[str, Tensor]:
+        named: dict[str, Tensor] = {}
+        for index, model in enumerate(self.models):
+            prefix = f"{index}." if len(self._models) > 1 else ""
+            pairs = ((n, t) for n, t in of_model(model) if isinstance(t, Tensor))
+            named |= {prefix + unwrapped_name(name): tensor for name, tensor in pairs}
+        return named
+
+    def parameters(self) -> dict[str, Tensor]:
+        """Returns its models' parameters; a tied one has all its names."""
+        return self._named(lambda model: model.named_parameters(remove_duplicate=False))
+
+    def buffers(self) -> dict[str, Tensor]:
+        """Returns the buffers that belong to its models' state."""
+        return self._named(persistent_buffers)
+
+    def statistics(self) -> list[Tensor]:
+        """Returns the running statistics, which machines average in every step."""
+        return [t for layer in self._layers for t in layer.tensors() if t.is_floating_point()]
+
+
+class ScriptReplica:
+    """The `Replica` of this process.
+
+    Args:
+        data: this process's.
+
+    Attributes:
+        trained: by the optimizer's number.
+        scaler: returns the script's `GradScaler`, if it has one.
+        step_costs, step_outlook: serve `costs` and `outlook`.
+        lacking: the steps that the script has run through beyond its state.
+    """
+
+    def __init__(self, data: MachineData) -> None:
+        self._data = data
+        self.trained: dict[int, Trained] = {}
+        self.scaler: Callable[[], Any] = lambda: None
+        self.step_costs: Callable[[int], StepCosts]
+        self.step_outlook: Callable[[], Outlook]
+        self.can_skip = False
+        self.lacking = 0
+        self._has_trained: WeakIdKeyDictionary = WeakIdKeyDictionary()
+        self._targets: Steps = {}
+        # It is written again after each stretch of idle steps, until a real one is taken.
+        self._state: TrainingState | None = None
+
+    def add(self, trained: Trained) -> None:
+        """Takes a new optimizer."""
+        for old in self.trained.values():
+            if old.has_ended or old.optimizer() is None:
+                old.release()
+        self.trained[trained.number] = trained
+        self.note_trained(trained)
+        self._write_tensors([trained], with_weights=True)
+
+    def note_trained(self, trained: Trained) -> None:
+        """Notes the tensors that train now, since a script may freeze them later."""
+        if (optimizer := trained.optimizer()) is not None:
+            self._has_trained.update(dict.fromkeys(training_in(optimizer), True))
+
+    def statistics(self, trained: Trained) -> list[Tensor]:
+        """Returns the running statistics that an optimizer's exchange averages.
+
+        A generator's pass runs the discriminator, too, after that one's own exchange.
+        """
+        earlier = (each for each in self.trained.values() if each.number < trained.number)
+        of_batch = (each for each in earlier if trained.place and each.place == trained.place)
+        return list({id(t): t for each in (*of_batch, trained) for t in each.statistics()}.values())
+
+    # What the manager asks for.
+
+    @property
+    def steps(self) -> Steps:
+        return {number: each.steps() for number, each in self.trained.items()}
+
+    @property
+    def position(self) -> int:
+        return sum(self.steps.values()) - self.lacking
+
+    def costs(self, machines: int) -> StepCosts:
+        return self.step_costs(machines)
+
+    def outlook(self) -> Outlook:
+        return self.step_outlook()
+
+    def is_finite(self) -> bool:
+        return all(each.is_released or self._is_finite(each) for each in self.trained.values())
+
+    def _is_finite(self, trained: Trained) -> bool:
+        return are_finite(self._weights(trained).values())
+
+    def digest(self) -> int:
+        optimizers = (each.optimizer() for each in self.trained.values())
+        states = [o.state.get(p, {}) for o in optimizers if o is not None for p in params_of(o)]
+        weights = [p for each in self.trained.values() for p in self._weights(each).values()]
+        sizes = [each.mean.codec.sizes for each in self.trained.values() if each.mean is not None]
+        return checksum_of_tensors([*weights, *tensors_in(states), *sizes])
+
+    def mismatch(self, signature: Mapping[str, str], machine: int) -> str:
+        optimizers = (each.optimizer() for each in self.trained.values())
+        if not all(tensor_file.is_plain(state_of(o)) for o in optimizers if o is not None):
+            return "the optimizer's state has classes that only a pickle could send"
+        own = self.signature()
+        for name in sorted(own.keys() & signature.keys()):
+            if not may_be_same(own[name], signature[name]):
+                return f"machine {machine} has another frozen tensor {name!r}"
+        return ""
+
+    def signature(self) -> dict[str, str]:
+        found: dict[str, str] = {}
+        for each in self.trained.values():
+            trained = {id(p) for p in self._weights(each).values()}
+            for model in each.models:
+                found |= fingerprints_of(model, trained)
+        return found
+
+    def entries(self, content: Content) -> dict[str, Any]:
+        entries: dict[str, Any] = {}
+        for number, each in self.trained.items():
+            if each.is_released and not self._is_finite(each):
+                continue  # An earlier trial of a sweep has diverged.
+            entries |= self._entries_of_model(each, with_frozen=content == "export")
+            optimizer = each.optimizer()
+            if content == "weights" or optimizer is None or each.has_ended:
+                continue
+            saved = state_of(optimizer)
+            if not tensor_file.is_plain(saved):
+                continue
+            entries |= {f"state/{number}/{i}": s for i, s in saved.pop("state", {}).items()}
+            entries[f"optimizer/{number}"] = saved
+            entries[f"learned/{number}"] = read_learned(optimizer, self._data)
+            if each.mean is not None:
+                entries[f"sizes/{number}"] = each.mean.codec.sizes
+        if (scaler := self.scaler()) is not None:
+            entries["scaler"] = scaler.state_dict()
+        return entries
+
+    def shared_tensors(self, trained: Trained) -> dict[str, Tensor]:
+        """Returns the weights and buffers that should be equal on all machines, each once."""
+        buffers = {} if setting("buffers") == "local" else trained.buffers()
+        unique = {id(t): (name, t) for name, t in (self._weights(trained) | buffers).items()}
+        return dict(unique.values())
+
+    def _weights(self, trained: Trained) -> dict[str, Tensor]:
+        self.note_trained(trained)
+        return {name: p for name, p in trained.parameters().items() if p in self._has_trained}
+
+    def _entries_of_model(self, trained: Trained, with_frozen: bool) -> dict[str, Any]:
+        models = trained.models
+        parameters = trained.parameters()
+        chosen = self._weights(trained)
+        # An export of adapters needs no base, and a quantized one could not be exported.
+        if with_frozen and not any(hasattr(model, "peft_config") for model in models):
+            plain = (n for n, p in parameters.items() if type(p) is nn.Parameter and not p.is_meta)
+            chosen = {name: parameters[name] for name in plain}
+        first_names: dict[int, str] = {}
+        tied = {
+            n: first for n, p in chosen.items() if (first := first_names.setdefault(id(p), n)) != n
+        }
+        tensors = {n: p for n, p in chosen.items() if n not in tied} | trained.buffers()
+        entries: dict[str, Any] = {
+            f"model/{trained.number}/{n}": t.detach() for n, t in tensors.items()
+        }
+        files = files_beside(models[0]) if len(models) == 1 else {}
+        entries[f"export/{trained.number}"] = [files, tied, len(chosen) == len(parameters)]
+        return entries
+
+    # A state from another machine.
+
+    def catch_up(self, catch_up: CatchUp) -> None:
+        """Takes a state's weights at once, since the script may evaluate or save on its way."""
+        self._targets = catch_up.steps
+        if catch_up.state is not None:
+            self._state = catch_up.state
+            if (scaler := self.scaler()) is not None:
+                # Steps without training never overflow, so they would raise its scale without end.
+                self._state.entries.setdefault("scaler", scaler.state_dict())
+            self._write_tensors(self.trained.values(), with_weights=True)
+        reached = self._targets if self._state is None else self._state.steps
+        self.lacking = sum(self._targets.values()) - sum(reached.values())
+
+    def count_missed(self, targets: Steps, missed: int) -> None:
+        """Counts as taken up to so many steps that the script has left out."""
+        for number, each in self.trained.items():
+            steps = max(0, min(missed, targets.get(number, 0) - each.steps()))
+            each.add_steps(steps)
+            missed -= steps
+
+    def steps_behind(self, trained: Trained) -> int:
+        """Returns how many steps of an optimizer the script must still run through."""
+        return max(0, self._targets.get(trained.number, 0) - trained.steps())
+
+    def is_before_later_steps(self, trained: Trained) -> bool:
+        """Returns whether the script has caught up with one optimizer, but not with a later one."""
+        steps = self.steps
+        later = (number for number in self._targets if number > trained.number)
+        is_due = any(n not in steps or steps[n] < self._targets[n] for n in later)
+        return is_due and not self.steps_behind(trained)
+
+    def idle_step_ends(self, trained: Trained) -> None:
+        """Undoes what a step without training may have changed in the model."""
+        optimizer = trained.optimizer()
+        assert optimizer is not None
+        has_no_rate = any(group.get("lr") is None for group in optimizer.param_groups)
+        is_last = self.steps_behind(trained) == 0
+        self._write_tensors([trained], with_weights=has_no_rate or is_last)
+
+    def restore(self) -> None:
+        """Gives the optimizers the state that was received, once the script has caught up."""
+        if self._state is None:
+            return
+        entries = self._state.entries
+        self._write_tensors(self.trained.values(), with_weights=False)
+        for number, each in self.trained.items():
+            optimizer = each.optimizer()
+            if optimizer is not None and f"optimizer/{number}" in entries:
+                prefix = f"state/{number}/"
+                state = {
+                    int(n[len(prefix) :]): s for n, s in entries.items() if n.startswith(prefix)
+                }
+                weights = self._weights(each).items()
+                casts = any(
+                    entries.get(f"model/{number}/{n}", p).dtype != p.dtype for n, p in weights
+                )
+                rest = deepcopy(entries[f"optimizer/{number}"])
+                load_state(optimizer, deepcopy(state), rest, casts)
+                write_learned(optimizer, self._data, deepcopy(entries.get(f"learned/{number}", {})))
+        if (scaler := self.scaler()) is not None and entries.get("scaler"):
+            before = scaler.get_scale()
+            scaler.load_state_dict(entries["scaler"])
+            optimizers = (t.optimizer() for t in self.trained.values() if not t.is_unscaled)
+            for p in (p for each in optimizers if each is not None for p in params_of(each)):
+                if p.grad is not None:
+                    p.grad.mul_(scaler.get_scale() / before)
+
+    def sizes_of(self, trained: Trained) -> Tensor | None:
+        """Returns the sizes of an optimizer's codec that came with the state, once."""
+        return (
+            None
+            if self._state is None
+            else self._state.entries.pop(f"sizes/{trained.number}", None)
+        )
+
+    def training_continues(self) -> None:
+        """Frees the state that was received, but for the sizes that no codec has taken yet."""
+        self.lacking = 0
+        if self._state is not None:
+            sizes = {n: each for n, each in self._state.entries.items() if n.startswith("sizes/")}
+            self._state = self._state._replace(entries=sizes) if sizes else None
+
+    @torch.no_grad()
+    def _write_tensors(self, optimizers: Iterable[Trained], with_weights: bool) -> None:
+        for each in optimizers if self._state is not None else ():
+            assert self._state is not None
+            tensors = each.buffers() | (each.parameters() if with_weights else {})
+            for name, tensor in tensors.items():
+                stored = self._state.entries.get(f"model/{each.number}/{name}")
+                if stored is None:
+                    continue
+                if stored.shape != tensor.shape:
+                    raise ConfigError(
+                        f"{name!r} has the shape {tuple(tensor.shape)} here, and "
+                        f"{tuple(stored.shape)} in the run's state. Give all machines the same "
+                        "model, or name another folder with --join for a new run"
+                    )
+                # Another optimizer's graph may still hold the tensor.
+                tensor.data.copy_(stored)
+                if isinstance(tensor, nn.Parameter) and tensor.requires_grad:
+                    self._has_trained[tensor] = True

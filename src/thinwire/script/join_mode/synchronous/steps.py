@@ -1,0 +1,247 @@
+"""The hooks by which one optimizer takes synchronous steps."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from thinwire.base.own_time import OWN_TIME
+from thinwire.base.private_apis.torch import is_capturing, never_compiled
+from thinwire.local_steps.worker.held import params_of
+from thinwire.script.follower import Synchronous
+from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
+from thinwire.script.join_mode.optimizers.state import training_in
+from thinwire.script.join_mode.synchronous.gradients import PassCounter, marks_of
+from thinwire.script.join_mode.synchronous.replica import Trained
+from thinwire.script.join_mode.synchronous.session import SyncSession
+from thinwire.sync.common.skips import without_effect
+from thinwire.sync.reducer.checksums import are_finite
+
+
+class SynchronousSteps(CountedSteps, Synchronous):
+    """An optimizer whose gradients are the mean of all machines that are there."""
+
+    _is_in_closure = False
+    _is_skipping = False
+
+    def synchronize(
+        self,
+        optimizer: Optimizer,
+        session: SyncSession,
+        models: Sequence[nn.Module],
+        passes: int,
+        marks: Sequence[Tensor],
+        is_unscaled: bool,
+    ) -> None:
+        """Adds the optimizer to the session, and meets the other machines.
+
+        Args:
+            optimizer: is about to take its first step.
+            session: this process's.
+            models: that the optimizer trains.
+            passes: the backward passes of the process when the optimizer was made.
+            marks: of its gradients after the last pass.
+            is_unscaled: whether a scaler has divided them by its scale since.
+        """
+        self._session = session
+        self._counter = PassCounter(passes)
+        self._marks = marks
+        self._own_rates: list[tuple[dict[str, Any], Any]] = []
+        self._is_idle = False
+        self._during_step = ExitStack()
+        number = self.phase.optimizer
+        self._trained = Trained(number, optimizer, models, lambda: self.steps, self._add_steps)
+        self._trained.is_unscaled = is_unscaled
+        self._hooks.append(optimizer.register_step_pre_hook(never_compiled(self._before_step)))
+        session.add(self._trained, params_of(optimizer)[0].device)
+        session.meet(self._trained)
+
+    def _add_steps(self, steps: int) -> None:
+        self.steps += steps
+
+    @property
+    def steps_behind(self) -> int:
+        return self._session.replica.steps_behind(self._trained)
+
+    @property
+    def why_local(self) -> str:
+        return self._session.why_local
+
+    @property
+    def has_trained(self) -> bool:
+        return self._session.has_trained
+
+    def step_begins(self, optimizer: Optimizer) -> None:
+        if not (self._is_new_step(optimizer) and self.why_local):
+            return
+        # Rounds would take the hooks that skip this step.
+        if not (self.steps_behind or self._trained.is_skipped or self._trained.is_dropped):
+            self._look_at_tensors(optimizer)
+            self._follower.turn_to_rounds(optimizer)
+
+    # The gradient.
+
+    def _is_last_pass(self) -> bool:
+        left = self._data.splitter.micro_batches_left
+        is_last = self._counter.is_last(self._follower.passes) if left is None else left == 0
+        if left is None and len(self._follower.synchronous) > 1:
+            is_last &= self._counter.may_complete(self._data.splitter.passes_of_batch)
+        return is_last and not self._data.activity.is_evaluating
+
+    def backward_begins(self) -> None:
+        """Runs before each backward pass of the script."""
+        self._trained.is_unscaled = False
+        if self._session.in_group and self._is_last_pass() and not is_capturing():
+            self._session.last_pass_begins(self._trained)
+
+    def backward_ended(self, optimizer: Optimizer) -> None:
+        """Runs after each backward pass of the script."""
+        self._marks = ()
+        if self._is_last_pass():
+            self.gradient_is_needed(optimizer)
+        elif self._session.in_group and self._data.splitter.micro_batches_left is None:
+            self._marks = marks_of(optimizer)
+
+    def gradient_is_needed(self, optimizer: Optimizer) -> None:
+        """Runs before the script clips or unscales its gradients."""
+        # The gradient may be for a later optimizer, while no other machine sends this one's.
+        if not self._session.replica.is_before_later_steps(self._trained):
+            self._average(optimizer)
+
+    def _average(self, optimizer: Optimizer) -> None:
+        # A scaler may have skipped the last step, which counts, too.
+        if (
+            self._begun_at is not None
+            and self._begun_at != self._follower.passes
+            and not self._is_in_closure
+        ):
+            self._after_step(optimizer)
+        if (
+            not is_capturing()
+            and training_in(optimizer)
+            and self._counter.exchanges(self._follower.passes, self._data.splitter.passes_of_batch)
+        ):
+            with OWN_TIME:
+                self._session.average(self._trained, self._marks)
+            self._is_idle = self.steps_behind > 0
+            if self._is_idle:
+                self._follower.saves.has_joined_at(self.steps + self.steps_behind)
+
+    # The step.
+
+    def _before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> Any:
+        # torch passes the optimizer itself as the first argument.
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if not callable(closure):
+            self._prepare_step(optimizer)
+            return None
+
+        def with_mean(*given: Any, **named: Any) -> Any:
+            self._is_in_closure = True
+            try:
+                result = closure(*given, **named)
+                self._prepare_step(optimizer)
+            finally:
+                self._is_in_closure = False
+            return result
+
+        if len(args) > 1:
+            return (args[0], with_mean, *args[2:]), kwargs
+        return args, {**kwargs, "closure": with_mean}
+
+    def _prepare_step(self, optimizer: Optimizer) -> None:
+        self._average(optimizer)
+        # The hooks of a subclass and of its base may both run.
+        if not self._is_skipping and self._must_skip(optimizer):
+            self._is_skipping = True
+            self._during_step.enter_context(without_effect(optimizer))
+        if self._is_idle and not self._own_rates:
+            for group in optimizer.param_groups:
+                if (rate := group.get("lr")) is not None:
+                    self._own_rates.append((group, rate))
+                    group["lr"] = torch.zeros_like(rate) if isinstance(rate, Tensor) else 0.0
+
+    def _must_skip(self, optimizer: Optimizer) -> bool:
+        if self._trained.is_dropped:
+            return True
+        if not any(each.is_skipped for each in self._session.replica.trained.values()):
+            return False
+        # Clipping by a common norm carries another optimizer's NaN over to this one.
+        grads = (p.grad for p in params_of(optimizer) if p.grad is not None)
+        return self._trained.is_skipped or not are_finite(grads)
+
+    def scaler_has_stepped(self, optimizer: Optimizer) -> None:
+        """Counts a step that a scaler has skipped, so that it ends where the others' does."""
+        self._after_step(optimizer)
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        if self._begun_at is None:
+            return
+        trained = self._trained
+        if not trained.is_counted:
+            self.steps -= 1
+        with OWN_TIME:
+            super()._after_step(optimizer)
+            if trained.is_counted and not self.was_idle:
+                self._session.step_ends(trained)
+        trained.is_dropped = False
+        trained.is_counted = True
+
+    def _step_is_counted(self) -> None:
+        self._during_step.close()
+        self._is_skipping = False
+        while self._own_rates:
+            group, rate = self._own_rates.pop()
+            group["lr"] = rate
+        self._counter.step_ends()
+        super()._step_is_counted()
+        self.was_idle = self._is_idle
+        if self._is_idle:
+            self._is_idle = False
+            self._session.replica.idle_step_ends(self._trained)
+
+    def steps_to_skip(self, most: float) -> int:
+        """Returns how many steps a trainer is to skip, up to a limit, and counts them."""
+        skipped = int(min(most, self.steps_behind))
+        self.steps += skipped
+        self._data.dealer.skims = False
+        return skipped
+
+    def remove_hooks(self) -> None:
+        super().remove_hooks()
+        if self.why_local:
+            self._session.rounds_begin()
+
+    def end(self) -> None:
+        self._during_step.close()
+        self._trained.has_ended = True
+        if self._data.has_trainer:  # Any other script may only have made a new optimizer.
+            self._session.training_ends()
+        super().end()
+
+
+class CatchUpSkipper:
+    """Tells a trainer how many steps to skip, up to the end of its present epoch.
+
+    Args:
+        steps: of the trainer's optimizer.
+        steps_of_epoch: infinite if its data has no length, or if it can pass over whole epochs.
+    """
+
+    def __init__(self, steps: SynchronousSteps, steps_of_epoch: float) -> None:
+        self.steps = steps
+        self._steps_of_epoch = steps_of_epoch
+
+    def behind(self, step: int, total: float) -> int:
+        """Returns the steps that a trainer must skip, given its count and the one of its end."""
+        left = -step % self._steps_of_epoch if self._steps_of_epoch < math.inf else math.inf
+        return self.steps.steps_to_skip(max(0, min(left, total - step)))
+
+    def end(self, total: float) -> None:
+        """Does nothing, since a further training has an optimizer of its own."""

@@ -1,0 +1,111 @@
+"""Says why a machine cannot take synchronous steps."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from torch import Tensor, nn
+from torch.optim import LBFGS, Optimizer
+
+from thinwire.base.command import SETTINGS, command_options
+from thinwire.base.log import LOG
+from thinwire.base.private_apis.torch import in_backward
+from thinwire.base.warning import warn_once
+from thinwire.errors import ConfigError
+from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.site import is_sharded
+from thinwire.script.backward_steps import BackwardSteps
+from thinwire.script.manual_steps import ManualSteps
+from thinwire.trainers.site_join import OPEN_BLOCKS
+from thinwire.transport.listener.address import SCHEME
+
+COARSE_BITS = 2
+
+
+def asked_for() -> str:
+    """Returns the value of `--sync`; "" without one."""
+    return str(command_options()["join"].get("sync") or "")
+
+
+def setting(name: str) -> object:
+    """Returns the value of `--set` with this name; None without one."""
+    return command_options().get("settings", {}).get(name)
+
+
+def warn_of_unused_settings() -> None:
+    """Names each `--set` that has no meaning for synchronous steps."""
+    for name in SETTINGS:
+        if name not in ("outer_on", "buffers") and setting(name) is not None:
+            warn_once(
+                "unused-option",
+                f"--set {name} applies only to local steps, so it has no effect while the run "
+                "takes synchronous ones. Leave it out, or add --sync updates",
+            )
+
+
+def why_command_is_local() -> str:
+    """Returns how the command asks for local steps; "" if it does not."""
+    options = command_options()
+    if asked_for() == "updates":
+        return "the command has --sync updates"
+    if options.get("preset") or options.get("arguments"):
+        return "the command sets their method"
+    return ""
+
+
+def has_listener() -> bool:
+    """Returns whether the machines meet at a port."""
+    return str(command_options()["join"]["where"]).startswith(SCHEME)
+
+
+def why_unsupported(optimizer: Optimizer, models: Sequence[nn.Module], has_launcher: bool) -> str:
+    """Returns why an optimizer whose steps are split cannot take them synchronously, or ""."""
+    params = params_of(optimizer)
+    if not has_listener():
+        return "a bucket or a folder needs several requests for each exchange"
+    if not has_launcher:
+        return "the script runs on another host than its launcher"
+    if isinstance(optimizer, ManualSteps):
+        return "the script updates its weights without an optimizer"
+    if isinstance(optimizer, BackwardSteps) or in_backward():
+        return "the optimizer steps inside the backward pass"
+    if isinstance(optimizer, LBFGS):
+        return "LBFGS decides by the loss of its own samples"
+    if any(map(is_sharded, params)) or type(optimizer).__name__ == "ZeroRedundancyOptimizer":
+        return "the model or its optimizer is sharded among a machine's ranks"
+    if not all(type(p) in (Tensor, nn.Parameter) and not p.is_complex() for p in _trained(params)):
+        return "some weights are complex, or of a tensor subclass"
+    if any(getattr(each, "sparse", False) is True for m in models for each in m.modules()):
+        return "an embedding has sparse gradients"
+    if OPEN_BLOCKS:
+        return "ranks may run out of inputs in a join() block"
+    return ""
+
+
+def _trained(params: Sequence[Tensor]) -> list[Tensor]:
+    return [p for p in params if p.requires_grad]
+
+
+def differences_to_one_machine(bits: int, has_batch_norm: bool) -> str:
+    """Returns what the log says of the model of synchronous steps."""
+    rounding = "the rounding of the gradients"
+    if bits <= COARSE_BITS:
+        rounding = f"gradients of only {bits} bits, which can move its weights far"
+    differences = [rounding, "any random numbers in a step, as for dropout"]
+    if has_batch_norm:
+        differences.append("BatchNorm, which normalizes each part of a batch by itself")
+    return f"the model differs from one machine's by {'; by '.join(differences)}"
+
+
+def log_local_steps(why: str) -> None:
+    """Logs that the run takes local steps, and what that means."""
+    LOG.info(
+        "the machines take local steps, since %s. They exchange updates every few steps, so the "
+        "model ends near that of one machine, and is not the same", why,
+    )  # fmt: skip
+
+
+def refuse_if_asked(why: str) -> None:
+    """Raises a ConfigError if the command insists on synchronous steps."""
+    if asked_for() == "gradients":
+        raise ConfigError(f"--sync gradients cannot work, since {why}. Leave that option out")

@@ -1,0 +1,217 @@
+"""Describes samples and batches by their content, so that machines can compare them.
+
+Equal indices do not mean equal samples: two disks list their files in different orders. And
+different positions do not mean different batches: a stream may repeat each one.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+import warnings
+import zlib
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import chain, islice
+from pathlib import PurePath
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import DataLoader, Subset
+
+from thinwire.base import host
+from thinwire.base.log import detail
+from thinwire.script.join_mode.watch.generators import HOST_RNGS, IsolatedRNGState
+
+PROBED_SAMPLES = 8
+PROBED_FIELDS = 4
+"""So many samples of a dataset are compared, each by its first fields."""
+TOLERANCE = 0.01
+"""Processors and image decoders round differently, so floats may differ by this fraction."""
+DIGESTED_BATCHES = 32
+"""The machines compare so many batches at the start of their training."""
+DIGEST_ENTRIES = 4096
+"""A batch's digest covers about so many entries of each field, evenly spread."""
+MAX_FIELDS = 1024
+MAX_DEPTH = 6
+_EXTENSION = re.compile(r"\.[a-zA-Z]\w{0,6}\Z")
+Probe = list[list[float] | None]
+"""For each field, a number for each probed sample; None for a field that is random."""
+
+
+def _fields(value: Any, depth: int = 0) -> Iterator[Any]:
+    """Yields the arrays, texts and other objects in a sample or a batch."""
+    is_sequence = isinstance(value, list | tuple)
+    if is_sequence and value and all(type(each) is int for each in value):
+        yield repr(value)  # Tokens are one field, however many there are.
+    elif (is_sequence or isinstance(value, Mapping)) and depth < MAX_DEPTH:
+        for each in value if is_sequence else value.values():
+            yield from _fields(each, depth + 1)
+    else:
+        yield value
+
+
+def tensors_of(batch: Any) -> list[Tensor]:
+    """Returns the plain tensors of a batch that have a dimension."""
+    fields = (each for each in islice(_fields(batch), MAX_FIELDS) if type(each) is Tensor)
+    return [t for t in fields if t.layout == torch.strided and not t.is_nested and t.dim()]
+
+
+def _entries(field: Any) -> np.ndarray[Any, Any] | None:
+    """Returns some entries of a field, as a vector; None if it is of an unknown kind."""
+    if isinstance(field, Tensor):
+        if field.layout != torch.strided or field.is_nested or field.is_quantized or field.is_meta:
+            return None
+        some = field.detach().reshape(-1)[:: field.numel() // DIGEST_ENTRIES | 1].to(host.CPU)
+        return (some.float() if some.is_floating_point() else some).numpy(force=True)
+    if field is None or isinstance(field, str | bytes | int):
+        return np.array([zlib.crc32(ascii(field).encode())], np.int64)
+    if isinstance(field, float) or hasattr(type(field), "__array_interface__"):
+        array = np.asarray(field).reshape(-1)
+        return None if array.dtype.hasobject else array[:: len(array) // DIGEST_ENTRIES | 1]
+    return None
+
+
+def digest_of(batch: Any) -> int:
+    """Returns a number that is equal for equal batches; 0 if a part of this one cannot be read.
+
+    Example:
+        >>> digest_of([{"prompt": "a"}]) == digest_of([{"prompt": "a"}]) != digest_of(["b"])
+        True
+        >>> digest_of((object(), 1))
+        0
+    """
+    total = 0
+    for field in islice(_fields(batch), MAX_FIELDS):
+        entries = _entries(field)
+        if entries is None:
+            return 0
+        total = zlib.crc32(entries.tobytes(), total)
+    return total | 1
+
+
+def samples_in(batch: Any, batch_size: int) -> int:
+    """Returns the samples in a collated batch; `batch_size` unless it is clearly shorter."""
+    fields = islice(_fields(batch), PROBED_FIELDS)
+    lengths = [each.size(0) for each in fields if isinstance(each, Tensor) and each.dim()]
+    # A collator may pack all samples into one row.
+    longest = max(lengths, default=0)
+    return longest if 1 < longest < batch_size else batch_size
+
+
+def _number_of(field: Any) -> float:
+    """Returns a checksum of a discrete field, as an int, and the size of any other, as a float."""
+    if isinstance(field, str):
+        field = _file_name(field)  # Each machine may keep its files in another folder.
+    entries = _entries(field)
+    if entries is None or not len(entries):
+        return 0
+    if entries.dtype.kind in "fc" or entries.dtype == np.uint8:
+        sizes = np.abs(entries[np.isfinite(entries)]).astype(np.float64)
+        return float(f"{sizes.sum():.5g}")
+    if entries.dtype == np.int32:  # On Windows, NumPy makes these where Linux has int64.
+        entries = entries.astype(np.int64)
+    return zlib.crc32(entries.tobytes())
+
+
+def _file_name(text: str) -> str:
+    r"""Returns the last part of a path of either system.
+
+    Example:
+        >>> _file_name("data/cats/1.jpg"), _file_name(r"D:\data/cats\1.jpg"), _file_name(r"x^\pi")
+        ('1.jpg', '1.jpg', 'x^\\pi')
+    """
+    last = text.rpartition("/")[2]
+    return last.rpartition("\\")[2] if _EXTENSION.search(last[-8:]) else last
+
+
+def order_of_files(dataset: Any) -> list[int]:
+    """Returns two checksums of the files that a dataset lists: in any order, and in its own.
+
+    The list is an attribute with a path, or a tuple that begins with one, for each sample. Without
+    one, this returns nothing.
+    """
+    while isinstance(dataset, Subset):
+        dataset = dataset.dataset
+    for listed in getattr(dataset, "__dict__", {}).values():
+        if type(listed) not in (list, tuple) or not listed:
+            continue
+        paths = (each[0] if type(each) in (list, tuple) and each else each for each in listed)
+        first = next(paths)
+        if isinstance(first, str | PurePath) and _EXTENSION.search(str(first)[-8:]):
+            names = (_file_name(str(each)) for each in chain([first], paths))
+            checksums = np.array([zlib.crc32(ascii(name).encode()) for name in names], np.int64)
+            return [int(checksums.sum()), zlib.crc32(checksums.tobytes())]
+    return []
+
+
+class _Probed:
+    """A dataset whose samples are the numbers of another one's, under a fixed RNG state."""
+
+    def __init__(self, dataset: Any) -> None:
+        self._dataset = dataset
+
+    def __getitem__(self, index: int) -> list[float]:
+        with IsolatedRNGState([index] * len(HOST_RNGS)).active():
+            return list(map(_number_of, islice(_fields(self._dataset[index]), PROBED_FIELDS)))
+
+
+def probe_dataset(dataset: Any, workers: int, context: Any) -> Probe:
+    """Loads a few samples twice, and describes the fields that were equal both times.
+
+    The arguments are a loader's `dataset`, `num_workers` and `multiprocessing_context`.
+    """
+    try:
+        last = len(dataset) - 1
+        indices = sorted({last * n // (PROBED_SAMPLES - 1) for n in range(PROBED_SAMPLES)})
+        # A dataset for workers may open its files at the first access, and must do so in a worker.
+        probing: Any = DataLoader(
+            _Probed(dataset),  # type: ignore[arg-type]
+            batch_size=None,
+            sampler=2 * indices,
+            num_workers=min(1, workers),
+            multiprocessing_context=context,
+            generator=torch.Generator(),
+        )
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore")
+            rows = list(probing)
+    except Exception as error:  # It may take other keys than numbers, or need a worker's setup.
+        detail("the content of the training data is not compared: %r", error)
+        return []
+    half = len(indices)
+    columns = (list(column) for column in zip(*rows, strict=False))
+    return [each[:half] if each[:half] == each[half:] else None for each in columns]
+
+
+def differing_samples(own: Probe, other: Probe) -> tuple[int, int]:
+    """Returns how many of the probed samples differ, and how many were compared.
+
+    Example:
+        >>> differing_samples([[1.0, 2.0], [7, 8], None], [[1.001, 2.0], [7, 9], [0, 0]])
+        (1, 2)
+    """
+    fields = [(a, b) for a, b in zip(own, other, strict=False) if a and b and len(a) == len(b)]
+    differs = [[not _is_same(x, y) for x, y in zip(a, b, strict=True)] for a, b in fields]
+    samples = [any(each) for each in zip(*differs, strict=False)]
+    return sum(samples), len(samples)
+
+
+def _is_same(first: float, second: float) -> bool:
+    if isinstance(first, int):
+        return first == second
+    return math.isclose(first, second, rel_tol=TOLERANCE)
+
+
+def are_same_batches(own: Sequence[int], other: Sequence[int], least: int) -> bool:
+    """Returns whether two machines' digests are nearly all equal, step by step.
+
+    Args:
+        own: the digests of this machine's first batches.
+        other: those of the other machine.
+        least: how many distinct batches must be equal. A constant one may be a placeholder.
+    """
+    pairs = list(zip(own, other, strict=False))
+    equal = [first for first, second in pairs if first and first == second]
+    return len(set(equal)) >= least and len(equal) >= 0.9 * len(pairs)

@@ -1,0 +1,311 @@
+"""Switches the global RNGs between a per-machine state for training and a shared state otherwise.
+
+The shared state is seeded from the script's seeds and its epoch. So it is equal on all machines,
+however many random numbers each has consumed before, and also after a resume.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import random
+import zlib
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from thinwire.script.join_mode.watch.lineage import name_of_process
+
+Seeds = list[int]
+"""One seed for each of `HOST_RNGS`. The seed of the GPUs is derived from the first."""
+States = list[Any]
+"""The state of each of `HOST_RNGS`."""
+
+MAX_STATES_BYTES = 1 << 20
+MT19937_INIT_MULTIPLIER = 1812433253
+"""The constant with which the Mersenne Twister expands an integer seed into its state."""
+
+
+class GlobalRNG(NamedTuple):
+    """A uniform interface to one global random number generator.
+
+    `seed_marker` returns a value that changes when the generator is seeded, or None if the state
+    no longer shows its seed.
+    """
+
+    name: str
+    get_state: Callable[[], Any]
+    set_state: Callable[[Any], object]
+    seed: Callable[[int], object]
+    seed_marker: Callable[[], object]
+
+    def state_bytes(self) -> bytes:
+        """Returns the state as bytes that are equal with every version of Python and NumPy."""
+        return _values_of(self.get_state())
+
+
+def _values_of(state: Any) -> bytes:
+    if isinstance(state, (torch.Tensor, np.ndarray)):
+        return (state.numpy() if isinstance(state, torch.Tensor) else state).tobytes()
+    if isinstance(state, dict):
+        return b" ".join(_values_of(state[key]) for key in sorted(state))
+    return str(state).encode()
+
+
+def _torch_rng(name: str, generator: torch.Generator) -> GlobalRNG:
+    return GlobalRNG(
+        name,
+        generator.get_state,
+        generator.set_state,
+        generator.manual_seed,
+        generator.initial_seed,
+    )
+
+
+# NumPy and Python do not store their seed. But until the first random number is generated, the
+# first two words of the Mersenne Twister's state show that it was just seeded.
+
+
+def _numpy_seed_marker() -> object:
+    state: Any = np.random.get_state(legacy=False)["state"]
+    first, second = map(int, state.get("key", (0, 0))[:2])
+    second_after_seeding = (MT19937_INIT_MULTIPLIER * (first ^ first >> 30) + 1) % 2**32
+    return second if second == second_after_seeding else None
+
+
+def _python_seed_marker() -> object:
+    words = random.getstate()[1]
+    is_just_seeded = words[0] == 1 << 31
+    return words[1] if is_just_seeded else None
+
+
+TORCH_CPU_RNG = _torch_rng("torch", torch.default_generator)
+HOST_RNGS = (
+    TORCH_CPU_RNG,
+    GlobalRNG(
+        "numpy",
+        lambda: np.random.get_state(legacy=False),
+        np.random.set_state,
+        np.random.seed,
+        _numpy_seed_marker,
+    ),
+    GlobalRNG("python", random.getstate, random.setstate, random.seed, _python_seed_marker),
+)
+
+
+def host_states() -> States:
+    """Returns the present ones."""
+    return [rng.get_state() for rng in HOST_RNGS]
+
+
+def set_host_states(states: States) -> None:
+    """Gives them to the global RNGs."""
+    for rng, state in zip(HOST_RNGS, states, strict=True):
+        rng.set_state(state)
+
+
+def is_same_state(first: Any, second: Any) -> bool:
+    """Compares two states of one RNG."""
+    if isinstance(first, tuple):  # Python's is slow to print.
+        return bool(first == second)
+    return _values_of(first) == _values_of(second)
+
+
+def states_as_text(states: States) -> str:
+    """Returns what `states_in` takes."""
+    text = json.dumps(states, default=lambda array: array.tolist(), separators=(",", ":"))
+    return base64.b64encode(zlib.compress(text.encode(), 1)).decode()
+
+
+def states_in(text: str | bytes) -> States | None:
+    """Returns stored states; None if they are damaged, or do not fit this process's RNGs."""
+    before = host_states()
+    try:
+        unpacked = zlib.decompressobj().decompress(base64.b64decode(text), MAX_STATES_BYTES)
+        of_torch, of_numpy, (version, words, gauss) = json.loads(unpacked)
+        of_torch = torch.tensor(of_torch, dtype=torch.uint8, device="cpu")
+        set_host_states([of_torch, of_numpy, (version, tuple(words), gauss)])
+        return host_states()
+    except (ValueError, TypeError, LookupError, OverflowError, RuntimeError, zlib.error):
+        return None
+    finally:
+        set_host_states(before)
+
+
+def _gpu_rngs() -> list[GlobalRNG]:
+    # torch has no default generators for GPUs until the script uses one.
+    generators = (*torch.cuda.default_generators, *getattr(torch.xpu, "default_generators", ()))
+    rngs = [_torch_rng(f"gpu {index}", generator) for index, generator in enumerate(generators)]
+    if torch.backends.mps.is_available():
+        functions = torch.mps.get_rng_state, torch.mps.set_rng_state, torch.mps.manual_seed
+        # It does not show its seed; a script's `torch.manual_seed` shows in that of the host.
+        rngs.append(GlobalRNG("mps", *functions, lambda: None))
+    return rngs
+
+
+def derive_seed(*parts: object) -> int:
+    """Returns a 32-bit seed that depends on the `repr` of all these values."""
+    return random.Random(repr(parts)).getrandbits(32)
+
+
+def set_default_seed(seed_of_run: int) -> int:
+    """Seeds a new process equally on all machines, in case the script sets no seed itself."""
+    seed = derive_seed(seed_of_run, name_of_process())
+    seed_all(seed)
+    return seed
+
+
+def seed_all(seed: int) -> None:
+    """Seeds all global RNGs."""
+    torch.manual_seed(seed)  # This seeds the GPUs, too.
+    np.random.seed(seed)
+    random.seed(seed)
+
+
+class _StashedState(NamedTuple):
+    """What is kept of one RNG while the shared state is active.
+
+    Args:
+        per_machine: the state that was replaced.
+        per_machine_bytes: that state as bytes.
+        shared_bytes: the shared state as bytes, right after the switch.
+    """
+
+    per_machine: Any = None
+    per_machine_bytes: bytes = b""
+    shared_bytes: bytes = b""
+
+
+class RNGSwitcher:
+    """Switches all global RNGs between the shared state and this machine's own.
+
+    Args:
+        machine: this machine's index.
+
+    Attributes:
+        is_per_machine: whether the RNGs now hold this machine's own state.
+    """
+
+    def __init__(self, machine: int) -> None:
+        self._machine = machine
+        self.is_per_machine = False
+        # Both are keyed by an RNG's name. The markers are those after the last switch.
+        self._seed_markers: dict[str, object] = {}
+        self._stash: dict[str, _StashedState] = {}
+
+    def _was_reseeded(self, rng: GlobalRNG) -> bool:
+        """Returns whether the script has seeded this RNG since the last switch."""
+        return rng.seed_marker() not in (None, self._seed_markers.get(rng.name))
+
+    def to_per_machine(self) -> None:
+        """Activates this machine's own state, and derives it again if the script has set a seed."""
+        # A script that seeds torch, as some do in each epoch, is assumed to seed the others, too.
+        all_reseeded = self._was_reseeded(TORCH_CPU_RNG)
+        host_rngs = HOST_RNGS if all_reseeded or not self.is_per_machine else ()
+        for rng in (*host_rngs, *_gpu_rngs()):
+            is_reseeded = all_reseeded or self._was_reseeded(rng)
+            if self.is_per_machine and not is_reseeded:
+                continue
+            stashed = self._stash.pop(rng.name, _StashedState())
+            if rng.state_bytes() == stashed.shared_bytes:
+                # The shared state was not used, so the old state continues. That keeps the ranks of
+                # a machine in sync if only one of them has evaluated.
+                rng.set_state(stashed.per_machine)
+            else:
+                # The seed depends on the current state, so ranks with equal states stay equal, and
+                # others stay different. Machine 0 is reseeded, too: otherwise it could not detect
+                # that the script sets the same seed again.
+                previous = b"" if is_reseeded else stashed.per_machine_bytes
+                rng.seed(derive_seed(self._machine, rng.state_bytes(), previous))
+        self._record_switch(per_machine=True)
+
+    def to_shared(self, seeds: Seeds, kept: Mapping[str, Any] | None = None) -> None:
+        """Seeds the RNGs equally on all machines, except those that the script has just seeded.
+
+        Those whose names are in `kept` get these states instead.
+        """
+        for rng, seed in _rngs_with_seeds(seeds):
+            if not self._was_reseeded(rng):
+                state = rng.get_state()
+                state_bytes = rng.state_bytes()
+                if kept and rng.name in kept:
+                    rng.set_state(kept[rng.name])
+                else:
+                    rng.seed(seed)
+                self._stash[rng.name] = _StashedState(state, state_bytes, rng.state_bytes())
+        self._record_switch(per_machine=False)
+
+    def reseed_shared(self, seeds: Seeds) -> None:
+        """Reseeds the RNGs that an evaluation has used.
+
+        The machines may have consumed different amounts of random numbers in it.
+        """
+        if self.is_per_machine or self._was_reseeded(TORCH_CPU_RNG):
+            return
+        for rng, seed in _rngs_with_seeds(seeds):
+            stashed = self._stash.get(rng.name)
+            was_used = stashed is not None and rng.state_bytes() != stashed.shared_bytes
+            if was_used and not self._was_reseeded(rng):
+                rng.seed(seed)
+                self._seed_markers[rng.name] = rng.seed_marker()
+
+    def _record_switch(self, per_machine: bool) -> None:
+        # Reading the host's states is skipped if they are unchanged, as in most training steps.
+        host_changed = per_machine != self.is_per_machine or self._was_reseeded(TORCH_CPU_RNG)
+        host_rngs = HOST_RNGS if host_changed else ()
+        self._seed_markers |= {rng.name: rng.seed_marker() for rng in (*host_rngs, *_gpu_rngs())}
+        self.is_per_machine = per_machine
+
+
+def _rngs_with_seeds(seeds: Seeds) -> list[tuple[GlobalRNG, int]]:
+    # The seed ignores a GPU's index, since a rank's GPU may have another index on each machine.
+    gpu_pairs = [(rng, derive_seed(seeds[0], "card")) for rng in _gpu_rngs()]
+    return [*zip(HOST_RNGS, seeds, strict=True), *gpu_pairs]
+
+
+class IsolatedRNGState:
+    """A separate state of the host's RNGs, which only one sampler or stream uses.
+
+    Args:
+        seeds: from which it begins, unless it is given `first`.
+        first: the states from which it begins.
+        on_use: gets the states after each block.
+    """
+
+    def __init__(
+        self,
+        seeds: Seeds,
+        first: States | None = None,
+        on_use: Callable[[States], None] = lambda _: None,
+    ) -> None:
+        self.first = first
+        self._seeds = seeds
+        self._states = first or []
+        self._on_use = on_use
+
+    @contextmanager
+    def active(self) -> Iterator[None]:
+        """Swaps this state into the global RNGs for the duration of a block."""
+        outer_states = host_states()
+        for index, rng in enumerate(HOST_RNGS):
+            if self._states:
+                rng.set_state(self._states[index])
+            else:
+                rng.seed(self._seeds[index])
+        try:
+            yield
+        finally:
+            self._states = host_states()
+            set_host_states(outer_states)
+            self._on_use(self._states)
+
+
+def derived_state(states: States, index: int) -> object:
+    """Returns a state of one RNG that depends on its given one, and has other numbers."""
+    rng = HOST_RNGS[index]
+    with IsolatedRNGState([], states).active():
+        rng.seed(derive_seed(rng.state_bytes()))
+        return rng.get_state()

@@ -1,0 +1,512 @@
+"""Decides whether a loader feeds training, and checks that against what the script does next.
+
+A script asks for a loader's length, and fetches a first batch, before its purpose can be observed.
+Only a trainer declares which loader trains. In any other script there are two heuristics:
+
+    length   sharded if the loader has fed training, or is likely to; see `_is_likely_to_train`
+    a pass   expected to train if the same source line has fed training before, or if its loop
+             calls `backward`
+
+A pass is sharded only once training is seen to follow its batches. So an evaluation loses no batch
+to a wrong guess. A wrong length cannot be taken back, so the log warns of it.
+"""
+
+from __future__ import annotations
+
+import inspect
+import linecache
+import math
+import re
+import sys
+from dataclasses import dataclass, field, replace
+from operator import length_hint
+from pathlib import Path
+from types import CodeType, FrameType
+from typing import Any, Literal
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+from torch.utils.data import IterableDataset, SequentialSampler
+
+from thinwire.base.callers import package_of
+from thinwire.base.private_apis.python import divides_by_result, has_loop_ahead, loop_calls
+from thinwire.base.warning import log_warning
+from thinwire.script.join_mode.watch.activity import Activity, EventCounts
+from thinwire.script.join_mode.watch.advice import own_data_hint
+from thinwire.script.loops import LIBRARY_PACKAGES
+
+CallStack = tuple[tuple[str, int], ...]
+"""The file names and line numbers that lead to a call, innermost first."""
+ReadMode = Literal["own", "dispatched", "split"]
+"""How the ranks of a machine read a loader.
+
+With "own", each rank reads its own batch. With "dispatched", the first rank reads a batch for each
+rank. With "split", one batch is split among the ranks.
+"""
+PROGRESS_BAR_PACKAGES = ("tqdm", "rich", "fastprogress", "alive_progress", "progressbar")
+"""Packages that ask for a length only to draw a progress bar."""
+TRAINER_PACKAGES = ("transformers", "lightning", "pytorch_lightning")
+PRINT_STATEMENT = re.compile(r"""\s*(f["']|([\w.]+\.)?(print|info|debug|write)\()""")
+"""Matches the start of a source line that only prints or logs a length."""
+
+
+@dataclass(eq=False)
+class LoaderRole:
+    """What is known about a loader, and about how the script uses it.
+
+    Args:
+        source_line: the script's file and line that created the loader.
+        size: the length of its dataset, or of the subset that its sampler reads; 0 if unknown.
+        batch_size: its batch size; 0 if it has none.
+        repeats: how often its sampler or its stream repeats each batch.
+        shuffles: whether its sampler may yield the data in any order.
+        is_stream: whether its dataset is an `IterableDataset`.
+        created_at_step: the script's step count when it was created.
+        trains: whether it has fed training; None until it was read.
+        declared: whether a trainer has declared it as its training loader; None if none has said.
+        accumulates: the batches per optimizer step, if a trainer has declared them.
+        read_mode: how the ranks of this machine read it.
+        prefetches_last_batch: whether it is exhausted before the script gets its last batch, as
+            Accelerate's loaders are.
+        stays_unsharded: whether it trains unsharded, because the script has seen its full length.
+        last_eval_pass: if its last pass did not train, the step count at the end of that pass, and
+            the callers of the function that read it.
+        training_functions: the script's functions that were on the stack when it fed training.
+        pass_trained: for each call stack that has read it, whether that pass trained.
+        length_is_sharded: for each call stack that has asked for its length, whether to shard that
+            length. This is learned from the pass that followed.
+        unverified_lengths: the lengths that no pass has followed yet. For each call stack, whether
+            the length was sharded, and the step count at that time.
+        single_batch_pass: if its last pass has yielded one batch only, as in `next(iter(loader))`,
+            the call stack of that pass and the event counts at that batch.
+        sharded_length: the last sharded length that it has reported; 0 if there is none.
+        told_length: the same, if the script may rely on it and no pass has confirmed it yet.
+        has_own_length: whether its class computes that length without torch.
+        group_size: how many samples of a batch belong together, as the answers to a prompt do.
+        is_split: whether all machines read all its batches, and split each step; None if undecided.
+        is_read: whether this very loader has yielded a batch, and not only a copy of it.
+        has_lists: whether a batch sampler yields the indices of its batches.
+        seen_batch_size: the largest of that sampler's first batches; 0 before they are read.
+        dealt_batches: how many its last pass has yielded, if Accelerate's windows were split; or 0.
+    """
+
+    source_line: str
+    size: int
+    batch_size: int
+    repeats: int
+    shuffles: bool
+    is_stream: bool
+    created_at_step: int
+    trains: bool | None = None
+    declared: bool | None = None
+    accumulates: int = 1
+    read_mode: ReadMode = "own"
+    prefetches_last_batch: bool = False
+    stays_unsharded: bool = False
+    last_eval_pass: tuple[int, CallStack] | None = None
+    training_functions: set[CodeType] = field(default_factory=set)
+    pass_trained: dict[CallStack, bool] = field(default_factory=dict)
+    length_is_sharded: dict[CallStack, bool] = field(default_factory=dict)
+    unverified_lengths: dict[CallStack, tuple[bool, int]] = field(default_factory=dict)
+    single_batch_pass: tuple[CallStack, EventCounts] | None = None
+    sharded_length: int = 0
+    told_length: int = 0
+    has_own_length: bool = False
+    group_size: int = 1
+    is_split: bool | None = None
+    is_read: bool = False
+    has_lists: bool = False
+    seen_batch_size: int = 0
+    dealt_batches: int = 0
+
+
+class LoaderRoles:
+    """Keeps the roles of this process's loaders, and guesses which of them feed training.
+
+    Attributes:
+        declared_accumulation: while a trainer sets up its training loader, its batches per step;
+            otherwise 0.
+        newest_declared: the last training loader that a trainer has declared, until that ends.
+        length_was_used: whether the script got a sharded length early enough to build a learning
+            rate schedule from it.
+    """
+
+    def __init__(self, activity: Activity) -> None:
+        self._activity = activity
+        self.declared_accumulation = 0
+        self.newest_declared: LoaderRole | None = None
+        self.length_was_used = False
+        self._roles: WeakKeyDictionary[Any, LoaderRole] = WeakKeyDictionary()
+        # The last few loaders from each call stack, for scripts that recreate theirs in each epoch.
+        self._recent_roles: dict[tuple[CallStack, bool], list[LoaderRole]] = {}
+        self._warned: set[tuple[str, str]] = set()
+
+    def of(self, loader: Any) -> LoaderRole:
+        """Returns a loader's role. A new loader inherits what is known about a similar one."""
+        role = self._roles.get(loader)
+        if role is None:
+            role = self._new_role(loader)
+            self._roles[loader] = role
+        return role
+
+    def has(self, loader: Any) -> bool:
+        """Returns False for a loader that is still being constructed, or serves another one."""
+        return loader in self._roles
+
+    def _new_role(self, loader: Any) -> LoaderRole:
+        stack = stack_of_script()
+        is_stream = isinstance(loader.dataset, IterableDataset)
+        samplers = sampler_chain(loader)
+        innermost = samplers[-1]
+        batch_sizes = (getattr(each, "batch_size", None) for each in samplers)
+        is_sequential = isinstance(innermost, SequentialSampler | range | list)
+        role = LoaderRole(
+            source_line=format_source_line(stack),
+            size=length_hint(getattr(innermost, "indices", ())) or length_hint(loader.dataset),
+            batch_size=next((size for size in batch_sizes if type(size) is int), 0),
+            repeats=int(getattr(innermost, "repeat_count", 1)),  # TRL repeats batches for rollouts.
+            shuffles=not is_stream and bool(getattr(innermost, "shuffle", not is_sequential)),
+            is_stream=is_stream,
+            created_at_step=self._activity.counts.steps,
+            has_lists=loader.batch_sampler is not None and not is_stream,
+        )
+        recent = self._recent_roles.setdefault((stack, role.shuffles), [])
+        already_read = [each for each in recent if each.trains is not None]
+        same_dataset = [r for other, r in self._roles.items() if other.dataset is loader.dataset]
+        equivalent = [
+            each
+            for each in same_dataset
+            if _signature(each) == _signature(role) and (each in recent or not already_read)
+        ]
+        if equivalent:
+            # Accelerate creates a new loader of the same dataset, to prepare it or to skip batches.
+            original = equivalent[-1]
+            role = replace(
+                original,
+                pass_trained=dict(original.pass_trained),
+                length_is_sharded={},
+                unverified_lengths={},
+                told_length=0,
+                has_own_length=False,
+                is_read=False,
+            )
+        elif already_read:
+            # Of the loaders from this call stack, take the closest in size; in a tie, the newest.
+            closest = min(reversed(already_read), key=lambda each: abs(each.size - role.size))
+            role.trains = closest.trains
+            role.pass_trained = dict(closest.pass_trained)
+        recent[:] = [*recent[-3:], role]
+        return role
+
+    def declare(self, role: LoaderRole, accumulates: int) -> None:
+        """Records a loader's batches per step as a trainer declares them; 0 for an evaluation."""
+        role.declared = role.trains = accumulates > 0
+        role.accumulates = max(1, accumulates)
+        if role.declared:
+            self.newest_declared = role
+
+    def declared_loaders(self) -> list[Any]:
+        """Returns the loaders from which a trainer has read to train."""
+        return [loader for loader, role in self._roles.items() if role.declared and role.is_read]
+
+    def forget_declared(self) -> None:
+        """Clears the declarations when a trainer ends, since the script may reuse its loaders."""
+        for role in self._roles.values():
+            role.declared = None
+        self.newest_declared = None
+
+    def likeliest_training_loader(self) -> LoaderRole | None:
+        """Returns the role of the loader that is most likely to feed training, if there is one."""
+        roles = [role for role in self._roles.values() if role.trains is not False]
+        return max(roles, key=lambda r: (bool(r.trains), r.shuffles, r.size), default=None)
+
+    def _is_likely_to_train(self, role: LoaderRole) -> bool:
+        """Returns whether a loader is expected to feed training."""
+        activity = self._activity
+        if role.trains:
+            return True
+        # A loader that was read without training may still train if the optimizer has not stepped
+        # yet. For example, a script may first compute the mean of its training data.
+        is_settled = role.declared is False or not activity.has_new_optimizer
+        if role.trains is False and is_settled:
+            return False
+        rivals = [r for r in self._roles.values() if r.trains is not False and r is not role]
+        if not role.shuffles and any(rival.shuffles for rival in rivals):
+            return False
+        rival_sizes = (_size_as_rival(r, role) for r in rivals if r.shuffles == role.shuffles)
+        is_largest = (role.size or math.inf) >= max(rival_sizes, default=0)
+        if not role.shuffles or role.trains is False:
+            return is_largest and activity.has_new_optimizer
+
+        # A shuffling loader that was never read needs any two of three signs.
+        is_new = activity.has_new_optimizer or role.created_at_step == activity.counts.steps
+        is_in_train_mode = not activity.is_evaluating
+        if is_largest:
+            # It may be new in eval mode: a script loads a pretrained model, or evaluates first.
+            # It may be old in train mode: a script creates the loader of a later phase up front.
+            return is_new or is_in_train_mode
+        # A smaller loader needs both other signs, as when a script fine-tunes on less data.
+        return is_new and is_in_train_mode
+
+    # Lengths.
+
+    def should_shard_length(self, role: LoaderRole, open_pass_trains: bool | None) -> bool:
+        """Returns whether the script gets a sharded length, and records the guess to verify later.
+
+        Args:
+            role: the loader's role.
+            open_pass_trains: whether a running pass over the loader trains; None if unknown.
+        """
+        if self.declared_accumulation:
+            self.declare(role, self.declared_accumulation)
+        if role.stays_unsharded:
+            return False
+        if open_pass_trains is not None or self.declared_accumulation:
+            return open_pass_trains is not False
+        activity = self._activity
+        frame = frame_of_script()
+        stack = stack_of_script()
+        if frame is None or role.declared is False:
+            return bool(role.trains)
+        follows_eval_pass = _is_next_to_eval_pass(role, activity.counts.steps, stack)
+        # A mean such as `total / len(loader)` needs the length of the pass that has just ended.
+        if (follows_eval_pass or role.trains) and divides_by_result(frame):
+            return not follows_eval_pass
+        if not torch.is_grad_enabled():
+            return False
+        is_sharded = role.length_is_sharded.get(stack)
+        if is_sharded is None:
+            is_sharded = self._is_likely_to_train(role) and not self._is_about_to_evaluate(role)
+            if _uses_length(frame) and not role.declared:
+                role.unverified_lengths[stack] = is_sharded, activity.counts.steps
+                if is_sharded and follows_eval_pass and not role.trains:
+                    self._warn_of_sharded_length(role, stack)
+        if is_sharded and activity.has_new_optimizer and _uses_length(frame):
+            self.length_was_used = True
+        return is_sharded
+
+    def _is_about_to_evaluate(self, role: LoaderRole) -> bool:
+        """Returns whether a function that evaluates on a training loader asks before its loop."""
+        activity = self._activity
+        if not activity.is_evaluating or activity.has_new_optimizer or role.declared:
+            return False
+        if not role.training_functions:
+            return False
+        frames = (each for each in _script_frames() if each.f_code not in role.training_functions)
+        return any(map(has_loop_ahead, frames))
+
+    def _warn_of_sharded_length(self, role: LoaderRole, stack: CallStack) -> None:
+        self.warn(
+            role,
+            "has yielded all its batches to a pass that does not train, but %s got the length of "
+            "this machine's part. A mean over that length is too large: count the batches, or ask "
+            f"for the length under torch.no_grad(). {own_data_hint()}",
+            format_source_line(stack),
+        )
+
+    def check_length(self, role: LoaderRole, batches: int) -> None:
+        """Warns if a whole training pass has had another number of batches than was told."""
+        told = role.told_length
+        role.told_length = 0  # A sampler may have another length in the next epoch.
+        if told not in (0, batches):
+            self.warn(
+                role,
+                "has yielded %d batches in an epoch, but its length was %d. What the script does "
+                "at its last batch, such as validating or saving, may be left out. Let `__len__` "
+                f"count the batches of a whole pass. {own_data_hint()}",
+                batches,
+                told,
+            )
+
+    # Passes.
+
+    def expects_training(self, role: LoaderRole, stack: CallStack) -> tuple[bool, bool]:
+        """Returns whether a pass that starts now is expected to train, and if that is certain."""
+        if self.declared_accumulation:
+            self.declare(role, self.declared_accumulation)
+        grad_enabled = torch.is_grad_enabled()
+        known = role.pass_trained.get(stack)
+        if known is None and role.declared is not None:
+            known = role.declared and grad_enabled
+        if known is not None:
+            return known, known
+        is_likely = self._is_likely_to_train(role)
+        calls_backward = loop_calls(sys._getframe(1), "backward")
+        may_train = grad_enabled and not self._activity.is_evaluating
+        if role.shuffles:
+            # A wrong guess only changes an order that is random anyway, so one sign is enough.
+            is_expected = calls_backward or (is_likely and may_train)
+            is_certain = calls_backward and is_likely
+            return is_expected, is_certain
+        is_certain = calls_backward and may_train and (is_likely or role.trains is None)
+        return is_certain, is_certain
+
+    def record_training_pass(self, role: LoaderRole, stack: CallStack) -> None:
+        """Records that a pass feeds training, and verifies the lengths that were given earlier."""
+        for length_stack, (was_sharded, _) in role.unverified_lengths.items():
+            role.length_is_sharded[length_stack] = True
+            if not was_sharded:
+                if not role.trains:
+                    role.stays_unsharded = True  # The script may rely on getting that many batches.
+                if role.stays_unsharded:
+                    consequence = "So it is not sharded, and each machine trains on all of it."
+                else:
+                    consequence = "A schedule that was made from that length is too long."
+                self.warn(
+                    role,
+                    "trains, but %s got its unsharded length. %s Create the loader with "
+                    f"shuffle=True, and call len() before the first step. {own_data_hint()}",
+                    format_source_line(length_stack),
+                    consequence,
+                )
+        role.unverified_lengths.clear()
+        role.trains = True
+        role.pass_trained[stack] = True
+        role.last_eval_pass = None
+        role.training_functions.update(frame.f_code for frame in _script_frames())
+
+    def record_eval_pass(self, role: LoaderRole, stack: CallStack) -> None:
+        """Records that a pass ended without training, and verifies the lengths given earlier."""
+        steps = self._activity.counts.steps
+        role.trains = bool(role.trains)
+        role.pass_trained[stack] = False
+        # A generator or a progress bar may lie between the loader and the function that reads it.
+        readers = [frame for frame in _script_frames() if not _is_iterator_wrapper(frame)]
+        role.last_eval_pass = steps, _stack_of(readers)[1:]
+        for length_stack, (was_sharded, asked_at_step) in list(role.unverified_lengths.items()):
+            was_for_this_pass = _is_next_to_eval_pass(role, asked_at_step, length_stack)
+            may_train = role.trains or self._is_likely_to_train(role)
+            if was_sharded and (was_for_this_pass or not may_train):
+                self._warn_of_sharded_length(role, length_stack)
+            if was_for_this_pass or not (role.trains and was_sharded):
+                # If the loader is still likely to train, its length may have been for a schedule.
+                role.length_is_sharded[length_stack] = may_train and not role.trains
+                del role.unverified_lengths[length_stack]
+
+    def warn(self, role: LoaderRole, text: str, *values: object) -> None:
+        """Logs a warning about a loader, once for each source line that creates loaders."""
+        if (role.source_line, text) not in self._warned and is_first_rank():
+            self._warned.add((role.source_line, text))
+            log_warning("loader-guess", f"the loader of %s {text}", role.source_line, *values)
+
+
+def _size_as_rival(rival: LoaderRole, role: LoaderRole) -> float:
+    """Returns the size that `role` must reach to count as at least as large as `rival`."""
+    size: float = rival.size
+    if not size and rival.trains:
+        size = math.inf
+    # An older loader counts half: a cross-validation fold may be a little smaller than the last.
+    is_older = rival.created_at_step < role.created_at_step
+    return size / (2 if is_older else 1)
+
+
+def _is_next_to_eval_pass(role: LoaderRole, steps: int, stack: CallStack) -> bool:
+    """Returns whether a call is in the same function and step as the loader's last evaluation."""
+    if role.last_eval_pass is None:
+        return False
+    eval_step, callers = role.last_eval_pass
+    if eval_step != steps:
+        return False
+    return len(stack) > len(callers) and stack[len(stack) - len(callers) :] == callers
+
+
+def _signature(role: LoaderRole) -> tuple[object, ...]:
+    return role.shuffles, role.batch_size, role.size
+
+
+def is_first_rank() -> bool:
+    """Returns whether this process is its machine's rank 0, or has no process group."""
+    if dist.is_available() and dist.is_initialized():
+        return dist.get_rank() == 0
+    return True
+
+
+def local_ranks() -> int:
+    """Returns the number of ranks in this machine."""
+    return dist.get_world_size() if dist.is_available() and dist.is_initialized() else 1
+
+
+def is_read_by_trainer() -> bool:
+    """Returns False if the script reads a trainer's loader itself, as to compute its mean."""
+    frames = _script_frames()
+    if any(frame.f_code.co_name == "get_batch_samples" for frame in frames):
+        return True
+    return any(package_of(frame) in TRAINER_PACKAGES for frame in frames[:1])
+
+
+def _script_frames() -> list[FrameType]:
+    """Returns the calling frames outside the packages in `LIBRARY_PACKAGES`, innermost first."""
+    frame: FrameType | None = sys._getframe(1)
+    found = []
+    while frame is not None:
+        if package_of(frame) not in LIBRARY_PACKAGES:
+            found.append(frame)
+        frame = frame.f_back
+    return found
+
+
+def frame_of_script() -> FrameType | None:
+    """Returns the script's innermost frame on the current call stack."""
+    return next(iter(_script_frames()), None)
+
+
+def stack_of_script() -> CallStack:
+    """Returns the script's source lines on the current call stack."""
+    return _stack_of(_script_frames())
+
+
+def _stack_of(frames: list[FrameType]) -> CallStack:
+    return tuple((frame.f_code.co_filename, frame.f_lineno) for frame in frames)
+
+
+def _is_iterator_wrapper(frame: FrameType) -> bool:
+    is_generator = bool(frame.f_code.co_flags & inspect.CO_GENERATOR)
+    return is_generator or package_of(frame) in PROGRESS_BAR_PACKAGES
+
+
+def format_source_line(stack: CallStack) -> str:
+    """Returns the innermost source line as the log shows it, such as `train.py:12`."""
+    if not stack:
+        return "the script"
+    filename, line_number = stack[0]
+    return f"{Path(filename).name}:{line_number}"
+
+
+def _uses_length(frame: FrameType) -> bool:
+    """Returns whether the frame's result may depend on the length that it asks for.
+
+    That is not so for a progress bar, a `print`, or `list(loader)`, which only reserves memory.
+    """
+    source = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
+    calls_len = "len" in source if source else "len" in frame.f_code.co_names
+    if not calls_len or package_of(frame) in PROGRESS_BAR_PACKAGES:
+        return False
+    return not PRINT_STATEMENT.match(source)
+
+
+def only_shows_length() -> bool:
+    """Returns whether the script asks for a length to print it, or for a progress bar."""
+    frame = frame_of_script()
+    return frame is not None and not _uses_length(frame)
+
+
+def purpose_of_length(role: LoaderRole) -> Literal["bar", "mean", "count"]:
+    """Returns what a length is for: a progress bar, a mean over the last epoch, or anything."""
+    frame = frame_of_script()
+    if frame is None:
+        return "count"
+    if package_of(frame) in PROGRESS_BAR_PACKAGES:
+        return "bar"
+    if role.trains and role.training_functions and divides_by_result(frame):
+        return "mean"
+    return "count"
+
+
+def sampler_chain(holder: Any) -> list[Any]:
+    """Returns a loader followed by its nested samplers, outermost first."""
+    for name in ("batch_sampler", "sampler"):
+        inner = getattr(holder, name, None)
+        if inner is not None:
+            return [holder, *sampler_chain(inner)]
+    return [holder]

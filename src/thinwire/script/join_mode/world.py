@@ -1,0 +1,338 @@
+"""Connects what a machine's script does to the kinds of steps in stepping/."""
+
+from __future__ import annotations
+
+import atexit
+import inspect
+from collections.abc import Sequence
+from functools import partial
+from types import FrameType
+from typing import Any, cast
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from thinwire.base.command import ON_ROUNDS
+from thinwire.base.ending import ending_error, has_failed
+from thinwire.base.heap import Wrapper
+from thinwire.base.log import LOG
+from thinwire.base.warning import log_warning, warn, warn_once
+from thinwire.coordination.membership.arrival import stand_by
+from thinwire.coordination.membership.waits import OFFLINE_AFTER
+from thinwire.errors import ConfigError, ThinwireError
+from thinwire.local_steps.optimizer import LocalSGD
+from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.parameters import unwrapped_module
+from thinwire.local_steps.worker.site import is_sharded
+from thinwire.script.follower import World
+from thinwire.script.join_mode.data.loaders import MachineData
+from thinwire.script.join_mode.launcher import launcher_channel
+from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
+from thinwire.script.join_mode.optimizers.ddp import DDPTracker
+from thinwire.script.join_mode.optimizers.roster import OptimizerRoster
+from thinwire.script.join_mode.process.experiment import confirm_run
+from thinwire.script.join_mode.process.fallback import fall_back
+from thinwire.script.join_mode.process.machine import (
+    own_ranks,
+    stop_threads,
+)
+from thinwire.script.join_mode.process.store import of_first_rank, training_driver
+from thinwire.script.join_mode.split.terms import mark_loss_scale
+from thinwire.script.join_mode.stepping.kind import Stepping
+from thinwire.script.join_mode.stepping.local import LocalStepping
+from thinwire.script.join_mode.stepping.questions import RankQuestions
+from thinwire.script.join_mode.stepping.synchronous import SynchronousStepping
+from thinwire.script.join_mode.watch.advice import option_for_shards
+from thinwire.script.join_mode.watch.roles import is_first_rank
+from thinwire.script.join_mode.watch.train_mode import TrainModeWatch
+from thinwire.script.loads import LOADED_STATES, SCRIPT_STEPS_KEY, WAS_LOADED
+from thinwire.script.manual_steps import MAX_PASSES_WITHOUT_STEP
+from thinwire.script.models import FlatWeights, models_of
+from thinwire.script.rounds import ScriptRounds
+from thinwire.trainers.follow import Skipper
+from thinwire.trainers.rollouts import callers
+
+NO_STEP = (
+    "no optimizer has stepped the parameters of an nn.Module, so the machines have exchanged "
+    "nothing. Put the tensors that train into a module, as nn.Parameter"
+)
+CHECKPOINT_OF_ONE = (
+    "the trainer resumes at step %d from a checkpoint that was not saved while machines trained "
+    "together. If one machine has saved it, give --batch split, or divide the batch size by %d. "
+    "Otherwise each of those steps now counts for more samples than it had: data is left out, and "
+    "training ends early or takes no step at all"
+)
+FAILED_ON_CUT_BATCH = (
+    "the script has failed at its first batches, which were cut to this machine's part. If it "
+    "needs batches of exactly %d samples, start a new run with %s"
+)
+OWN_ROUNDS = (
+    "this script runs rounds of thinwire itself, so --join and --listen cannot add theirs. Use the "
+    "script without thinwire, or give it group=tw.Bucket(...)"
+)
+OWN_GROUP = (
+    "this script reaches its other workers by its own group=, so --join and --listen add nothing. "
+    "Run it without them"
+)
+TRAINS_ALONE = "this machine trains alone, and no other one can take a part of its steps: %s"
+MAX_WATCHED_OPTIMIZERS = 8
+"""The most optimizers whose models are watched before the first step. Each one costs a search."""
+
+
+class JoinedWorld(World):
+    """Follows a machine's script, and gives each of its optimizers one kind of steps.
+
+    Args:
+        data: this process's data sharding, which is told what the script does.
+
+    Attributes:
+        roster: the script's optimizers.
+        reporter: the roster's.
+        local: the kind of steps that serves every optimizer.
+        synchronous: the other kind.
+    """
+
+    has_run_for_each_optimizer = True
+
+    def __init__(self, data: MachineData) -> None:
+        atexit.register(stop_threads)  # First, so that it runs after the last round.
+        super().__init__()
+        self._data = data
+        self._activity = data.activity
+        self._train_mode = TrainModeWatch(self._mode_is_train)
+        self.roster = OptimizerRoster(data, self.follower, self._train_mode.stepped)
+        self.reporter = self.roster.reporter
+        self._activity.loaded_position = self.roster.loaded_position
+        self.wrappers = DDPTracker(self.follower)
+        self.local = LocalStepping(self.roster, self.wrappers, self._train_mode)
+        self.synchronous = SynchronousStepping(self.roster, self.local)
+        self._kinds: tuple[Stepping, ...] = self.synchronous, self.local
+        if (channel := launcher_channel()) is not None:
+            data.splitter.on_part = RankQuestions(
+                self.roster, channel, self.script_steps
+            ).part_begins
+        self._optimizers = 0
+        self._is_unshared = False
+        # Call sites that step no module, as in an adversarial attack with an optimizer per batch.
+        self._without_model: set[object] = set()
+        if not data.is_elastic:
+            data.splitter.fall_back = partial(fall_back, data)
+        ON_ROUNDS.append(self._rounds_begin)
+        atexit.register(self._warn_if_untrained, 1)
+        atexit.register(self._explain_early_failure)
+
+    def optimizer_made(self, optimizer: Optimizer) -> None:
+        """Watches its models, since a policy's first rollout comes before its first step."""
+        follower = self.follower
+        self._optimizers += 1
+        has_begun = bool(follower.passes or follower.has_trained or follower.ignores_steps)
+        if self._optimizers <= MAX_WATCHED_OPTIMIZERS and not has_begun and params_of(optimizer):
+            for model in self._find_models(optimizer):
+                follower.evaluation.watch_early(model)
+                self._activity.models.add(unwrapped_module(model))
+        # An attack creates an optimizer for its inputs, and our probes create one for a tiny model.
+        is_of_script = not any(rounds.is_stepping for rounds in follower.rounds)
+        if is_of_script and any(isinstance(p, nn.Parameter) for p in params_of(optimizer)):
+            self._activity.capture_script_seeds()
+            self._activity.has_new_optimizer = True
+            self.roster.new[optimizer] = follower.passes
+            if has_begun:  # The models of an earlier fold say nothing of what the script does now.
+                self._activity.models.clear()
+
+    def trainer_resumes(self, step: int) -> None:
+        """Warns if a trainer's count of steps comes from a checkpoint of unsharded data."""
+        self.roster.step_of_trainer = step if self._data.splits_steps else 0
+        loaded = [each for each in self.roster.new if each in WAS_LOADED]
+        is_ours = any(SCRIPT_STEPS_KEY in state for state in LOADED_STATES.values())
+        has_shards = self._data.sharding_enabled and not self._data.splits_steps
+        if step and loaded and not is_ours and has_shards and is_first_rank():
+            log_warning("partial-resume", CHECKPOINT_OF_ONE, step, self._data.machines)
+
+    def script_steps(self) -> int:
+        """Returns the steps of the newest optimizer that trains; 0 if there is none."""
+        steps = [rounds.script_steps for rounds in self.follower.rounds]
+        plain = (*self.follower.deferred.values(), *self.follower.synchronous.values())
+        steps += [cast(CountedSteps, each).steps for each in plain]
+        return steps[-1] if steps else 0
+
+    def scaler_steps(self, scaler: Any) -> None:
+        """Keeps the scaler's factor out of the loss that is reported."""
+        if self.reporter is not None:
+            self.reporter.scaler_steps(scaler)
+
+    def mode_is_eval(self, module: nn.Module, caller: FrameType) -> None:
+        """Begins an evaluation, if the script has called `eval()` of a whole model."""
+        if unwrapped_module(module) in self._activity.models:
+            self.follower.evaluation.catch_up()
+            if any(rounds.is_stepping for rounds in self.follower.rounds):
+                return  # A closure updates its metrics in eval mode.
+            self._train_mode.start()
+            # A function that only evaluates, and restores train mode before it returns.
+            names = caller.f_code.co_names
+            is_apart = "backward" not in names and caller.f_code.co_name != "<module>"
+            self._activity.on_evaluation_begin(ends_visibly=is_apart and "train" in names)
+        if any(module is model for rounds in self.follower.rounds for model in rounds.models):
+            self.follower.evaluation.mode_is_eval(module)
+
+    def _mode_is_train(self, module: nn.Module) -> None:
+        """Ends an evaluation amid training, if the script calls `train()` of a whole model."""
+        if module in self._activity.models:
+            amid = any(each.saved_position() for each in self._data.open_passes())
+            if amid or not (self._activity.has_loader or self._activity.has_new_optimizer):
+                self._activity.resume_per_machine_rng()
+
+    def backward_begins(self, losses: Any) -> None:
+        """Records the loss, and warns if a script computes gradients but never steps a model."""
+        self._activity.on_backward()
+        if self._data.splits_steps and not self._activity.is_evaluating:
+            self._data.splitter.look_at(losses)
+        if self.reporter is not None and not self._activity.is_evaluating:
+            self.reporter.backward_begins(losses)
+        for kind in self._kinds:
+            kind.backward_begins()
+        if self.follower.passes == MAX_PASSES_WITHOUT_STEP:
+            self._warn_if_untrained(MAX_PASSES_WITHOUT_STEP)
+
+    def backward_ended(self) -> None:
+        """Lets synchronous steps average a gradient that is complete."""
+        if self._data.splits_steps:
+            self._data.splitter.backward_ended()
+        for kind in self._kinds:
+            kind.backward_ended()
+
+    def gradients_are_needed(self, params: Sequence[Tensor]) -> None:
+        """Runs before the script clips or unscales the gradients of these tensors."""
+        for kind in self._kinds:
+            kind.gradients_are_needed(params)
+
+    def scaler_scales(self, scaler: Any, scaled: Any) -> None:
+        """Notes the scaler whose factor the next gradients have, and its scaled loss."""
+        mark_loss_scale(scaled)
+        for kind in self._kinds:
+            kind.scaler_scales(scaler)
+
+    def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
+        """Returns what tells a trainer how many steps to skip; `last` if that still holds."""
+        skippers = (kind.skipper(last, steps_of_epoch) for kind in self._kinds)
+        return next((each for each in skippers if each is not None), None)
+
+    def _explain_early_failure(self) -> None:
+        splitter = self._data.splitter
+        cut = self._data.dealer.cut
+        cut_parts = sum(1 for part in splitter.parts if part.fraction < 1)
+        is_of_script = has_failed() and not isinstance(ending_error(), ThinwireError)
+        if is_of_script and cut.unit == "sample" and 0 < cut_parts <= 2:
+            LOG.info(FAILED_ON_CUT_BATCH, cut.items, option_for_shards())
+
+    def _warn_if_untrained(self, least: int) -> None:
+        # Gradients may also come from `torch.func`, without a backward pass.
+        attempts = self.follower.passes
+        if self._without_model:
+            attempts += 1
+        has_tried = least <= attempts <= MAX_PASSES_WITHOUT_STEP + 1
+        if has_tried and not (self.roster.numbers or self._is_unshared or has_failed()):
+            log_warning("no-rounds", NO_STEP)
+
+    def models_of(self, optimizer: Optimizer) -> list[nn.Module]:
+        """Returns the modules that an optimizer trains; where a script wraps some, only those."""
+        follower = self.follower
+        params = params_of(optimizer)
+        known = {id(p) for rounds in follower.rounds for _, p in rounds.worker.named}
+        is_shared = any(id(p) in known for p in params)
+        call_site = (*(p.shape for p in params), *callers(inspect.currentframe()))
+        if call_site in self._without_model and not is_shared:
+            return []
+        models = self._find_models(optimizer)
+        if not models:
+            self._without_model.add(call_site)
+            return []
+        is_shared = is_shared or any(m in old.models for old in follower.rounds for m in models)
+        if is_shared or any(isinstance(m, Wrapper) for m in models) or any(map(is_sharded, params)):
+            return models
+        # As under DDP, an unwrapped model is not shared: it may be a probe that one rank trains.
+        wraps = any(each.wrapper() is not None for each in follower.wrapped)
+        is_further = follower.has_trained and optimizer not in follower.plain
+        if wraps or (is_further and own_ranks()[1] > 1):
+            warn(
+                "per-rank-tensors",
+                f"the ranks do not share the {type(models[0]).__name__} that "
+                f"{type(optimizer).__name__} steps, so each machine trains its own. To share it, "
+                "wrap it in DistributedDataParallel",
+            )
+            return []
+        return models
+
+    def _find_models(self, optimizer: Optimizer) -> list[nn.Module]:
+        try:
+            return models_of(optimizer)
+        except FlatWeights as error:
+            self.cannot_share(str(error))
+            return []
+
+    def trains_alone(self, optimizer: Optimizer) -> None:
+        """Warns of tensors outside any module; `models_of` has named an unshared module."""
+        is_alone = self._data.machines == 1 or self._is_unshared
+        if not is_alone and is_first_rank() and not models_of(optimizer):
+            warn_once(
+                "per-rank-tensors",
+                f"{type(optimizer).__name__} keeps stepping tensors of no module, the first of "
+                f"shape {tuple(params_of(optimizer)[0].shape)}, so each machine trains its own. "
+                "To share them, put them into an nn.Module, as nn.Parameter",
+            )
+
+    def cannot_share(self, why: str) -> None:
+        """Lets the first machine train alone, unless it must begin together with others."""
+        data = self._data
+        channel = launcher_channel()
+        if not data.is_elastic or (data.machine and channel is None):
+            raise ConfigError(why)
+        if data.machine and channel is not None and not self._is_unshared:
+            waiting = partial(stand_by, data.machine, channel, why, OFFLINE_AFTER)
+            of_first_rank(lambda: training_driver().drive(waiting()), *own_ranks())
+        self._is_unshared = True
+        data.splitter.trains_alone()
+        if is_first_rank():
+            warn_once("whole-steps", TRAINS_ALONE % why)
+
+    def _rounds_begin(self, rounds: LocalSGD) -> None:
+        if not isinstance(rounds, ScriptRounds):
+            self.leave_to_own_rounds(reaches_others=not rounds.worker.members.fixed)
+
+    def leave_to_own_rounds(self, reaches_others: bool) -> None:
+        """Leaves the script to its own rounds."""
+        if not reaches_others:
+            self.cannot_share(OWN_ROUNDS)
+            return
+        if not self._data.is_elastic:
+            raise ConfigError(OWN_GROUP)
+        # No machine stands by, since the script's group would wait for it.
+        self._is_unshared = True
+        self._data.splitter.trains_alone()
+        if is_first_rank():
+            warn_once("whole-steps", OWN_GROUP)
+
+    def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
+        """Gives an optimizer the first kind of steps that it can take."""
+        follower = self.follower
+        plain = follower.deferred.pop(optimizer, None) or follower.synchronous.pop(optimizer, None)
+        if plain is not None:
+            self.local.take_over(cast(CountedSteps, plain), optimizer, models)
+            return
+        confirm_run(self.roster.steps_of(optimizer))
+        number = self.roster.number_of(optimizer)
+        for kind in self._kinds:
+            if kind.attach(optimizer, number, models):
+                return
+
+    def before_step(self, rounds: ScriptRounds) -> bool:
+        """Ends an optimizer's rounds if it is alone, or a later phase is due; returns if it has."""
+        return self.local.before_step(rounds)
+
+    def script_has_ended(self) -> None:
+        """Compares the machines' saves. A script may still save after its process group is gone."""
+        for kind in self._kinds:
+            kind.script_has_ended()
+        if self.reporter is not None and not has_failed():
+            self.reporter.script_has_finished()
+        self.follower.saves.post()
+        self.follower.saves.compare()

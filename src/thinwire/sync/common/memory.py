@@ -1,0 +1,85 @@
+"""Chooses where the buffers of synchronous steps live: on the GPU if it has room, else the host."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+import torch
+from torch import Tensor
+
+from thinwire import kernels
+from thinwire.base.flat import common_device
+from thinwire.base.log import LOG
+from thinwire.base.streams import empty_cache, has_streams, memory_of
+from thinwire.base.units import format_size
+from thinwire.local_steps.worker.devices import GpuBudget, bytes_on_cards
+from thinwire.sync.reducer.mean import GradientMean
+
+BUFFER_BYTES = 12
+"""What a `GradientMean` keeps for each parameter."""
+SCRATCH_BYTES = 8
+"""The bodies and the temporaries of a bucket, which one large tensor may fill."""
+FIRST_STEP_COPIES = 3
+"""A first step of Adam adds so many copies of the weights: two of state, and one temporary."""
+
+
+def compile_kernels(params: Sequence[Tensor], asked: object) -> None:
+    """Compiles a GPU's kernels while no other machine waits for this one."""
+    if asked != "cpu":
+        kernels.usable(common_device(params[:1]))
+
+
+class MeanPlacement:
+    """Makes the `GradientMean` of each optimizer of this process; `asked` is `--set outer_on`."""
+
+    def __init__(self, asked: object) -> None:
+        self._asked = asked
+        self._largest_fraction = 0.0
+        # The bytes that each optimizer has had on a GPU. Later peaks include them.
+        self._granted: dict[int, int] = {}
+        self._has_logged = False
+
+    def part_ends(self, fraction: float) -> None:
+        """Notes that the script has computed this fraction of a batch at once."""
+        self._largest_fraction = max(self._largest_fraction, fraction)
+
+    def new_mean(self, params: Sequence[Tensor], number: int, has_stepped: bool) -> GradientMean:
+        """Returns the mean of an optimizer's gradients.
+
+        Args:
+            params: the tensors that it trains.
+            number: its own.
+            has_stepped: whether it has taken two steps in this process, so that its peak is known.
+        """
+        asked = self._asked
+        if asked == "cpu" or not has_streams(params[0].device):
+            return GradientMean(params, number, on_host=asked == "cpu")
+        entries = sum(p.numel() for p in params)
+        needed = (BUFFER_BYTES + SCRATCH_BYTES) * entries
+        has_fitted = needed <= self._granted.pop(number, 0)
+        free = self._free(params, has_stepped)
+        if asked == "model" or has_fitted or needed <= free:
+            empty_cache()  # Else they would split the free blocks that activations need again.
+            with suppress(torch.cuda.OutOfMemoryError):  # Another program may have been quicker.
+                mean = GradientMean(params, number)
+                self._granted[number] = needed
+                return mean
+        if not self._has_logged:
+            self._has_logged = True
+            LOG.info(
+                "the script leaves %s of GPU memory, and synchronous steps would use up to %s. So "
+                "their buffers are on the host, where they are slower",
+                format_size(free), format_size(needed),
+            )  # fmt: skip
+        return GradientMean(params, number, on_host=True)
+
+    def _free(self, params: Sequence[Tensor], has_stepped: bool) -> int:
+        budget = GpuBudget(params[:1])
+        budget.step_ends()
+        memory = memory_of(params[0].device)
+        # Its share grows when another machine leaves.
+        unseen = int((memory.peak - memory.used) * (1 / (self._largest_fraction or 1) - 1))
+        if not has_stepped:
+            unseen += FIRST_STEP_COPIES * bytes_on_cards(list(params))
+        return max(0, budget.free().at_peak - unseen - sum(self._granted.values()))

@@ -1,0 +1,255 @@
+"""The objects that `connect` was given, as the entries of a state.
+
+model/0/NAME     a tensor of the first module that trains; a frozen one only for an export
+export/0         what `thinwire export` needs beside those
+object/2         the `state_dict` of the third object, without what the next line has
+object/2/KEY     an entry of any other module, or an optimizer's state of one tensor
+signature        what the objects are
+    trains           the `requires_grad` of each parameter
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from copy import deepcopy
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.optim import LBFGS, Optimizer
+
+from thinwire.base import tensor_file
+from thinwire.base.flat import unwrapped_name
+from thinwire.base.private_apis.torch import persistent_buffers
+from thinwire.errors import ConfigError
+from thinwire.local_steps.worker.fingerprints import fingerprints_of, may_be_same
+from thinwire.local_steps.worker.held import params_of
+from thinwire.local_steps.worker.model_files import files_beside
+from thinwire.local_steps.worker.statistics import layers_of
+
+OF_MACHINE = ("fused", "foreach", "capturable")
+"""These say how a machine computes a step, and so are not taken from another one."""
+_FROZEN = "frozen "
+
+
+class Objects:
+    """Checks, reads and loads them.
+
+    Attributes:
+        optimizers: at least one.
+        device: of the first tensor that trains.
+
+    Raises:
+        ConfigError: one of them cannot be sent, or they cannot take synchronous steps.
+    """
+
+    def __init__(self, objects: Sequence[Any]) -> None:
+        self._objects = list(objects)
+        self._modules = {n: each for n, each in enumerate(objects) if isinstance(each, nn.Module)}
+        self.optimizers = [each for each in objects if isinstance(each, Optimizer)]
+        self._scalers = [each for each in objects if isinstance(each, torch.amp.GradScaler)]
+        # By id; a loop may freeze them later.
+        self._changing: set[int] = set()
+        self._check()
+        self.device = self.trained()[0].device
+        held = {id(p) for each in self.optimizers for p in params_of(each)}
+        trains = {n: any(id(p) in held for p in m.parameters()) for n, m in self._modules.items()}
+        self._main = next(number for number in trains if trains[number])
+        self._layers = [e for n, m in self._modules.items() if trains[n] for e in layers_of(m)]
+        # Such as an EMA.
+        others = (module for number, module in self._modules.items() if not trains[number])
+        self._changing |= {id(p) for module in others for p in module.parameters()}
+
+    def trained(self, optimizer: Optimizer | None = None) -> list[Tensor]:
+        """Returns the tensors that one optimizer trains now, or that any does."""
+        chosen = self.optimizers if optimizer is None else [optimizer]
+        found = {id(p): p for each in chosen for p in params_of(each) if p.requires_grad}
+        self._changing.update(found)
+        return list(found.values())
+
+    def statistics(self) -> list[Tensor]:
+        """Returns the running statistics of normalization layers."""
+        return [t for layer in self._layers for t in layer.tensors() if t.is_floating_point()]
+
+    def buffers(self) -> list[Tensor]:
+        """Returns all that belong to a module's state."""
+        named = (pair for module in self._modules.values() for pair in persistent_buffers(module))
+        return [each for _, each in named if isinstance(each, Tensor)]
+
+    def weights(self) -> dict[str, Tensor]:
+        """Returns the parameters that have changed, or may, by their place among all."""
+        every = self._parameters()
+        return {str(place): p for place, p in enumerate(every) if id(p) in self._changing}
+
+    @property
+    def scaler(self) -> Any:
+        """The `GradScaler`; None without one."""
+        return self._scalers[0] if self._scalers else None
+
+    def loss_scale(self) -> float:
+        """Returns the factor in the gradients."""
+        return float(self._scalers[0].get_scale()) if self._scalers else 1.0
+
+    def outline(self) -> dict[str, str]:
+        """Returns the kind of each object, and the shape of each parameter."""
+        found = {}
+        for number, each in enumerate(self._objects):
+            kind = "Module" if number in self._modules else type(each).__name__
+            found[f"argument {number + 1} of connect()"] = f"a {kind}"
+        for number, module in self._modules.items():
+            for name, p in module.named_parameters():
+                found[self._place(number, name)] = f"of shape {tuple(p.shape)}"
+        return found
+
+    def signature(self) -> dict[str, str]:
+        """Returns the outline, and fingerprints of the frozen tensors, which are not sent."""
+        found = self.outline()
+        for number, module in self._modules.items():
+            frozen = fingerprints_of(module, self._changing).items()
+            found |= {_FROZEN + self._place(number, name): each for name, each in frozen}
+        return found
+
+    def mismatch(self, signature: Mapping[str, str], here: str, there: str) -> str:
+        """Returns how other objects differ from these, with words for both sides; or ""."""
+        own = self.signature()
+        for name in {**own, **signature}:
+            ours = own.get(name, "missing")
+            theirs = signature.get(name, "missing")
+            if not name.startswith(_FROZEN):
+                if ours != theirs:
+                    return f"{name} is {theirs} {there}, and {ours} {here}"
+            elif name in own and name in signature and not may_be_same(ours, theirs):
+                return (
+                    f"the {name} has other values {there}. If the loop changes it, give its module "
+                    "to connect() as an argument of its own"
+                )
+        return ""
+
+    def entries(self, with_frozen: bool = False) -> dict[str, Any]:
+        """Returns their state; tensors are not copied."""
+        entries: dict[str, Any] = {"signature": self.outline()}
+        entries["trains"] = [p.requires_grad for p in self._parameters()]
+        for number, each in enumerate(self._objects):
+            if number in self._modules:
+                entries |= self._entries_of_module(number, with_frozen)
+                continue
+            state = _state_of(each)
+            if isinstance(each, Optimizer):
+                entries |= {f"object/{number}/{n}": of for n, of in state["state"].items()}
+                state = {**state, "state": {}}
+            entries[f"object/{number}"] = state
+        return entries
+
+    def load(self, entries: Mapping[str, Any], with_optimizers: bool = True) -> None:
+        """Loads what `entries` has returned; raises a ConfigError if that is of other objects."""
+        if why := self.mismatch(entries.get("signature", {}), "here", "in the run's stored state"):
+            raise ConfigError(f"{why}. For a new run, name another folder")
+        for p, trains in zip(self._parameters(), entries["trains"], strict=False):
+            p.requires_grad_(trains)
+            p.grad = None
+        for number, each in enumerate(self._objects):
+            if number in self._modules:
+                self._load_module(number, entries)
+                continue
+            if isinstance(each, Optimizer) and not with_optimizers:
+                continue
+            state = deepcopy(entries[f"object/{number}"])
+            if isinstance(each, Optimizer):
+                if len(each.param_groups) != len(state["param_groups"]):
+                    raise ConfigError(
+                        "the run's optimizer has other parameter groups than this one. Add all "
+                        "groups before the loop, and freeze those that train later"
+                    )
+                prefix = f"object/{number}/"
+                keys = (name for name in entries if name.startswith(prefix))
+                state["state"] = {int(k.removeprefix(prefix)): deepcopy(entries[k]) for k in keys}
+                for own, sent in zip(each.param_groups, state["param_groups"], strict=False):
+                    sent.update({key: own[key] for key in OF_MACHINE if key in own})
+                each.state.clear()  # A GPU may have no room for the old state beside the new one.
+            if isinstance(each, torch.Generator):
+                each.set_state(state)
+            elif state or each not in self._scalers:  # The sender's scaler may be disabled.
+                each.load_state_dict(state)
+
+    def _parameters(self) -> list[nn.Parameter]:
+        return list(dict.fromkeys(p for each in self._modules.values() for p in each.parameters()))
+
+    def _place(self, number: int, name: str) -> str:
+        of = f" of argument {number + 1}" if len(self._modules) > 1 else ""
+        return f"parameter {unwrapped_name(name)!r}{of}"
+
+    def _key(self, number: int, name: str, value: Any) -> str:
+        is_exported = number == self._main and isinstance(value, Tensor)
+        return ("model/0/" if is_exported else f"object/{number}/") + unwrapped_name(name)
+
+    def _entries_of_module(self, number: int, with_frozen: bool) -> dict[str, Any]:
+        module = self._modules[number]
+        # An export of adapters needs no base.
+        with_frozen &= number == self._main and not hasattr(module, "peft_config")
+        entries: dict[str, Any] = {}
+        first_names: dict[int, str] = {}
+        tied = {}
+        is_whole = True
+        for name, value in module.state_dict(keep_vars=True).items():
+            key = self._key(number, name, value)
+            if not isinstance(value, nn.Parameter):
+                entries[key] = value
+            elif not (id(value) in self._changing or (with_frozen and type(value) is nn.Parameter)):
+                is_whole = False
+            elif (first := first_names.setdefault(id(value), name)) != name:
+                tied[unwrapped_name(name)] = unwrapped_name(first)
+            else:
+                entries[key] = value.detach()
+        if number == self._main:
+            entries["export/0"] = [files_beside(module), tied, is_whole]
+        return entries
+
+    def _load_module(self, number: int, entries: Mapping[str, Any]) -> None:
+        module = self._modules[number]
+        state = module.state_dict(keep_vars=True)
+        for name, own in list(state.items()):
+            key = self._key(number, name, own)
+            if key not in entries:
+                del state[name]
+                continue
+            state[name] = entries[key]
+            is_frozen = isinstance(own, nn.Parameter) and id(own) not in self._changing
+            if is_frozen and not own.equal(entries[key].to(own)):
+                self._changing.add(id(own))  # It has trained before this machine came.
+        module.load_state_dict(state, strict=False)
+
+    def _check(self) -> None:
+        for number, each in enumerate(self._objects):
+            what = f"argument {number + 1} of connect(), a {type(each).__name__},"
+            has_state = hasattr(each, "state_dict") and hasattr(each, "load_state_dict")
+            if not (has_state or isinstance(each, torch.Generator)):
+                raise ConfigError(
+                    f"{what} lacks state_dict() or load_state_dict(). Give options by name, as in "
+                    "connect(model, optimizer, listen=7077)"
+                )
+            if number not in self._modules and not tensor_file.is_plain(_state_of(each)):
+                raise ConfigError(
+                    f"{what} has a state_dict that only a pickle could send. Let it hold only "
+                    "tensors, numbers, strings, lists and dicts"
+                )
+            if isinstance(each, LBFGS):
+                raise ConfigError(f"{what} decides by this machine's own loss: take another")
+        in_modules = {id(p) for module in self._modules.values() for p in module.parameters()}
+        if not (self.trained() and in_modules):
+            raise ConfigError(
+                "connect() needs a model and its optimizer, with a tensor that trains"
+            )
+        for p in self.trained():
+            if type(p) is not nn.Parameter or p.is_complex() or id(p) not in in_modules:
+                raise ConfigError(
+                    "connect() needs each trained tensor as a plain, real nn.Parameter of one of "
+                    f"its arguments, but a {type(p).__name__} of {p.dtype} is not. Give it every "
+                    "module that trains, unsharded, after any lazy layer has run"
+                )
+        layers = (layer for module in self._modules.values() for layer in module.modules())
+        if any(getattr(layer, "sparse", False) is True for layer in layers):
+            raise ConfigError("connect() needs dense gradients: make embeddings with sparse=False")
+
+
+def _state_of(given: Any) -> Any:
+    return given.get_state() if isinstance(given, torch.Generator) else given.state_dict()

@@ -1,0 +1,111 @@
+"""Records synchronous steps in the file of `thinwire run --log`."""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from thinwire.base.ending import ending_error
+from thinwire.base.log import LOG
+from thinwire.base.platforms import native
+from thinwire.base.system import REAL
+from thinwire.base.warning import log_warning
+from thinwire.coordination.machine.channel import Status
+from thinwire.errors import ConfigError
+from thinwire.runs.command import GAP
+from thinwire.runs.log import RunLog
+
+
+class LoggedStep(NamedTuple):
+    """How an optimizer has taken a step; `gradient_bits` is None on a machine alone."""
+
+    optimizer: int
+    machines: int = 1
+    gradient_bits: int | None = None
+    skipped: bool = False
+
+
+class _Totals(NamedTuple):
+    """A script's counters after some step."""
+
+    step: int = 0
+    seconds: float = 0.0
+    waited: float = 0.0
+    loss_sum: float = 0.0
+    losses: int = 0
+    link: int = 0
+
+
+class StepLog:
+    """Writes a line for each step, and now and then a point of the report's curves.
+
+    The file is opened after the first step: only then is it known where the run continues.
+    """
+
+    def __init__(self, file: Path, parameters: int) -> None:
+        self._file = file
+        self._parameters = parameters
+        self._log: RunLog | None = None
+        self._is_closed = False
+        self._began = REAL.monotonic()
+        self._latest = _Totals()
+        self._at_point = _Totals()
+
+    def step_ends(self, step: LoggedStep, status: Status) -> None:
+        """Writes a step. If the file fails, it warns once, and training goes on."""
+        if self._is_closed:
+            return
+        seconds = REAL.monotonic() - self._began
+        link = max(status.traffic)
+        self._latest = _Totals(
+            status.step, seconds, status.waited, status.loss_sum, status.losses, link
+        )
+        try:
+            log = self._log = self._log or self._open(status.step - 1)
+            log.write("step", step=status.step, **step._asdict())
+            if seconds - self._at_point.seconds >= min(GAP, seconds / 20):
+                self._write_point(log)
+        except (ConfigError, OSError) as error:
+            self._is_closed = True
+            log_warning(
+                "cannot-write", "training continues without --log %s: %s", self._file, error
+            )
+
+    def close(self) -> None:
+        """Ends the log with how the script has ended."""
+        if self._log is not None and not self._is_closed:
+            with suppress(OSError):  # A report then calls the run unfinished.
+                if self._latest != self._at_point:
+                    self._write_point(self._log)
+                self._log.__exit__(None, ending_error(), None)
+        self._is_closed = True
+
+    def make_way(self) -> None:
+        """Leaves the file's name to the log of the rounds that follow."""
+        log = None if self._is_closed else self._log
+        self.close()
+        if log is not None and log.file.is_file() and not log.file.is_symlink():
+            kept = log.file.with_stem(f"{log.file.stem}-synchronous")
+            with suppress(OSError):
+                native.replace(log.file, kept)
+                LOG.info("the log of the steps so far is now %s", kept)
+
+    def _open(self, step: int) -> RunLog:
+        return RunLog(
+            "run", None, {"sync": "gradients"}, self._file, task=Path(sys.argv[0]).name,
+            method="synchronous steps", parameters=self._parameters, from_step=step or None,
+        )  # fmt: skip
+
+    def _write_point(self, log: RunLog) -> None:
+        before = self._at_point
+        latest = self._at_point = self._latest
+        waiting = (latest.waited - before.waited) / ((latest.seconds - before.seconds) or 1.0)
+        metrics = {"percent_of_time_waiting": round(100 * min(1.0, waiting), 1)}
+        if losses := latest.losses - before.losses:
+            metrics["training_loss"] = (latest.loss_sum - before.loss_sum) / losses
+        seconds = round(latest.seconds, 3)
+        log.write(
+            "evaluation", step=latest.step, seconds=seconds, busiest_link=latest.link, **metrics
+        )

@@ -1,0 +1,170 @@
+"""A user's loop as the `Replica` of thinwire/sync/.
+
+Beside the entries of objects.py, a state has:
+
+    position    a `LoopPosition`
+    epochs      see `LoopReplica`
+    rng         the shared state of the global generators
+    sizes/0     those of a codec: 0 for all optimizers together, and else 1 + an optimizer's place
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from thinwire.algorithm.waits import Wait
+from thinwire.base import tensor_file
+from thinwire.coordination.plans.timer import StepTimes
+from thinwire.kernels.gradient_format import BLOCK, blocks_of
+from thinwire.sync.common.memory import MeanPlacement
+from thinwire.sync.common.objects import Objects
+from thinwire.sync.connect.rng import RngState, rng_state, set_rng_state
+from thinwire.sync.costs.admission import Outlook
+from thinwire.sync.costs.choice import StepCosts
+from thinwire.sync.reducer.checksums import are_finite
+from thinwire.sync.reducer.mean import GradientMean
+from thinwire.sync.state.replica import Content
+from thinwire.sync.state.states import Steps
+
+UNTIMED_STEP = 3600.0
+"""Seconds that a step is assumed to take before any is timed, so that no guess costs bits."""
+
+
+@dataclass
+class LoopPosition:
+    """Where a program is.
+
+    Args:
+        steps: that it has taken in all.
+        loop: counts its calls of `steps` and `batches`.
+        index: of the next step in that loop.
+        epoch_rng: with which the loader has begun that loop; empty before.
+    """
+
+    steps: int = 0
+    loop: int = 0
+    index: int = 0
+    epoch_rng: RngState = field(default_factory=dict)
+
+    def advance(self) -> None:
+        """Counts a step."""
+        self.steps += 1
+        self.index += 1
+
+
+class LoopReplica:
+    """Has the user's objects, and what synchronous steps keep for them.
+
+    Attributes:
+        at: the position of their state.
+        epochs: for each call of `Run.epochs`, its latest epoch and the loops before that.
+        times: of the latest steps.
+        means: by the number in "sizes/"; empty while this machine is alone.
+        placement: makes those.
+    """
+
+    can_skip = True
+
+    def __init__(self, objects: Objects, outer_on: object = None) -> None:
+        self.objects = objects
+        self.at = LoopPosition()
+        self.epochs: dict[int, tuple[int, int]] = {}
+        self.times = StepTimes()
+        self.means: dict[int, GradientMean] = {}
+        self.placement = MeanPlacement(outer_on)
+        self._sizes: dict[str, Tensor] = {}
+
+    @property
+    def steps(self) -> Steps:
+        return {0: self.at.steps}
+
+    @property
+    def position(self) -> int:
+        return self.at.steps
+
+    def digest(self) -> int:
+        # Most programs seed only torch, and draw nothing from the other generators.
+        at = self.at.loop, self.at.index
+        checksum = _Checksum()
+        tensor_file.save(
+            [self.objects.entries(), self._all_sizes(), at, torch.get_rng_state()], checksum
+        )
+        return int.from_bytes(checksum.hasher.digest()[:6], "little")
+
+    def signature(self) -> Mapping[str, str]:
+        return self.objects.signature()
+
+    def mismatch(self, signature: Mapping[str, str], machine: int) -> str:
+        why = self.objects.mismatch(signature, "in the run", f"on machine {machine}")
+        if not (why or tensor_file.is_plain(self.objects.entries())):
+            return "a state_dict has classes that only a pickle could send"
+        return why
+
+    def entries(self, content: Content) -> dict[str, Any]:
+        own = {
+            "position": dict(vars(self.at)),
+            "epochs": self.epochs,
+            "rng": rng_state(self.objects.device),
+        }
+        return self.objects.entries(content == "export") | self._all_sizes() | own
+
+    def costs(self, machines: int) -> StepCosts:
+        entries = BLOCK * sum(blocks_of(p.numel()) for p in self.objects.trained())
+        seconds, fraction = self.times.quick() if self.times.steps else (UNTIMED_STEP, 1.0)
+        return StepCosts(seconds / fraction / machines, Wait(), max(BLOCK, entries))
+
+    def outlook(self) -> Outlook:
+        return Outlook(exchanges=max(1, len(self.means)))
+
+    def is_finite(self) -> bool:
+        return are_finite(self.objects.weights().values())
+
+    def load(self, entries: Mapping[str, Any], loop: int) -> None:
+        """Continues from the state of another machine, or a stored one, in the program's loop."""
+        # On its way to a later loop, the program may add parameter groups.
+        self.objects.load(
+            entries, with_optimizers=entries.get("position", {}).get("loop", 0) <= loop
+        )
+        self.epochs = dict(entries["epochs"])
+        self.at = LoopPosition(**entries["position"])
+        set_rng_state(entries["rng"], self.objects.device)
+        self.times.steps.clear()
+        self.drop_means()
+        self._sizes = {name: each for name, each in entries.items() if name.startswith("sizes/")}
+
+    def mean_of(self, number: int, params: list[Tensor]) -> GradientMean:
+        """Returns the mean with this number; a new one if other tensors train than before."""
+        if number in self.means and [*map(id, self.means[number].params)] == [*map(id, params)]:
+            return self.means[number]
+        self.means.pop(number, None)
+        mean = self.means[number] = self.placement.new_mean(
+            params, number, len(self.times.steps) > 1
+        )
+        sizes = self._sizes.pop(f"sizes/{number}", None)
+        if sizes is not None and sizes.shape == mean.flat.shape:
+            mean.codec.sizes.copy_(sizes)
+        return mean
+
+    def drop_means(self) -> None:
+        """Frees their memory. A later group begins with new ones."""
+        self.means = {}
+        self._sizes = {}
+
+    def _all_sizes(self) -> dict[str, Tensor]:
+        return self._sizes | {f"sizes/{n}": mean.codec.sizes for n, mean in self.means.items()}
+
+
+class _Checksum:
+    """A file that only hashes. A CRC would not do, since each tensor is followed by its own."""
+
+    def __init__(self) -> None:
+        self.hasher = hashlib.sha256()
+
+    def write(self, data: Any, /) -> None:
+        self.hasher.update(data)

@@ -1,0 +1,263 @@
+"""The gradient codec: few bits for each entry, with error feedback, on flat buffers.
+
+    u        = factor * gradient + residual             encode, on each worker
+    body     = quantize(u / weights(sizes)), block by block
+    residual = u - decode(own body)                     apply, on each worker, with all bodies
+    gradient = factor * sum of decode(body)
+    sizes    = moving average of |gradient|
+
+Adam divides each entry by its recent size, and so lengthens the errors of small entries. So entries
+of a small size are rounded in finer steps. The sizes come from the mean gradients, so all workers
+know them alike, and they cost no bytes.
+
+Biased, with the bias carried in the residual. An entry of u that is 0 decodes to 0 at every width.
+Magnitudes below 2**-80 count as 0. `thinwire/algorithm/serialization/FORMAT.md` describes a body.
+
+Source: Qsparse-local-SGD (arXiv 1906.02367) with H = 1.
+Differs: it compresses gradients before the optimizer, and scales their entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from copy import copy
+from functools import lru_cache
+
+import torch
+from torch import Tensor
+
+from thinwire import kernels
+from thinwire.base import host
+from thinwire.base.arguments import in_range, one_of, whole
+from thinwire.errors import ConfigError, FrameError
+from thinwire.kernels import gradient_format as form
+
+BITS = form.BITS
+"""The bits that an entry may take. A block's scales add a quarter of a bit."""
+_MOST_ENTRIES = 1 << 62
+
+
+@lru_cache(256, typed=True)
+def encoded_bytes(entries: int, bits: int) -> int:
+    """Returns the exact size of a body.
+
+    Example:
+        >>> encoded_bytes(1280, 4)
+        680
+    """
+    check_bits("encoded_bytes", bits)
+    return form.body_bytes(entries, bits)
+
+
+class GradientCodec:
+    """Encodes one worker's gradients, and turns the bodies of all workers into their sum.
+
+    Args:
+        entries: the length of a gradient.
+        device: where gradients, bodies and the state are.
+
+    Attributes:
+        residual: (entries,) float32, what this worker's bodies have left out, in the unit of u.
+        sizes: (entries,) float32, each entry's recent size. It must be bit-identical on all
+            workers, and stays so if all apply the same bodies with the same factor. A new worker
+            takes a copy of it, and keeps its residual of zeros.
+    """
+
+    def __init__(self, entries: int, device: torch.device) -> None:
+        whole(self, "entries", entries, 1, _MOST_ENTRIES)
+        self.entries = entries
+        self.residual = host.untouched_zeros(entries, device)
+        self.sizes = host.untouched_zeros(entries, device)
+        self._never = torch.zeros(1, dtype=torch.bool, device=device)
+
+    @property
+    def device(self) -> torch.device:
+        """Where gradients, bodies and the state are."""
+        return self.sizes.device
+
+    def part(self, entries: slice) -> GradientCodec:
+        """Returns the codec of a range of whole blocks, which shares this one's state."""
+        part = copy(self)
+        part.residual = self.residual[entries]
+        part.sizes = self.sizes[entries]
+        part.entries = len(part.sizes)
+        return part
+
+    def copy_of_blocks(self, blocks: Tensor) -> GradientCodec:
+        """Returns the codec of the blocks with these indices, which has a copy of their state."""
+        part = copy(self)
+        part.residual = self.residual.view(-1, form.BLOCK).index_select(0, blocks).view(-1)
+        part.sizes = self.sizes.view(-1, form.BLOCK).index_select(0, blocks).view(-1)
+        part.entries = len(part.sizes)
+        return part
+
+    def encode(self, gradient: Tensor, bits: int, factor: float = 1.0) -> Tensor | None:
+        """Returns the body of u = factor * gradient + residual. The codec does not change.
+
+        Args:
+            gradient: (entries,) float32; it is overwritten with u, which `apply` needs.
+            bits: one of `BITS`; it may differ from step to step.
+            factor: such as the number of tokens over the loss scale.
+
+        Returns:
+            (encoded_bytes,) uint8 on the device, or None if an entry of u is not finite. An entry
+            above 2**96 may count as not finite, too.
+        """
+        body = self.encode_marked(gradient, bits, factor)
+        return None if self.has_overflow(body).item() else body
+
+    def encode_marked(self, gradient: Tensor, bits: int, factor: float = 1.0) -> Tensor:
+        """Like `encode`, but an overflow is marked in the body, so the host waits for no device."""
+        self._check_arguments(gradient, bits, factor)
+        encode = kernels.active(self.device).encode_gradient
+        return encode(gradient.detach(), self.residual, self.sizes, bits, factor)
+
+    def has_overflow(self, body: Tensor) -> Tensor:
+        """Returns whether a body of `encode_marked` has the mark, as one bool on its device."""
+        return form.scales_of(body, self.entries).max() > form.MOST_SCALE
+
+    def check(self, body: Tensor, bits: int) -> None:
+        """Checks a received body, on any device. One that passes decodes to finite numbers.
+
+        Raises:
+            FrameError: the body has the wrong size, or an invalid scale.
+        """
+        self._check_size(body, bits)
+        scales = form.scales_of(body, self.entries)
+        is_invalid = (scales.clamp(form.LEAST_SCALE, form.MOST_SCALE) != scales) & (scales != 0)
+        if is_invalid.any():
+            place = int(is_invalid.nonzero()[0])
+            raise FrameError(
+                f"block {place // 2} of a gradient's body has the scale "
+                f"{scales.view(torch.bfloat16)[place].item():g}, but a scale is 0 or lies between "
+                "2**-96 and 2**100: the body is damaged, and must not be applied"
+            )
+
+    def apply(
+        self, gradient: Tensor, bodies: Sequence[Tensor], bits: int, own: int | None,
+        factor: float = 1.0, *, skip: Tensor | None = None,
+    ) -> None:  # fmt: skip
+        """Overwrites the gradient with factor * the sum of the bodies, and updates the state.
+
+        Args:
+            gradient: (entries,) float32, which holds u from `encode`; anything if `own` is None.
+            bodies: one or more, on the device, in the same order on all workers. Each is from
+                this worker's `encode`, or has passed `check`.
+            bits: with which all of them were encoded.
+            own: the place of this worker's body. None if it sent none: its residual then stays.
+            factor: such as 1 over the tokens of all workers; the same on all of them.
+            skip: one bool on the device, for bodies of `encode_marked`. If it is set, the gradient
+                becomes NaN, and the codec does not change.
+
+        Raises:
+            FrameError: a body has the wrong size; nothing has changed.
+        """
+        self._check_arguments(gradient, bits, factor)
+        if not bodies:
+            raise ConfigError("GradientCodec: bodies is empty; give one at least, or skip the step")
+        if own is not None:
+            whole(self, "own", own, 0, len(bodies) - 1)
+        for body in bodies:
+            self._check_size(body, bits)
+            self._check_device("a body", body)
+        vectors = gradient.detach(), self.residual, self.sizes
+        place = -1 if own is None else own
+        flag = self._never if skip is None else skip.view(1)
+        kernels.active(self.device).apply_gradients(vectors, bodies, bits, place, factor, flag)
+
+    def encode_sum(self, u: Tensor, bodies: Sequence[Tensor], bits: int) -> Tensor:
+        """Adds the bodies of other workers to u, and returns the marked body of that sum.
+
+        The codec does not change. With `keep_error`, this serves the owner of a shard.
+        """
+        total = torch.zeros_like(u)
+        if bodies:
+            self._with_own_sizes().apply(total, bodies, bits, None)
+        body = kernels.active(self.device).encode_gradient(total, u, self.sizes, bits, 1.0)
+        u.copy_(total)
+        return body
+
+    def keep_error(self, u: Tensor, body: Tensor, bits: int, skip: Tensor | None = None) -> None:
+        """Sets the residual to u - decode(body), and overwrites u. The sizes do not change."""
+        self._with_own_sizes().apply(u, [body], bits, 0, skip=skip)
+
+    def _with_own_sizes(self) -> GradientCodec:
+        """Returns a codec whose `apply` leaves the sizes alone: they follow the rounded mean."""
+        scratch = copy(self)
+        scratch.sizes = self.sizes.clone()
+        return scratch
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Returns the residual and the sizes; as in torch, they are not copied."""
+        return {"residual": self.residual, "sizes": self.sizes}
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        """Copies what `state_dict` has returned, from any device.
+
+        Raises:
+            ConfigError: the state is not that of such a codec; nothing has changed.
+        """
+        check_state(state, self.entries, "GradientCodec")
+        self.residual.copy_(state["residual"])
+        self.sizes.copy_(state["sizes"])
+
+    def _check_arguments(self, gradient: Tensor, bits: int, factor: float) -> None:
+        check_bits(self, bits)
+        in_range(self, "factor", factor, -host.LARGEST, host.LARGEST)
+        if not _is_vector(gradient, torch.float32, self.entries):
+            raise ConfigError(
+                f"GradientCodec: the gradient is {_described(gradient)}; copy it into a contiguous "
+                f"buffer of ({self.entries},) torch.float32"
+            )
+        self._check_device("the gradient", gradient)
+
+    def _check_device(self, name: str, tensor: Tensor) -> None:
+        if tensor.device != self.device:
+            raise ConfigError(
+                f"GradientCodec: {name} is on {tensor.device}; move it to {self.device}"
+            )
+
+    def _check_size(self, body: Tensor, bits: int) -> None:
+        expected = encoded_bytes(self.entries, bits)
+        if not _is_vector(body, torch.uint8, expected):
+            raise FrameError(
+                f"a gradient's body is {_described(body)}, but {self.entries} entries of {bits} "
+                f"bits take {expected} contiguous bytes: all workers must train the same "
+                "parameters, with the same bits"
+            )
+
+
+def check_bits(owner: object, bits: int) -> None:
+    """Raises a ConfigError unless bits is one of `BITS`."""
+    one_of(owner, "bits", bits, BITS)
+    whole(owner, "bits", bits, min(BITS), max(BITS))  # 4.0 is equal to 4.
+
+
+def check_state(state: Mapping[str, Tensor], entries: int, owner: str) -> None:
+    """Raises a ConfigError unless a stored state has a valid residual and sizes of that length."""
+    for name, least in (("residual", -host.LARGEST), ("sizes", 0.0)):
+        vector = state.get(name)
+        if vector is None or not _is_vector(vector, torch.float32, entries):
+            raise ConfigError(
+                f"{owner}: the stored {name!r} is {_described(vector)}, not ({entries},) "
+                "torch.float32; load a state that was saved with the same parameters"
+            )
+        low, high = (bound.item() for bound in torch.aminmax(vector))
+        if not least <= low <= high <= host.LARGEST:
+            raise ConfigError(
+                f"{owner}: the stored {name!r} has values from {low:g} to {high:g}, so it is "
+                "damaged; load an earlier state, or continue without one"
+            )
+
+
+def _is_vector(given: object, dtype: torch.dtype, length: int) -> bool:
+    if not isinstance(given, Tensor):
+        return False
+    return given.dtype == dtype and given.shape == (length,) and given.is_contiguous()
+
+
+def _described(given: object) -> str:
+    if not isinstance(given, Tensor):
+        return "missing" if given is None else f"a {type(given).__name__}"
+    gaps = "" if given.is_contiguous() else " with gaps"
+    return f"{tuple(given.shape)} {given.dtype}{gaps}"

@@ -1,0 +1,108 @@
+"""A listening TCP port, which gives each connection a thread."""
+
+from __future__ import annotations
+
+import selectors
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+
+from thinwire.base.network import is_own
+from thinwire.transport.listener.stream import HANDSHAKE_TIMEOUT, prepare, shut_down
+
+RETRY_INTERVAL = 0.05
+
+
+class Acceptor:
+    """Accepts connections until `close`.
+
+    Args:
+        host: a name, or an address of this machine. "0.0.0.0" stands for all, also those of IPv6.
+        port: 0 takes a free one.
+        serve: gets each socket, which is closed when it returns or raises an OSError.
+        limit: further connections are closed at once.
+
+    Attributes:
+        port: on which it listens.
+
+    Raises:
+        OSError: it cannot listen there.
+    """
+
+    def __init__(
+        self, host: str, port: int, serve: Callable[[socket.socket], None], limit: int
+    ) -> None:
+        self._serve = serve
+        self._limit = limit
+        self._served: dict[socket.socket, threading.Thread] = {}
+        self._is_closed = threading.Event()
+        self._listening = _listen(host.strip("[]"), port)
+        self.port: int = self._listening[0].getsockname()[1]
+        self._woken, self._wake = socket.socketpair()
+        self._thread = threading.Thread(target=self._accept, name="thinwire-port", daemon=True)
+        self._thread.start()
+
+    def close(self) -> None:
+        """Frees the port, and ends the connections that are still being served."""
+        self._is_closed.set()
+        shut_down(self._wake)
+        self._thread.join()
+        served = dict(self._served)
+        for each in (*self._listening, self._wake, self._woken):
+            shut_down(each)
+            each.close()
+        for each in served:
+            shut_down(each)
+        for thread in served.values():
+            thread.join(HANDSHAKE_TIMEOUT)
+
+    def _accept(self) -> None:
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._woken, selectors.EVENT_READ)
+            for each in self._listening:
+                each.setblocking(False)
+                selector.register(each, selectors.EVENT_READ, each)
+            while not self._is_closed.is_set():
+                for ready in (key.data for key, _ in selector.select() if key.data):
+                    try:
+                        self._start(ready.accept()[0])
+                    except (OSError, RuntimeError):  # This process has no file or thread left.
+                        self._is_closed.wait(RETRY_INTERVAL)
+
+    def _start(self, accepted: socket.socket) -> None:
+        if len(self._served) >= self._limit:
+            accepted.close()
+            return
+        thread = threading.Thread(None, self._run, "thinwire-port", (accepted,), daemon=True)
+        self._served[accepted] = thread
+        try:
+            thread.start()
+        except RuntimeError:
+            del self._served[accepted]
+            accepted.close()
+            raise
+
+    def _run(self, accepted: socket.socket) -> None:
+        with accepted, suppress(OSError):
+            try:
+                prepare(accepted, HANDSHAKE_TIMEOUT)
+                self._serve(accepted)
+            finally:
+                del self._served[accepted]
+
+
+def _listen(host: str, port: int) -> list[socket.socket]:
+    """Returns a socket for each address of a host that this machine has."""
+    if host in ("0.0.0.0", "::") and socket.has_dualstack_ipv6():
+        return [socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True)]
+    found = socket.getaddrinfo("0.0.0.0" if host == "::" else host, port, type=socket.SOCK_STREAM)
+    families = {str(address[0]): family for family, *_, address in found}
+    listening = []
+    with ExitStack() as stack:
+        for address in list(filter(is_own, families)) or families:
+            server = socket.create_server((address, port), family=families[address])
+            listening.append(stack.enter_context(server))
+            port = server.getsockname()[1]
+        stack.pop_all()
+    return listening

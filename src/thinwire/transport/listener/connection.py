@@ -1,0 +1,271 @@
+"""One session with a listener: sends requests, and receives answers and changes in a thread."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import re
+import threading
+import time
+from collections.abc import Iterator
+from itertools import count
+
+import grpc
+
+from thinwire.base.encryption import SharedKey
+from thinwire.base.forks import left_to_parent
+from thinwire.base.network import is_loopback, is_own
+from thinwire.base.text import brief
+from thinwire.base.traffic import Traffic
+from thinwire.errors import ConfigError, FrameError
+from thinwire.transport.listener.access import CHALLENGE, FINGERPRINT, PROOF, prove
+from thinwire.transport.listener.address import Address
+from thinwire.transport.listener.lanes import IS_OWN, LANE, SESSION, Turns, in_turn
+from thinwire.transport.listener.messages import (
+    METHOD,
+    OPTIONS,
+    SERVICE,
+    Follow,
+    Kind,
+    Message,
+    Muted,
+    Outbox,
+    counted,
+    decrypted,
+    encrypted,
+    is_piece,
+    pieces,
+)
+from thinwire.transport.listener.view import View
+
+SILENCE = 30.0
+"""Seconds without any message, after which a listener counts as gone."""
+DIALLING = (
+    # Otherwise the channels of one process would share a failed connection, and its wait.
+    ("grpc.use_local_subchannel_pool", 1),
+    ("grpc.enable_retries", 0),
+)
+
+
+class _Answer:
+    """An answer that is on its way; `kind` stays None if the session ends before it."""
+
+    def __init__(self) -> None:
+        self.kind: Kind | None = None
+        self.data, self.done = io.BytesIO(), threading.Event()
+
+
+class Connection:
+    """A session that several threads may use. Once it has ended, calls raise a ConnectionError.
+
+    Args:
+        address: of the listener.
+        key: the listener's.
+        follow: what it is to send without being asked.
+        changes: is set whenever a name is added to the view.
+        lanes: how many connections it has.
+        traffic: counts its messages; None if the listener must not count them either.
+
+    Attributes:
+        trip: seconds that its first request took.
+        receiver: its thread.
+
+    Raises:
+        ConnectionError: the listener cannot be reached.
+        ConfigError: it has another key, or another protocol.
+    """
+
+    def __init__(
+        self,
+        address: Address,
+        key: SharedKey,
+        follow: Follow,
+        changes: threading.Event,
+        lanes: int = 1,
+        traffic: Traffic | None = None,
+    ) -> None:
+        self._address, self._ahead, self._changes = address, follow.ahead, changes
+        self._outbox, self._view, self._numbers = Outbox(), View(), count(1)
+        self._awaited: dict[int, _Answer] = {}
+        self._unread: dict[str, _Answer] = {}
+        self._muted = Muted()
+        self._ended: str | None = None
+        self._lock, self._process = threading.RLock(), os.getpid()
+        near = _is_this_machine(address.host.strip("[]"))
+        options = (*OPTIONS, *DIALLING, ("grpc.enable_http_proxy", int(not near)))
+        target = f"dns:///{address.target}"
+        self._channels = [
+            left_to_parent(grpc.insecure_channel(target, options)) for _ in range(lanes)
+        ]
+        methods = [channel.stream_stream(f"/{SERVICE}/{METHOD}") for channel in self._channels]
+        try:
+            refused = [left_to_parent(call(iter(()), timeout=SILENCE / 2)) for call in methods]
+            proofs = [prove(self._challenge(each, key), key) for each in refused]
+        except BaseException:
+            self._close_channels()
+            raise
+        self._traffic = traffic or Traffic()
+        outgoing = counted(self._outbox, self._traffic.send)
+        self._turns = Turns(encrypted(outgoing, key, b"up " + b"".join(proofs)), lanes)
+        self._calls, session = [], os.urandom(16)
+        for lane, call in enumerate(methods):
+            headers = (
+                (PROOF, proofs[lane]),
+                (SESSION, session),
+                (LANE, bytes([lane, lanes])),
+                (IS_OWN, bytes([traffic is None])),
+            )
+            self._calls.append(left_to_parent(call(self._turns.of(lane), metadata=headers)))
+        self._heard = began = time.monotonic()
+        received = decrypted(in_turn(self._calls), key, b"down " + b"".join(proofs))
+        self.receiver = threading.Thread(target=self._receive, args=(received,), daemon=True)
+        self.receiver.start()
+        try:
+            _, self._known_kinds = self.ask(
+                Kind.FOLLOW, address.folder, json.dumps(follow).encode()
+            )
+        except BaseException:
+            self.close()
+            raise
+        self.trip = time.monotonic() - began
+        # The receiver waits on one lane at a time, and would not notice the end of another.
+        for each in self._calls if lanes > 1 else ():
+            each.add_callback(lambda: self.close("one of its connections has ended"))
+
+    def _close_channels(self) -> None:
+        for channel in self._channels:
+            channel.close()
+
+    def _challenge(self, refused: grpc.Call, key: SharedKey) -> bytes:
+        headers = dict(refused.trailing_metadata() or ())
+        if refused.code() == grpc.StatusCode.UNIMPLEMENTED:
+            raise ConfigError(
+                f"{self._address.target} is no listener of this release of thinwire: check the "
+                "port, and install the same release on all machines"
+            )
+        if CHALLENGE not in headers:
+            raise ConnectionError(_reason(refused))
+        if (theirs := headers.get(FINGERPRINT)) != key.fingerprint:
+            raise ConfigError(
+                f"the listener at {self._address.target} has another key, fingerprint "
+                f"{brief(theirs)}; {key.name} has {key.fingerprint!r}. Copy the listener's key "
+                "file to this machine, or use its present invitation"
+            )
+        return bytes(headers[CHALLENGE])
+
+    def is_open(self) -> bool:
+        """Returns whether the session lasts; it ends one whose listener has fallen silent."""
+        if time.monotonic() - self._heard > SILENCE:
+            self.close(f"the listener has been silent for {SILENCE:g} s")
+        return self._ended is None
+
+    def close(self, why: str = "the connection was closed") -> None:
+        """Ends the session; does nothing in a forked child, which shares its socket."""
+        if os.getpid() != self._process:
+            return
+        with self._lock:
+            self._ended = self._ended or why
+            for answer in self._awaited.values():
+                answer.done.set()
+        self._outbox.close()
+        self._turns.close()
+        for call in self._calls:
+            call.cancel()
+
+    def ask(self, kind: Kind, name: str, data: bytes = b"") -> tuple[bool, bytes]:
+        """Sends a request, and returns whether the answer is yes, and its data."""
+        with self._lock:
+            number = next(self._numbers)
+            answer = self._awaited[number] = _Answer()
+        self._outbox.transfer(pieces(Message(kind, number, name, data)))
+        return self._wait(answer)
+
+    def mute(self, muted: Muted) -> None:
+        """Tells the listener what not to push in this session."""
+        if muted != self._muted and Kind.MUTE in self._known_kinds:
+            self._muted = muted
+            # As a transfer, since it must not come between the pieces of another request.
+            stems = " ".join(muted.stems).encode()
+            self._outbox.transfer(pieces(Message(Kind.MUTE, 0, muted.folder, stems)))
+
+    def followed_names(self, folder: str) -> list[str]:
+        """Returns the names in a followed folder, without a request."""
+        with self._lock:
+            return self._view.names(folder)
+
+    def followed_object(self, name: str) -> tuple[bool, bytes]:
+        """Returns the answer to GET in a followed folder; asks only for what was not sent."""
+        with self._lock:
+            if name not in self._view:
+                return False, b""
+            answer = self._unread.pop(name, None)
+        return self.ask(Kind.GET, name) if answer is None else self._wait(answer)
+
+    def _wait(self, answer: _Answer) -> tuple[bool, bytes]:
+        while self.is_open() and not answer.done.wait(SILENCE / 30):
+            pass
+        if answer.kind is None:
+            raise ConnectionError(self._ended)
+        data = answer.data.getvalue()
+        if answer.kind == Kind.FAILED:
+            number, why = json.loads(data)
+            text = f"{why}, on the listener's machine"
+            raise ConfigError(text) if number is None else OSError(number, text)
+        return answer.kind == Kind.YES, data
+
+    def _receive(self, received: Iterator[Message]) -> None:
+        why = "the listener has ended the session"
+        try:
+            for message in received:
+                self._heard = time.monotonic()
+                self._traffic.receive(message.size)
+                with self._lock:
+                    self._take(message)
+        except grpc.RpcError as error:
+            why = _reason(error)
+        except FrameError as error:
+            why = f"an answer is refused: {error}"
+        finally:
+            self.close(why)
+            self._close_channels()
+
+    def _take(self, message: Message) -> None:
+        kind, number, name, data = message
+        if kind in (Kind.MORE, Kind.YES, Kind.NO, Kind.FAILED):
+            answer = self._awaited[number]
+            if kind == Kind.FAILED:
+                answer.data = io.BytesIO()
+            answer.data.write(data)
+            if kind != Kind.MORE:
+                answer.kind = kind
+                self._awaited.pop(number).done.set()
+        elif kind == Kind.GONE:
+            self._view.discard(name)
+            self._unread.pop(name, None)
+        elif kind != Kind.PING:
+            for rest in str(data, "ascii").split("\n"):
+                self._view.add(name + rest)
+            if kind == Kind.COMING:
+                self._unread[name] = self._awaited[number] = _Answer()
+                while sum(not is_piece(each) for each in self._unread) > self._ahead:
+                    del self._unread[next(iter(self._unread))]
+            self._changes.set()
+
+
+def _is_this_machine(host: str) -> bool:
+    """Returns whether a proxy must be left out: it may not reach this machine, or means itself."""
+    if host == "localhost" or is_loopback(host):
+        return True
+    # Only then, since a name costs a lookup.
+    return any(name.lower().endswith("_proxy") for name in os.environ) and is_own(host)
+
+
+def _reason(failed: grpc.Call) -> str:
+    """Returns the end of gRPC's long account of a failure, such as "Connection refused"."""
+    if failed.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
+        return "no answer"
+    details = failed.details() or failed.code().name
+    if "resol" in details:
+        return "its name has no address"
+    return re.sub(r" \(\d+\)$", "", details.rpartition(": ")[2])[:100]

@@ -1,0 +1,213 @@
+"""`Listener`: serves a folder on a port, to those who have the key."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from functools import partial
+from pathlib import Path
+from weakref import WeakValueDictionary
+
+import grpc
+
+from thinwire.base.encryption import SharedKey
+from thinwire.base.files import NoLocks, lock, open_lock_of_machine
+from thinwire.base.forks import check_not_forked, left_to_parent
+from thinwire.base.platforms import linux, native
+from thinwire.base.store import FolderStore
+from thinwire.base.traffic import Traffic
+from thinwire.errors import ConfigError, FrameError
+from thinwire.transport.listener.acceptor import Acceptor
+from thinwire.transport.listener.access import CHALLENGE, FINGERPRINT, PROOF, VALID, Gate
+from thinwire.transport.listener.address import Address
+from thinwire.transport.listener.lanes import IS_OWN, LANE, SESSION, Turns, in_turn
+from thinwire.transport.listener.messages import (
+    ENVELOPE,
+    METHOD,
+    OPTIONS,
+    SERVICE,
+    Message,
+    Outbox,
+    counted,
+    decrypted,
+    encrypted,
+)
+from thinwire.transport.listener.served import ServedFolder
+from thinwire.transport.listener.stream import prepare
+from thinwire.transport.listener.switchboard import Switchboard
+
+CONNECTIONS = 512
+"""The most at one time."""
+SERVING = (
+    ("grpc.max_allowed_incoming_connections", CONNECTIONS),
+    ("grpc.max_concurrent_streams", 2),
+    # A connection without a session does not keep its place.
+    ("grpc.server_handshake_timeout_ms", 20_000),
+    ("grpc.max_connection_idle_ms", 20_000),
+    # These detect a client that is gone without notice.
+    ("grpc.keepalive_time_ms", 30_000),
+    ("grpc.keepalive_timeout_ms", 120_000),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.http2.max_ping_strikes", 0),
+    # Two listeners never share a port.
+    ("grpc.so_reuseport", 0),
+)
+
+
+class Listener:
+    """Serves a folder from threads of this process, until `close`.
+
+    Args:
+        folder: holds the objects; it is made if it is missing.
+        address: where to listen; port 0 takes a free one.
+        key: what a client must have.
+        traffic: counts what it exchanges with other machines.
+
+    Attributes:
+        port: on which it listens.
+
+    Raises:
+        ConfigError: the port or the folder cannot be used, or another listener has it.
+    """
+
+    def __init__(
+        self, folder: Path, address: Address, key: SharedKey, traffic: Traffic | None = None
+    ) -> None:
+        check_not_forked()
+        self._traffic = traffic or Traffic()
+        store = FolderStore(folder)
+        self._key, self._gate, self._folder = key, Gate(key), ServedFolder(store)
+        self._sessions: WeakValueDictionary[bytes, _Session] = WeakValueDictionary()
+        self._lock = threading.Lock()
+        methods = {METHOD: grpc.stream_stream_rpc_method_handler(self._call)}
+        with ExitStack() as held:
+            _take(store, held)
+            server = grpc.server(
+                held.enter_context(ThreadPoolExecutor(CONNECTIONS, "thinwire-listener")),
+                [grpc.method_handlers_generic_handler(SERVICE, methods)],
+                options=(*OPTIONS, *SERVING),
+                maximum_concurrent_rpcs=CONNECTIONS,
+            )
+            connect_store = _bind_privately(left_to_parent(server))
+            server.start()
+            held.callback(lambda: server.stop(None).wait())
+            native.allow_open_files(4 * CONNECTIONS)  # A session has three sockets here.
+            switchboard = Switchboard(key, connect_store, self._traffic)
+            try:
+                acceptor = Acceptor(address.host, address.port, switchboard.serve, CONNECTIONS)
+            except (OSError, UnicodeError) as error:
+                why = str(getattr(error, "strerror", error)).partition(" (")[0]
+                raise ConfigError(
+                    f"cannot listen on {address.target}: {why}. Give a free port, and an address "
+                    "of this machine or 0.0.0.0"
+                ) from None
+            held.callback(acceptor.close)
+            held.callback(switchboard.close)
+            self.port = acceptor.port
+            self._held = held.pop_all()
+
+    def close(self) -> None:
+        """Ends all sessions, and frees port and folder."""
+        self._held.close()
+
+    def _call(self, received: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
+        headers, now = dict(context.invocation_metadata()), time.monotonic()
+        if not self._gate.admits(proof := headers.get(PROOF, b""), now):
+            context.set_trailing_metadata(
+                ((CHALLENGE, self._gate.challenge(now)), (FINGERPRINT, self._key.fingerprint))
+            )
+            context.set_code(grpc.StatusCode.UNAUTHENTICATED)
+            return iter(())
+        lane, lanes = headers.get(LANE, (0, 1))
+        traffic = Traffic() if headers.get(IS_OWN) == b"\1" else self._traffic
+        with self._lock:
+            session = self._sessions.setdefault(
+                headers.get(SESSION, proof), _Session(self._folder, self._key, lanes, traffic)
+            )
+        return session.enter(lane, proof, received, context)
+
+
+class _Session:
+    """Serves one client, once all its lanes are there."""
+
+    def __init__(self, folder: ServedFolder, key: SharedKey, lanes: int, traffic: Traffic) -> None:
+        self._traffic = traffic
+        self._folder, self._key, self._outbox = folder, key, Outbox()
+        self._lanes: dict[int, tuple[bytes, Iterator[bytes]]] = {}
+        self._complete = threading.Barrier(lanes, timeout=VALID)
+        self._turns = Turns(self._answers(), lanes)
+
+    def enter(
+        self, lane: int, proof: bytes, received: Iterator[bytes], context: grpc.ServicerContext
+    ) -> Iterator[bytes]:
+        """Adds a lane, and yields what it carries to the client."""
+        self._lanes[lane] = proof, received
+        if not context.add_callback(self._close):
+            self._close()
+        with suppress(threading.BrokenBarrierError):
+            self._complete.wait()
+            yield from self._turns.of(lane)
+
+    def _answers(self) -> Iterator[bytes]:
+        proofs, received = zip(*(self._lanes[lane] for lane in sorted(self._lanes)), strict=True)
+        requests = decrypted(in_turn(received), self._key, b"up " + b"".join(proofs))
+        requests = counted(requests, self._traffic.receive)
+        threading.Thread(target=self._serve, args=(requests,), daemon=True).start()
+        answers = counted(self._outbox, self._answer_leaves)
+        yield from encrypted(answers, self._key, b"down " + b"".join(proofs))
+
+    def _answer_leaves(self, size: int) -> None:
+        self._traffic.add(sent=ENVELOPE)  # `ServedFolder` counts the data.
+        self._traffic.up.wait(size)
+
+    def _serve(self, requests: Iterator[Message]) -> None:
+        try:
+            # The client reports a broken session, and opens another.
+            with suppress(grpc.RpcError, EOFError, FrameError):
+                self._folder.serve(requests, self._outbox, self._traffic)
+        finally:
+            self._close()
+
+    def _close(self) -> None:
+        self._complete.abort()
+        self._outbox.close()
+        self._turns.close()
+
+
+def _take(store: FolderStore, held: ExitStack) -> None:
+    """Locks the folder, since the clients of two listeners would not see each other's changes."""
+    try:
+        store.make()
+        held.callback(
+            os.close, handle := os.open(store.path / ".lock", os.O_RDWR | os.O_CREAT, 0o666)
+        )
+        try:
+            alone = lock(handle)
+        except NoLocks:
+            held.callback(os.close, handle := open_lock_of_machine(store.path))
+            alone = lock(handle)
+    except OSError as error:
+        raise ConfigError(f"{store} cannot hold a run: {error.strerror}; name another") from None
+    if not alone:
+        raise ConfigError(f"another listener serves {store}: join it, or name another folder")
+
+
+def _bind_privately(server: grpc.Server) -> Callable[[], socket.socket]:
+    """Lets gRPC listen where no other machine can call; returns what connects to it."""
+    if linux.IS_PRESENT:
+        name = f"thinwire-{os.urandom(16).hex()}"
+        server.add_insecure_port(f"unix-abstract:{name}")
+        return partial(linux.connect_locally, name)
+    port = server.add_insecure_port("127.0.0.1:0")
+
+    def connect() -> socket.socket:
+        connected = socket.create_connection(("127.0.0.1", port))
+        prepare(connected, None)
+        return connected
+
+    return connect

@@ -1,0 +1,203 @@
+"""What a listener does with its folder: answers requests, and reports changes to its clients.
+
+A change is reported before its request is answered. So a client's view holds its own changes, and
+all that were answered before them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import threading
+from collections import deque
+from collections.abc import Iterator
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+
+from thinwire.base.encryption import START
+from thinwire.base.store import FolderStore
+from thinwire.base.traffic import Traffic
+from thinwire.errors import ConfigError
+from thinwire.transport.listener.address import checked_name
+from thinwire.transport.listener.messages import (
+    PIECE,
+    Follow,
+    Kind,
+    Message,
+    Muted,
+    Outbox,
+    is_piece,
+    pieces,
+    pieces_read,
+)
+from thinwire.transport.listener.volatile import VolatileObjects, is_ephemeral, is_volatile
+
+BACKLOG = 1 << 16
+"""Messages that may wait for one client; then its session ends, and it connects again."""
+NAMES_AT_ONCE = PIECE // 256
+"""How many names of files fit into one message."""
+
+
+class _Client:
+    """One session, and what it follows."""
+
+    def __init__(self, outbox: Outbox, traffic: Traffic) -> None:
+        self.traffic = traffic
+        self.muted = Muted()
+        self.ephemeral: set[str] = set()
+        self.outbox, self.follow, self.credit, self.numbers = outbox, Follow(), 0, count(-1, -1)
+
+
+class ServedFolder:
+    """A folder that only this object changes, for the clients of one listener."""
+
+    def __init__(self, store: FolderStore) -> None:
+        self._store = store
+        self._volatile = VolatileObjects()
+        self._followers: set[_Client] = set()
+        self._lock = threading.Lock()
+
+    def serve(self, received: Iterator[Message], outbox: Outbox, traffic: Traffic) -> None:
+        """Answers one client's requests, in order, until they end; counts the objects it sends."""
+        client = _Client(outbox, traffic)
+        requests = (message for message in received if message.kind != Kind.PING)
+        try:
+            for request in requests:
+                data = _data_of(request, requests)
+                try:
+                    self._answer(client, request, data)
+                except (OSError, ConfigError) as error:
+                    deque(data, maxlen=0)
+                    outbox.send(_failure(request.number, error))
+        finally:
+            with self._lock:
+                self._followers.discard(client)
+            for name in client.ephemeral:
+                self._volatile.remove(name)
+                self._report(name)
+
+    def _answer(
+        self, client: _Client, request: Message, data: Iterator[bytes | memoryview]
+    ) -> None:
+        name, yes = checked_name(request.name), Message(Kind.YES, request.number)
+        if request.kind == Kind.GET:
+            client.outbox.transfer(self._object(client, request.number, name))
+        elif request.kind == Kind.NAMES:
+            names = json.dumps(self._holder_of(name).names(name)).encode()
+            client.traffic.add(sent=len(names))
+            client.outbox.transfer(pieces(yes._replace(data=names)))
+        elif request.kind == Kind.FOLLOW:
+            self._follow(client, name, Follow(*json.loads(bytes(request.data))))
+            client.outbox.send(yes._replace(data=bytes([Kind.MUTE])))
+        elif request.kind == Kind.MUTE:
+            client.muted = Muted(name, tuple(str(request.data, "ascii", "replace").split()))
+        elif request.kind == Kind.FREE_BYTES:
+            client.outbox.send(self._free_bytes(request.number))
+        elif not name:
+            raise ConfigError("an object needs a name")
+        elif request.kind == Kind.REMOVE and is_volatile(name):
+            for gone in self._volatile.remove(name):
+                self._report(gone)
+            client.outbox.send(yes)
+        elif request.kind == Kind.REMOVE:
+            self._store.remove([name])
+            self._report(name)
+            client.outbox.send(yes)
+        elif self._create(client, name, data):
+            client.outbox.send(yes)
+        else:
+            # By its first bytes a client knows its own object, if an earlier answer was lost.
+            with self._holder_of(name).reading(name) as (read_at, _):
+                client.outbox.send(Message(Kind.NO, request.number, data=read_at(0, START)))
+
+    def _free_bytes(self, number: int) -> Message:
+        with suppress(OSError):
+            usage = shutil.disk_usage(self._store.path)
+            if usage.total:  # Some network file systems report only zeros.
+                return Message(Kind.YES, number, data=b"%d" % usage.free)
+        return Message(Kind.NO, number)
+
+    def _holder_of(self, name: str) -> FolderStore | VolatileObjects:
+        return self._volatile if is_volatile(name) else self._store
+
+    def _create(self, client: _Client, name: str, data: Iterator[bytes | memoryview]) -> bool:
+        client.credit, created = client.follow.ahead, False
+        try:
+            created = self._holder_of(name).create_of(name, data)
+            if created and is_ephemeral(name):
+                client.ephemeral.add(name)
+        finally:
+            self._report(name, client if created else None)
+        return created
+
+    def _object(self, client: _Client, number: int, name: str) -> Iterator[Message]:
+        try:
+            with self._holder_of(name).reading(name) as (read_at, size):
+                # At once: the listener's script may end, and log the bytes, during the transfer.
+                client.traffic.add(sent=size)
+                yield from pieces_read(Message(Kind.YES, number), read_at, size)
+        except (FileNotFoundError, NotADirectoryError):
+            yield Message(Kind.NO, number)
+        except OSError as error:
+            yield _failure(number, error)
+
+    def _follow(self, client: _Client, inside: str, asked: Follow) -> None:
+        """Sends a client the names that are there now; `_report` sends all later changes."""
+        names, objects = (tuple(checked_name(f"{inside}{f}/") for f in of) for of in asked[:2])
+        client.follow, root = Follow(names, objects, asked.ahead), self._store.path
+        with self._lock:
+            self._followers.add(client)
+            for name in (each for top in names for each in self._volatile.under(top)):
+                client.outbox.send(Message(Kind.ADDED, 0, name))
+            for path, _, files in (found for top in names for found in os.walk(root / top)):
+                folder = f"{Path(path).relative_to(root).as_posix()}/"
+                there = ["", *(f for f in files if f.isascii() and not f.startswith("."))]
+                for at in range(0, len(there) * folder.isascii(), NAMES_AT_ONCE):
+                    lines = "\n".join(there[at : at + NAMES_AT_ONCE]).encode()
+                    client.outbox.send(Message(Kind.ADDED, 0, folder, lines))
+
+    def _report(self, name: str, creator: _Client | None = None) -> None:
+        """Tells the followers whether a name exists, and sends them an object that is new."""
+        with self._lock:
+            # The disk is asked under the lock: of two reports on one name the later one is right.
+            if is_volatile(name):
+                there = self._volatile.has(name)
+            else:
+                there = os.path.exists(self._store.path / name)
+            for client in self._followers:
+                if not name.startswith(client.follow.names):
+                    continue
+                wanted = client.credit > 0 and name.startswith(client.follow.objects)
+                if len(client.outbox) > BACKLOG:
+                    client.outbox.close()
+                elif (
+                    there
+                    and wanted
+                    and creator not in (None, client)
+                    and not client.muted.has(name)
+                ):
+                    if not is_piece(name):
+                        client.credit -= 1
+                    number = next(client.numbers)
+                    client.outbox.send(Message(Kind.COMING, number, name))
+                    client.outbox.transfer(self._object(client, number, name))
+                else:
+                    client.outbox.send(Message(Kind.ADDED if there else Kind.GONE, 0, name))
+
+
+def _data_of(first: Message, later: Iterator[Message]) -> Iterator[bytes | memoryview]:
+    """Yields the pieces of a request; raises an EOFError if the stream ends before the last."""
+    message: Message | None = first
+    while message is not None:
+        yield message.data
+        if message.kind != Kind.MORE:
+            return
+        message = next(later, None)
+    raise EOFError
+
+
+def _failure(number: int, error: Exception) -> Message:
+    why = [error.errno or 0, error.strerror] if isinstance(error, OSError) else [None, str(error)]
+    return Message(Kind.FAILED, number, data=json.dumps(why).encode())

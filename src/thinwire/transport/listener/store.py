@@ -1,0 +1,164 @@
+"""`PortStore`: a listener's folder, as a store on another machine."""
+
+from __future__ import annotations
+
+import json
+import threading
+import weakref
+from collections.abc import Iterable, Sequence
+
+from thinwire.base.encryption import START, SharedKey
+from thinwire.base.forks import check_not_forked
+from thinwire.base.store import Store
+from thinwire.base.system import REAL
+from thinwire.base.traffic import Traffic
+from thinwire.errors import ConfigError
+from thinwire.transport.listener.address import Address, checked_name
+from thinwire.transport.listener.connection import Connection
+from thinwire.transport.listener.lanes import LANES
+from thinwire.transport.listener.messages import PIECE, Follow, Kind, Muted
+
+FAR, LARGE = 0.01, PIECE
+"""Seconds of a round trip and bytes of an object; above both, a client opens lanes."""
+CLOSE_TIMEOUT = 2.0
+NARROW = 1 << 17
+"""Bytes a second. On a slower link, lanes would only drop each other's packets, and stall."""
+
+
+class PortStore(Store):
+    """Connects at its first call, and again after a failure. `EncryptedStore` goes around it.
+
+    While the listener is away, calls raise a ConnectionError and may be repeated. In followed
+    folders `names` and `get` cost no round trip, and lag by the delay of the line.
+
+    Args:
+        address: of the listener.
+        key: the listener's.
+        follow: what it is to send without being asked.
+        traffic: counts the messages.
+        is_own: whether the listener runs on this machine; neither side then counts them.
+    """
+
+    restarts = True
+
+    def __init__(
+        self,
+        address: Address,
+        key: SharedKey,
+        follow: Follow | None = None,
+        traffic: Traffic | None = None,
+        is_own: bool = False,
+    ) -> None:
+        self._traffic = None if is_own else traffic or Traffic()
+        self._address, self._key, self._follow = address, key, follow or Follow()
+        self.changes: threading.Event = threading.Event()
+        self._connection: Connection | None = None
+        self._closer: weakref.finalize[..., PortStore] | None = None
+        self._lock = threading.Lock()
+        self._lanes = 1
+        self._is_narrow = False
+        self._is_closed = False
+        self._connections = 0
+        self._unanswered: dict[str, set[bytes]] = {}
+
+    def __str__(self) -> str:
+        if self._traffic is None:  # The listener's script calls it at a loopback address.
+            return f"this machine's own folder {self._address.folder}".rstrip("/ ")
+        return str(self._address)
+
+    def create(self, name: str, data: bytes) -> bool:
+        connection = self._connected()
+        needs_lanes = connection.trip > FAR and len(data) > LARGE and not self._is_narrow
+        if needs_lanes and self._lanes == 1:
+            self._lanes = LANES
+            connection.close()
+            connection = self._connected()
+        began = REAL.monotonic()
+        try:
+            created, there = connection.ask(Kind.CREATE, self._at(name), data)
+        except OSError:
+            # Each try is encrypted anew, and so begins with random bytes that no other object has.
+            self._unanswered.setdefault(name, set()).add(data[:START])
+            raise
+        finally:
+            if len(data) >= LARGE // 4:  # A smaller object shows only the latency.
+                self._is_narrow = len(data) < NARROW * (REAL.monotonic() - began)
+        return there in self._unanswered.pop(name, ()) or created
+
+    def get(self, name: str) -> bytes | None:
+        if self._follows(name):
+            found, data = self._connected().followed_object(self._at(name))
+        else:
+            found, data = self._connected().ask(Kind.GET, self._at(name))
+        return data if found else None
+
+    def names(self, folder: str) -> list[str]:
+        if self._follows(folder):
+            return self._connected().followed_names(self._at(folder))
+        return list(json.loads(self._connected().ask(Kind.NAMES, self._at(folder))[1]))
+
+    def names_at_hand(self, folder: str) -> list[str] | None:
+        connection = self._connection
+        if connection is None or not (self._follows(folder) and connection.is_open()):
+            return None
+        check_not_forked()
+        return connection.followed_names(self._at(folder))
+
+    def mute(self, folder: str, stems: Sequence[str]) -> None:
+        if self._connection is not None:
+            self._connection.mute(Muted(self._at(folder), tuple(stems)) if stems else Muted())
+
+    def remove(self, names: Iterable[str]) -> None:
+        for name in names:
+            self._connected().ask(Kind.REMOVE, self._at(name))
+
+    def probe(self, name: str) -> bool:
+        return True  # A folder never creates an object twice.
+
+    def explain(self, error: BaseException) -> str:
+        return str(error) if isinstance(error, OSError) else super().explain(error)
+
+    def connections(self) -> int:
+        return self._connections
+
+    def free_bytes(self) -> int | None:
+        is_known, number = self._connected().ask(Kind.FREE_BYTES, self._address.folder)
+        return int(number) if is_known else None
+
+    def close(self) -> None:
+        self._is_closed = True
+        if self._connection is not None:
+            self._connection.close()
+            self._connection.receiver.join(CLOSE_TIMEOUT)
+
+    def _at(self, name: str) -> str:
+        return checked_name(self._address.folder + name)
+
+    def _follows(self, name: str) -> bool:
+        return name.partition("/")[0] in self._follow.names
+
+    def _connected(self) -> Connection:
+        check_not_forked()
+        if self._is_closed:
+            raise ConfigError(f"the connection to {self} was closed")
+        with self._lock:
+            if self._connection is not None and self._connection.is_open():
+                return self._connection
+            if self._is_narrow:
+                self._lanes = 1
+            try:
+                self._connection = Connection(
+                    self._address, self._key, self._follow, self.changes, self._lanes, self._traffic
+                )
+            except ConfigError as error:
+                if self._connection is None:
+                    raise
+                # A listener that returns with the wrong key must not end the other machines.
+                raise ConnectionError(str(error)) from None
+            self._connections += 1
+            if self._closer is not None:
+                self._closer.detach()
+            self._closer = weakref.finalize(self, self._connection.close)
+            # A program's last round may run while it exits.
+            self._closer.atexit = False
+            return self._connection

@@ -1,0 +1,164 @@
+"""Shares the listener's one port between its store and the connections of training processes.
+
+A connection that begins like a `Stream` is one of two that name the same pair. If the other one
+comes from the listener's own training process, that process gets the socket itself, so that its
+gradients pass through no other. Otherwise, and on systems other than Linux, the switchboard relays
+the pair's bytes as they are. All other connections are passed on to the store's gRPC server.
+
+    caller         "own NAME" or "far NAME"
+    switchboard    "": the other side follows on this connection. Or a local socket's name
+    caller         after such a name: "yes" if it has connected there, and gets the socket; else ""
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+
+from thinwire.base.encryption import SharedKey
+from thinwire.base.platforms import linux
+from thinwire.base.traffic import Traffic
+from thinwire.transport.listener.stream import HANDSHAKE_TIMEOUT, MAGIC, Stream, shut_down
+
+PURPOSE = "switchboard"
+PAIRING_TIMEOUT = 30.0
+DEAD_AFTER = 120.0
+"""Seconds without an acknowledgement. Retransmissions take half a minute on a congested link."""
+RELAYED_BYTES = 1 << 17
+
+
+@dataclass
+class _Caller:
+    """One side of a pair; `is_served` is set once its socket may be closed."""
+
+    stream: Stream
+    is_own: bool
+    is_served: threading.Event = field(default_factory=threading.Event)
+
+
+class Switchboard:
+    """Serves the connections of an `Acceptor`.
+
+    Args:
+        key: the run's.
+        connect_store: returns a new connection to the gRPC server.
+        traffic: counts what is relayed between other machines.
+    """
+
+    def __init__(
+        self, key: SharedKey, connect_store: Callable[[], socket.socket], traffic: Traffic
+    ) -> None:
+        self._key = key
+        self._connect_store = connect_store
+        self._traffic = traffic
+        self._waiting: dict[str, _Caller] = {}
+        self._is_closed = False
+        self._lock = threading.Lock()
+
+    def serve(self, accepted: socket.socket) -> None:
+        """Returns when a connection has ended, or belongs to another process."""
+        linux.limit_retransmissions(accepted, DEAD_AFTER)
+        if accepted.recv(1, socket.MSG_PEEK) != MAGIC[:1]:
+            with self._connect_store() as store:
+                _relay(accepted, store, None)
+            return
+        stream = Stream(accepted, self._key, PURPOSE, is_first=False)
+        side, _, name = stream.hear().partition(" ")
+        caller = _Caller(stream, side == "own")
+        with self._lock:
+            if self._is_closed:
+                return
+            earlier = self._waiting.pop(name, None)
+            if earlier is None:
+                self._waiting[name] = caller
+        if earlier is None:
+            self._wait(name, caller)
+            return
+        try:
+            self._join(*sorted((earlier, caller), key=lambda each: each.is_own))
+        finally:
+            earlier.is_served.set()
+
+    def close(self) -> None:
+        """Sends away the callers that wait for their other side."""
+        with self._lock:
+            self._is_closed = True
+            for caller in self._waiting.values():
+                caller.is_served.set()
+
+    def _wait(self, name: str, caller: _Caller) -> None:
+        caller.is_served.wait(PAIRING_TIMEOUT)
+        with self._lock:
+            if self._waiting.get(name) is caller:
+                del self._waiting[name]
+                return
+        caller.is_served.wait()
+
+    def _join(self, far: _Caller, near: _Caller) -> None:
+        far.stream.say("")
+        if not (near.is_own and linux.IS_PRESENT):
+            near.stream.say("")
+        elif self._hand_over(far.stream.socket, near.stream):
+            return
+        _relay(far.stream.socket, near.stream.socket, None if near.is_own else self._traffic)
+
+    def _hand_over(self, connected: socket.socket, taker: Stream) -> bool:
+        name = f"thinwire-{self._key.random(16).hex()}"
+        with linux.listen_locally(name) as server:
+            server.settimeout(HANDSHAKE_TIMEOUT)
+            taker.say(name)
+            if not taker.hear():
+                return False
+            with server.accept()[0] as local:
+                linux.send_socket(local, connected)
+        return True
+
+
+def call(connected: socket.socket, key: SharedKey, name: str, is_own: bool) -> socket.socket:
+    """Returns a socket that leads to the other caller of this name: the given one, or a new one.
+
+    Args:
+        connected: to the listener's port.
+        key: the run's.
+        name: of the pair.
+        is_own: whether the listener runs on this machine.
+    """
+    stream = Stream(connected, key, PURPOSE, is_first=True)
+    stream.say(f"{'own' if is_own else 'far'} {name}")
+    local_name = stream.hear()
+    if not (local_name and is_own):
+        return connected
+    try:
+        local = linux.connect_locally(local_name)
+    except OSError:  # The command may run in a container.
+        stream.say("")
+        return connected
+    with local:
+        local.settimeout(HANDSHAKE_TIMEOUT)
+        stream.say("yes")
+        return linux.receive_socket(local)
+
+
+def _relay(first: socket.socket, second: socket.socket, traffic: Traffic | None) -> None:
+    """Copies bytes in both directions, until one of them has ended."""
+    first.settimeout(None)
+    second.settimeout(None)
+    back = threading.Thread(None, _copy, "thinwire-relay", (second, first, traffic), daemon=True)
+    back.start()
+    _copy(first, second, traffic)
+    back.join()
+
+
+def _copy(source: socket.socket, target: socket.socket, traffic: Traffic | None) -> None:
+    buffer = memoryview(bytearray(RELAYED_BYTES))
+    with suppress(OSError):
+        while count := source.recv_into(buffer):
+            if traffic is not None:
+                traffic.add(received=count)
+                traffic.send(count)
+            target.sendall(buffer[:count])
+    shut_down(source)
+    shut_down(target)

@@ -1,0 +1,186 @@
+"""Messages on TCP. Each connection has one thread that sends, and one that receives.
+
+    a message's first record    its tag, author, length and time of departure | its first bytes
+    further records             the rest
+
+The two clocks differ by an unknown offset. The least difference between a message's arrival and its
+departure is that offset plus the latency. So any more is time that it has spent on the link, and
+the least differences of both directions add up to the round trip.
+"""
+
+from __future__ import annotations
+
+import math
+import socket
+import struct
+import threading
+from contextlib import suppress
+from queue import Empty, SimpleQueue
+
+import numpy as np
+
+from thinwire.base import host
+from thinwire.base.host import Bytes
+from thinwire.base.log import LOG
+from thinwire.base.system import REAL
+from thinwire.base.traffic import Traffic
+from thinwire.transport.listener.stream import MAX_RECORD, OVERHEAD, Stream, shut_down
+from thinwire.transport.peers.dialer import Dialer
+from thinwire.transport.peers.messages import Call, Connection, ConnectionState, Kind, Message, Tag
+
+MAX_MESSAGE = 1 << 34
+PING_INTERVAL = 2.0
+SILENCE_TIMEOUT = 30.0
+"""An idle connection carries a ping after so many seconds, and a silent one is broken."""
+CLOCK_DRIFT = 2e-4
+"""Two clocks drift apart by at most this share of the time."""
+FIRST_RECORD = 1 << 14
+"""Its bytes are copied on both sides, and those of the others are not."""
+REUSED = range(1 << 17, 1 << 26)
+"""The memory of a message of so many bytes serves later ones."""
+CLOSE_TIMEOUT = 1.0
+_HEAD = struct.Struct("<BQIIIHQdd")
+_PING = Message(Tag(Kind.PING, 0), 0)
+
+
+class TcpNetwork:
+    """The `Network` of a real process; `traffic` counts its bytes, and caps them."""
+
+    def __init__(self, dialer: Dialer, traffic: Traffic) -> None:
+        self._dialer = dialer
+        self._traffic = traffic
+        self._connections: list[TcpConnection] = []
+
+    def connect(self, call: Call) -> Connection:
+        connection = TcpConnection(call, self._dialer, self._traffic)
+        running = (each for each in self._connections if each.thread.is_alive())
+        self._connections = [*running, connection]
+        return connection
+
+    def close(self) -> None:
+        for flushes in (True, False):
+            for connection in self._connections:
+                connection.close(flushes)
+            deadline = REAL.monotonic() + CLOSE_TIMEOUT
+            for connection in self._connections:
+                connection.thread.join(max(0.0, deadline - REAL.monotonic()))
+        self._dialer.close()
+
+
+class TcpConnection:
+    """A `Connection`; its `thread` dials, receives, and ends last."""
+
+    def __init__(self, call: Call, dialer: Dialer, traffic: Traffic) -> None:
+        self.state: ConnectionState = "connecting"
+        self.is_relayed = False
+        self.leads_to_listener = False
+        self.trip = 0.0
+        self._call = call
+        self._traffic = traffic
+        self._queue: SimpleQueue[tuple[Message, float] | None] = SimpleQueue()
+        self._sockets: list[socket.socket] = []
+        self._is_closed = False
+        self._first_record = memoryview(bytearray(FIRST_RECORD))
+        self._least_delay = math.inf
+        self._heard_at = REAL.monotonic()
+        self.thread = threading.Thread(None, self._run, "thinwire-receive", (dialer,), daemon=True)
+        self.thread.start()
+
+    def send(self, message: Message) -> None:
+        if not self._is_closed:
+            self._queue.put((message, REAL.monotonic()))
+
+    def close(self, flushes: bool = False) -> None:
+        self._queue.put(None)
+        if not flushes or self.state != "open":
+            self._is_closed = True
+            for each in list(self._sockets):
+                shut_down(each)
+
+    def _hold(self, connected: socket.socket) -> socket.socket:
+        self._sockets.append(connected)
+        if self._is_closed:
+            raise ConnectionError("it was closed")
+        return connected
+
+    def _run(self, dialer: Dialer) -> None:
+        sender = None
+        try:
+            stream, self.is_relayed, self.leads_to_listener = dialer.dial(self._call, self._hold)
+            for unused in {*self._sockets} - {stream.socket}:
+                shut_down(unused)
+                unused.close()
+            stream.socket.settimeout(SILENCE_TIMEOUT)
+            sender = REAL.start_thread(lambda: self._send_all(stream), "thinwire-send")
+            self.state = "open"
+            self._call.on_change()
+            while True:
+                self._receive(stream)
+        except (OSError, MemoryError, struct.error) as error:
+            LOG.debug("the connection %s has ended: %s", self._call.name, error)
+        finally:
+            self.state = "failed" if sender is None else "broken"
+            self.close()
+            self._call.on_change()
+            if sender is not None:
+                sender.join()
+            for each in self._sockets:
+                each.close()
+
+    def _send_all(self, stream: Stream) -> None:
+        opened_at = REAL.monotonic()
+        with suppress(OSError):
+            self._write(stream, _PING, opened_at)
+            while (queued := self._next()) is not None:
+                self._write(stream, queued[0], max(queued[1], opened_at))
+        # The receiver reads on: to close with unread bytes would discard those under way.
+        with suppress(OSError):
+            stream.socket.shutdown(socket.SHUT_WR)
+
+    def _next(self) -> tuple[Message, float] | None:
+        try:
+            return self._queue.get(timeout=PING_INTERVAL)
+        except Empty:
+            return _PING, REAL.monotonic()
+
+    def _write(self, stream: Stream, message: Message, departed: float) -> None:
+        data = memoryview(message.data)
+        head = _HEAD.pack(*message.tag, message.author, len(data), departed, self._least_delay)
+        # Under a cap, all connections wait their turn, and none may fall silent meanwhile.
+        size = min(MAX_RECORD, self._traffic.up.bytes_in(PING_INTERVAL / 8))
+        first = min(size, FIRST_RECORD) - len(head)
+        self._traffic.send(stream.send(head + data[:first]))
+        for start in range(first, len(data), size):
+            self._traffic.send(stream.send(data[start : start + size]))
+
+    def _receive(self, stream: Stream) -> None:
+        record = self._record(stream, self._first_record)
+        *tag, author, length, departed, least_delay_there = _HEAD.unpack_from(record)
+        now = REAL.monotonic()
+        aged = self._least_delay + CLOCK_DRIFT * (now - self._heard_at)
+        self._least_delay = min(aged, now - departed)
+        self._heard_at = now
+        if math.isfinite(least_delay_there):
+            self.trip = max(0.0, self._least_delay + least_delay_there)
+        data = self._completed(record[_HEAD.size :], length, stream)
+        if tag[0] != Kind.PING:
+            due = departed + self._least_delay
+            self._call.on_message(Message(Tag(*tag), author, data, due, REAL.monotonic()))
+
+    def _completed(self, start: memoryview, length: int, stream: Stream) -> Bytes:
+        if len(start) == length:
+            return bytes(start)
+        if not len(start) < length <= MAX_MESSAGE:
+            raise ConnectionError(f"a message claims to have {length:,} bytes")
+        # Its pages cost nothing until they are written.
+        data = (host.large(length) if length in REUSED else np.empty(length, np.uint8)).data
+        filled = len(start)
+        data[:filled] = start
+        while filled < length:
+            filled += len(self._record(stream, data[filled:]))
+        return data
+
+    def _record(self, stream: Stream, room: memoryview) -> memoryview:
+        record = stream.receive(room)
+        self._traffic.receive(len(record) + OVERHEAD)
+        return record

@@ -1,0 +1,60 @@
+"""A program that was written for a release finds its names, arguments, commands and options."""
+
+from __future__ import annotations
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+import thinwire as tw
+from tests.compatibility.released.promises import EXTRAS, RELEASED, breaks, core, module_lines
+from tests.helpers import forked
+
+CHECK = Path(__file__).parents[4] / "shared" / "released" / "check.py"
+FORKING = """
+import os, runpy, sys
+sys.executable, *sys.argv = sys.argv[1:]
+sys.path[0] = os.path.dirname(sys.argv[0])
+runpy.run_path(sys.argv[0], run_name="__main__")
+"""
+"""Runs a program whose new Pythons are forks. The check starts dozens."""
+
+
+def released_in(module: str) -> set[str]:
+    return {line for line in RELEASED if line.split()[1].startswith(f"{module}.")}
+
+
+def test_released_names_commands_and_keys_are_there() -> None:
+    assert breaks(RELEASED.difference(*map(released_in, EXTRAS)), core()) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("module", EXTRAS)
+def test_released_names_of_the_extras_are_there(module: str) -> None:
+    pytest.importorskip(EXTRAS[module])
+    assert released_in(module)
+    assert breaks(released_in(module), set(module_lines(module))) == []
+
+
+def test_a_lost_name_and_a_new_required_argument_would_be_noticed() -> None:
+    released = {"function m.f", "argument m.f(a) place 0, 1", "command thinwire plan"}
+    allowed = {"argument m.f(b) by name, 2", "function m.g", "argument m.g(a) place 0, required"}
+    assert breaks(released, released | allowed) == []
+    assert breaks(released, released - {"function m.f"}) == ["gone or changed: function m.f"]
+    for line in ("argument m.f(b) by name, required", "option thinwire plan --to, required"):
+        assert breaks(released, released | {line}) == [f"new and required: {line}"]
+
+
+def test_the_default_preset_has_its_released_keys() -> None:
+    default = tw.qsparse_local_sgd()
+    assert list(default) == ["H", "compressor", "exchange", "outer"]
+    assert (default["H"], default["exchange"], default["outer"]) == (8, tw.Auto(), tw.Average())
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not CHECK.is_file(), reason=f"the archive of releases is not here: no {CHECK}")
+def test_every_sample_in_the_archive_of_releases_opens() -> None:
+    command = [forked.python(), "-c", FORKING, forked.python(), CHECK]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=900)
+    assert done.returncode == 0, done.stdout + done.stderr

@@ -1,7 +1,0 @@
-import pytest
-
-
-@pytest.fixture
-def evened_net(monkeypatch):
-    """Has the default even out the first matrix of `ways.net()`, which is else too narrow."""
-    monkeypatch.setattr("thinwire.method.matrices.MIN_SIDE", 16)

@@ -1,0 +1,43 @@
+"""Trains a model of several buckets, and stores the mock's synchronizations in each step."""
+
+from __future__ import annotations
+
+import json
+import sys
+from pathlib import Path
+
+import torch
+from common import digest
+from torch import nn
+
+from tests.integration.cuda import mock
+
+folder = Path(sys.argv[1])
+is_mixed = sys.argv[2] == "mixed"
+torch.manual_seed(0)
+layers = [nn.Linear(256, 256) for _ in range(6)]
+norm = nn.BatchNorm1d(256) if is_mixed else nn.LayerNorm(256)
+model = nn.Sequential(*layers, norm, nn.Linear(256, 10)).cuda()
+data = torch.utils.data.TensorDataset(torch.randn(48 * 32, 256), torch.randint(10, (48 * 32,)))
+optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+scaler = torch.amp.GradScaler(init_scale=256.0, enabled=is_mixed)
+marks = []
+layers[0].weight.register_hook(lambda _: marks.append(mock.synchronizations()))
+counts = []
+for batch in torch.utils.data.DataLoader(data, 32):
+    x, labels = (each.cuda() for each in batch)
+    began = mock.synchronizations()
+    encodings = mock.launches["_encode_gradient"]
+    optimizer.zero_grad()
+    scaler.scale(nn.functional.cross_entropy(model(x), labels)).backward()
+    scaler.step(optimizer)
+    scaler.update()
+    counts.append(
+        {
+            "until the last gradient": marks[-1] - began,
+            "in all": mock.synchronizations() - began,
+            "encodings": mock.launches["_encode_gradient"] - encodings,
+        }
+    )
+found = {"counts": counts, "model": digest(model.state_dict())}
+(folder / "counts.json").write_text(json.dumps(found))

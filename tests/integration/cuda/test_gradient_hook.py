@@ -1,0 +1,32 @@
+"""The DDP hook on NCCL: the cases that Gloo passes, and that a step does not involve the host."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.integration.cuda.host import CARDS, Host, torchrun
+from tests.sync.gradients import hook_program
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("ranks", [2, 3])
+def test_every_case_of_the_hook_passes_on_nccl(host: Host, ranks: int) -> None:
+    command = [*torchrun(ranks), hook_program.__file__, host.folder, "cuda"]
+    host.finish(host.start(command, *host.cards(ranks)))
+    assert all((host.folder / f"{case}-1").exists() for case in hook_program.CASES)
+
+
+@pytest.mark.skipif(CARDS == "real", reason="only the mock counts")
+@pytest.mark.parametrize("ranks", [pytest.param(2, marks=pytest.mark.exhaustive), 3])
+def test_a_step_of_the_hook_neither_copies_to_the_host_nor_waits(host: Host, ranks: int) -> None:
+    script = Path(__file__).with_name("scripts") / "with_hook.py"
+    host.finish(host.start([*torchrun(ranks), script, host.folder], *host.cards(ranks)))
+    first, second = (json.loads((host.folder / f"end-{n}.json").read_text()) for n in (0, 1))
+    assert first["weights"] == second["weights"]
+    assert first["losses"][-1] < first["losses"][0] / 2
+    assert first["encodings"] > 0
+    assert first["copied"] == [0, 0]
+    assert first["synchronizations"] == 0

@@ -1,0 +1,289 @@
+"""A simulated script with synchronous steps: the product's protocol, as `SyncSession` calls it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+from zlib import crc32
+
+import torch
+
+from tests.integration.simulator.data import BATCH, SplitData
+from tests.integration.simulator.script import GRADIENTS, LEARNING_RATE, PARAMETERS, Script
+from thinwire.algorithm.step_report import StepReport
+from thinwire.algorithm.waits import Wait
+from thinwire.coordination.membership.arrival import Arrival
+from thinwire.coordination.membership.rendezvous import SpeedInfo, exchange_shapes
+from thinwire.coordination.plans.dealer import MAX_READ_AHEAD
+from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.plans.shape import MachineShape
+from thinwire.coordination.state.phases import has_rounds
+from thinwire.coordination.store.driver import Driver, followed_steps
+from thinwire.local_steps.store_rounds.rounds import DEFAULT_STORE_TIMEOUT
+from thinwire.sync.costs.admission import Outlook
+from thinwire.sync.costs.choice import StepCosts
+from thinwire.sync.group.notes import Notes
+from thinwire.sync.manager import Manager, is_wanted
+from thinwire.sync.membership.candidate import CatchUp
+from thinwire.sync.membership.member import Setup
+from thinwire.sync.reducer.checksums import are_finite
+from thinwire.sync.reducer.frames import GradientInfo, ReplicaCheck, StepFrame, StepHeader
+from thinwire.sync.reducer.mean import GradientMean
+from thinwire.sync.reducer.reduction import Contribution
+from thinwire.sync.state.drift import check_of
+from thinwire.sync.state.repair import Occasion
+
+BUCKETS = 2
+"""In every other step, the second is sent ahead."""
+
+
+class SynchronousScript(Script):
+    """It is its own `Replica`. With a loader it is a plain loop, and else a trainer that can skip.
+
+    Attributes:
+        bits: of each of its exchanges with other machines.
+        notes: how many it has swapped with others.
+        repairs: how often it has got the leader's weights.
+        last_exchange: the group, index and view of its last step; None if it was alone in that.
+    """
+
+    def run(self) -> int:
+        scenario = self._scenario
+        self.process.sleep(self._machine.hardware.load_seconds)
+        self._model = self._build_model()
+        self.ready_at = self.process.node.scheduler.now
+        shape = MachineShape(1, BATCH, 1)
+        self._driver().drive(
+            exchange_shapes(self._identity, shape, SpeedInfo(), self._channel, True)
+        )
+        loaded = self._loaded.samples if self._loaded else Counter()
+        self.windows = SplitData(self._identity, scenario, loaded)
+        self.can_skip = not scenario.epoch
+        self.bits: list[int] = []
+        self.notes = 0
+        self.repairs = 0
+        self._check = ReplicaCheck()
+        self.last_exchange: tuple[str, int, int] | None = None
+        self.sync: Manager | None = None
+        self._mean: GradientMean | None = None
+        self._sizes: torch.Tensor | None = None
+        self._target = self.position = self.step
+        while not self.got_sigterm and self.step < scenario.steps:
+            self._take_step()
+            if self.sync.why_local:
+                return 0  # `Script` has the rounds that would follow.
+            self._machine.has_stepped(self)
+            if scenario.save_every and self.step % scenario.save_every == 0:
+                self._save_checkpoint()
+        if self.sync is None:
+            return 0
+        if self.got_sigterm:
+            self._save_checkpoint()
+        elif self.position == self.step:
+            self.sync.store_trained_model()
+        if self.step == scenario.steps:
+            self.saved = self._weights()
+        self._tracker.has_trained("")
+        self.sync.close()
+        return 0
+
+    def _take_step(self) -> None:
+        windows = self.windows
+        windows.dealer.skims = self._target - self.step > MAX_READ_AHEAD
+        self._fraction = windows.deal(self.step)
+        self._machine.compute_step(self.process, self._fraction)
+        if self.sync is not None and self._scenario.swaps_notes:
+            self._swap_notes()
+        if self.sync is None:
+            self._arrive()
+        has_gradient = self._meet()
+        if self.sync.why_local:
+            return
+        if self.step >= self._target:
+            self._machine.has_lost(range(self.position, self.step))
+            samples = windows.dealt if has_gradient and not windows.is_idle else Counter()
+            self._train(samples)
+            self.position = self.step + 1
+        self.step += 1
+        if self.can_skip:
+            self.step = max(self.step, self._target)
+        status = self._tracker.status
+        status.taken += 1
+        status.step = self.step
+        status.steps = self._scenario.steps
+        self._tracker.trains("", is_alone=self.sync.group is None)
+
+    def _swap_notes(self) -> None:
+        """Most steps have none. In some, the scripts differ in their notes' count or topic."""
+        count = {0: 1, 3: 2, 5: self.rank}.get(self.step % 8, 0)
+        for number in range(count):
+            topic = str(self.rank * number)
+            if self.sync.is_newcomer:
+                return
+            rows = self._notes.swap(self.step, topic, [self.step], self.sync.all_gather)
+            assert all(row == [self.step] for row in rows), rows
+            self.notes += bool(rows)
+
+    def _arrive(self) -> None:
+        identity = self._identity
+        arrival = Arrival(identity, self._channel, "", partial(has_rounds, 0, 1))
+        store = self._machine.open_store(self.process, followed_steps(identity.machines))
+        driver = Driver(store, DEFAULT_STORE_TIMEOUT, self._channel, self.process)
+        driver.on_transfer = self._tracker.set_moving
+        self._drive = driver.drive
+        dealer = self.windows.dealer
+        if identity.is_elastic:
+            self._drive(arrival.await_first_machine())
+        self._tracker.begins(self.step)
+        self._tracker.trains("", is_alone=False)
+        nbytes = 4 * self._scenario.parameters
+        takers = dealer.plans[-1].takers
+        members = self._drive(arrival.first_members(self.step, nbytes, takers, False))
+        if members and identity.is_elastic:
+            takers = members[: dealer.cut.capacity]
+            dealer.plans = [Plan.equal(dealer.cut.unit, takers, identity.machines)]
+        local_steps = "allowed" if self._scenario.sync == "auto" else "forbidden"
+        network = self._machine.open_network(self.process)
+        setup = Setup(identity, self._channel, driver, network, self, local_steps)
+        self.sync = Manager(setup, dealer.plans)
+        self.sync.member.transfers.on_change = self._tracker.set_transfer
+        self._notes = Notes(self.rank)
+        self._is_needed = True
+
+    def _call(self, method, *arguments):
+        self._tracker.wait_begins()
+        result = method(*arguments)
+        self._tracker.wait_ends()
+        self.windows.dealer.follow(self.sync.member.assignment.plans)
+        self._is_needed = self.sync.is_needed()
+        return result
+
+    def _meet(self) -> bool:
+        """Returns False if other weights have replaced those of the step's gradient."""
+        has_gradient = True
+        while self.step >= self._target and not self.sync.why_local:
+            is_stopping = self._channel.is_stopping()
+            if not self._is_needed and (is_stopping or not is_wanted(self._channel.view())):
+                break
+            catch_up = self._call(self.sync.meet)
+            if catch_up is None:
+                break
+            self._catch_up(catch_up)
+            has_gradient = has_gradient and catch_up.state is None
+        return has_gradient
+
+    def _catch_up(self, catch_up: CatchUp) -> None:
+        self._target = catch_up.steps[0]
+        if catch_up.state is not None:
+            entries = catch_up.state.entries
+            self._model.trained.data.copy_(entries["trained"])
+            self.windows.in_model = Counter(self._machine.models[entries["ledger"]])
+            self.position = catch_up.state.steps[0]
+            self._sizes = entries["sizes"] if self.sync.group else None
+            self._mean = None
+            self._check = ReplicaCheck()
+
+    def _train(self, samples: Counter) -> None:
+        weight = self._model.trained
+        gradients = [GRADIENTS[(8 * step + item) % len(GRADIENTS)] for step, item in samples]
+        weight.grad = (sum(gradients, 0 * GRADIENTS[0]) / max(1, len(samples))).to(weight.dtype)
+        self.last_exchange = None
+        hardware = self._machine.hardware
+        if hardware.overflows_every and (self.step + 1) % hardware.overflows_every == 0:
+            weight.grad[0, 0] = torch.inf
+        if self.sync.group is not None:
+            self.process.sleep(hardware.host_seconds)
+            samples = self._exchange(samples)
+        is_skipped = not are_finite([weight.grad])
+        if not is_skipped:
+            weight.data.add_(weight.grad, alpha=-LEARNING_RATE * (1 + hardware.rounding))
+        self.windows.in_model.update(samples)
+        if self.last_exchange is not None:
+            rounds_alike = not any(each.rounding for each in self._scenario.machines)
+            digest = self.digest() if rounds_alike else crc32(self._mean.flat.numpy())
+            self._machine.exchanges[self.last_exchange].add((self.step, digest))
+        self._check = ReplicaCheck()
+        if self.sync.group is None:
+            self._mean = self._sizes = None
+        else:
+            self._equalize(is_skipped)
+
+    def _equalize(self, was_skipped: bool) -> None:
+        weight = self._model.trained
+        repairs = self.sync.repairs
+        left = self._scenario.steps - self.step - 1
+        occasion = Occasion(0, is_final=not left)
+        if repairs.is_due(occasion):
+            for sent in self._call(self.sync.repair, occasion, {"": weight}).values():
+                weight.data.copy_(sent)
+                self.repairs += 1
+        if repairs.step_ends(0) or was_skipped or left == 1:
+            self._check = check_of(self.step + 1, 0, [weight], [], self._mean.codec.sizes)
+
+    def _exchange(self, samples: Counter) -> Counter:
+        """Gives the weight the mean gradient, and returns the samples in that."""
+        sync = self.sync
+        if self._mean is None:
+            self._mean = GradientMean(self._model.trained.detach().chunk(BUCKETS), least=1)
+            if self._sizes is not None:
+                self._mean.codec.sizes.copy_(self._sizes)
+        exchange = sync.group.view.group, sync.group.index
+        parts = self._machine.models
+        parts[exchange, self.rank] = samples
+        bits = sync.bits
+        info = GradientInfo(self._mean.layout, len(samples), is_whole=self._fraction == 1)
+        for half, grad in zip(
+            self._mean.params, self._model.trained.grad.chunk(BUCKETS), strict=True
+        ):
+            half.grad = grad
+        if samples and self.step % 2 and (ahead := sync.group.begin_early(self._mean, bits)):
+            # Now and then its gradients change afterwards.
+            changes = self._scenario.swaps_notes and (self.step + self.rank) % 5 == 0
+            ahead.send_bucket(1, Contribution(len(samples) + changes, info.is_whole))
+        own = StepFrame(StepHeader(info, self._report(), self._check))
+        exchanged = self._call(sync.all_reduce, self._mean, own, 1.0, self.windows.work)
+        if exchanged is None:
+            return samples
+        frames = exchanged.frames
+        self.bits.append(bits)
+        self.last_exchange = (*exchange, exchanged.view)
+        infos = {machine: frame.header.gradient for machine, frame in frames.items()}
+        whole = [parts[exchange, m] for m, info in infos.items() if info.is_whole and info.divisor]
+        return whole[0] if whole else sum((parts[exchange, m] for m in frames), Counter())
+
+    def _report(self) -> StepReport:
+        seconds = self._machine.step_seconds
+        unread = self.windows.dealer.take_unread(late=0, slots_per_step=1)
+        whole = seconds / self._fraction
+        return StepReport(self.windows.plan, seconds, self._fraction, whole, True, unread=unread)
+
+    # The `Replica`.
+
+    @property
+    def steps(self) -> dict[int, int]:
+        return {0: self.step}
+
+    def digest(self) -> int:
+        sizes = b"" if self._mean is None else self._mean.codec.sizes.numpy()
+        return crc32(sizes, crc32(self._model.trained.detach().float().numpy())) | 1
+
+    def mismatch(self, signature, machine) -> str:
+        return ""
+
+    def signature(self) -> dict[str, str]:
+        return {}
+
+    def entries(self, content: str) -> dict:
+        ledger = self.process.random_bytes(8).hex()
+        self._machine.models[ledger] = Counter(self.windows.in_model)
+        sizes = None if self._mean is None else self._mean.codec.sizes
+        return {"trained": self._model.trained.detach(), "sizes": sizes, "ledger": ledger}
+
+    def costs(self, machines: int) -> StepCosts:
+        return StepCosts(self._machine.hardware.step_seconds / machines, Wait(), PARAMETERS)
+
+    def outlook(self) -> Outlook:
+        return Outlook(self._machine.hardware.step_seconds, self._scenario.steps - self.step)
+
+    def is_finite(self) -> bool:
+        return are_finite([self._model.trained])

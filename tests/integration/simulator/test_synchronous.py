@@ -1,0 +1,246 @@
+"""Synchronous steps: all members hold one model, with each sample once, whatever happens."""
+
+from collections import Counter
+from itertools import groupby, product
+
+import pytest
+import torch
+
+from tests.integration.simulator.cluster import Cluster, play
+from tests.integration.simulator.invariants import check
+from tests.integration.simulator.scenario import (
+    BadSpells,
+    Fault,
+    Hardware,
+    Scenario,
+    many_from_seed,
+    synchronous_from_seed,
+    unlike_from_seed,
+)
+from tests.integration.simulator.synchronous import SynchronousScript
+from thinwire.sync.state import writer
+
+QUICK_SEEDS = 24
+SEEDS = 2000
+FOUND_A_FAULT = (33, 37, 43, 134, 147, 154, 244, 272, 553, 1033, 1230, 1297)
+
+
+def run_of(*machines: Hardware, steps: int = 100, sync: str = "auto", **more) -> Cluster:
+    return play(Scenario(14e6, machines, steps, window=8, is_elastic=True, sync=sync, **more))
+
+
+def seconds_of(cluster: Cluster) -> float:
+    script = cluster.machines[0].scripts[-1]
+    return script.exited_at - script.first_step_at
+
+
+@pytest.mark.parametrize("seed", [*range(QUICK_SEEDS), *FOUND_A_FAULT])
+def test_a_seed_keeps_all_invariants(seed: int) -> None:
+    check(play(synchronous_from_seed(seed)))
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("first", range(QUICK_SEEDS, SEEDS, 40))
+def test_further_seeds_keep_all_invariants(first: int) -> None:
+    for seed in range(first, first + 40):
+        check(play(synchronous_from_seed(seed)))
+        check(play(unlike_from_seed(seed)))
+
+
+@pytest.mark.parametrize(("seconds", "least"), [((4, 4), 1.85), ((4, 12), 1.2), ((4, 4, 4), 2.4)])
+def test_machines_take_each_sample_once_and_gain_by_their_speeds(seconds, least) -> None:
+    cluster = run_of(*(Hardware(1000, each) for each in seconds))
+    check(cluster)
+    every = Counter(product(range(100), range(8)))
+    assert all(machine.scripts[-1].windows.in_model == every for machine in cluster.machines)
+    assert 100 * 4 / seconds_of(cluster) > least
+
+
+@pytest.mark.parametrize(("mbit", "bits"), [(20_000, 16), (500, 4), (130, 2)])
+def test_the_link_decides_the_bits(mbit, bits) -> None:
+    cluster = run_of(Hardware(mbit, 4), Hardware(mbit, 4), steps=30)
+    assert [machine.scripts[-1].bits[-1] for machine in cluster.machines] == [bits, bits]
+
+
+def test_scripts_that_differ_in_their_notes_do_not_wait_for_each_other() -> None:
+    cluster = run_of(*[Hardware(1000, 4)] * 3, steps=40, swaps_notes=True)
+    check(cluster)
+    assert all(machine.scripts[-1].notes >= 9 for machine in cluster.machines)
+    assert 40 * 4 / seconds_of(cluster) > 2
+
+
+def test_a_slow_link_gets_local_steps_at_once() -> None:
+    cluster = run_of(Hardware(10, 4), Hardware(10, 4))
+    for machine in cluster.machines:
+        assert machine.scripts[-1].sync.why_local.startswith("even gradients of 2 bits would add")
+        assert machine.scripts[-1].step == 0
+
+
+def test_a_link_that_slows_down_costs_bits_and_then_leads_to_local_steps() -> None:
+    slow = Fault("slow link", 1, step=20, seconds=3600)
+    cluster = run_of(Hardware(250, 4), Hardware(250, 4), steps=400, faults=(slow,))
+    first, second = (machine.scripts[-1] for machine in cluster.machines)
+    assert [bits for bits, _ in groupby(first.bits)] == [4, 2]
+    assert first.sync.why_local == second.sync.why_local != ""
+    assert first.step == second.step
+    assert seconds_of(cluster) > 600
+    assert first.digest() == second.digest()
+
+
+def test_a_dead_machine_holds_up_the_others_for_seconds() -> None:
+    machines = [Hardware(1000, 4)] * 3
+    cluster = run_of(*machines, steps=40, faults=(Fault("departure", 2, step=20, counts="all"),))
+    check(cluster)
+    assert seconds_of(cluster) < seconds_of(run_of(*machines[:2], steps=40)) + 10
+
+
+# Three machines and more.
+
+
+@pytest.mark.parametrize("seed", range(1, 200))
+@pytest.mark.in_ci(*map(str, range(1, 9)))
+def test_the_survivors_of_faults_amid_an_exchange_take_the_same_steps(seed: int) -> None:
+    check(play(many_from_seed(seed)))
+
+
+@pytest.mark.parametrize("kind", ["departure", "failed call"])
+@pytest.mark.parametrize("step", [3, 5], ids=["amid", "last"])
+@pytest.mark.in_ci("last-departure", "amid-failed call")
+def test_a_fault_at_any_message_leaves_one_model_without_a_new_state(kind, step) -> None:
+    for message in range(10):
+        fault = Fault(kind, 2, step, message, "writes")
+        machines = [Hardware(1000, 4, latency) for latency in (0.0, 0.02, 0.0)]
+        cluster = run_of(*machines, steps=6, faults=(fault,))
+        check(cluster)
+        first, *others = scripts_of(cluster)[: 2 if kind == "departure" else 3]
+        assert cluster.struck
+        assert all(each.saved["trained"].equal(first.saved["trained"]) for each in others)
+        assert all(each.last_exchange == first.last_exchange for each in others)
+
+
+@pytest.mark.parametrize(("reachable", "gradients"), [(4, 1.5), (3, 1.5), (2, 2.0), (1, 3.0)])
+def test_machines_that_cannot_connect_own_no_shard(reachable, gradients) -> None:
+    machines = (Hardware(1000, 8, is_reachable=number < reachable) for number in range(4))
+    cluster = run_of(*machines, steps=12)
+    check(cluster)
+    first = scripts_of(cluster)[0]
+    sent = cluster.machines[0].link.sent - first.link_at_first_step.sent
+    assert set(first.bits) == {4}
+    assert sent / 11 / (14e6 * 4.25 / 8) == pytest.approx(gradients * 1.07, rel=0.05)
+    assert ("cannot all connect" in str(cluster.timeline)) == (reachable < 3)
+
+
+# Machines that differ.
+
+
+def scripts_of(cluster: Cluster) -> list[SynchronousScript]:
+    return [machine.scripts[-1] for machine in cluster.machines]
+
+
+@pytest.mark.parametrize("seed", range(QUICK_SEEDS // 2))
+def test_a_seed_of_machines_that_differ_keeps_all_invariants(seed: int) -> None:
+    check(play(unlike_from_seed(seed)))
+
+
+def test_bad_spells_cost_bits_only_while_they_last() -> None:
+    spells = BadSpells(every=400, seconds=240, slowdown=30)
+    cluster = run_of(Hardware(500, 4), Hardware(500, 4, bad_spells=spells), steps=270)
+    check(cluster)
+    first, _ = scripts_of(cluster)
+    assert [bits for bits, _ in groupby(first.bits)] == [4, 2, 4]
+    assert first.step == 270
+
+
+def test_a_wait_for_a_busy_machine_changes_no_bits() -> None:
+    stalls = tuple(Fault("hang", step % 2, step, seconds=12) for step in range(5, 45, 3))
+    cluster = run_of(Hardware(500, 4), Hardware(500, 4), steps=50, faults=stalls)
+    assert set(scripts_of(cluster)[0].bits) == {4}
+
+
+@pytest.mark.parametrize(("rounding", "least", "most"), [(2**-20, 1, 1), (2**-4, 3, 8)])
+def test_repairs_are_rare_and_cheap_and_end_in_one_model(rounding, least, most) -> None:
+    cluster = run_of(Hardware(500, 4), Hardware(500, 4, rounding=rounding), steps=150)
+    check(cluster)
+    assert least <= scripts_of(cluster)[1].repairs <= most
+    alike = run_of(Hardware(500, 4), Hardware(500, 4), steps=150)
+    assert seconds_of(cluster) < 1.025 * seconds_of(alike)
+
+
+@pytest.mark.parametrize("machines", [2, 3])
+@pytest.mark.parametrize(("culprit", "what"), [(0, "weights"), (1, "weights"), (1, "sizes")])
+def test_a_broken_member_gets_a_sound_state(monkeypatch, machines, culprit, what) -> None:
+    equalize = SynchronousScript._equalize
+
+    def with_damage(script, was_skipped):
+        if (script.rank, script.step, what) == (culprit, 12, "weights"):
+            script._model.trained.data[3, 5] = torch.nan
+        if (script.rank, script.step, what) == (culprit, 15, "sizes"):
+            script._mean.codec.sizes.view(torch.int32)[7] ^= 1
+        equalize(script, was_skipped)
+
+    monkeypatch.setattr(SynchronousScript, "_equalize", with_damage)
+    cluster = run_of(*[Hardware(1000, 4)] * machines, steps=40)
+    assert f"machine {culprit} gets a new state" in str(cluster.timeline)
+    first, *others = scripts_of(cluster)
+    assert all(each.saved["trained"].equal(first.saved["trained"]) for each in others)
+    assert all(each.last_exchange == first.last_exchange is not None for each in others)
+    assert seconds_of(cluster) < 40 * 4 / 1.7
+
+
+@pytest.mark.slow
+def test_a_machine_that_was_slow_for_a_while_gets_a_share_again() -> None:
+    slow = Fault("slow steps", 1, step=10, seconds=20)
+    cluster = run_of(
+        Hardware(1000, 0.5), Hardware(1000, 0.5), steps=700, straggler=1, faults=(slow,)
+    )
+    check(cluster)
+    assert "machine 1 is slow" in str(cluster.timeline)
+    assert scripts_of(cluster)[0].sync.member.assignment.newest.shares[:2] == (1, 1)
+
+
+@pytest.mark.exhaustive
+@pytest.mark.parametrize("epoch", [0, 11], ids=["trainer", "plain loop"])
+def test_timing_a_machine_that_stays_slow_costs_the_other_little(epoch) -> None:
+    cluster = run_of(Hardware(1000, 0.5), Hardware(1000, 6), steps=3000, epoch=epoch)
+    first, second = scripts_of(cluster)
+    assert second.sync._candidate.retry.tries > 1
+    assert first.windows.in_model == Counter(product(range(3000), range(8)))
+    assert seconds_of(cluster) < 1.07 * 3000 * 0.5
+
+
+@pytest.mark.parametrize(
+    ("steps", "seconds", "gains"), [(400, 4, True), (64, 4, False), (120, 60, False)]
+)
+def test_a_newcomer_on_a_slow_link_brings_local_steps_only_if_they_gain(steps, seconds, gains):
+    late = Hardware(5, seconds, starts_at=40)
+    cluster = run_of(Hardware(1000, 4), late, steps=steps)
+    first, _ = scripts_of(cluster)
+    assert bool(first.sync.why_local) == gains
+    assert ("would end no sooner" in str(cluster.timeline)) != gains
+    assert seconds_of(cluster) < 1.01 * 4 * steps
+
+
+def test_a_newcomer_that_comes_in_a_bad_spell_takes_synchronous_steps() -> None:
+    late = Hardware(500, 4, starts_at=200, bad_spells=BadSpells(200, 60, 100))
+    cluster = run_of(Hardware(500, 4), late, steps=100)
+    check(cluster)
+    assert "machine 1 stands by" in str(cluster.timeline)
+    assert scripts_of(cluster)[1].last_exchange is not None
+
+
+def test_a_full_disk_refuses_the_newcomer_and_holds_up_nobody() -> None:
+    cluster = run_of(Hardware(1000, 4), Hardware(1000, 4, starts_at=40), steps=30, free_bytes=1e7)
+    assert "the listener's disk has no room" in str(cluster.machines[1].errors[0])
+    assert not cluster.store.names("states")
+    assert seconds_of(cluster) < 1.02 * 4 * 30
+
+
+def test_stored_states_write_at_most_50_gb_a_day(monkeypatch) -> None:
+    stored = []
+    store_state = writer.store_state
+    monkeypatch.setattr(writer, "store_state", lambda *a: stored.append(1) or store_state(*a))
+    machines = (Hardware(1000, 60),) * 2
+    # The simulated state has 8 bytes a parameter, so this is Adam's of 40 M.
+    cluster = play(Scenario(80e6, machines, 120, window=8, is_elastic=True, sync="auto"))
+    periodic = len(stored) - 2  # Without the first and the last.
+    assert 35e9 < periodic * 640e6 * 86_400 / seconds_of(cluster) <= 50e9

@@ -1,7 +1,0 @@
-"""Recipes are scripts that import their neighbours by name, so their folders go on the path."""
-
-import sys
-from pathlib import Path
-
-RECIPES = Path(__file__).parents[2] / "recipes"
-sys.path += [str(RECIPES / recipe) for recipe in ("cifar10", "gpt", "imagenet", "mnist")]

@@ -1,0 +1,111 @@
+"""The tuned constants that the manual quotes are those of the code."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from thinwire.algorithm import forecast, pacing, waits
+from thinwire.algorithm.compress import THINNING
+from thinwire.algorithm.default_method import (
+    damping,
+    matrices,
+    missing_steps,
+    non_iid,
+    orthogonalize,
+)
+from thinwire.coordination.plans import planner, ratio, streak
+from thinwire.sync.costs import admission, choice, link
+from thinwire.sync.group import quorum
+from thinwire.sync.membership import verdict
+from thinwire.sync.reducer import skips
+from thinwire.sync.state import repair, writer
+from thinwire.transport.peers import dialer
+
+ROOT = Path(__file__).parents[3]
+QUOTED = {
+    "concepts/local-steps": [
+        f"it is {orthogonalize.MIN_BLEND} for a small one",
+        f"M has {100 * orthogonalize.LARGE_MOVE:g}% of the matrix's norm",
+        f"tiles of at most {matrices.TILE} by {4 * matrices.TILE} entries",
+        f"a tile of over {orthogonalize.BAND} rows",
+        f"a side under {matrices.MIN_SIDE},",
+        f"one side over {matrices.MAX_ASPECT_RATIO} times",
+        f"and at most to {missing_steps.MAX_STEP_SIZE:g}.\n",
+        f"to as little as {damping.LOWEST}. ",
+        f"in the first {sum(non_iid.STEPS[:-1])} steps",
+        f"about every {sum(non_iid.STEPS)} steps",
+        f"The first round comes after {pacing.USUAL_H} steps",
+        f"moves under {100 * waits.PROBE_SHARE:g}% of a model",
+        f"settles at H = {pacing.LADDER[0]}. ",
+        f"the limit is {pacing.TRUSTED_STEPS // pacing.ROUNDS_ON_SLOW_LINK} steps at first",
+        f"and {pacing.LADDER[-1]} later",
+        f"only to {100 / pacing.ROUNDS:g}% of the steps",
+        f"together may reach {pacing.USUAL_DELAY} steps",
+        f"it assumes {pacing.ASSUMED_STEPS} steps",
+        f"1/{pacing.ROUNDS_IF_BILLED} of the steps taken so far, up to {pacing.MAX_BILLED_H}.",
+        f"(r + 1)^-{THINNING})",
+    ],
+    "concepts/splitting-and-sharding": [
+        f"consistently {100 * (streak.MIN_SPEEDUP - 1):g}% faster",
+        f"The largest ratio is {ratio.MAX_SLOWDOWN}:1",
+        f"has cost {planner.MIN_SAVED_MS_IN_LOCKSTEP / 1000:g} seconds",
+        f" {100 * (1 - ratio.EQUAL_IF_ESTIMATED):g}% in an estimate",
+        f" {100 * (1 - ratio.EQUAL_IF_MEASURED):g}% in a measurement",
+        f"or {1000 * ratio.NOISE_SECONDS:g} ms per step",
+    ],
+    "concepts/synchronous-steps": [
+        f"over {100 * (choice.MIN_GAIN - 1):g}% longer than a local step",
+        f"Compared with {choice.SAFE_BITS} bits,",
+        f"add at most {100 * choice.LITTLE_SHARE:g}% of a step",
+        f"or {1000 * choice.LITTLE_SECONDS:g} ms |",
+        f"after {choice.MIN_STEPS} consecutive steps",
+        f"save over {1000 * choice.MIN_SAVED_SECONDS:g} ms",
+        f"its link is {choice.MIN_RECOVERY:g} times as fast",
+        f"too slow for {choice.MIN_SLOW_SECONDS / 60:g} minutes",
+        f"last {link.KEPT_SECONDS:g} seconds, or in the last {link.KEPT_TIMES} exchanges",
+        f"asks again after {admission.FIRST_RETRY:g} seconds",
+        f"over {100 * admission.RETRY_SHARE:g}% of the others' time",
+        f"causes {skips.MAX_OWN_OVERFLOWS} such skips",
+        f"the others wait {quorum.RECONNECT_SECONDS:g} seconds",
+        f"every {repair.CHECK_INTERVAL} steps",
+        f"Up to {100 * repair.TOLERANCE:g}% of the distance",
+        f"at most {100 * repair.TIME_SHARE:g}% of the run's time",
+        f"needs {verdict.MAX_BREAKS} within an hour",
+        f"every {writer.MIN_INTERVAL:g} seconds",
+        f"over {100 * writer.TIME_SHARE:g}% of the time",
+        f"at most {writer.WRITE_RATE * 86_400 / 1e9:g} GB a day",
+        f"over {repair.MAX_BYTES >> 30} GiB of trained",
+    ],
+    "guides/connect-machines": [f"up to {2 * dialer.DIRECT_TIMEOUT:g} seconds to detect"],
+    "guides/train-on-a-slow-link": [
+        f"speedup is under {forecast.MIN_SPEEDUP},",
+        f"covers the next {forecast.UNKNOWN_STEPS:,} steps",
+    ],
+}
+
+
+@pytest.mark.parametrize("page", QUOTED)
+def test_a_page_quotes_the_constants_of_the_code(page: str) -> None:
+    text = (ROOT / "docs" / f"{page}.md").read_text(encoding="utf-8")
+    assert [phrase for phrase in QUOTED[page] if phrase not in text] == []
+
+
+def test_no_page_names_a_commit() -> None:
+    named = set()
+    for page in (*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")):
+        for paragraph in page.read_text(encoding="utf-8").split("\n\n"):
+            if re.search(r"commits? (up to )?[0-9a-f]{7,}\b", paragraph):
+                named.add((page.name, paragraph.splitlines()[0]))
+    assert named == set()
+
+
+def test_a_figure_in_a_link_to_a_result_is_on_that_page() -> None:
+    text = "".join(page.read_text(encoding="utf-8") for page in ROOT.glob("docs/**/*.md"))
+    links = re.findall(r"\[([^]]*\d\.\d[^]]*)\]\((?:\.\./)+(bench/results/\w+\.md)", text)
+    assert links
+    for words, page in links:
+        held = re.findall(r"\d+\.\d+", (ROOT / page).read_text(encoding="utf-8"))
+        assert set(re.findall(r"\d+\.\d+", words)) <= set(held), words
