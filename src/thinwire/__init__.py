@@ -5,7 +5,22 @@ compresses the gradients that they exchange. In Python, start with `connect` for
 `gradient_hook` for a DDP job, or `LocalSGD` for local steps on a slow link.
 
 The names in the manual's API reference are public. The subpackages' other names are private, and
-may move or change in any release.
+may move or change in any release. Each subpackage imports only those above it:
+
+    base/           utilities, operating systems, and other libraries' private APIs
+    kernels/        hot loops, in plain torch, Numba and Triton
+    transport/      the network: process groups, the listener, and peer connections
+    algorithm/      the two papers: compressors, exchanges, outer steps, and one round
+    coordination/   membership and work plans, for both kinds of steps
+    local_steps/    local steps: `LocalSGD`, and everything that runs its rounds
+    snapshots/      snapshots and export
+    runs/           logs of runs
+    trainers/       plug-ins for Hugging Face, Lightning and Accelerate
+    hub/            frozen: asynchronous training through a server
+    elastic/        frozen: rounds over torchft
+    sync/           synchronous steps, `connect`, and the DDP hook
+    script/         unchanged scripts: the patches of `thinwire run`
+    cli/            the commands, and the launcher
 """
 
 from __future__ import annotations

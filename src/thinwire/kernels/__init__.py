@@ -6,6 +6,10 @@ except for `algorithm/serialization/device.py`, `local_steps/simulate/fast.py` a
 none of the three by name, so `with use("reference"):` switches the fast versions off. Arguments and
 results as long as a vector (codes, indices) are on the vector's device; those with one value for
 each group are on the host.
+
+Equal bits let ranks on a CPU and on a GPU train together. For that, sums have a fixed order, and
+random numbers come from a counter and a key. Norms and scales are computed on the host, because
+CUDA rounds some divisions differently.
 """
 
 from __future__ import annotations

@@ -19,7 +19,7 @@ def test_every_stored_file_has_a_page_and_no_other_page_has_results() -> None:
     texts = [stored.FOLDER.joinpath(f"{name}.md").read_text("utf-8") for name in pages.PAGES]
     pictures = {"headline.png", *re.findall(r"\(([\w-]+\.png)\)", "".join(texts))}
     files = {f"{name}.{kind}" for name in pages.PAGES for kind in ("json", "md")}
-    assert {file.name for file in stored.FOLDER.iterdir()} == files | pictures
+    assert {file.name for file in stored.FOLDER.iterdir()} == files | pictures | {"README.md"}
     assert [*ROOT.glob("bench/**/RESULTS*"), *RECIPES.glob("**/RESULTS*")] == []
 
 
@@ -32,6 +32,7 @@ def test_a_page_is_generated_from_rows_that_name_their_origin(name: str) -> None
     assert all(row["command"] and row["machine"] for row in rows)
     assert not re.search(r"\bnan\b|\| not run ", page)
     assert f"results/{name}.md" in (ROOT / "docs/reference/results.md").read_text(encoding="utf-8")
+    assert f"({name}.md)" in (stored.FOLDER / "README.md").read_text(encoding="utf-8")
 
 
 def test_the_readme_has_the_stored_figures() -> None:

@@ -1,1 +1,4 @@
-"""Bytes: frames and bodies, as FORMAT.md defines them."""
+"""The bytes of frames and bodies, as FORMAT.md defines them.
+
+Long vectors stay on the parameters' device, where device.py encodes and decodes them.
+"""
