@@ -4,7 +4,8 @@ import socket
 
 import pytest
 
-from thinwire.cli.output import bars, document, size, write_json
+from thinwire.base.units import format_size
+from thinwire.cli.output import bars, document, write_json
 from thinwire.cli.signals import Interrupted
 from thinwire.errors import ConfigError
 from thinwire.runs import RunLog, machine
@@ -84,4 +85,4 @@ def test_without_a_terminal_a_bar_is_one_line_on_standard_error(capsys):
                     (99_960, "100 kB"), (9_994, "9.99 kB"), (10**13, "10.0 TB")]
 )  # fmt: skip
 def test_sizes_are_decimal_and_have_three_figures(n, text):
-    assert size(n) == text
+    assert format_size(n) == text

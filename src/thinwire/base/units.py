@@ -259,7 +259,3 @@ def _number(text: str) -> float:
         return float(text)
     except ValueError:  # such as 1.2.3
         return math.nan
-
-
-# Their names in earlier releases.
-say_rate, say_size, say_seconds = format_rate, format_size, format_seconds

@@ -9,7 +9,8 @@ from typing import Annotated
 
 import typer
 
-from thinwire.cli.output import document, echo, size, write_json
+from thinwire.base.units import format_size
+from thinwire.cli.output import document, echo, write_json
 from thinwire.cli.overview import overview
 from thinwire.cli.place import place_of
 from thinwire.cli.status import open_run
@@ -77,7 +78,7 @@ def examine_bucket(where: str, json: Path | None) -> int:
         without = "no, so rank 0 alone ends rounds, and the others wait while it is away"
         echo(f"conditional writes: {'yes' if found['conditional'] else without}")
     if found["write_rate"] is not None:
-        up, down = (size(int(found[f"{way}_rate"])) for way in ("write", "read"))
+        up, down = (format_size(int(found[f"{way}_rate"])) for way in ("write", "read"))
         echo(f"latency: {found['latency_ms']:.1f} ms for a small object")
         echo(f"rate: writes {up}/s and reads {down}/s, one object at a time")
     echo("a run can train here" if found["ok"] else "no run can train here")

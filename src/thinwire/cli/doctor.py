@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from thinwire.base.files import check_writable
+from thinwire.base.units import format_size
 from thinwire.cli.bucket import examine_bucket
 from thinwire.cli.invitation import VARIABLE, looks_like_one
 from thinwire.cli.line import examined_lines
@@ -18,7 +19,7 @@ from thinwire.cli.line_report import check_options, show_lines
 from thinwire.cli.local_group import LocalGroup
 from thinwire.cli.meeting import Meeting
 from thinwire.cli.mesh import examined_mesh, launched
-from thinwire.cli.output import bars, document, echo, size, write_json
+from thinwire.cli.output import bars, document, echo, write_json
 from thinwire.cli.place import place_and_key, place_of
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.runs import machine
@@ -303,7 +304,7 @@ def show(findings: dict[str, Any]) -> None:
     memory = host["memory_bytes"]
     lines.add_row("thinwire", __version__)
     lines.add_row("processor", f"{host['cpu']}, {host['cores']} cores")
-    lines.add_row("memory", size(memory) if memory else "unknown")
+    lines.add_row("memory", format_size(memory) if memory else "unknown")
     lines.add_row("platform", f"{host['platform']}, Python {host['python']}")
     lines.add_row("torch", f"{host['torch']}, CUDA: {findings['cuda'] or 'no'}")
     if findings["cuda"]:

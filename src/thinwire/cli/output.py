@@ -137,7 +137,6 @@ def bars() -> Iterator[Bars]:
         yield Bars(console, progress)
 
 
-size = format_size
 LINES = 10
 """Lines a run writes where there is no terminal."""
 
@@ -177,8 +176,8 @@ class RunProgress:
         times = times_fewer(link, ddp)
         beside = "" if times is None else f" (DDP: {format_times(times)}x)"
         note = (
-            f"round {round}, loss {loss:.3f}, {size(link)} on this link{beside}, "
-            f"{size((link - before) / seconds if step > first else 0)}/s"
+            f"round {round}, loss {loss:.3f}, {format_size(link)} on this link{beside}, "
+            f"{format_size((link - before) / seconds if step > first else 0)}/s"
         )
         if self._bar is not None and self._task is not None:
             self._bar.update(self._task, completed=step, note=note)

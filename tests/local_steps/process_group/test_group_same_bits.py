@@ -18,7 +18,7 @@ N, STEPS = 4, 12
 SIGNTOPK = tw.TopK(density=0.05) >> tw.Sign()
 DEFAULT = tw.qsparse_local_sgd()["compressor"]
 UNBIASED = tw.QSGD(bits=8, norm="max", bucket=64, scale="none")
-CHUNKED = tw.TopK(density=0.1, scope="chunk", chunk=32) >> tw.Rotated(bucket=16)
+
 CASES = [
     (4, DEFAULT, tw.Auto(), tw.Average()),
     (2, DEFAULT, tw.Sharded(), tw.Nesterov()),

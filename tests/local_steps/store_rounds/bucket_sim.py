@@ -10,7 +10,7 @@ import json
 import re
 from collections import Counter, defaultdict
 from collections.abc import Generator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -326,7 +326,3 @@ class World:
         scale = max(1.0, float(books["updates"].norm()))
         off = min(float((left - update).norm()) for update in unknown)
         assert off / scale < 1e-5, (life.rank, life.born, left)
-
-
-def with_return(fault: Fault, after: float, saved: bool) -> Fault:
-    return replace(fault, returns=after, saved=saved)

@@ -20,8 +20,9 @@ import typer
 from thinwire.base.files import check_writable, parse_json, read_text
 from thinwire.base.platforms import native, signals_named
 from thinwire.base.text import one_line
+from thinwire.base.units import format_size
 from thinwire.base.warning import log_warning
-from thinwire.cli.output import document, size, write_json
+from thinwire.cli.output import document, write_json
 from thinwire.errors import ConfigError, TransportError
 
 if TYPE_CHECKING:
@@ -594,8 +595,8 @@ def table(status: dict[str, Any]) -> Group:
             f"{w['rate']:.1f}",
             "-" if w["silent"] is None else f"{w['silent']:.1f} s",
             str(w["staleness"]),
-            size(w["bytes_up"]),
-            size(w["bytes_down"]),
+            format_size(w["bytes_up"]),
+            format_size(w["bytes_down"]),
             style=None if w["live"] else "dim",
         )
     live = status.get("live_workers", sum(w["live"] for w in status["workers"]))
@@ -604,8 +605,8 @@ def table(status: dict[str, Any]) -> Group:
         f"run {status['run']}, {status['d']:,} parameters, running for {status['seconds']:.0f} "
         f"s{', draining' if status['closing'] else ''}\n{live} of {known} workers connected; "
         f"{status['applied']:,} updates applied, {status['refused_as_stale']} refused as stale; "
-        f"model version {status['version']:,}\nsince the hub started: {size(status['bytes_up'])} "
-        f"received, {size(status['bytes_down'])} sent\n"
+        f"model version {status['version']:,}\nsince the hub started: "
+        f"{format_size(status['bytes_up'])} received, {format_size(status['bytes_down'])} sent\n"
     )
     return Group(Text(head), workers, Text(f"\nstaleness: {histogram(status)}"))
 

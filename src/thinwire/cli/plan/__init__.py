@@ -18,8 +18,9 @@ from thinwire.base.busiest import fewer_or_more, times_fewer
 from thinwire.base.files import check_writable
 from thinwire.base.link import Link
 from thinwire.base.text import brief
+from thinwire.base.units import format_size
 from thinwire.cli.mesh import group_code, mesh_code, of_ranks
-from thinwire.cli.output import bars, document, size, write_json
+from thinwire.cli.output import bars, document, write_json
 from thinwire.cli.plan.speeds import TimedPlan, parsed, show_timed, timed_plan
 from thinwire.errors import ConfigError
 
@@ -513,14 +514,14 @@ def show(job: Job, costs: list[Cost], best: Cost, H: int, reason: str, coding: s
     for c in costs:
         drawn.add_row(
             c.option.name,
-            size(max(c.sent, c.received)),
+            format_size(max(c.sent, c.received)),
             figures(c.wire),
             figures(c.code) if job.coding or c.code else "-",
             f"{c.H}",
             figures(c.seconds(c.H, job.step)),
             busy(c.utilisation(c.H, job.step)),
             f"{c.H_needed}" if c.possible else "never",
-            size(c.kept + c.peak),
+            format_size(c.kept + c.peak),
         )
     console.print(drawn)
     if job.cores is not None:
@@ -546,7 +547,7 @@ def show_advice(job: Job, costs: list[Cost], best: Cost, H: int, reason: str) ->
     from thinwire.local_steps.simulate.plan_auto import auto_plan
 
     length, (slow, _) = f"For a run of {job.steps:,} steps (--steps)", totals(costs[0], 1, job)
-    ddp = f"DDP takes {span(slow)}, with {size(job.ddp_link)} of float32 on each link."
+    ddp = f"DDP takes {span(slow)}, with {format_size(job.ddp_link)} of float32 on each link."
     if not best.option.chooses_H:
         paragraph(f"{length}, stay with DDP. {reason}. {ddp}")
         return
@@ -569,7 +570,7 @@ def whole_run(job: Job, seconds: float, link: float) -> str:
     times = times_fewer(link, job.ddp_link)
     assert times is not None
     return (
-        f"The run takes about {span(seconds)}, and its busiest link carries {size(link)}: "
+        f"The run takes about {span(seconds)}, and its busiest link carries {format_size(link)}: "
         f"{fewer_or_more(times)}."
     )
 

@@ -12,9 +12,9 @@ import typer
 
 from thinwire.base.busiest import format_times
 from thinwire.base.text import for_html
+from thinwire.base.units import format_size
 from thinwire.base.warning import with_name
 from thinwire.cli.invitation import VARIABLE, looks_like_one
-from thinwire.cli.output import size
 from thinwire.cli.place import Key, place_of
 from thinwire.cli.report.figures import panels, svg
 from thinwire.cli.report.mean import mean
@@ -190,8 +190,8 @@ def _table(series: Sequence[Series]) -> Iterator[str]:
         cells = [f"<b>{s.letter}</b> {for_html(s.label)}"]
         cells += [_spread(metric, s) for metric in metrics]
         cells += [_mean(s.last(key), "{:.0f}".format) for key in ("step", "round")]
-        cells += [_mean(s.last("busiest_link"), size), _times(s.fewer_than_ddp)]
-        cells += [*(_mean(s.last(key), size) for key in ("sent", "uplink")), _times(s.ratio)]
+        cells += [_mean(s.last("busiest_link"), format_size), _times(s.fewer_than_ddp)]
+        cells += [*(_mean(s.last(key), format_size) for key in ("sent", "uplink")), _times(s.ratio)]
         cells.append(_mean(s.last("seconds"), "{:.1f}".format))
         cells.append(_mean([1 - part for part in s.times("waited")], "{:.1%}".format))
         cells += [_mean(s.times(key), "{:.1%}".format) for key in ("took", "waited")]

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from thinwire.base.text import for_figure, for_html
-from thinwire.cli.output import size
+from thinwire.base.units import format_size
 from thinwire.cli.report.series import (
     AXES,
     NORMS,
@@ -331,5 +331,5 @@ def _shares(axes: Any, series: Sequence[Series]) -> None:
 
 
 def _round_size(n: float) -> str:
-    number, unit = size(n).split()
+    number, unit = format_size(n).split()
     return f"{float(number):g} {unit}"

@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from thinwire.base.files import check_writable, write_atomically
-from thinwire.cli.output import check_picture, document, size, write_json
+from thinwire.base.units import format_size
+from thinwire.cli.output import check_picture, document, write_json
 from thinwire.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -118,7 +119,7 @@ def show(graph: Topology, results: list[dict[str, Any]], seed: int) -> None:
             f"{r['links']}",
             f"{r['spectral_gap']:.3g}",
             "never" if rounds is None else f"{rounds}",
-            size(r["payload_bytes"]),
+            format_size(r["payload_bytes"]),
         )
     console.print(drawn)
     last = results[-1]

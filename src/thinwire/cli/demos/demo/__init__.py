@@ -21,8 +21,9 @@ from thinwire.base.files import check_writable, write_atomically
 from thinwire.base.link import Link
 from thinwire.base.platforms import native
 from thinwire.base.text import for_figure, for_rich
+from thinwire.base.units import format_size
 from thinwire.cli.local_group import LocalGroup, Message
-from thinwire.cli.output import Bars, bars, check_picture, document, echo, logged, size, write_json
+from thinwire.cli.output import Bars, bars, check_picture, document, echo, logged, write_json
 from thinwire.errors import ConfigError
 from thinwire.runs import RunLog
 
@@ -258,7 +259,7 @@ def table(results: list[Result]) -> Table:
             for_rich(r["method"]),
             f"{r['accuracy']:.1%}",
             f"{r['rounds']}",
-            size(r["busiest_link"]),
+            format_size(r["busiest_link"]),
             format_times(r["fewer_than_ddp"]) + "x",
             f"{r['seconds_here']:.1f}",
             *([f"{r['seconds_at_100_mbit']:.2f}"] if unshaped else []),
@@ -341,7 +342,7 @@ def draw(results: list[dict[str, Any]], file: Path) -> None:
         crowded = any(x[-1] / 2 < other["busiest_link"] < x[-1] for other in results)
         side, at = ("right", 1) if tier else ("left", 0) if crowded else ("center", 0.5)
         axes.annotate(
-            f"{for_figure(result['method'])}\n{size(x[-1])}, {y[-1]:.1%}",
+            f"{for_figure(result['method'])}\n{format_size(x[-1])}, {y[-1]:.1%}",
             (x[-1], y[-1]), xytext=(x[-1], top + height * (0.07 + 0.14 * tier)),
             ha=side, va="bottom",
             color=colour, fontsize=9.5, fontweight="bold",
@@ -376,5 +377,5 @@ def _tiers(ends: list[int]) -> list[int]:
 
 
 def _round_size(n: float) -> str:
-    number, unit = size(n).split()
+    number, unit = format_size(n).split()
     return f"{float(number):g} {unit}"

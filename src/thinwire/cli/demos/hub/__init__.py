@@ -12,7 +12,8 @@ import typer
 
 from thinwire.base.files import check_writable
 from thinwire.base.platforms import native
-from thinwire.cli.output import Bars, bars, document, echo, logged, size, write_json
+from thinwire.base.units import format_size
+from thinwire.cli.output import Bars, bars, document, echo, logged, write_json
 from thinwire.errors import ConfigError, ThinwireError, TransportError
 from thinwire.runs import RunLog
 
@@ -188,8 +189,8 @@ def show(result: dict[str, Any]) -> None:
         + ", ".join(f"{name} {n}" for name, n in result["updates"].items())
     )
     typer.echo(
-        f"workers sent {size(result['bytes_up'])} (updates compressed to 1/{ratio:.0f}), "
-        f"the hub sent {size(result['bytes_down'])}"
+        f"workers sent {format_size(result['bytes_up'])} (updates compressed to 1/{ratio:.0f}), "
+        f"the hub sent {format_size(result['bytes_down'])}"
     )
     verdict = "equal" if result["equal"] else "NOT EQUAL"
     typer.echo(

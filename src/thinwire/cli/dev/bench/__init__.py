@@ -8,7 +8,8 @@ from typing import Annotated, Any
 import typer
 
 from thinwire.base.files import check_writable
-from thinwire.cli.output import bars, document, size, write_json
+from thinwire.base.units import format_size
+from thinwire.cli.output import bars, document, write_json
 from thinwire.errors import ConfigError
 from thinwire.runs import cores, machine
 
@@ -85,7 +86,7 @@ def show(results: list[dict[str, Any]], repeats: int, seed: int) -> None:
             f"{1e3 * r['seconds']:.2f}",
             f"{r['seconds'] / r['copy_seconds']:.2f}x",
             "" if peer is None else f"{peer / r['seconds']:.1f}x slower",
-            "" if r["bytes"] is None else size(r["bytes"]),
+            "" if r["bytes"] is None else format_size(r["bytes"]),
             "" if entropy is None else f"{100 * (r['bytes'] / entropy - 1):+.1f} %",
         )
     console, host = Console(width=COLUMNS), machine()

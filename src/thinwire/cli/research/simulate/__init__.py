@@ -18,17 +18,9 @@ from thinwire.base.busiest import ddp_link, fewer_or_more, times_fewer
 from thinwire.base.files import check_writable, write_atomically
 from thinwire.base.link import Link
 from thinwire.base.platforms import native
+from thinwire.base.units import format_size
 from thinwire.cli.mesh import of_ranks
-from thinwire.cli.output import (
-    Bars,
-    bars,
-    check_picture,
-    document,
-    echo,
-    logged,
-    size,
-    write_json,
-)
+from thinwire.cli.output import Bars, bars, check_picture, document, echo, logged, write_json
 from thinwire.cli.plan.speeds import parsed
 from thinwire.errors import ConfigError
 from thinwire.runs import RunLog
@@ -379,20 +371,20 @@ def show(result: dict[str, Any], line: Link) -> None:
     computes += " (compressing and decoding included)" if "own" in result["compute"] else ""
     typer.echo(
         f"a round takes {units.format_seconds(result['seconds_per_round'])}, of which machines "
-        f"compute {computes}; a worker sends {size(result['sent_per_worker_and_round'])}, "
-        f"and the busiest one sends or receives {size(busiest)}"
+        f"compute {computes}; a worker sends {format_size(result['sent_per_worker_and_round'])}, "
+        f"and the busiest one sends or receives {format_size(busiest)}"
     )
     if (times := result["fewer_than_ddp"]) is not None:
         start = "start-up included" if result["frames_are"] == "real" else "from equal models"
         typer.echo(
-            f"in all, {start}, the busiest link carries {size(result['busiest_link'])}: "
+            f"in all, {start}, the busiest link carries {format_size(result['busiest_link'])}: "
             f"{fewer_or_more(times)}"
         )
     if "settled" in result:
         later = result["settled"]
         typer.echo(
             f"these are the first rounds, which send more: from round {later['round']} on, a "
-            f"worker's own frame has {size(later['frame_bytes'])}"
+            f"worker's own frame has {format_size(later['frame_bytes'])}"
         )
     if result["frames_lost"]:
         typer.echo(f"{result['frames_lost']:,} of {result['frames']:,} frames were lost")
@@ -409,7 +401,7 @@ def show(result: dict[str, Any], line: Link) -> None:
         f"{units.format_seconds(result['seconds_here'])}"
     )
     if (peak := result["peak_memory_bytes"]) is not None:
-        text += f", with {size(peak)} of memory"
+        text += f", with {format_size(peak)} of memory"
     typer.echo(textwrap.fill(text, 76))
 
 

@@ -81,7 +81,8 @@ def train_mnist(
     import torch.distributed as dist
 
     from thinwire.base.files import check_writable
-    from thinwire.cli.output import bars, document, echo, logged, size, write_json
+    from thinwire.base.units import format_size
+    from thinwire.cli.output import bars, document, echo, logged, write_json
     from thinwire.cli.research.train import mnist as program
     from thinwire.cli.research.train.mnist import D, Setting, load_mnist, usual_H
     from thinwire.local_steps.optimizer import LocalSGD
@@ -123,7 +124,9 @@ def train_mnist(
 
         def on_progress(p: program.Progress) -> None:
             lines.write("evaluation", **vars(p))
-            drawn.advance(name, f"step {p.step}, error {p.test_error:.4f}, {size(p.uplink)} up")
+            drawn.advance(
+                name, f"step {p.step}, error {p.test_error:.4f}, {format_size(p.uplink)} up"
+            )
 
         def meet(optimizer: LocalSGD, step: int) -> None:
             Measured(optimizer, lines, norms=norms, step=step)
@@ -139,8 +142,8 @@ def train_mnist(
     typer.echo(
         f"{name}: test error {result['test_error']:.4f} ({outcome} {setting.target_error:g}) after "
         f"{result['steps']} steps, {result['rounds']} rounds; uplink of {setting.workers} workers "
-        f"{size(result['framed_bytes'])} framed{fixed} (the papers' count: each update once, no "
-        f"replies); {result['seconds']:.1f} s"
+        f"{format_size(result['framed_bytes'])} framed{fixed} (the papers' count: each update "
+        f"once, no replies); {result['seconds']:.1f} s"
     )
     if result["stopped"]:
         typer.echo(f"Stopped on request: the same command resumes from {snapshots}.")

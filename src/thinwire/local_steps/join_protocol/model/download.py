@@ -198,11 +198,6 @@ class Downloader:
         self._progressed_at = self._system.monotonic()
         return (yield from self._find(-1 if own is None else own, own, must_find=own is None))
 
-    def any_checkpoint(self) -> StoreCoroutine[StoredCheckpoint | None]:
-        """Returns one that leads to the run's newest model; None if nobody has any."""
-        self._own = None  # The worker has trained since an earlier try.
-        return (yield from self._find(-1, None, must_find=False))
-
     def newest(self, after: int) -> StoreCoroutine[StoredCheckpoint | None]:
         """Returns a checkpoint that is later than a round which cannot be read; else None."""
         time = yield from now()
