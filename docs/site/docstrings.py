@@ -28,7 +28,7 @@ class Docstrings(griffe.Extension):
 
     def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
         _show_values(pkg)
-        for name in pkg["names"].exports:
+        for name in pkg["_api"].exports:
             pkg.set_member(name, griffe.Alias(name, f"thinwire._api.{name}"))
         strategy = "thinwire.trainers.lightning.strategy.Strategy"
         pkg["lightning"].set_member("ThinwireStrategy", griffe.Alias("ThinwireStrategy", strategy))
