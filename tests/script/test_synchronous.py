@@ -94,7 +94,6 @@ def run(machines, monkeypatch):  # noqa: F811
     return Run(machines, monkeypatch)
 
 
-@pytest.mark.in_ci("by_hand", "ranks", "accelerate")
 @pytest.mark.parametrize("style", ["by_hand", "ranks", "accelerate", "lightning"])
 def test_two_machines_take_the_steps_of_one(run, style) -> None:
     if style in ("accelerate", "lightning"):
@@ -126,7 +125,6 @@ def test_unequal_shares_are_weighted_and_a_drift_is_repaired(run) -> None:
     assert run.distance(0, 1) < 0.02
 
 
-@pytest.mark.exhaustive
 def test_running_statistics_are_equal_on_all_machines(run) -> None:
     run.style = "statistics"
     _, logs = run.together("--sync gradients")
