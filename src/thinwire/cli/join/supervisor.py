@@ -40,6 +40,8 @@ READ_ALL_INTERVAL = 20.0
 """Seconds after which all heartbeats are read again, for their steps and losses."""
 IDLE_REFRESH = 120.0
 """The same, and the seconds between two histories, while a machine saves requests."""
+STEADY_BEATS = 3
+"""Once a training machine's state has held for so many heartbeats, it looks twice per heartbeat."""
 
 
 class Intervals(NamedTuple):
@@ -174,10 +176,12 @@ class Supervisor:
     @property
     def _sleep_seconds(self) -> float:
         """The time until the next look: short while this machine's state is changing."""
-        is_settled = self._system.monotonic() - self._changed_at > timing.HEARTBEAT_INTERVAL
-        if is_settled and self._heartbeat.state == "training":
-            return max(self._intervals.status, timing.HEARTBEAT_INTERVAL / 4)
-        return self._intervals.status
+        beats = (self._system.monotonic() - self._changed_at) / timing.HEARTBEAT_INTERVAL
+        if beats <= 1 or self._heartbeat.state != "training":
+            return self._intervals.status
+        others = (seen.heartbeat.state for seen in self._registry.seen.values())
+        is_steady = beats > STEADY_BEATS and "starting" not in others
+        return max(self._intervals.status, timing.HEARTBEAT_INTERVAL / (2 if is_steady else 4))
 
     @property
     def _has_urgent_news(self) -> bool:

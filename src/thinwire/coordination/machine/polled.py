@@ -1,7 +1,8 @@
 """The script's side of the channel, whose steps touch no file.
 
-One thread reads what the launcher writes, and writes the script's status. So each side sees the
-other's news up to `POLL_SECONDS` late. `has` and `was_signalled` always look at the folder.
+One thread reads what the launcher writes, and writes the script's status. It polls quickly while
+machines come or go, or the script waits. During steady training each side sees the other's news up
+to `STEADY_POLL_SECONDS` late. `has` and `was_signalled` always look at the folder.
 """
 
 from __future__ import annotations
@@ -11,12 +12,15 @@ import os
 from collections import deque
 from pathlib import Path
 from threading import Event, RLock
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from thinwire.base.system import REAL
 from thinwire.coordination.machine.channel import ClusterView, FolderChannel, Status
 
 POLL_SECONDS = 0.05
+STEADY_POLL_SECONDS = 0.5
+SETTLING_SECONDS = 3.0
+"""After a change of the view or of a flag, polls stay quick for so many seconds."""
 
 
 class _Seen(NamedTuple):
@@ -36,7 +40,8 @@ class PolledChannel(FolderChannel):
         self._polling_process: int | None = None
         self._lock = RLock()  # A signal's handler sets flags, too.
         self._is_closed = Event()
-        self._unwritten: deque[dict[str, Any]] = deque(maxlen=1)
+        self._unwritten: deque[Status] = deque(maxlen=1)
+        self._waits_since = 0.0
         self._seen = _Seen(ClusterView({}), False, False, (0, 0))
 
     def start(self) -> None:
@@ -54,6 +59,7 @@ class PolledChannel(FolderChannel):
             atexit.unregister(self.close)
             with self._lock:
                 self._poll()
+                self._polling_process = 0
                 self._is_closed.set()
         super().close()
 
@@ -83,31 +89,43 @@ class PolledChannel(FolderChannel):
             return
         with self._lock:
             self._unwritten.clear()
+            self._waits_since = status.waits_since
             super().report(status)
 
     def report_soon(self, status: Status) -> None:
         if self._is_polling:
-            self._unwritten.append(vars(status).copy())
+            self._unwritten.append(status)  # The thread writes what it holds by then.
         else:
             super().report(status)
 
     @property
     def _is_polling(self) -> bool:
-        return self._polling_process == os.getpid() and not self._is_closed.is_set()
+        return self._polling_process == os.getpid()
 
     def _run(self) -> None:
-        while not REAL.wait(self._is_closed, POLL_SECONDS):
-            with self._lock:
-                self._refresh()
+        changed_at = REAL.monotonic()
+        interval = POLL_SECONDS
+        while not REAL.wait(self._is_closed, interval):
+            before = self._seen._replace(traffic=(0, 0))
+            self._refresh()
+            now = REAL.monotonic()
+            if self._seen._replace(traffic=(0, 0)) != before:
+                changed_at = now
+            is_waiting = 0 < self._waits_since < now - POLL_SECONDS
+            is_steady = now - changed_at > SETTLING_SECONDS and not is_waiting
+            interval = STEADY_POLL_SECONDS if is_steady else POLL_SECONDS
 
     def _refresh(self) -> None:
-        if self._is_polling:
-            self._poll()
+        with self._lock:
+            if self._is_polling:
+                self._poll()
 
     def _poll(self) -> None:
         with self._lock:
             if self._unwritten:
-                super().report(Status(**self._unwritten.pop()))
+                status = Status(**vars(self._unwritten.pop()))
+                self._waits_since = status.waits_since
+                super().report(status)
             self._seen = _Seen(
                 super().view(), super().is_stopping(), super().is_notified(), super().traffic()
             )
