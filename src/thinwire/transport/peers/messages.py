@@ -97,12 +97,14 @@ class Connection(Protocol):
         is_relayed: whether its bytes cross the link of a third machine, the listener.
         leads_to_listener: whether the other member runs on the listener's machine.
         trip: the seconds of a round trip.
+        host_delay: the seconds for which this machine's threads have lately waited to run.
     """
 
     state: ConnectionState
     is_relayed: bool
     leads_to_listener: bool
     trip: float
+    host_delay: float
 
     def send(self, message: Message) -> None:
         """Queues a message; any thread may call this."""

@@ -1,16 +1,13 @@
 """Messages on TCP. Each connection has one thread that sends, and one that receives.
 
-    a message's first record    its tag, author, length and time of departure | its first bytes
+    a message's first record    its tag, author, length and timing | its first bytes
     further records             the rest
 
-The two clocks differ by an unknown offset. The least difference between a message's arrival and its
-departure is that offset plus the latency. So any more is time that it has spent on the link, and
-the least differences of both directions add up to the round trip.
+A message's timing is its departure, and the sender's `ClockOffset.least_delay`.
 """
 
 from __future__ import annotations
 
-import math
 import socket
 import struct
 import threading
@@ -25,6 +22,7 @@ from thinwire.base.log import LOG
 from thinwire.base.system import REAL
 from thinwire.base.traffic import Traffic
 from thinwire.transport.listener.stream import MAX_RECORD, OVERHEAD, Stream, shut_down
+from thinwire.transport.peers.clocks import ClockOffset
 from thinwire.transport.peers.dialer import Dialer
 from thinwire.transport.peers.messages import Call, Connection, ConnectionState, Kind, Message, Tag
 
@@ -32,8 +30,8 @@ MAX_MESSAGE = 1 << 34
 PING_INTERVAL = 2.0
 SILENCE_TIMEOUT = 30.0
 """An idle connection carries a ping after so many seconds, and a silent one is broken."""
-CLOCK_DRIFT = 2e-4
-"""Two clocks drift apart by at most this share of the time."""
+HOST_DELAY_RATE = 1 / 8
+"""The weight of the latest wake-up in `host_delay`."""
 FIRST_RECORD = 1 << 14
 """Its bytes are copied on both sides, and those of the others are not."""
 REUSED = range(1 << 17, 1 << 26)
@@ -75,14 +73,14 @@ class TcpConnection:
         self.is_relayed = False
         self.leads_to_listener = False
         self.trip = 0.0
+        self.host_delay = 0.0
         self._call = call
         self._traffic = traffic
         self._queue: SimpleQueue[tuple[Message, float] | None] = SimpleQueue()
         self._sockets: list[socket.socket] = []
         self._is_closed = False
         self._first_record = memoryview(bytearray(FIRST_RECORD))
-        self._least_delay = math.inf
-        self._heard_at = REAL.monotonic()
+        self._clocks = ClockOffset()
         self.thread = threading.Thread(None, self._run, "thinwire-receive", (dialer,), daemon=True)
         self.thread.start()
 
@@ -128,11 +126,19 @@ class TcpConnection:
                 each.close()
 
     def _send_all(self, stream: Stream) -> None:
-        opened_at = REAL.monotonic()
+        ready_at = REAL.monotonic()
         with suppress(OSError):
-            self._write(stream, _PING, opened_at)
+            self._write(stream, _PING, ready_at)
+            idle_since = REAL.monotonic()
             while (queued := self._next()) is not None:
-                self._write(stream, queued[0], max(queued[1], opened_at))
+                message, departed = queued
+                if departed >= idle_since and message is not _PING:
+                    # Until this thread woke up, the message has waited for the host, not the link.
+                    woken_at = REAL.monotonic()
+                    self.host_delay += HOST_DELAY_RATE * (woken_at - departed - self.host_delay)
+                    ready_at = woken_at
+                self._write(stream, message, max(departed, ready_at))
+                idle_since = REAL.monotonic()
         # The receiver reads on: to close with unread bytes would discard those under way.
         with suppress(OSError):
             stream.socket.shutdown(socket.SHUT_WR)
@@ -145,7 +151,9 @@ class TcpConnection:
 
     def _write(self, stream: Stream, message: Message, departed: float) -> None:
         data = memoryview(message.data)
-        head = _HEAD.pack(*message.tag, message.author, len(data), departed, self._least_delay)
+        head = _HEAD.pack(
+            *message.tag, message.author, len(data), departed, self._clocks.least_delay
+        )
         # Under a cap, all connections wait their turn, and none may fall silent meanwhile.
         size = min(MAX_RECORD, self._traffic.up.bytes_in(PING_INTERVAL / 8))
         first = min(size, FIRST_RECORD) - len(head)
@@ -156,15 +164,11 @@ class TcpConnection:
     def _receive(self, stream: Stream) -> None:
         record = self._record(stream, self._first_record)
         *tag, author, length, departed, least_delay_there = _HEAD.unpack_from(record)
-        now = REAL.monotonic()
-        aged = self._least_delay + CLOCK_DRIFT * (now - self._heard_at)
-        self._least_delay = min(aged, now - departed)
-        self._heard_at = now
-        if math.isfinite(least_delay_there):
-            self.trip = max(0.0, self._least_delay + least_delay_there)
+        self._clocks.message_arrives(REAL.monotonic(), departed, least_delay_there)
+        self.trip = self._clocks.trip
         data = self._completed(record[_HEAD.size :], length, stream)
         if tag[0] != Kind.PING:
-            due = departed + self._least_delay
+            due = departed + self._clocks.least_delay
             self._call.on_message(Message(Tag(*tag), author, data, due, REAL.monotonic()))
 
     def _completed(self, start: memoryview, length: int, stream: Stream) -> Bytes:
