@@ -7,8 +7,8 @@ export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: demo demo-hub proto test test-all fast exhaustive minio oldest newest cuda gpu wine dist lint warm table clean
 
-demo: .venv/demo ## a plain script alone, and on two machines over 1 Gbit/s with thinwire and with DDP
-	@$(BIN)/thinwire demo-lan
+demo: .venv/demo ## a plain script alone, and on two machines with thinwire and with DDP; LINK=1gbit for another link than 100 Mbit/s
+	@$(BIN)/thinwire demo-lan $(if $(filter command line,$(origin LINK)),--link $(LINK))
 
 demo-hub: .venv/demo ## a hub and three workers, one of each killed and returned; ends with the ledger
 	$(BIN)/thinwire demo-hub

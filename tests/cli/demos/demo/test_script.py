@@ -5,32 +5,28 @@ from __future__ import annotations
 import os
 import re
 import signal
-import socket
 import subprocess
 import sys
-import time
-from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from tests.cli.launcher_jobs import alive
-from thinwire.base.link import Link
 from thinwire.cli.demos.demo import script
-from thinwire.cli.demos.demo.line import SlowLine
+from thinwire.cli.demos.demo.paced_link import PacedLink
 from thinwire.errors import ThinwireError
 
 ROOT = Path(__file__).parents[4]
 
 
 def test_make_demo_runs_the_command() -> None:
-    assert "/thinwire demo-lan\n" in (ROOT / "Makefile").read_text()
+    assert "/thinwire demo-lan " in (ROOT / "Makefile").read_text()
 
 
 @pytest.mark.network
 def test_time_accuracy_and_bytes_stand_side_by_side(monkeypatch, tmp_path, capsys) -> None:
     monkeypatch.chdir(tmp_path)
-    script.demo_lan(epochs=2)
+    script.demo_lan(epochs=2, link="1gbit")
     out = capsys.readouterr().out
     print(out)
     rows = re.findall(r"^(?:one|two).{12} *(\S+) s +(\S+)x +\S+% +(\S+) *(\S*)", out, re.MULTILINE)
@@ -41,24 +37,23 @@ def test_time_accuracy_and_bytes_stand_side_by_side(monkeypatch, tmp_path, capsy
     assert ddp[2] == pytest.approx(alone[2], rel=0.01)
     assert float(re.search(r"weights (\S+)% away", out)[1]) < 2
     assert "the machines take synchronous steps" in out
-    # 48 gradients of 1.8 MB, or of at most 16 bits an entry.
-    assert 5 < joined[3] < 46
-    assert ddp[3] == pytest.approx(86.4, abs=0.2)
+    assert "invitation" not in out
+    assert "THINWIRE_JOIN" not in out
+    # 48 gradients of 1.8 MB, or of at most 16 bits an entry; headers and acknowledgements add 7 %.
+    assert 5 < joined[3] < 50
+    assert ddp[3] == pytest.approx(92.3, abs=0.3)
 
 
-def test_the_line_delays_by_its_rate_and_counts_both_ways() -> None:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        line = SlowLine(server.getsockname()[1], Link(bandwidth=8e6, latency=0.05))
-        with closing(line), socket.create_connection(("127.0.0.1", line.port)) as near:
-            began = time.monotonic()
-            near.sendall(data := bytes(range(250)) * 200)
-            near.shutdown(socket.SHUT_WR)
-            with server.accept()[0] as far, far.makefile("rb") as coming:
-                assert coming.read() == data
-                assert time.monotonic() - began > 0.1
-                far.sendall(b"done")
-                assert near.recv(9) == b"done"
-    assert line.carried == [len(data), 4]
+def test_messages_queue_on_the_link_and_an_idle_link_saves_no_time() -> None:
+    link = PacedLink(8e6)
+    arrivals = [link.arrival(departure, 100_000) for departure in (0.0, 0.0, 5.0)]
+    assert arrivals == pytest.approx([0.1048, 0.2095, 5.1048], abs=2e-4)
+
+
+def test_a_wrong_link_is_refused_before_anything_runs(capsys) -> None:
+    with pytest.raises(ThinwireError, match="100mbit"):
+        script.demo_lan(link="fast")
+    assert not capsys.readouterr().out
 
 
 @pytest.mark.network
@@ -73,7 +68,7 @@ def test_without_a_script_or_its_figures_nothing_is_compared() -> None:
     with pytest.raises(ThinwireError, match=r"there is no file none\.py"):
         script.compare(["none.py"])
     with pytest.raises(ThinwireError, match="has printed no accuracy and time"):
-        script.summary("test accuracy 50.0%", "test accuracy 50.0%", "", 0, 0.0)
+        script.summary("test accuracy 50.0%", "test accuracy 50.0%", "", 1e8, 0.0)
 
 
 @pytest.mark.network

@@ -11,17 +11,14 @@ import sys
 import tempfile
 import textwrap
 from collections.abc import Sequence
-from contextlib import ExitStack, closing
-from dataclasses import replace
+from contextlib import ExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 import typer
 
 from thinwire.base import units
-from thinwire.base.link import Link
 from thinwire.cli.demos.demo import check_installed
-from thinwire.cli.demos.demo.line import SlowLine
 from thinwire.cli.invitation import VARIABLE
 from thinwire.cli.invite import invitation_in, key_of_listener
 from thinwire.cli.launcher import Launcher, environment
@@ -32,19 +29,23 @@ from thinwire.transport.listener.address import Address
 if TYPE_CHECKING:
     from torch import Tensor
 
-LINK = Link(bandwidth=1e9, latency=0.0001)
-LINE = f"{units.format_rate(LINK.bandwidth or 0)} and a round trip of {2e3 * LINK.latency:g} ms"
+DEFAULT_LINK = "100mbit"
+UNDER_THINWIRE = "thinwire.cli.demos.demo.under_thinwire"
 UNDER_DDP = "thinwire.cli.demos.demo.under_ddp"
 GRACE = 10.0
 """Seconds that a machine gets to end its script."""
 RESULT = r"test accuracy (\S+%) after ([\d.]+) s, loss (\S+)"
+SENT = r"has sent ([\d.]+ \w+)"
+NOT_SHOWN = re.compile(
+    rf"thinwire: (this is machine|to add a machine) |on Windows, in |.*{VARIABLE}=|DDP has sent "
+)
+"""The demo starts both machines itself, so nobody needs an invitation."""
 MAKES_OPTIMIZER = "\noptimizer = "
 """DDP wraps the script's `model`, and halves its `loader`, before this line."""
 HEAD = f"{'':15}{'time':>8}{'speedup':>10}{'accuracy':>11}{'test loss':>12}{'bytes sent':>13}"
 NOTES = """\
-Each machine is a process with one thread, so two cores must be free. The link is emulated, at
-{line}. Bytes are those of the busier direction, without headers.
-The log's speedup is higher than the table's if this computer's two cores slow each other down.
+Each machine is a process with one thread, so two cores must be free. The link is emulated in the
+same way for both methods, at {rate}. Times include the first step.
 Rounded gradients leave thinwire's weights {apart:.1%} away from one machine's."""
 
 
@@ -61,21 +62,24 @@ class Result(NamedTuple):
         accuracy, seconds, loss = _found(RESULT, printed, "accuracy and time").groups()
         return Result(accuracy, float(seconds), loss)
 
-    def row(self, name: str, alone: Result, sent: int) -> str:
+    def row(self, name: str, alone: Result, sent: str = "") -> str:
         """Returns its line below `HEAD`."""
         time = f"{self.seconds:6.1f} s{alone.seconds / self.seconds:9.2f}x"
-        size = units.format_size(sent) if sent else ""
-        return f"{name:15}{time}{self.accuracy:>11}{self.loss:>12}{size:>13}".rstrip()
+        return f"{name:15}{time}{self.accuracy:>11}{self.loss:>12}{sent:>13}".rstrip()
 
 
 def demo_lan(
     epochs: Annotated[int, typer.Option(min=1, help="Passes over the training images.")] = 10,
+    link: Annotated[
+        str, typer.Option(metavar="RATE", help="The speed of the link, such as 1gbit.")
+    ] = DEFAULT_LINK,
 ) -> None:
     """Train a small script alone, then on two emulated machines with thinwire and with DDP.
 
-    The machines are processes on this computer, with an emulated 1 Gbit/s link
+    The machines are processes on this computer, with an emulated link
     between them. The demo needs two free cores, and no network.
     """
+    bandwidth = units.rate(link)
     check_installed("sklearn")
     # A wheel has a copy of the example, and a clone the example itself.
     here = Path(__file__)
@@ -84,15 +88,16 @@ def demo_lan(
         file = here.parents[5] / "examples" / "train.py"
     print("Checking the kernels. The first time, compiling them takes a minute or two.", flush=True)
     _run("", ["-c", "from thinwire.kernels import cpu; cpu.warm()"])
-    compare([str(file), "--epochs", str(epochs)])
+    compare([str(file), "--epochs", str(epochs)], bandwidth)
 
 
-def compare(script: Sequence[str]) -> None:
+def compare(script: Sequence[str], bandwidth: float = units.rate(DEFAULT_LINK)) -> None:
     """Runs a script alone, joined and under DDP, and prints time, scores and bytes.
 
     Args:
         script: its file and its arguments. It must take `--save FILE`, and print "test accuracy
             98.3% after 21.4 s, loss 0.0712". See also `MAKES_OPTIMIZER`.
+        bandwidth: the bits per second of the link.
 
     Raises:
         ThinwireError: there is no such file, or a run has failed.
@@ -104,32 +109,30 @@ def compare(script: Sequence[str]) -> None:
         files = [Path(folder, f"{name}.pt") for name in ("alone", "first", "second")]
         saving = [[*script, "--save", str(file)] for file in files]
         alone = _run(f"1. On one machine: {command}", saving[0])
-        joined, sent = _run_joined(command, saving[1], saving[2], Path(folder, "run"))
-        ranks = [["-m", UNDER_DDP, rank, str(Path(folder, "store")), *script] for rank in "01"]
+        joined = _run_joined(command, saving[1], saving[2], Path(folder, "run"), bandwidth)
+        shared = [str(Path(folder, "store")), str(bandwidth), *script]
+        ranks = [["-m", UNDER_DDP, rank, *shared] for rank in "01"]
         ddp = _run("3. On the same two machines, with DistributedDataParallel", ranks[0], ranks[1])
         one, two = map(_weights_in, files[:2])
-    print(summary(alone, joined, ddp, sent, float((two - one).norm() / one.norm())))
+    print(summary(alone, joined, ddp, bandwidth, float((two - one).norm() / one.norm())))
 
 
 def _run_joined(
-    command: str, first: Sequence[str], second: Sequence[str], run: Path
-) -> tuple[str, int]:
-    """Returns the first machine's output, and the bytes on the link."""
+    command: str, first: Sequence[str], second: Sequence[str], run: Path, bandwidth: float
+) -> str:
+    """Runs two machines with these scripts and arguments, and returns the first one's output."""
     with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    with closing(SlowLine(port, LINK)) as line:
-        listen = Address("127.0.0.1", port)
-        key_of_listener(run, listen, None)  # Ahead of the listener, so that both start at once.
-        invitation = replace(invitation_in(run), address=replace(listen, port=line.port))
-        prefix = ["-m", "thinwire.cli", "run"]
-        listens = ["--listen", listen.target, "--join", str(run), "--machines", "2"]
-        joined = _run(
-            f"2. On two machines with {LINE}: thinwire run ... {command}",
-            [*prefix, *listens, sys.executable, *first],
-            [*prefix, sys.executable, *second],
-            invitation.text,
-        )
-    return joined, max(line.carried)
+        listen = Address("127.0.0.1", free.getsockname()[1])
+    key_of_listener(run, listen, None)  # Ahead of the listener, so that both start at once.
+    prefix = ["-m", "thinwire.cli", "run", "--max-bandwidth", f"{bandwidth:f}bit"]
+    listens = ["--listen", listen.target, "--join", str(run), "--machines", "2"]
+    python = [sys.executable, "-m", UNDER_THINWIRE, str(bandwidth)]
+    return _run(
+        f"2. On two machines with {units.format_rate(bandwidth)}: thinwire run ... {command}",
+        [*prefix, *listens, *python, *first],
+        [*prefix, *python, *second],
+        invitation_in(run).text,
+    )
 
 
 def _weights_in(file: Path) -> Tensor:
@@ -138,24 +141,23 @@ def _weights_in(file: Path) -> Tensor:
     return torch.cat([each.flatten() for each in torch.load(file, weights_only=True).values()])
 
 
-def summary(alone: str, joined: str, ddp: str, sent: int, apart: float) -> str:
+def summary(alone: str, joined: str, ddp: str, bandwidth: float, apart: float) -> str:
     """Returns the comparison.
 
     Args:
         alone: the output of one machine.
         joined: that of the first of two.
         ddp: that of DDP's first rank.
-        sent: thinwire's bytes on the link.
+        bandwidth: the bits per second of the link.
         apart: the norm of the difference of its model and one machine's, over that of the latter.
     """
     one = Result.of(alone)
-    of_ddp = int(_found(r"DDP has sent ([\d,]+)", ddp, "count of its bytes")[1].replace(",", ""))
-    rows = [
-        one.row("one machine", one, 0),
-        Result.of(joined).row("two, thinwire", one, sent),
-        Result.of(ddp).row("two, DDP", one, of_ddp),
-    ]
-    return "\n".join([HEAD, *rows, "", NOTES.format(line=LINE, apart=apart)])
+    rows = [one.row("one machine", one)]
+    for name, printed in (("two, thinwire", joined), ("two, DDP", ddp)):
+        sent = _found(SENT, printed, "count of its bytes")[1]
+        rows.append(Result.of(printed).row(name, one, sent))
+    notes = NOTES.format(rate=units.format_rate(bandwidth), apart=apart)
+    return "\n".join([HEAD, *rows, "", notes])
 
 
 def _found(pattern: str, printed: str, what: str) -> re.Match[str]:
@@ -182,7 +184,8 @@ def _run(title: str, shown: Sequence[str], beside: Sequence[str] = (), invitatio
         assert process.stdout is not None
         for line in process.stdout:
             lines.append(line)
-            _show(line)
+            if not NOT_SHOWN.match(line):
+                _show(line)
         for each in (process, *others):
             if code := each.wait():
                 hidden.seek(0)

@@ -1,9 +1,6 @@
-"""Runs the demo's script as one of two ranks of torch's DDP.
+"""Runs the demo's script as one of two ranks of torch's DDP, behind the demo's link.
 
-    python -m thinwire.cli.demos.demo.under_ddp RANK STORE SCRIPT [ARGUMENTS]
-
-Gloo chooses its own ports, so its bytes cannot pass the demo's link. They cross loopback, and each
-bucket is held back until that link would have carried it.
+python -m thinwire.cli.demos.demo.under_ddp RANK STORE RATE SCRIPT [ARGUMENTS]
 """
 
 from __future__ import annotations
@@ -20,8 +17,10 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import allreduce_
 from torch.futures import Future
 from torch.utils.data import DataLoader
 
-from thinwire.base.link import Link
-from thinwire.cli.demos.demo.script import LINK, MAKES_OPTIMIZER
+from thinwire.base.traffic import Traffic
+from thinwire.base.units import format_size
+from thinwire.cli.demos.demo.paced_link import LATENCY, PacedLink, sleep_until
+from thinwire.cli.demos.demo.script import MAKES_OPTIMIZER
 
 RANKS = 2
 
@@ -40,31 +39,29 @@ class Halves:
 
 
 class PacedAllReduce:
-    """Averages buckets beside the backward pass; `sent` counts the bytes of one direction."""
+    """Averages buckets beside the backward pass; `traffic` counts their bytes."""
 
-    def __init__(self, link: Link) -> None:
-        self.sent = 0
+    def __init__(self, link: PacedLink) -> None:
+        self.traffic = Traffic()
         self._link = link
-        self._busy_until = 0.0
 
     def reduce(self, bucket: Any) -> Future[Tensor]:
         """Between two ranks, a ring sends half of a bucket each way, twice."""
         size = bucket.buffer().nbytes
-        self.sent += size
-        self._busy_until = max(time.monotonic(), self._busy_until) + self._link.seconds(size)
-        due = self._busy_until + 2 * self._link.latency
+        self.traffic.add(sent=size, received=size)
+        arrival = self._link.arrival(time.monotonic(), size) + LATENCY
 
         def arrived(reduced: Future[Tensor]) -> Tensor:
-            time.sleep(max(0.0, due - time.monotonic()))
+            sleep_until(arrival)
             return reduced.value()
 
         return allreduce_hook(dist.group.WORLD, bucket).then(arrived)  # type: ignore[arg-type, unused-ignore]
 
 
-def main(rank: str, store: str, file: str, *arguments: str) -> None:
+def main(rank: str, store: str, bandwidth: str, file: str, *arguments: str) -> None:
     """Runs the script with the line added that a user of DDP would add."""
     dist.init_process_group("gloo", Path(store).as_uri(), rank=int(rank), world_size=RANKS)
-    paced = PacedAllReduce(LINK)
+    paced = PacedAllReduce(PacedLink(float(bandwidth)))
 
     def distributed(model: nn.Module, loader: DataLoader[Any]) -> tuple[Any, Any]:
         ddp = nn.parallel.DistributedDataParallel(model)
@@ -76,7 +73,7 @@ def main(rank: str, store: str, file: str, *arguments: str) -> None:
     source = Path(file).read_text(encoding="utf-8").replace(MAKES_OPTIMIZER, added, 1)
     sys.argv = [file, *arguments]
     exec(compile(source, file, "exec"), {"__name__": "__main__", "distributed": distributed})
-    print(f"DDP has sent {paced.sent:,} bytes")
+    print(f"DDP has sent {format_size(paced.traffic.on_link()[0])}")
     dist.destroy_process_group()
 
 
