@@ -16,8 +16,6 @@ from contextlib import nullcontext
 from math import prod
 from statistics import median
 
-from thinwire.sync.reducer.buckets import Body
-
 os.environ["TRITON_INTERPRET"] = "1"
 
 import torch
@@ -35,6 +33,7 @@ from tests.local_steps.runtime.impostor import (
 )
 from thinwire.kernels import cpu
 from thinwire.local_steps.simulate import lockstep
+from thinwire.sync.reducer.bodies import Body
 from thinwire.sync.reducer.mean import GradientMean
 
 COMMAND = "python -m bench.without_triton"
@@ -53,8 +52,8 @@ def synchronous_step(shapes: Shapes, far: bool) -> Callable[[], None]:
     def step() -> None:
         for bucket in range(len(mean.buckets)):
             own = mean.encode(bucket, BITS, 1.0)
-            other = Body.unpacked(own.packed(), mean.blocks(bucket), BITS)
-            mean.apply(bucket, [own, other], 0, 0.5)
+            other = Body.unpacked(own.on_host().packed(), mean.blocks(bucket), BITS)
+            mean.apply(bucket, [own, other], BITS, 0.5)
         mean.write((), 1.0)
 
     return step

@@ -28,7 +28,7 @@ if style == "wide":  # Its gradient has two buckets.
     from thinwire.sync.reducer.reduction import Reduction
 
     send = Reduction.send_bucket
-    Reduction.send_bucket = lambda *given: print("early:", in_backward()) or send(*given)
+    Reduction.send_bucket = lambda *a, **k: print("early:", in_backward()) or send(*a, **k)
 model = nn.Sequential(nn.Linear(16, 32), middle, nn.Tanh(), nn.Linear(32, 4))
 first = {name: each.clone() for name, each in model.state_dict().items()}
 

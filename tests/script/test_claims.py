@@ -3,9 +3,10 @@
 import pytest
 
 from thinwire.coordination.plans.timer import StepTimes
-from thinwire.script.join_mode.synchronous import summary
+from thinwire.script.join_mode.synchronous.session import ADVICE
 from thinwire.script.join_mode.synchronous.support import differences_to_one_machine
-from thinwire.sync.reducer.frames import ReplicaCheck, StepFrame, StepHeader
+from thinwire.sync.reducer.frames import Frames, ReplicaCheck, StepFrame, StepHeader
+from thinwire.sync.stepper import summary
 
 
 @pytest.mark.parametrize("bits", [2, 4, 16])
@@ -19,9 +20,9 @@ def test_the_log_names_what_differs_from_one_machine(bits, has_batch_norm) -> No
 def test_the_optimizers_of_one_batch_count_as_one_step(monkeypatch) -> None:
     logged = []
     monkeypatch.setattr(summary.LOG, "info", lambda text, *values: logged.append(text % values))
-    steps = summary.StepSummary(StepTimes())
+    steps = summary.StepSummary(StepTimes(), summary.Advice())
     for index in range(3):
-        steps.step_ends({0: StepFrame(StepHeader())}, plan=0, now=1.0 + index)
+        steps.step_ends(now=1.0 + index)
         for optimizer in range(2):
             steps.count_step(optimizer, (0, index))
     steps.log_end(sent=0, received=0)
@@ -32,5 +33,6 @@ def test_data_that_differ_get_the_hint_of_a_seed(monkeypatch) -> None:
     logged = []
     monkeypatch.setattr(summary, "log_warning", lambda _, text, *of: logged.append(text % of))
     headers = (StepHeader(check=ReplicaCheck(data=checksum)) for checksum in (1, 2))
-    summary.StepSummary(StepTimes()).compare_data(dict(enumerate(map(StepFrame, headers))))
+    frames = Frames(dict(enumerate(map(StepFrame, headers))))
+    summary.StepSummary(StepTimes(), ADVICE).compare_data(frames)
     assert ["a seed may be missing" in text for text in logged] == [True]

@@ -5,13 +5,14 @@ from types import SimpleNamespace
 import pytest
 
 from thinwire.script.join_mode.synchronous import drops
-from thinwire.sync.reducer.frames import BatchLabel, StepFrame, StepHeader, missed_steps
+from thinwire.sync.reducer.frames import BatchLabel, Frames, StepFrame, StepHeader
 
 USUAL = BatchLabel(place=(0, 8), batches=1, step=8, may_drop=True)
 
 
-def headers_with(second: BatchLabel, is_newcomer=False) -> dict[int, StepHeader]:
-    return {0: StepHeader(batch=USUAL), 1: StepHeader(batch=second, is_newcomer=is_newcomer)}
+def frames_with(second: BatchLabel, is_newcomer=False) -> Frames:
+    headers = StepHeader(batch=USUAL), StepHeader(batch=second, is_newcomer=is_newcomer)
+    return Frames(dict(enumerate(map(StepFrame, headers))))
 
 
 @pytest.mark.parametrize(
@@ -26,14 +27,13 @@ def headers_with(second: BatchLabel, is_newcomer=False) -> dict[int, StepHeader]
     ],
 )
 def test_only_fewer_steps_at_the_same_batch_are_missed_steps(second, is_newcomer, missed) -> None:
-    assert missed_steps(headers_with(second, is_newcomer)) == missed
+    assert frames_with(second, is_newcomer).missed_steps() == missed
 
 
 @pytest.mark.parametrize("is_repeat", [False, True])
 def test_a_further_backward_pass_is_not_called_a_skipped_batch(is_repeat, monkeypatch) -> None:
     logged = []
     monkeypatch.setattr(drops, "log_warning", lambda _, text, *more: logged.append(text))
-    headers = headers_with(USUAL._replace(place=(0, 7), step=7, is_repeat=is_repeat))
-    frames = {machine: StepFrame(header) for machine, header in headers.items()}
+    frames = frames_with(USUAL._replace(place=(0, 7), step=7, is_repeat=is_repeat))
     assert drops.BatchDrops(SimpleNamespace(splitter=None), None).furthest_in(frames, 8) == USUAL
     assert logged == ([] if is_repeat else [drops.DROPPED])

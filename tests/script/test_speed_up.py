@@ -3,8 +3,8 @@
 import pytest
 
 from thinwire.algorithm.step_report import StepReport
+from thinwire.coordination.plans.speed_up import Clock, SpeedUp
 from thinwire.coordination.plans.timer import StepTimes, TimedStep
-from thinwire.script.join_mode.optimizers.speed_up import Clock, SpeedUp
 from thinwire.script.join_mode.split.whole_steps import WholeSteps
 
 MEASURED = StepReport(seconds=0.6, fraction=0.5, whole=1.0, is_measured=True)

@@ -37,6 +37,24 @@ sys.addaudithook(note)
 register_optimizer_step_post_hook(lambda *_: taken.append(1))
 atexit.register(lambda: print("events:", events))
 """
+COUNTS_CALLS = """
+import atexit, statistics, sys
+from torch.optim.optimizer import register_optimizer_step_post_hook
+
+calls = [0]
+
+def count(frame, event, _):
+    calls[-1] += event in ("call", "c_call")
+
+def step_ends(*_):
+    calls.append(0)
+    sys.setprofile(count if 80 <= len(calls) < 112 else None)
+
+register_optimizer_step_post_hook(step_ends)
+atexit.register(lambda: print("calls:", statistics.mean(calls[79:111])))
+"""
+MAX_ADDED_CALLS = 1200
+"""Calls of Python and built-in functions, on average over steps with and without a review."""
 
 
 def soon(condition):
@@ -64,6 +82,17 @@ def test_a_steady_step_touches_no_file_and_all_report_one_speed_up(run) -> None:
     assert [each.splitlines()[-1] for each in outputs] == ["events: []"] * 2
     (first,), (second,) = (re.findall(r"It took .* times as fast as .*", log) for log in logs)
     assert first == second
+
+
+@pytest.mark.network
+def test_a_steady_step_adds_few_calls_to_the_script(run) -> None:  # noqa: F811
+    Path("train.py").write_text(COUNTS_CALLS + SCRIPT.read_text())
+    run.steps = 120
+    outputs, _ = run.together("--machines 2 --sync gradients --speed 1", "--speed 1")
+    run.monkeypatch.delenv("MEET")
+    alone = subprocess.run(run.command("alone"), check=True, capture_output=True, text=True)
+    *joined, plain = (float(each.rpartition("calls:")[2]) for each in (*outputs, alone.stdout))
+    assert 0 < max(joined) - plain < MAX_ADDED_CALLS
 
 
 @pytest.mark.network

@@ -2,7 +2,7 @@
 
 from collections import Counter, defaultdict
 
-from thinwire.sync.reducer.frames import GradientInfo, StepFrame, StepHeader, missing_in
+from thinwire.sync.reducer.frames import GradientInfo, StepFrame, StepHeader
 from thinwire.sync.reducer.reduction import Contribution, Reduction, Roles
 
 
@@ -45,7 +45,7 @@ class Exchange:
                     next(running[each])
                 except StopIteration as stop:
                     frames = stop.value
-                    each.mean.write(missing_in(frames), 1.0)
+                    each.mean.write(frames.missing(), 1.0)
                     del running[each]
         assert not running
         return frames

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cache
 from types import FrameType
 
 COMMANDS = "thinwire.cli"
@@ -13,5 +14,9 @@ def package_of(frame: FrameType) -> str:
     `thinwire.cli` counts as a separate package. Its demos have training loops, which call the
     library as a user's script does.
     """
-    module = str(frame.f_globals.get("__name__", ""))
+    return _package_in(str(frame.f_globals.get("__name__", "")))
+
+
+@cache
+def _package_in(module: str) -> str:
     return COMMANDS if module.startswith(COMMANDS) else module.partition(".")[0]

@@ -59,6 +59,9 @@ from thinwire.trainers.hooked import innermost
 from thinwire.trainers.site_join import OPEN_BLOCKS
 from thinwire.trainers.stepping import StepCall, is_in_step
 
+PLACE_INTERVAL = 16
+"""Without rounds, only every so many backward passes note their place in the script."""
+
 
 class World(ABC):
     """The behaviour that differs between DDP mode and join mode.
@@ -199,6 +202,8 @@ class ScriptFollower:
 
     def step_is_called(self, optimizer: Optimizer) -> None:
         """Runs in torch's hook, before each step of any optimizer."""
+        if not self.rounds and self._begins_plain_step(optimizer):
+            return
         call = StepCall.of_hook()
         for rounds in self.rounds:
             rounds.cycle.notice_exception(call)
@@ -209,6 +214,21 @@ class ScriptFollower:
             self.world.trains_alone(optimizer)
         with OWN_TIME:
             self.step_begins(optimizer)
+
+    def _begins_plain_step(self, optimizer: Optimizer) -> bool:
+        """Begins the step of an optimizer that is known to have no rounds; returns if it is one."""
+        if self.ignores_steps or self._shared or os.getpid() != self._pid:
+            return False
+        synchronous = self.synchronous.get(optimizer)
+        deferred = None if synchronous is not None else self.deferred.get(optimizer)
+        if synchronous is None and deferred is None:
+            return False
+        forget_exit()
+        with OWN_TIME:
+            self._follow_plain(optimizer, synchronous, deferred)
+            if self.rounds:  # It has just turned to local steps.
+                self._let_rounds_resume(optimizer)
+        return True
 
     def _recover(self, optimizer: Optimizer) -> None:
         """Gives rounds to an optimizer whose steps no others count, against the first guess."""
@@ -270,14 +290,25 @@ class ScriptFollower:
             shared.follow_members()
             optimizer = shared
         is_new = rounds_of(optimizer) is None and not self._without_rounds.is_decided(optimizer)
-        if (synchronous := self.synchronous.get(optimizer)) is not None:
-            if not only_makes_state(optimizer):
-                synchronous.step_begins(optimizer)
-        elif (deferred := self.deferred.get(optimizer)) is not None:
-            if not only_makes_state(optimizer) and deferred.needs_rounds(optimizer):
-                self.turn_to_rounds(optimizer)
+        synchronous = self.synchronous.get(optimizer)
+        deferred = self.deferred.get(optimizer)
+        if synchronous is not None or deferred is not None:
+            self._follow_plain(optimizer, synchronous, deferred)
         elif is_new and (optimizer in LOADED_STATES or not only_makes_state(optimizer)):
             self._first_step(optimizer)
+        self._let_rounds_resume(optimizer)
+
+    def _follow_plain(
+        self, optimizer: Optimizer, synchronous: Synchronous | None, deferred: Deferred | None
+    ) -> None:
+        if only_makes_state(optimizer):
+            return
+        if synchronous is not None:
+            synchronous.step_begins(optimizer)
+        elif deferred is not None and deferred.needs_rounds(optimizer):
+            self.turn_to_rounds(optimizer)
+
+    def _let_rounds_resume(self, optimizer: Optimizer) -> None:
         while isinstance(rounds := rounds_of(optimizer), ScriptRounds):
             if not self.world.before_step(rounds):
                 break
@@ -418,9 +449,14 @@ class ScriptFollower:
                 not train alone.
         """
         self.passes += 1
+        has_plain = bool(self.synchronous or self.deferred)
         with OWN_TIME:
-            self._backward_at = current_place()
+            # Only rounds need the place. If they begin later, it is that of an earlier pass.
+            if self.rounds or not has_plain or self.passes % PLACE_INTERVAL == 0:
+                self._backward_at = current_place()
             self.world.backward_begins(losses)
+        if has_plain and not self._manual:
+            return  # The script's optimizer steps, so there is nothing to search for.
         if not all(isinstance(each, ManualSteps) and each.is_in_plain_step for each in self.plain):
             return
         # Once rounds are running, search only if no step has followed the previous backward pass,
@@ -447,6 +483,8 @@ class ScriptFollower:
     def backward_ended(self) -> None:
         """Begins a local step for a script that has no optimizer to begin it."""
         self.world.backward_ended()
+        if not (self._shared or self._manual):
+            return
         for shared in dict.fromkeys(self._shared.values()):
             shared.backward_ended()
         self.end_manual_steps()

@@ -38,7 +38,7 @@ class LossSum:
         for loss in losses if isinstance(losses, (list, tuple)) else (losses,):
             if not (isinstance(loss, Tensor) and loss.numel() == 1) or is_capturing():
                 continue
-            own = local(loss.detach())
+            own = loss.data if type(loss) is Tensor else local(loss.detach())
             if type(own) is not Tensor or own.numel() != 1 or not own.is_floating_point():
                 continue
             if own.device.type in WITHOUT_STREAMS or has_streams(own.device):

@@ -22,6 +22,8 @@ CROSS_ENTROPY = re.compile(r"NllLoss|LogSoftmax|Cross_?Entropy|Fused(Linear|Loss
 """Matches autograd's names of these operations, also of kernels that fuse them with a layer."""
 MAX_NODES = 32
 """So many operations before a loss are searched for one."""
+SEARCHED_PASSES = 16
+"""Only the losses of so many first backward passes are searched."""
 
 
 class LossFall:
@@ -36,10 +38,12 @@ class LossFall:
         self._first: float | None = None
         self._sum = 0.0
         self._steps = 0
+        self._passes = 0
 
     def look_at(self, losses: Any) -> None:
         """Takes the argument of a backward pass, to find out which kind of loss it is."""
-        if self._first is None and not self.is_over:
+        self._passes += 1
+        if self._first is None and not self.is_over and self._passes <= SEARCHED_PASSES:
             # A classifier's training loss falls that far by memorizing, which needs no precision.
             self.is_over = _is_cross_entropy(losses)
 

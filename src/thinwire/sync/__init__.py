@@ -1,15 +1,16 @@
 """Synchronous training: in every step, all machines get the same mean of their gradients.
 
-Start with manager.py. Its callers are `thinwire.connect`, the patches of `thinwire run`, and the
-simulator. Each part imports only those above it:
+Start with stepper/stepper.py, which both `thinwire.connect` and the patches of `thinwire run` call,
+and then read manager.py. Each part imports only those above it:
 
     reducer/      from each machine's gradient to the mean
     costs/        how fast the links are, and how many bits they afford
     group/        the members' exchanges, and how they agree on a new view after a fault
     state/        weights and optimizer state: stores, compares and repairs them
-    membership/   how machines find each other, and who gives whom its state
+    membership/   how machines find each other, who gives whom its state, and who stays
     manager.py    composes these for one machine
     shared_map.py shares out work that needs no gradient
+    stepper/      times a loop's steps, builds its frames, compares its weights, and logs
 
 Gradients are messages between the members. The listener's store serves only their rendezvous, under
 steps/, and the stored states. Only thinwire.transport.peers touches a socket or a clock.

@@ -1,8 +1,8 @@
 """One machine's synchronous steps.
 
-A caller takes each step like this:
+`Stepper` and the simulator take each step like this:
 
-    catch_up = manager.meet()                  finds the group; a newcomer gets a state to load
+    catch_up = manager.meet()                  if `is_needed`; a newcomer gets a state to load
     manager.backward_begins(mean, own)         optional: buckets leave during the backward pass
     manager.backward_ends()
     frames = manager.all_reduce(mean, ...)     if it has a group: the gradients become the mean
@@ -23,8 +23,7 @@ from thinwire.base.host import Bytes
 from thinwire.base.warning import log_warning
 from thinwire.coordination.machine.channel import RUNNING, ClusterView, ExchangeStatus
 from thinwire.coordination.plans.plan import Plan
-from thinwire.coordination.plans.ratio import Workload
-from thinwire.coordination.store.calls import Offline, Stopped, StoreCoroutine, now, unless_stopped
+from thinwire.coordination.store.calls import Offline, Stopped, StoreCoroutine, unless_stopped
 from thinwire.errors import ConfigError, FrameError
 from thinwire.sync.costs.choice import SAFE_BITS, gradients_on_link
 from thinwire.sync.costs.routes import Routes
@@ -35,15 +34,9 @@ from thinwire.sync.membership.candidate import Candidate, CatchUp, Freshness
 from thinwire.sync.membership.leader import Leader
 from thinwire.sync.membership.meeting import declare_local
 from thinwire.sync.membership.member import Member, Setup
+from thinwire.sync.membership.review import Measurements, Reviewer
 from thinwire.sync.membership.verdict import Verdicts
-from thinwire.sync.reducer.frames import (
-    LinkReport,
-    Mismatch,
-    Orders,
-    StepFrame,
-    is_void,
-    missing_in,
-)
+from thinwire.sync.reducer.frames import Mismatch, Orders, Report, StepFrame
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.overlap import BackwardOverlap
 from thinwire.sync.reducer.reduction import Contribution
@@ -52,8 +45,8 @@ from thinwire.sync.state.repair import Occasion, Repairs, Weights
 R = TypeVar("R")
 OFFLINE_AFTER = 120.0
 """Seconds without the listener after which a machine continues alone."""
-MEETING_INTERVAL = 0.05
-"""A group with shorter steps looks for newcomers and requests only after so many seconds."""
+MEETING_INTERVAL = 0.5
+"""A machine with shorter steps looks for newcomers and requests only after so many seconds."""
 
 
 class Manager:
@@ -74,10 +67,15 @@ class Manager:
         self._setup = setup
         self._candidate = Candidate(self.member)
         self._leader = Leader(self.member)
-        self._verdicts = Verdicts(self.member, self._candidate, self.repairs)
+        self._reviewer = Reviewer(self.member)
+        self._verdicts = Verdicts(self.member, self._candidate, self._reviewer, self.repairs)
         self._overlap = BackwardOverlap()
-        self._orders = Orders()
+        self._clock = setup.driver.system.monotonic
+        self._orders: Orders | None = None
         self._met_at = -math.inf
+        self._view_at_meeting: ClusterView | None = None
+        self._exchanged_at = -math.inf
+        self._is_meeting_due = True
         self._is_offline = False
         self._logged = Routes()
         setup.driver.offline_after = OFFLINE_AFTER
@@ -95,7 +93,7 @@ class Manager:
 
     @property
     def bits(self) -> int:
-        """Those of the next exchange."""
+        """The number of bits per gradient element in the next exchange."""
         return self.member.choice.bits if self.member.choice else SAFE_BITS
 
     @property
@@ -119,10 +117,12 @@ class Manager:
 
     def is_needed(self) -> bool:
         """Returns whether `meet` has anything to do."""
-        is_waiting = self.member.expected or self._candidate.freshness is not Freshness.CURRENT
-        if self.group is not None or is_waiting:
+        member = self.member
+        if member.expected or self._candidate.freshness is not Freshness.CURRENT:
             return True
-        if self.member.shares_steps:  # It has lost its group, and must take all samples.
+        if member.group is not None:
+            return self._is_meeting_due or member.machine in member.group.newcomers
+        if member.shares_steps:  # It has lost its group, and must take all samples.
             return True
         channel = self._setup.channel
         return is_wanted(channel.view()) and not channel.is_stopping()
@@ -134,6 +134,8 @@ class Manager:
             ConfigError: this machine is new, and the run cannot take it.
         """
         member = self.member
+        if self._has_only_standby():
+            return None
         # One step must not wait for the same outage twice.
         is_offline = self._is_offline and not self._setup.channel.view().is_connected
         catch_up = None if is_offline else self._run(self._meet())
@@ -164,9 +166,10 @@ class Manager:
 
     def backward_begins(self, mean: GradientMean, own: Contribution) -> None:
         """Lets a backward pass send its buckets, since it should complete a step's gradient."""
-        if self.group is None or self.is_newcomer or len(mean.buckets) < 2 or not own.factor:
+        group = self.member.group
+        if group is None or self.is_newcomer or len(mean.buckets) < 2 or not own.factor:
             return
-        if (reduction := self.group.begin_early(mean, self.bits)) is not None:
+        if (reduction := group.begin_early(mean, self.bits)) is not None:
             self._overlap.pass_begins(reduction, own)
 
     def backward_ends(self) -> None:
@@ -178,7 +181,7 @@ class Manager:
         mean: GradientMean,
         frame: StepFrame,
         loss_scale: float,
-        work: Workload,
+        measurements: Measurements,
         is_sum: bool = False,
     ) -> Exchanged | None:
         """Gives some tensors the mean of all members' gradients, or NaN after an overflow.
@@ -187,7 +190,7 @@ class Manager:
             mean: has the tensors.
             frame: this machine's, with the divisor of its loss.
             loss_scale: the factor in its gradients, which the mean gets, too.
-            work: what the next shares must fit.
+            measurements: are taken if this exchange is a review.
             is_sum: whether the gradients have not been divided by the divisor.
 
         Returns:
@@ -200,14 +203,36 @@ class Manager:
         info = frame.header.gradient
         factor = 1.0 if is_sum and info.divisor else info.divisor
         own = Contribution(factor / loss_scale, info.is_whole)
-        exchanged = self._run(self._exchange(mean, frame, own))
+        exchanged = self._run(self._exchange(mean, frame, own, measurements))
         if exchanged is None:
             self.member.take_whole_steps()
             return None
-        if not is_void(exchanged.frames):
-            mean.write({*missing_in(exchanged.frames)}, loss_scale)
-        self._run(self._verdicts.exchange_ends(exchanged.frames, work))
+        frames = exchanged.frames
+        if not frames.is_void:
+            mean.write({*frames.missing()}, loss_scale)
+        if not self._verdicts.is_routine(frames):
+            self._run(self._verdicts.exchange_ends(exchanged, measurements))
         return exchanged
+
+    def request_review(self) -> None:
+        """Has the members exchange their measurements soon, as before the last step."""
+        self._reviewer.request()
+
+    def await_turn(self) -> bool:
+        """Waits for another machine on this computer, if they take turns in the next step.
+
+        Returns:
+            Whether this machine is the only one there that computes in that step.
+        """
+        solo = self._reviewer.solo_step
+        if solo is None:
+            return False
+        self._reviewer.solo_step = None
+        if self.group is None:
+            return False
+        if solo.after is not None:
+            self._run(self.group.await_gradient(solo.after, solo.timeout))
+        return solo.is_exclusive
 
     def repair(self, occasion: Occasion, weights: Weights) -> Weights:
         """Returns the leader's tensors, if they are to replace these; see state/repair.py."""
@@ -233,14 +258,26 @@ class Manager:
         finally:
             self._setup.network.close()
 
+    def _has_only_standby(self) -> bool:
+        """Returns whether this machine trains alone, and has just seen all others stand by."""
+        member = self.member
+        if member.group is not None or not self._leader.standing_by:
+            return False
+        if member.expected or member.shares_steps:
+            return False
+        view = self._setup.channel.view()
+        if self._candidate.freshness is not Freshness.CURRENT or view != self._view_at_meeting:
+            return False
+        running = {machine for machine, peer in view.peers.items() if peer.state in RUNNING}
+        is_recent = self._clock() - self._met_at < MEETING_INTERVAL
+        return is_recent and running <= self._leader.standing_by
+
     def _meet(self) -> StoreCoroutine[CatchUp | None]:
         member = self.member
-        time = yield from now()
+        self._met_at = self._clock()
+        self._view_at_meeting = self._setup.channel.view()
         if member.group is not None:
-            if time - self._met_at < MEETING_INTERVAL and not member.expected:
-                return None
             yield from member.quorum.show_presence()
-        self._met_at = time
         while True:
             if member.group is None and (catch_up := (yield from self._candidate.find_group())):
                 return catch_up
@@ -255,55 +292,79 @@ class Manager:
                 continue
             if member.group is None:
                 self._verdicts.follow(orders)
-            else:
+            elif any(orders):
                 self._orders = orders
             return None
 
     def _exchange(
-        self, mean: GradientMean, frame: StepFrame, own: Contribution
+        self, mean: GradientMean, frame: StepFrame, own: Contribution, measurements: Measurements
     ) -> StoreCoroutine[Exchanged | None]:
         member = self.member
         group = member.group
         if group is None:
             return None
-        header = frame.header._replace(
-            link=self._link_report(group), orders=self._orders, is_newcomer=self.is_newcomer
-        )
-        self._orders = Orders()
-        began = yield from now()
-        exchanged = yield from self._reduce(group, mean, frame._replace(header=header), own)
-        if exchanged is None:
-            member.drop_group()
-            self._verdicts.follow(header.orders)
-            return None
-        size = encoded_bytes(len(mean.flat), self.bits)
-        member.link.exchange_ends(exchanged.received, group.mailbox.connections, began, size)
-        self._log_routes(group)
-        return exchanged
+        orders = self._orders
+        self._orders = None
+        is_newcomer = member.machine in group.newcomers
+        if orders is not None or is_newcomer:
+            header = frame.header._replace(orders=orders, is_newcomer=is_newcomer)
+            frame = StepFrame(header, frame.statistics)
 
-    def _reduce(
-        self, group: StepGroup, mean: GradientMean, frame: StepFrame, own: Contribution
-    ) -> StoreCoroutine[Exchanged | None]:
-        """Where local steps are no way out, the members that agree with the leader train on."""
+        def frame_of_attempt() -> StepFrame:
+            nonlocal frame
+            if frame.header.report is None and self._reviewer.is_due(group):
+                report = self._completed(measurements.report(), group, frame)
+                frame = StepFrame(frame.header._replace(report=report), frame.statistics)
+            return frame
+
+        began = self._clock()
+        bits = self.bits
         while True:
             try:
-                return (yield from group.exchange(mean, self.bits, frame, own))
+                exchanged = yield from group.exchange(mean, bits, frame_of_attempt, own)
+                break
             except Mismatch as error:
+                # Where local steps are no way out, the members that agree with the leader train on.
                 if self._setup.local_steps != "impossible" or group.leader in error.machines:
                     raise
                 log_warning("refused", "training continues without a machine, since %s", error)
                 yield from group.expel(error.machines)
+        if exchanged is None:
+            member.drop_group()
+            self._verdicts.follow(orders)
+            return None
+        self._note_end_of_exchange()
+        if exchanged.frames.reports or self._reviewer.is_near(group):
+            size = encoded_bytes(len(mean.flat), bits)
+            member.link.exchange_ends(exchanged.received, group.mailbox.connections, began, size)
+            self._log_routes(group)
+        return exchanged
 
-    def _link_report(self, group: StepGroup) -> LinkReport:
+    def _note_end_of_exchange(self) -> None:
+        time = self._clock()
+        self._reviewer.exchange_ends(time)
+        # It is decided now, so that a machine's ranks learn it with the result of the exchange.
+        next_step_at = time + (time - self._exchanged_at)
+        self._is_meeting_due = next_step_at >= self._met_at + MEETING_INTERVAL
+        self._exchanged_at = time
+
+    def _completed(self, report: Report, group: StepGroup, frame: StepFrame) -> Report:
+        """Adds to a training's report what only the manager knows."""
         replica = self._setup.replica
         exchanges = replica.outlook().exchanges
         costs = replica.costs(2)
-        report = self.member.link.report(group.mailbox.connections, exchanges + group.notes)
-        return report._replace(
+        link = self.member.link.report(group.mailbox.connections, exchanges + group.notes)
+        link = link._replace(
             round_seconds=costs.round,
             entries=costs.entries,
             is_fixed=self._setup.local_steps != "allowed",
             exchanges=exchanges,
+        )
+        return report._replace(
+            link=link,
+            has_share=frame.header.gradient.divisor > 0,
+            period=self._reviewer.period(exchanges),
+            keeps_machines=self._setup.keeps_machines,
         )
 
     def _log_routes(self, group: StepGroup) -> None:
@@ -345,7 +406,7 @@ class Manager:
         finally:
             member.transfers.end()
         self._overlap.pass_ends()
-        self._orders = Orders()
+        self._orders = None
         member.drop_group()
         return None
 

@@ -34,7 +34,7 @@ from thinwire.coordination.store.driver import Driver, followed
 from thinwire.local_steps.join_protocol.rounds.environment import Environment
 from thinwire.local_steps.join_protocol.rounds.planning import Planning
 from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
-from thinwire.local_steps.join_protocol.rounds.status import StatusTracker
+from thinwire.local_steps.join_protocol.rounds.status import RoundStatusTracker
 from thinwire.local_steps.join_protocol.state.run_state import goes_further
 from thinwire.local_steps.store_rounds.cache import DiskCache
 from thinwire.local_steps.store_rounds.metadata import RoundMetadata, ScriptProgress, UpdateInfo
@@ -116,7 +116,7 @@ class Script:
         self.rank = admission.machine
         self._is_alone = False
         self._was_cut_off = False
-        self._tracker = StatusTracker(channel, process)
+        self._tracker = RoundStatusTracker(channel, process)
         self._tracker.reports = True
         self._loaded = machine.disk.checkpoint
         self._origin = self._loaded.origin if self._loaded else f"{admission.seed:08x}"

@@ -1,4 +1,4 @@
-"""A simulated script with synchronous steps: the product's protocol, as `SyncSession` calls it."""
+"""A simulated script with synchronous steps: the product's protocol, as `Stepper` calls it."""
 
 from __future__ import annotations
 
@@ -26,8 +26,9 @@ from thinwire.sync.group.notes import Notes
 from thinwire.sync.manager import Manager, is_wanted
 from thinwire.sync.membership.candidate import CatchUp
 from thinwire.sync.membership.member import Setup
+from thinwire.sync.membership.review import Measurements
 from thinwire.sync.reducer.checksums import are_finite
-from thinwire.sync.reducer.frames import GradientInfo, ReplicaCheck, StepFrame, StepHeader
+from thinwire.sync.reducer.frames import GradientInfo, ReplicaCheck, Report, StepFrame, StepHeader
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.reduction import Contribution
 from thinwire.sync.state.drift import check_of
@@ -62,7 +63,7 @@ class SynchronousScript(Script):
         self.bits: list[int] = []
         self.notes = 0
         self.repairs = 0
-        self._check = ReplicaCheck()
+        self._check: ReplicaCheck | None = None
         self.last_exchange: tuple[str, int, int] | None = None
         self.sync: Manager | None = None
         self._mean: GradientMean | None = None
@@ -144,7 +145,8 @@ class SynchronousScript(Script):
             dealer.plans = [Plan.equal(dealer.cut.unit, takers, identity.machines)]
         local_steps = "allowed" if self._scenario.sync == "auto" else "forbidden"
         network = self._machine.open_network(self.process)
-        setup = Setup(identity, self._channel, driver, network, self, local_steps)
+        keeps_machines = self._scenario.sync == "gradients"
+        setup = Setup(identity, self._channel, driver, network, self, local_steps, keeps_machines)
         self.sync = Manager(setup, dealer.plans)
         self.sync.member.transfers.on_change = self._tracker.set_transfer
         self._notes = Notes(self.rank)
@@ -181,7 +183,7 @@ class SynchronousScript(Script):
             self.position = catch_up.state.steps[0]
             self._sizes = entries["sizes"] if self.sync.group else None
             self._mean = None
-            self._check = ReplicaCheck()
+            self._check = None
 
     def _train(self, samples: Counter) -> None:
         weight = self._model.trained
@@ -202,7 +204,7 @@ class SynchronousScript(Script):
             rounds_alike = not any(each.rounding for each in self._scenario.machines)
             digest = self.digest() if rounds_alike else crc32(self._mean.flat.numpy())
             self._machine.exchanges[self.last_exchange].add((self.step, digest))
-        self._check = ReplicaCheck()
+        self._check = None
         if self.sync.group is None:
             self._mean = self._sizes = None
         else:
@@ -240,8 +242,9 @@ class SynchronousScript(Script):
             # Now and then its gradients change afterwards.
             changes = self._scenario.swaps_notes and (self.step + self.rank) % 5 == 0
             ahead.send_bucket(1, Contribution(len(samples) + changes, info.is_whole))
-        own = StepFrame(StepHeader(info, self._report(), self._check))
-        exchanged = self._call(sync.all_reduce, self._mean, own, 1.0, self.windows.work)
+        own = StepFrame(StepHeader(info, check=self._check))
+        measurements = Measurements(self._report, lambda: self.windows.work)
+        exchanged = self._call(sync.all_reduce, self._mean, own, 1.0, measurements)
         if exchanged is None:
             return samples
         frames = exchanged.frames
@@ -251,11 +254,12 @@ class SynchronousScript(Script):
         whole = [parts[exchange, m] for m, info in infos.items() if info.is_whole and info.divisor]
         return whole[0] if whole else sum((parts[exchange, m] for m in frames), Counter())
 
-    def _report(self) -> StepReport:
+    def _report(self) -> Report:
         seconds = self._machine.step_seconds
         unread = self.windows.dealer.take_unread(late=0, slots_per_step=1)
         whole = seconds / self._fraction
-        return StepReport(self.windows.plan, seconds, self._fraction, whole, True, unread=unread)
+        plan = self.windows.plan
+        return Report(StepReport(plan, seconds, self._fraction, whole, True, unread=unread))
 
     # The `Replica`.
 

@@ -18,6 +18,7 @@ from tests.integration.simulator.scenario import (
     unlike_from_seed,
 )
 from tests.integration.simulator.synchronous import SynchronousScript
+from thinwire.sync.membership.review import Reviewer
 from thinwire.sync.state import writer
 
 QUICK_SEEDS = 24
@@ -92,6 +93,39 @@ def test_a_dead_machine_holds_up_the_others_for_seconds() -> None:
     cluster = run_of(*machines, steps=40, faults=(Fault("departure", 2, step=20, counts="all"),))
     check(cluster)
     assert seconds_of(cluster) < seconds_of(run_of(*machines[:2], steps=40)) + 10
+
+
+# Machines that are slower together than one.
+
+
+def slowed_by_the_exchange(steps: int, sync: str = "auto") -> Cluster:
+    """Each machine computes 0.5 s instead of 1 s, and spends 0.7 s on each exchange."""
+    return run_of(*[Hardware(10_000, 1, host_seconds=0.7)] * 2, steps=steps, sync=sync)
+
+
+def test_a_run_that_is_slower_than_one_machine_drops_to_one_and_tries_again() -> None:
+    cluster = slowed_by_the_exchange(steps=300)
+    check(cluster)
+    first, _ = scripts_of(cluster)
+    assert "2 machines are slower than one for this job (0.8" in str(cluster.timeline)
+    # It has tried twice, each time for less than a minute.
+    assert 50 < len(first.bits) < 100
+    assert seconds_of(cluster) < 1.07 * 300
+
+
+def test_a_run_with_sync_gradients_keeps_its_machines_and_warns() -> None:
+    cluster = slowed_by_the_exchange(steps=60, sync="gradients")
+    assert "All machines train on" in str(cluster.timeline)
+    assert len(scripts_of(cluster)[0].bits) >= 59
+
+
+def test_a_steady_group_reviews_its_plan_only_now_and_then(monkeypatch) -> None:
+    reviews = []
+    review = Reviewer.review
+    monkeypatch.setattr(Reviewer, "review", lambda *given: reviews.append(1) or review(*given))
+    cluster = run_of(Hardware(20_000, 0.2), Hardware(20_000, 0.2), steps=160)
+    assert len(scripts_of(cluster)[0].bits) > 150
+    assert len(reviews) / 2 < 30
 
 
 # Three machines and more.

@@ -250,7 +250,7 @@ ROOMS_OF_JOIN_MODE = {
     "local_steps.join_protocol": ("state", "model", "rounds"),
     "sync": (
         "gradients", "reducer", "costs", "group", "state", "membership", "manager", "shared_map",
-        "common", "connect",
+        "stepper", "common", "connect",
     ),
     "script.join_mode": (
         "launcher", "watch", "split", "data", "process", "progress", "optimizers", "synchronous",

@@ -10,7 +10,15 @@ from thinwire.base import host
 from thinwire.errors import FrameError
 from thinwire.sync.costs.choice import gradients_on_link
 from thinwire.sync.gradients.codec import encoded_bytes
-from thinwire.sync.reducer.frames import GradientInfo, StepFrame, StepHeader, read_frame
+from thinwire.sync.reducer.frames import (
+    BatchLabel,
+    GradientInfo,
+    Orders,
+    Report,
+    StepFrame,
+    StepHeader,
+    read_frame,
+)
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.overlap import BackwardOverlap
 from thinwire.sync.reducer.reduction import Contribution
@@ -90,10 +98,23 @@ def test_the_busiest_link_carries_what_the_choice_of_bits_expects(N, owners) -> 
     assert gradients == pytest.approx(gradients_on_link(N, owners), rel=0.02)
 
 
+def test_a_frame_reads_back_with_and_without_its_extras() -> None:
+    info = GradientInfo(
+        7, 2.5, False, (1, 4), [0.1, None], True, ((3, 0.25),), (2,), True, position=(1, 9)
+    )
+    steady = StepHeader(info, BatchLabel((0, 8), 1, 8, may_drop=True))
+    review = steady._replace(report=Report(period=0.5, host=9), orders=Orders(stop=True))
+    frames = [StepFrame(header, b"abcd") for header in (steady, review)]
+    first, second = (read_frame(each.to_bytes(), 1, each) for each in frames)
+    assert first == frames[0]
+    assert (second.header.report.period, second.header.orders) == (0.5, review.orders)
+    assert len(frames[0].to_bytes()) < 200
+
+
 def test_an_invalid_or_foreign_frame_is_refused() -> None:
     own = StepFrame(StepHeader(GradientInfo(divisor=5)))
     assert read_frame(own.to_bytes(), 1, own).header.gradient.divisor == 5
-    changes = {"divisor": math.inf}, {"divisor": "many"}, {"layout": 1}, {"changed": 7}
+    changes = {"divisor": math.inf}, {"divisor": -1.0}, {"layout": 1}, {"position": (0, 1)}
     wrong = [own.with_info(GradientInfo(**each)).to_bytes() for each in changes]
     for data in (*wrong, own.to_bytes()[:-1], own.to_bytes() + b"x", b"\2\0\0\0[]", b""):
         with pytest.raises(FrameError):
@@ -105,19 +126,24 @@ def test_an_invalid_or_foreign_frame_is_refused() -> None:
 )
 @pytest.mark.parametrize(
     "damage",
-    [lambda d: d[:3], lambda d: d[:-1], lambda d: d + b"x", lambda d: d[:1] + b"\xff" * 3 + d[4:]],
+    [
+        lambda d: d[:3],
+        lambda d: d[:-1],
+        lambda d: d + b"x",
+        lambda d: d[:-4] + b"\xff" * 3 + d[-1:],
+    ],
 )
 def test_a_body_that_is_short_long_or_invalid_changes_nothing(owners, kind, damage) -> None:
     means = [part(1 / 3) for _ in range(3)]
     exchange = Exchange(means, 16, owners)
-    exchange.on_link = lambda its, data: damage(data) if its == kind else data
+    exchange.on_link = lambda its, data: damage(bytes(data)) if its == kind else data
     with pytest.raises(FrameError, match="damaged"):
         exchange.run()
     assert is_untouched(means)
 
 
 def test_blocks_of_zeros_cost_only_their_scales() -> None:
-    assert len(part(1.0).encode(0, 16, 1.0).packed()) == encoded_bytes(200, 16) + 4
+    assert len(part(1.0).encode(0, 16, 1.0).on_host().packed()) == encoded_bytes(200, 16) + 4
 
 
 @ROUTES
@@ -136,10 +162,61 @@ def test_buckets_that_are_sent_during_the_pass_change_no_bit(owners, changed) ->
         assert (Kind.SHARD in early, Kind.SUM in early) == (overlaps, overlaps and 2 in owners)
         for layer in changed:
             models[1][layer].weight.grad.data.mul_(2)
-        assert exchange.run()[1].header.gradient.changed == (changed if overlaps else [])
+        assert exchange.run()[1].header.gradient.changed == tuple(changed if overlaps else [])
         return torch.cat([t for mean in means for t in (mean.flat, mean.codec.residual)])
 
     assert reduced(True).equal(reduced(False))
+
+
+@ROUTES
+def test_a_tensor_that_is_larger_than_a_bucket_is_sent_in_pieces(owners) -> None:
+    def reduced(most):
+        torch.manual_seed(0)
+        means = []
+        for _ in range(3):
+            params = [torch.zeros(shape, requires_grad=True) for shape in (7, (50, 41), 300)]
+            for p in params:
+                p.grad = torch.randn_like(p)
+            means.append(GradientMean(params, least=1, most=most))
+        exact = sum(mean.params[1].grad for mean in means) / 3
+        Exchange(means, 16, owners).run()
+        assert max(means[0].entries) <= most
+        assert torch.allclose(means[0].params[1].grad, exact, atol=1e-3)
+        return torch.cat([p.grad.flatten() for p in means[0].params])
+
+    whole, pieces = reduced(most=1 << 20), reduced(most=512)
+    assert torch.allclose(whole, pieces, atol=1e-3)
+
+
+class Reordered(torch.nn.ModuleList):
+    def forward(self, x, order):
+        for index in order:
+            x = self[index](x).tanh()
+        return x
+
+
+def test_hooks_thin_out_and_a_changed_order_of_gradients_changes_no_bit() -> None:
+    def reduced(overlaps):
+        torch.manual_seed(0)
+        models = [Reordered(torch.nn.Linear(20, 20) for _ in range(16)) for _ in "ab"]
+        means = [GradientMean(list(model.parameters()), least=3360) for model in models]
+        followers = [BackwardOverlap() for _ in models]
+        hooks = []
+        for step in range(8):
+            order = range(16) if step < 5 else range(15, -1, -1)
+            exchange = Exchange(means, 4)
+            for model, follower, each in zip(models, followers, exchange.reductions, strict=True):
+                model.zero_grad()
+                if overlaps:
+                    follower.pass_begins(each, Contribution(1.0))
+                model(torch.randn(5, 20), order).square().sum().backward()
+            hooks.append(sum(bool(p._post_accumulate_grad_hooks) for p in models[0].parameters()))
+            exchange.run()
+        return torch.cat([t for mean in means for t in (mean.flat, mean.codec.residual)]), hooks
+
+    state, hooks = reduced(overlaps=True)
+    assert (hooks[0], hooks[4], hooks[-1]) == (32, 8, 32)
+    assert state.equal(reduced(overlaps=False)[0])
 
 
 @ROUTES

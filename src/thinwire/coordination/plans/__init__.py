@@ -22,6 +22,7 @@ on its shard of the data, and rounds count the steps of the fastest machine.
     shards.py     which batches of an epoch it stands for
     dealer.py     one machine's side: its part of each step, and how far it has read
     timer.py      times the steps that it reports
+    speed_up.py   compares the run's speed with that of one machine
     log.py        what a new plan changes, in words
     stored.py     the plans that a machine reads before it has joined
 

@@ -40,7 +40,7 @@ def dealt(
         >>> [dealt(3, (1, 1), 0, step) for step in range(3)]
         [[0], [0, 1], [0]]
     """
-    takers = sum(1 for share in shares if share)
+    takers = len(shares) - shares.count(0)
     if not shares[machine]:
         return list(range(min(least, items)))
     if items < least * takers:
@@ -110,7 +110,7 @@ class Cut(NamedTuple):
         size = 1 if items % self.multiple else self.multiple
         bundles = items // size
         # A sampler may sort a batch by length or by class, so no machine keeps one end of it.
-        shift = step * bundles // sum(1 for share in shares if share)
+        shift = step * bundles // (len(shares) - shares.count(0))
         own = dealt(bundles, shares, machine, step, self.least // size, shift)
         return [bundle * size + index for bundle in sorted(own) for index in range(size)]
 

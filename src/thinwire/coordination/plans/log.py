@@ -7,13 +7,13 @@ from collections.abc import Collection, Sequence
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.deal import Cut
-from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.plans.plan import FEWER, Plan
 from thinwire.coordination.plans.ratio import MAX_SLOWDOWN, relative_times
 
 
 def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
     """Logs what a plan changes, on the machine with this number."""
-    if plan.how == "alone" or machine not in plan.members:
+    if plan.how in ("alone", FEWER) or machine not in plan.members:
         return
     takers = plan.takers
     ratio = ":".join(str(plan.shares[each]) for each in plan.members)

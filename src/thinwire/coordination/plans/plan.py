@@ -9,6 +9,8 @@ Unit = Literal["batch", "micro-batch", "sample"]
 """What a plan divides: the batches of an epoch, or the micro-batches or samples of each step."""
 KEPT_PLANS = 4
 """A manifest has so many, since a loader may still be reading under the oldest of them."""
+FEWER = "fewer"
+"""The `how` of a plan that leaves out machines, since the run is faster without them."""
 
 
 class Slot(NamedTuple):
@@ -41,7 +43,7 @@ class Plan(NamedTuple):
             same time.
         members: the machines that it has considered; a slow one may have no share.
         how: the source of the speeds, such as "measured" or "typed"; "alone" for a machine that
-            knows of no others; or "".
+            knows of no others; `FEWER`; or "".
         epoch, at: where it begins: a `Slot`, or for batches a position in units of `group_size`.
         number: counts the run's plans.
     """

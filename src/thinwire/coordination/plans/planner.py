@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 from thinwire.algorithm.step_report import StepReport
 from thinwire.coordination.plans.deal import Cut
-from thinwire.coordination.plans.plan import KEPT_PLANS, Plan, plans_in, stored_plans
+from thinwire.coordination.plans.plan import FEWER, KEPT_PLANS, Plan, plans_in, stored_plans
 from thinwire.coordination.plans.ratio import (
     EQUAL_IF_ESTIMATED,
     MAX_SLOWDOWN,
@@ -141,6 +141,26 @@ def replan(before: Assignment, reports: Reports, work: Workload, H: int) -> Assi
     return Assignment(plans, _awaited(plans, slow_rounds, reports), slow_rounds, review)
 
 
+def only_among(
+    machines: Collection[int], before: Assignment, reports: Reports, work: Workload
+) -> Assignment | None:
+    """Returns an assignment in which only these machines split the steps.
+
+    The others remain members without a share, and finish what they have already been given.
+
+    Returns:
+        None if no report names a position from which a new plan could hold.
+    """
+    plan = before.newest
+    unread = max(tuple(each.unread) for each in reports.values())
+    if not unread:
+        return None
+    speeds = _speeds_of_members(plan, {machine: reports[machine] for machine in machines})
+    following = beginning_at(plan, shares_for(speeds, work.cut), unread, work)._replace(how=FEWER)
+    plans = (*before.plans, following)
+    return Assignment(plans, _awaited(plans, (), reports))
+
+
 # Speeds.
 
 
@@ -150,6 +170,7 @@ def _review_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: in
     for machine, share in enumerate(plan.shares):
         report = reports.get(machine, StepReport())
         is_timed = report.seconds > 0 and report.plan == plan.number
+        is_timed &= bool(share) or plan.how != FEWER
         if share and not is_timed:
             return Review()
         whole_steps.append(report.seconds / report.fraction if is_timed else math.inf)
@@ -205,7 +226,7 @@ def _next_plan(plan: Plan, review: Review, reports: Reports, work: Workload) -> 
     """Returns the plan for other machines, or for other speeds; None if this one stays."""
     is_typed = any(each.speed for each in reports.values())
     has_same_machines = {*plan.takers} <= reports.keys() <= {*plan.members}
-    is_outdated = not has_same_machines or (is_typed and plan.how != "typed")
+    is_outdated = not has_same_machines or (is_typed and plan.how not in ("typed", FEWER))
     # A sharded epoch has its length, so nobody can take over the shard of an absent machine.
     if is_outdated and (plan.splits_steps or work.is_elastic):
         shares = _shares_for(plan, _speeds_of_members(plan, reports), work)

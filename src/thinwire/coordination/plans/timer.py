@@ -2,7 +2,10 @@
 
 Half of a step takes more than half of the time: the optimizer's work stays, and a small batch may
 not fill a GPU. Micro-batches are timed by themselves. Of a batch that is cut, only whole steps tell
-the time: those that the machine has taken alone, or a training's first ones.
+the time: those that the machine has taken alone, or a training's first ones. If the parts later
+become slower or faster, with the data or with the host, a whole step is assumed to do the same.
+
+Machines on one computer slow each other down. Steps in which they take turns show by how much.
 """
 
 from __future__ import annotations
@@ -27,8 +30,9 @@ PAUSE_FACTOR = 2.5
 """A step that takes so many times as long as usual has had a pause, as for a checkpoint."""
 NEARLY_WHOLE = 0.9
 MIN_SECONDS = 1e-6
-STALE_SECONDS = 0.1
-"""Once `KEPT_STEPS` are known, their summary is computed anew only after so many seconds."""
+STALE_SECONDS = 1.0
+"""The usual time of a step, which tells pauses from steps, is renewed after so many seconds."""
+KEPT_SOLO_STEPS = 5
 
 
 class TimedStep(NamedTuple):
@@ -39,6 +43,7 @@ class TimedStep(NamedTuple):
         plan: the number of its plan.
         has_evaluated: whether the script has evaluated since the step before.
         is_beside_round: whether an overlapped round may have slowed it.
+        is_exclusive: whether no other machine of the run has used this computer meanwhile.
         seconds: what it has taken.
         in_micro_batches: the seconds of its passes, if it has a window.
         own, own_in_micro_batches: the seconds of thinwire's work in these two.
@@ -48,6 +53,7 @@ class TimedStep(NamedTuple):
     plan: int = 0
     has_evaluated: bool = False
     is_beside_round: bool = False
+    is_exclusive: bool = False
     seconds: float = 0.0
     in_micro_batches: float = 0.0
     own: float = 0.0
@@ -73,14 +79,29 @@ class StepTimes:
         self._pauses_in_a_row = 0
         self._summary: _Summary | None = None
         self._stale_seconds = 0.0
+        # The seconds of the first parts after `alone` was timed, over their fraction.
+        self._first_rate = 0.0
+        self._was_alone_exclusive = False
+        self._solo_ratios: deque[float] = deque(maxlen=KEPT_SOLO_STEPS)
+
+    def forget(self) -> None:
+        """Discards the times of all steps so far."""
+        self.steps.clear()
+        self.alone = 0.0
+        self._first_rate = 0.0
 
     def add(self, step: TimedStep) -> None:
         """Takes a step whose times are known."""
         has_new_plan = bool(self.steps) and self.steps[-1].plan != step.plan
         if (has_new_plan or step.fraction < 1) and self._has_only_whole_steps():
             self.alone = self.seconds_alone()
+            self._was_alone_exclusive = all(each.is_exclusive for each in self.steps)
+            self._first_rate = 0.0
             self.steps.clear()  # They would make this machine seem faster at its part.
         elif has_new_plan:
+            self.alone = self._alone_now()
+            self._first_rate = 0.0
+            self._solo_ratios.clear()
             self.steps.clear()
         usual = self._usual * step.fraction
         is_long = step.seconds > PAUSE_FACTOR * usual and not step.is_beside_round
@@ -90,15 +111,40 @@ class StepTimes:
         if self._pauses_in_a_row == 1:  # More of them mean that the machine has become slower.
             self.paused += max(0.0, step.seconds - usual)
             return
+        count = len(self.steps)
+        is_solo = step.is_exclusive and step.fraction < 1 and not is_pause
+        if is_solo and count >= MIN_STEPS_OF_MEAN and not self.steps[-1].is_exclusive:
+            self._solo_ratios.append((step.seconds - step.own) / step.fraction / self._rate())
         self.steps.append(step)
+        self._summary = None
         self._stale_seconds += step.seconds
-        if len(self.steps) < KEPT_STEPS or self._stale_seconds > STALE_SECONDS:
+        if count < MIN_STEPS_OF_MEAN or self._stale_seconds > STALE_SECONDS:
             self._stale_seconds = 0.0
-            self._summary = None
             self._usual = median([each.seconds / each.fraction for each in self.steps])
+        if count + 1 == MIN_STEPS_OF_MEAN and step.fraction < 1:
+            self._first_rate = self._rate()
+
+    def _rate(self) -> float:
+        """Returns the script's seconds for its usual part, over the fraction of that part."""
+        usual = self._summarized().usual
+        return usual.seconds / usual.fraction
+
+    def _alone_now(self) -> float:
+        """Returns `alone`, changed by as much as the parts have changed since."""
+        return self.alone * self._rate() / self._first_rate if self._first_rate else self.alone
 
     def _has_only_whole_steps(self) -> bool:
-        return len(self.steps) >= MIN_STEPS and all(each.fraction == 1 for each in self.steps)
+        steps = self.steps
+        if len(steps) < MIN_STEPS or steps[-1].fraction != 1:
+            return False
+        return all(each.fraction == 1 for each in steps)
+
+    def contention(self) -> float:
+        """Returns the factor by which `whole` shrinks if this computer runs no other machine."""
+        is_timed_alone = self.alone and self._was_alone_exclusive
+        if not self._solo_ratios or (is_timed_alone and not self.steps[-1].in_micro_batches):
+            return 1.0
+        return min(1.0, median(self._solo_ratios))
 
     def seconds_alone(self) -> float:
         """Returns the script's seconds for its last whole steps; 0 if it has had too few."""
@@ -124,7 +170,8 @@ class StepTimes:
         if usual.in_micro_batches:
             return seconds + usual.in_micro_batches * (1 / fraction - 1), True
         if self.alone and fraction < NEARLY_WHOLE:
-            return self.alone, True
+            # Warm-up may have lengthened the few whole steps, but parts cannot be that much faster.
+            return min(self._alone_now(), seconds / fraction), True
         return seconds / fraction, fraction >= NEARLY_WHOLE
 
     def _summarized(self) -> _Summary:
@@ -193,7 +240,7 @@ class StepTimer:
         self._gaps = []
 
     def mark_exchange(self) -> None:
-        """Notes the start or the end of an exchange amid the step, whose time does not count."""
+        """Notes the start or the end of a gap that does not count, such as an exchange."""
         if self._marks:
             self._gaps.append(self._now())
 
@@ -219,13 +266,19 @@ class StepTimer:
 
     def _timed(self, marked: _Marked) -> TimedStep:
         step, waited, gaps, (began, *passes, ended), own = marked
+        inner = own_inner = 0.0
         if passes:
             inner = max(0.0, self._between(passes[0], passes[-1]) - waited)
             own_inner = self._cost_of(own[-2] - own[1] - waited, inner)
-            step = step._replace(in_micro_batches=inner, own_in_micro_batches=own_inner)
-        waited += sum(map(self._between, gaps[::2], gaps[1::2]))
+        if gaps:
+            waited += sum(map(self._between, gaps[::2], gaps[1::2]))
         seconds = max(MIN_SECONDS, self._between(began, ended) - waited)
-        return step._replace(seconds=seconds, own=self._cost_of(own[-1] - own[0] - waited, seconds))
+        return step._replace(
+            seconds=seconds,
+            in_micro_batches=inner,
+            own=self._cost_of(own[-1] - own[0] - waited, seconds),
+            own_in_micro_batches=own_inner,
+        )
 
     def _cost_of(self, own: float, seconds: float) -> float:
         """Returns what thinwire's work on the host has added to so many seconds."""

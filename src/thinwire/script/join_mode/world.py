@@ -183,11 +183,12 @@ class JoinedWorld(World):
 
     def backward_begins(self, losses: Any) -> None:
         """Records the loss, and warns if a script computes gradients but never steps a model."""
-        self._activity.on_backward()
-        if self._data.splits_steps and not self._activity.is_evaluating:
-            self._data.splitter.look_at(losses)
-        if self.reporter is not None and not self._activity.is_evaluating:
-            self.reporter.backward_begins(losses)
+        if not self._activity.is_evaluating:
+            self._activity.on_backward()
+            if self._data.splits_steps:
+                self._data.splitter.look_at(losses)
+            if self.reporter is not None:
+                self.reporter.backward_begins(losses)
         for kind in self._kinds:
             kind.backward_begins()
         if self.follower.passes == MAX_PASSES_WITHOUT_STEP:

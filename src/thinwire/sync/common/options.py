@@ -28,6 +28,7 @@ class MachineOptions:
         seed: the run's.
         speed, max_bandwidth, log, peer_port: the options of `thinwire run` with these names.
         settings: those of `--set`.
+        keeps_machines: whether the command has `--sync`, so that no machine is dropped for speed.
     """
 
     identity: MachineId
@@ -40,6 +41,7 @@ class MachineOptions:
     log: str | None
     peer_port: bool
     settings: Mapping[str, object]
+    keeps_machines: bool
 
     @staticmethod
     def of(options: Mapping[str, Any]) -> MachineOptions:
@@ -56,6 +58,7 @@ class MachineOptions:
             log=options.get("log"),
             peer_port=join.get("peer_port", True),
             settings=options.get("settings", {}),
+            keeps_machines=bool(join.get("sync")),
         )
 
     def network(self, traffic: Traffic) -> TcpNetwork:

@@ -170,7 +170,7 @@ class Loops:
             generator.set_state(state)
         batches = iter(loader)
         for _ in islice(batches, at.index):
-            self._session.progress.tracker.shows_life()
+            self._session.tracker.shows_life()
         set_rng_state(present, device)
         return batches
 

@@ -16,7 +16,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from thinwire.algorithm.waits import Wait
 from thinwire.base import tensor_file
@@ -28,7 +27,7 @@ from thinwire.sync.connect.rng import RngState, rng_state, set_rng_state
 from thinwire.sync.costs.admission import Outlook
 from thinwire.sync.costs.choice import StepCosts
 from thinwire.sync.reducer.checksums import are_finite
-from thinwire.sync.reducer.mean import GradientMean
+from thinwire.sync.reducer.means import Means
 from thinwire.sync.state.replica import Content
 from thinwire.sync.state.states import Steps
 
@@ -65,8 +64,8 @@ class LoopReplica:
         at: the position of their state.
         epochs: for each call of `Run.epochs`, its latest epoch and the loops before that.
         times: of the latest steps.
-        means: by the number in "sizes/"; empty while this machine is alone.
-        placement: makes those.
+        means: of the gradients, with the numbers in "sizes/".
+        placement: chooses the device of their buffers.
     """
 
     can_skip = True
@@ -76,9 +75,8 @@ class LoopReplica:
         self.at = LoopPosition()
         self.epochs: dict[int, tuple[int, int]] = {}
         self.times = StepTimes()
-        self.means: dict[int, GradientMean] = {}
         self.placement = MeanPlacement(outer_on)
-        self._sizes: dict[str, Tensor] = {}
+        self.means = Means(self.placement.new_mean)
 
     @property
     def steps(self) -> Steps:
@@ -93,7 +91,7 @@ class LoopReplica:
         at = self.at.loop, self.at.index
         checksum = _Checksum()
         tensor_file.save(
-            [self.objects.entries(), self._all_sizes(), at, torch.get_rng_state()], checksum
+            [self.objects.entries(), self.means.entries(), at, torch.get_rng_state()], checksum
         )
         return int.from_bytes(checksum.hasher.digest()[:6], "little")
 
@@ -112,7 +110,7 @@ class LoopReplica:
             "epochs": self.epochs,
             "rng": rng_state(self.objects.device),
         }
-        return self.objects.entries(content == "export") | self._all_sizes() | own
+        return self.objects.entries(content == "export") | self.means.entries() | own
 
     def costs(self, machines: int) -> StepCosts:
         entries = BLOCK * sum(blocks_of(p.numel()) for p in self.objects.trained())
@@ -120,7 +118,7 @@ class LoopReplica:
         return StepCosts(seconds / fraction / machines, Wait(), max(BLOCK, entries))
 
     def outlook(self) -> Outlook:
-        return Outlook(exchanges=max(1, len(self.means)))
+        return Outlook(exchanges=max(1, len(self.means.by_number)))
 
     def is_finite(self) -> bool:
         return are_finite(self.objects.weights().values())
@@ -134,30 +132,8 @@ class LoopReplica:
         self.epochs = dict(entries["epochs"])
         self.at = LoopPosition(**entries["position"])
         set_rng_state(entries["rng"], self.objects.device)
-        self.times.steps.clear()
-        self.drop_means()
-        self._sizes = {name: each for name, each in entries.items() if name.startswith("sizes/")}
-
-    def mean_of(self, number: int, params: list[Tensor]) -> GradientMean:
-        """Returns the mean with this number; a new one if other tensors train than before."""
-        if number in self.means and [*map(id, self.means[number].params)] == [*map(id, params)]:
-            return self.means[number]
-        self.means.pop(number, None)
-        mean = self.means[number] = self.placement.new_mean(
-            params, number, len(self.times.steps) > 1
-        )
-        sizes = self._sizes.pop(f"sizes/{number}", None)
-        if sizes is not None and sizes.shape == mean.flat.shape:
-            mean.codec.sizes.copy_(sizes)
-        return mean
-
-    def drop_means(self) -> None:
-        """Frees their memory. A later group begins with new ones."""
-        self.means = {}
-        self._sizes = {}
-
-    def _all_sizes(self) -> dict[str, Tensor]:
-        return self._sizes | {f"sizes/{n}": mean.codec.sizes for n, mean in self.means.items()}
+        self.times.forget()
+        self.means.load(entries)
 
 
 class _Checksum:

@@ -255,12 +255,18 @@ class Run:
         share = self._deal(Cut("micro-batch", len(items)), items)
         step.uncleared = {o for o, old in self._versions.items() if old and old == _versions_of(o)}
         step.is_splitting = True
+        versions = self._gradient_versions()
+        if self._session is not None:
+            self._session.mark_micro_batches()
         *earlier, last = share.own
         yield from (items[index] for index in earlier)
         if self._session is not None:
             self._session.last_pass_begins(share)
         yield items[last]
         if self._session is not None:
+            # A loop may collect its micro-batches first, and compute them only afterwards.
+            if self._gradient_versions() != versions:
+                self._session.mark_micro_batches()
             self._session.manager.backward_ends()
         while self._session is not None and (more := self._session.left_over(share)) is not None:
             share.own += more
@@ -317,7 +323,6 @@ class Run:
             number = 0 if optimizer is None else 1 + optimizers.index(optimizer)
             params = self._objects.trained(optimizer)
             values = self._session.all_reduce(number, params, step.share, divisor, values)
-            self._session.progress.note_loss(values.get("loss", math.nan))
         step.reduced.update(chosen)
         step.uncleared.update(chosen)
         self._versions |= {each: _versions_of(each) for each in chosen}
@@ -345,7 +350,7 @@ class Run:
 
         def compute(index: int) -> Any:
             if session is not None:
-                session.progress.tracker.shows_life()
+                session.tracker.shows_life()
             return _as_sent(function(every[index]))
 
         if session is None or self._loops.is_behind:
@@ -363,6 +368,9 @@ class Run:
         self, kind: type | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._close(None if isinstance(error, SystemExit) and not error.code else error)
+
+    def _gradient_versions(self) -> list[list[tuple[int, int]]]:
+        return [_versions_of(optimizer) for optimizer in self._objects.optimizers]
 
     def _trains_any(self, objects: Objects) -> bool:
         return any(each in self._objects.optimizers for each in objects.optimizers)

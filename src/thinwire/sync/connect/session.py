@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import math
 import os
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -13,21 +14,21 @@ from typing import Any
 from isal.isal_zlib import crc32
 from torch import Tensor
 
-from thinwire.algorithm.step_report import StepReport
 from thinwire.base.device_number import quotient, scale_of
 from thinwire.base.log import LOG
+from thinwire.base.own_time import OWN_TIME
 from thinwire.base.system import POLL_INTERVAL, REAL
 from thinwire.base.traffic import Traffic
 from thinwire.coordination.machine.channel import FIRST_STEP, RUNNING, UNDECIDED
 from thinwire.coordination.machine.polled import PolledChannel
 from thinwire.coordination.membership.arrival import Arrival
 from thinwire.coordination.membership.rendezvous import SpeedInfo, exchange_shapes
+from thinwire.coordination.membership.status import StatusTracker
 from thinwire.coordination.plans.deal import Cut
 from thinwire.coordination.plans.dealer import Dealer
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.ratio import Workload
 from thinwire.coordination.plans.shape import MachineShape
-from thinwire.coordination.plans.timer import MIN_STEPS, StepTimer, TimedStep
 from thinwire.coordination.state.phases import has_rounds
 from thinwire.coordination.store.calls import unless_stopped
 from thinwire.coordination.store.driver import Driver, followed_steps
@@ -36,25 +37,27 @@ from thinwire.local_steps.store_rounds.rounds import DEFAULT_STORE_TIMEOUT
 from thinwire.sync.common.batches import checksum_of_data
 from thinwire.sync.common.memory import compile_kernels
 from thinwire.sync.common.options import MachineOptions
-from thinwire.sync.connect.progress import Progress
 from thinwire.sync.connect.replica import LoopReplica
 from thinwire.sync.connect.rng import RngState, own_rng, rng_state, set_rng_state
-from thinwire.sync.manager import Manager
 from thinwire.sync.membership.member import Setup
-from thinwire.sync.reducer.frames import (
-    GradientInfo,
-    ReplicaCheck,
-    StepFrame,
-    StepHeader,
-    mean_of_losses,
-)
 from thinwire.sync.reducer.reduction import Contribution
-from thinwire.sync.reducer.skips import SkipWatch
-from thinwire.sync.reducer.statistics import read_statistics, write_statistics
 from thinwire.sync.shared_map import OtherTask, Task, own_items, swap_results
-from thinwire.sync.state.drift import check_of
 from thinwire.sync.state.repair import Occasion
+from thinwire.sync.stepper.stepper import Gradient, Stepper, StepperOptions
+from thinwire.sync.stepper.summary import Advice
 from thinwire.transport.listener import open_place
+
+ADVICE = Advice(
+    for_other_data=(
+        "Give all machines the same data and seeds. A machine that joins later must find its batch "
+        "by the step, by run.batches(), or by an argument of connect()"
+    ),
+    for_slow_link=(
+        "So would local steps, which `thinwire run --sync updates` gives a script without connect()"
+    ),
+)
+OPTIMIZER = 0
+"""The weights of all optimizers are compared together, under this number."""
 
 
 @dataclass
@@ -88,8 +91,8 @@ class Session:
         check_launcher: raises an error if that has ended.
 
     Attributes:
-        manager: the core.
-        progress: reports the steps.
+        manager: meets the other machines.
+        tracker: keeps the status for the launcher.
         is_skipped: whether some gradient of the step under way is not finite.
     """
 
@@ -114,29 +117,40 @@ class Session:
                 "under `thinwire run`, connect() must begin the command's only training. Run each "
                 "training by a command of its own, or give connect() listen= and invitation="
             )
-        traffic = Traffic(options.max_bandwidth)
+        traffic = self._traffic = Traffic(options.max_bandwidth)
         follow = followed_steps(identity.machines)
         store = open_place(
             str(options.listener), None, options.key, follow, traffic, identity.listens
         )
         self._driver = Driver(store, DEFAULT_STORE_TIMEOUT, self._channel)
-        network = options.network(traffic)
         self._plan = Plan.equal("micro-batch", [identity.machine], identity.machines)
-        setup = Setup(identity, self._channel, self._driver, network, replica, "impossible")
-        self.manager = Manager(setup, [self._plan])
-        parameters = sum(p.numel() for p in self._objects.trained())
-        self.progress = Progress(self._channel, traffic, options.log, parameters)
-        self._tracker = self.progress.tracker
-        self._driver.on_transfer = self._tracker.set_moving
-        self.manager.member.transfers.on_change = self._tracker.set_transfer
-        self._dealer = Dealer(identity.machine)
-        self._timer = StepTimer(self._objects.device, replica.times.add)
-        self._skips = SkipWatch(identity.machine)
-        self._check = ReplicaCheck()
-        self._fraction = 1.0
         self._shares_buffers = options.settings.get("buffers") != "local"
+        self.tracker = StatusTracker(self._channel)
+        self.tracker.reports = True
+        setup = Setup(
+            identity=identity,
+            channel=self._channel,
+            driver=self._driver,
+            network=options.network(traffic),
+            replica=replica,
+            local_steps="impossible",
+            keeps_machines=options.keeps_machines,
+        )
+        stepping = StepperOptions(
+            device=self._objects.device,
+            parameters=sum(p.numel() for p in self._objects.trained()),
+            advice=ADVICE,
+            speed=options.speed,
+            log=options.log,
+            averages_statistics=self._shares_buffers,
+        )
+        self._stepper = Stepper(
+            setup, [self._plan], self, replica.means, replica.times, self.tracker, stepping
+        )
+        self.manager = self._stepper.manager
+        self._dealer = Dealer(identity.machine)
+        self._checksum_of_data = 0
         self._own_seeds = 0
-        self._last_mean = 0
         self._rng_of_step: RngState = {}
 
     @property
@@ -149,14 +163,14 @@ class Session:
     def meet(self) -> Mapping[str, Any] | None:
         """Finds the machines of the next step; returns a state that must be loaded first."""
         self._check_launcher()
-        if self._tracker.status.first_step < 0:
+        if self.tracker.status.first_step < 0:
             self._arrive()
         catch_up = None
         if self.manager.group is None:
-            self._replica.drop_means()
+            self._replica.means.clear()
         if self.manager.is_needed():
-            with self._waiting():
-                catch_up = self.manager.meet()
+            with self._stepper.untimed():
+                catch_up = self._stepper.meet()
         if why := self.manager.why_local:
             raise ConfigError(
                 f"connect() takes only synchronous steps, but {why}. Name another folder for a "
@@ -164,7 +178,7 @@ class Session:
             )
         if catch_up is None or catch_up.state is None:
             return None
-        self._check = ReplicaCheck()
+        self._stepper.step_is_passed()
         return catch_up.state.entries
 
     def step_begins(self) -> None:
@@ -174,29 +188,30 @@ class Session:
         self._plan = self.manager.member.assignment.newest
         self.is_skipped = False
         self._rng_of_step = rng_state(self._objects.device)
-        self._timer.step_begins()
+        if self._dealer.plans[-1:] != [self._plan]:
+            self._dealer.follow(self.manager.member.assignment.plans)
+            self.tracker.status.share = self._plan.fractions[self._machine]
 
     def step_ends(self, left: int | None) -> None:
         """Runs after it, given the steps that the loop has left."""
-        replica = self._replica
-        self._timer.step_ends(TimedStep(self._fraction, self._plan.number))
-        self._dealer.follow(self.manager.member.assignment.plans)
-        self._check = ReplicaCheck()
-        if self.manager.group is not None:
-            self._repair(Occasion(0))
-            if self.manager.repairs.step_ends(0) or self.is_skipped or left == 1:
-                self._take_check()
-        share = self._plan.fractions[self._machine]
-        self._tracker.status.exchange = self.manager.exchange_status()
-        self.progress.step_ends(replica.position, left, share, self.manager.group is None)
+        steps = self._replica.position
+        status = self.tracker.status
+        status.taken += 1
+        status.step = steps
+        status.steps = 0 if left is None else steps + left
+        is_alone = self.manager.group is None
+        if is_alone != bool(status.alone):
+            self.tracker.trains("", is_alone)
+        self.tracker.step_ends()
+        self._stepper.step_ends(OPTIMIZER, steps, left, place=steps)
 
     def loop_ends(self, is_last: bool) -> None:
         """Gives all machines the same weights, if they round differently."""
-        self._repair(Occasion(0, "end", is_final=is_last))
+        self._stepper.repair(Occasion(OPTIMIZER, "end", is_final=is_last))
 
     def store_interrupted(self, repeats_step: bool) -> None:
         """Lets a listener continue here when its cell runs again, and not from an older state."""
-        if self._options.identity.listens and self._tracker.status.taken:
+        if self._options.identity.listens and self.tracker.status.taken:
             if repeats_step:
                 set_rng_state(self._rng_of_step, self._objects.device)
             self._driver.drive(unless_stopped(self.manager.member.writer.store("state", True)))
@@ -204,7 +219,7 @@ class Session:
     def close(self, is_complete: bool) -> None:
         """Leaves the run. After an error it waits for nobody."""
         try:
-            if is_complete and self._tracker.status.taken and not self.is_stopping:
+            if is_complete and self.tracker.status.taken and not self.is_stopping:
                 self.manager.store_trained_model(always=True)
         except BaseException:
             is_complete = False
@@ -212,9 +227,11 @@ class Session:
         finally:
             self._driver.is_offline = not is_complete
             with closing(self._channel), closing(self._driver):
-                self.manager.close()
-                self.progress.close(self._replica.position)
-            self._replica.drop_means()
+                self._stepper.close()
+                self.tracker.status.step = self._replica.position
+                self._stepper.training_ends()
+                self.tracker.has_trained("")
+            self._replica.means.clear()
 
     def _arrive(self) -> None:
         channel = self._channel
@@ -236,8 +253,8 @@ class Session:
         arrival = Arrival(self._options.identity, channel, "", partial(has_rounds, 0, len(trained)))
         self._driver.drive(unless_stopped(arrival.await_first_machine()))
         channel.start()
-        self._tracker.begins(steps)
-        self._tracker.trains("", is_alone=False)
+        self.tracker.begins(steps)
+        self.tracker.trains("", is_alone=False)
         first = arrival.first_members(steps, sum(p.nbytes for p in trained), awaits_models=False)
         expected = running if self._machines > 1 else self._driver.drive(unless_stopped(first))
         self.manager.member.expected = {*(expected or ())} - {self._machine}
@@ -246,27 +263,28 @@ class Session:
         running = [peer for peer in self._channel.view().peers.values() if peer.state in RUNNING]
         return 1 + len(running) < self._machines and not any(peer.trains for peer in running)
 
-    def _take_check(self) -> None:
-        objects = self._objects
-        step = self._replica.position
-        averaged = set(map(id, objects.statistics()))
+    # What the stepper asks for.
+
+    def workload(self) -> Workload:
+        return Workload([1] * len(self._plan.shares), cut=self._dealer.cut, is_elastic=True)
+
+    def unread(self) -> Sequence[int]:
+        return 0, self._replica.position + 1
+
+    def compared_tensors(self, optimizer: int) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
+        averaged = set(map(id, self._objects.statistics()))
         buffers = [b for b in self._buffers() if b.dim() and id(b) not in averaged]
-        # A newcomer has only the means that it has used.
-        sizes = self._replica.means[self._last_mean].codec.sizes
-        self._check = check_of(step, 0, objects.trained(), buffers, sizes)
+        return self._objects.trained(), buffers
+
+    def shared_tensors(self, optimizer: int) -> Mapping[str, Tensor]:
+        return self._objects.weights() | {f"b{n}": each for n, each in enumerate(self._buffers())}
+
+    def bytes_on_link(self) -> Sequence[int]:
+        both = zip(self._traffic.on_link(), self._channel.traffic(), strict=True)
+        return [own + of_launcher for own, of_launcher in both]
 
     def _buffers(self) -> list[Tensor]:
         return self._objects.buffers() if self._shares_buffers else []
-
-    def _repair(self, occasion: Occasion) -> None:
-        if not self.manager.repairs.is_due(occasion):
-            return
-        own = self._objects.weights() | {f"b{n}": each for n, each in enumerate(self._buffers())}
-        with self._waiting():
-            received = self.manager.repair(occasion, own)
-        for name in own.keys() & received.keys():
-            if own[name].shape == received[name].shape:
-                own[name].data.copy_(received[name])
 
     # In a step.
 
@@ -281,8 +299,8 @@ class Session:
         """Returns this machine's share of a step's data."""
         if cut.unit != self._dealer.cut.unit or cut.items > self._dealer.cut.items:
             self._dealer.cut = cut  # An epoch's last batch may be short.
-        if self._check.step:
-            self._check = self._check._replace(data=checksum_of_data(data))
+        if self._stepper.has_check(OPTIMIZER):
+            self._checksum_of_data = checksum_of_data(data)
         shares = self._plan.shares
         own = cut.taken(shares, self._machine, self._replica.position, cut.items)
         share = Share(cut.items, own, cut.unit == "micro-batch", shares[self._machine] > 0)
@@ -291,11 +309,17 @@ class Session:
 
     def last_pass_begins(self, share: Share) -> None:
         """Lets the next backward pass send its buckets."""
-        if share.counts and self.manager.group is not None and len(self._replica.means) == 1:
-            (mean,) = self._replica.means.values()
+        means = self._replica.means.by_number
+        if share.counts and self.manager.group is not None and len(means) == 1:
+            (mean,) = means
             scale = scale_of(self._objects.scaler, self._objects.device)
             factor = quotient(1 if share.adds_up else len(share.own), scale)
-            self.manager.backward_begins(mean, Contribution(factor, share.fraction == 1))
+            self._stepper.last_pass_begins(mean, Contribution(factor, share.fraction == 1))
+
+    def mark_micro_batches(self) -> None:
+        """Notes the start or the end of this machine's micro-batches, to time a whole step."""
+        if len(self._replica.means.by_number) == 1:  # Otherwise other exchanges lie between.
+            self._stepper.timer.mark_micro_batch()
 
     def left_over(self, share: Share) -> list[int] | None:
         """Returns its part of the micro-batches that nobody has computed; None if all are done."""
@@ -303,7 +327,7 @@ class Session:
             return None
         own = json.dumps([share.items, share.own]).encode()
         period = 2 * self._replica.position + 1
-        with self._waiting():
+        with self._stepper.untimed(), self._stepper.waiting():
             notes = {self._machine: own, **self.manager.all_gather(own, self._plan.takers, period)}
         missing = set(range(share.items))
         for machine, note in notes.items():
@@ -327,60 +351,64 @@ class Session:
         metrics: dict[str, float],
     ) -> dict[str, float]:
         """Gives some tensors the whole step's gradient, and returns its metrics; see `Run`."""
-        manager = self.manager
-        self._fraction = share.fraction
+        stepper = self._stepper
+        replica = self._replica
         # A sum over a fraction of the items, divided by that fraction, estimates the whole sum.
         is_sum = share.adds_up and weight is None
         to_whole = 1 / share.fraction if is_sum else 1.0
         if weight is None:
             weight = share.fraction if is_sum else len(share.own)
         metrics = {name: to_whole * value for name, value in metrics.items()}
-        exchanged = None
-        bits = manager.bits
-        statistics = self._objects.statistics()
-        if manager.group is not None:
-            scale = self._objects.loss_scale()
-            info = GradientInfo(
-                divisor=weight if share.counts else 0.0,
-                is_whole=share.fraction == 1,
-                losses=[(crc32(name.encode()), value) for name, value in metrics.items()],
-                is_scaled=scale > 1,
-                position=f"step {self._replica.at.index} of loop {self._replica.at.loop}",
+        reduced = None
+        with OWN_TIME:
+            stepper.gradient_is_complete(
+                number, replica.position, share.fraction, self._plan.number
             )
-            frame = StepFrame(
-                StepHeader(info, self._report(), self._check), read_statistics(statistics)
-            )
-            self._check = ReplicaCheck()
-            self._last_mean = number
-            mean = self._replica.mean_of(number, params)
-            work = Workload([1] * len(self._plan.shares), cut=self._dealer.cut, is_elastic=True)
-            with self._waiting():
-                exchanged = manager.all_reduce(mean, frame, scale, work, is_sum)
-        if exchanged is None:
-            for p in params if to_whole != 1 else ():
+            if self.manager.group is not None:
+                scale = self._objects.loss_scale()
+                gradient = Gradient(
+                    optimizer=OPTIMIZER,
+                    mean=number,
+                    params=params,
+                    step=replica.position + 1,
+                    divisor=weight if share.counts else 0.0,
+                    is_whole=share.fraction == 1,
+                    is_scaled=scale > 1,
+                    losses=[(_key_of(name), value) for name, value in metrics.items()],
+                    position=(replica.at.loop, replica.at.index),
+                    loss_scale=scale,
+                    is_sum=is_sum,
+                    statistics=self._objects.statistics(),
+                    data=self._checksum_of_data,
+                    has_stepped=len(replica.times.steps) > 1,
+                )
+                reduced = stepper.all_reduce(gradient)
+            if self.manager.group is None:
+                stepper.trains_alone()
+            stepper.script_resumes()
+        if reduced is not None:
+            self.is_skipped |= reduced.is_skipped
+            means = reduced.frames.mean_of_losses()
+            metrics = {name: means.get(_key_of(name), own) for name, own in metrics.items()}
+        elif to_whole != 1:
+            for p in params:
                 if p.grad is not None:
                     p.grad.mul_(to_whole)
-            return metrics
-        frames = exchanged.frames
-        if self._shares_buffers:
-            write_statistics(statistics, frames)
-        infos = {machine: each.header.gradient for machine, each in frames.items()}
-        self.is_skipped |= self._skips.is_skipped(infos, self._replica.position + 1)
-        if self._skips.why_leave:
-            raise ConfigError(self._skips.why_leave)
-        self.progress.exchange_ends(frames, bits, manager.member.costs, self.is_skipped)
-        means = mean_of_losses(frames)
-        return {name: means.get(crc32(name.encode()), own) for name, own in metrics.items()}
+        if math.isfinite(loss := metrics.get("loss", math.nan)):
+            self.tracker.status.loss_sum += loss
+            self.tracker.status.losses += 1
+        return metrics
 
     def map(self, name: str, items: int, compute: Callable[[int], Any]) -> list[Any]:
         """Returns the results for all indices; it computes those that no other machine sends."""
         own = own_items(self.manager, items)
-        with self.own_rng():
-            self._timer.mark_exchange()  # An evaluation is no part of a step's time.
+        times = self._replica.times
+        began = REAL.monotonic()
+        with self.own_rng(), self._stepper.untimed():
             results = {index: compute(index) for index in own}
-            self._timer.mark_exchange()
+            alone = (REAL.monotonic() - began) * items / max(1, len(own))
             try:
-                with self._waiting():
+                with self._stepper.waiting():
                     period = 2 * self._replica.position
                     results |= swap_results(self.manager, Task(name, items), results, period)
             except OtherTask as other:
@@ -389,26 +417,14 @@ class Session:
                     f"{other.task.items} on machine {other.machine}. Make the same calls on all "
                     "machines"
                 ) from None
-            return [results[n] if n in results else compute(n) for n in range(items)]
+            every = [results[n] if n in results else compute(n) for n in range(items)]
+        # One machine would have spent this time, too, and more if others have helped.
+        seconds = REAL.monotonic() - began
+        times.paused += seconds
+        times.shared += alone - seconds if own else 0.0
+        return every
 
-    def _report(self) -> StepReport:
-        times = self._replica.times
-        report = StepReport(
-            plan=times.steps[-1].plan if times.steps else self._plan.number,
-            speed=self._options.speed,
-            unread=(0, self._replica.position + 1),
-        )
-        if len(times.steps) < MIN_STEPS:
-            return report
-        seconds, fraction = times.quick()
-        return report._replace(seconds=seconds, fraction=fraction, whole=seconds / fraction)
 
-    @contextmanager
-    def _waiting(self) -> Iterator[None]:
-        self._timer.mark_exchange()
-        self._tracker.wait_begins()
-        try:
-            yield
-        finally:
-            self._tracker.wait_ends()
-            self._timer.mark_exchange()
+def _key_of(metric: str) -> int:
+    """Returns the number under which a metric travels in a frame."""
+    return crc32(metric.encode())

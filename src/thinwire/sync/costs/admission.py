@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
 from typing import NamedTuple
 
 from thinwire.algorithm.waits import Wait
 from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.dealer import MAX_READ_AHEAD
 from thinwire.sync.costs.choice import LOCAL, MIN_GAIN, HiddenTransfer, StepCosts, best_bits
-from thinwire.sync.reducer.frames import LinkReport, StepHeader
+from thinwire.sync.reducer.frames import LinkReport, Report, Reports
 
 PROBE_ERROR = 2.0
 """A link may be so many times as fast as its probe, which TCP's start slows down."""
@@ -117,10 +116,10 @@ def log_slow_link(machine: int, why: str, slow_probes: int = MIN_SLOW_PROBES) ->
         )  # fmt: skip
 
 
-def costs_in(headers: Mapping[int, StepHeader]) -> StepCosts:
-    """Returns the costs of a step of these members, of which one at least has had a share."""
-    step = max(each.report.seconds for each in headers.values() if each.gradient.divisor)
-    links = [each.link for each in headers.values()]
+def costs_in(reports: Reports) -> StepCosts:
+    """Returns the costs of a step of these members, of which at least one has a share."""
+    step = max(each.step.seconds for each in reports.values() if each.has_share)
+    links = [each.link for each in reports.values()]
     link = LinkReport(*map(max, zip(*links, strict=True)))
     slowest = max(links, key=lambda each: each.per_byte)
     overlap = HiddenTransfer(slowest.overlap_seconds, min(1.0, slowest.overlap_share))
@@ -128,22 +127,31 @@ def costs_in(headers: Mapping[int, StepHeader]) -> StepCosts:
     return StepCosts(step, wait, link.entries, link.round_seconds, overlap)
 
 
-def dispensable_member(headers: Mapping[int, StepHeader]) -> int | None:
+def on_slowest_link(reports: Reports) -> int | None:
+    """Returns the member whose link most others find slowest; None if none is named."""
+    named = Counter(each.link.slowest for each in reports.values() if each.link.slowest in reports)
+    return max(named, key=lambda machine: (named[machine], machine), default=None)
+
+
+def reports_without(machine: int, reports: Reports) -> Reports:
+    """Returns the other members' reports, as they would be without that machine's link."""
+    return {m: _without(machine, each) for m, each in reports.items() if m != machine}
+
+
+def dispensable_member(reports: Reports) -> int | None:
     """Returns the member on the slowest link, if local steps would gain nothing by keeping it."""
-    costs = costs_in(headers)
-    named = Counter(each.link.slowest for each in headers.values() if each.link.slowest in headers)
-    if not named:
+    slowest = on_slowest_link(reports)
+    if slowest is None:
         return None
-    slowest = max(named, key=lambda machine: (named[machine], machine))
-    others = {m: _without(slowest, each) for m, each in headers.items() if m != slowest}
-    fraction = sum(each.report.fraction for each in others.values() if each.gradient.divisor)
+    others = reports_without(slowest, reports)
+    fraction = sum(each.step.fraction for each in others.values() if each.has_share)
     without = costs_in(others)
     without = without._replace(step=without.step / min(1.0, fraction))
-    return None if local_steps_gain(costs, without) else slowest
+    return None if local_steps_gain(costs_in(reports), without) else slowest
 
 
-def _without(machine: int, header: StepHeader) -> StepHeader:
-    link = header.link
+def _without(machine: int, report: Report) -> Report:
+    link = report.link
     if link.slowest == machine:
         link = link._replace(latency=link.latency_without, per_byte=link.per_byte_without)
-    return header._replace(link=link)
+    return report._replace(link=link)

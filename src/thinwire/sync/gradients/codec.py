@@ -61,6 +61,7 @@ class GradientCodec:
         sizes: (entries,) float32, each entry's recent size. It must be bit-identical on all
             workers, and stays so if all apply the same bodies with the same factor. A new worker
             takes a copy of it, and keeps its residual of zeros.
+        never: (1,) bool on the device, False; the flag for a step that is never skipped.
     """
 
     def __init__(self, entries: int, device: torch.device) -> None:
@@ -68,7 +69,7 @@ class GradientCodec:
         self.entries = entries
         self.residual = host.untouched_zeros(entries, device)
         self.sizes = host.untouched_zeros(entries, device)
-        self._never = torch.zeros(1, dtype=torch.bool, device=device)
+        self.never = torch.zeros(1, dtype=torch.bool, device=device)
 
     @property
     def device(self) -> torch.device:
@@ -162,7 +163,7 @@ class GradientCodec:
             self._check_device("a body", body)
         vectors = gradient.detach(), self.residual, self.sizes
         place = -1 if own is None else own
-        flag = self._never if skip is None else skip.view(1)
+        flag = self.never if skip is None else skip.view(1)
         kernels.active(self.device).apply_gradients(vectors, bodies, bits, place, factor, flag)
 
     def encode_sum(self, u: Tensor, bodies: Sequence[Tensor], bits: int) -> Tensor:

@@ -45,7 +45,7 @@ class PaddedGradients:
         self.vector = host.zeros(sum(self._lengths), device)
         parts = torch.split(self.vector, self._lengths)
         self._views = [part.view(shape) for part, shape in zip(parts[::2], shapes, strict=True)]
-        self._gaps = [(index, gap) for index, gap in enumerate(parts[1::2]) if len(gap)]
+        self._gaps = [gap if len(gap) else None for gap in parts[1::2]]
         self.codec = GradientCodec(len(self.vector), self.vector.device)
 
     def feedback(self) -> list[TensorFeedback]:
@@ -61,15 +61,29 @@ class PaddedGradients:
     def read(self, gradients: Sequence[Tensor | None], first: int = 0) -> None:
         """Copies gradients of any floating-point dtype into the vector; None counts as zeros.
 
-        They are those of all tensors, or of some in a row from the index `first` on.
+        Args:
+            gradients: those of all tensors, or of consecutive ones.
+            first: the index of the first of those tensors.
         """
         places = slice(first, first + len(gradients))
         views = self._views[places]
         copy_each(*_present(views, gradients))
-        gaps = [gap for index, gap in self._gaps if places.start <= index < places.stop]
-        missing = [view for view, each in zip(views, gradients, strict=True) if each is None]
-        # A skipped step has left NaN there.
-        zero_each(gaps + missing)
+        # A skipped step has left NaN in the gaps.
+        unwritten = [gap for gap in self._gaps[places] if gap is not None]
+        unwritten += [view for view, each in zip(views, gradients, strict=True) if each is None]
+        if unwritten:
+            zero_each(unwritten)
+
+    def read_piece(self, gradient: Tensor | None, index: int, span: slice) -> None:
+        """Like `read`, for a span of the vector that belongs to the one tensor with this index."""
+        start = self.span(range(index, index + 1)).start
+        piece = self.vector[span]
+        filled = 0
+        if gradient is not None:
+            source = gradient.reshape(-1)[span.start - start : span.stop - start]
+            filled = len(source)
+            piece[:filled].copy_(source)
+        piece[filled:].zero_()
 
     def write(self, gradients: Sequence[Tensor | None]) -> None:
         """Copies the vector into the gradients that exist."""

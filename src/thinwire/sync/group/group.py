@@ -77,7 +77,7 @@ class StepGroup:
 
     @property
     def index(self) -> int:
-        """That of its next exchange."""
+        """The index of its next exchange."""
         return self.mailbox.exchange
 
     @property
@@ -95,9 +95,11 @@ class StepGroup:
         return self._ahead
 
     def exchange(
-        self, mean: GradientMean, bits: int, frame: StepFrame, own: Contribution
+        self, mean: GradientMean, bits: int, frame: Callable[[], StepFrame], own: Contribution
     ) -> StoreCoroutine[Exchanged | None]:
         """Writes the mean of all members into `mean.flat`; returns None if no other is left.
+
+        `frame` is called for each attempt, since other members may need another frame.
 
         Raises:
             FrameError: a member has other tensors, or cannot be reached.
@@ -113,7 +115,7 @@ class StepGroup:
             reduction.mean = mean
             view = self.view.number
             needed = Kind.FRAME, Kind.SUM if self.routes.owners else Kind.SHARD
-            if frames := (yield from self._attempt(reduction, frame, own)):
+            if frames := (yield from self._attempt(reduction, frame(), own)):
                 self.notes = 0
                 self.newcomers -= frames.keys()
                 return Exchanged(frames, view, self.mailbox.exchange_ends(view, needed))
@@ -134,20 +136,22 @@ class StepGroup:
 
     def _attempt(
         self, reduction: Reduction, frame: StepFrame, own: Contribution
-    ) -> StoreCoroutine[Frames]:
-        """Returns no frames if the members of a new view must reduce again."""
+    ) -> StoreCoroutine[Frames | None]:
+        """Returns None if the members of a new view must reduce again."""
         running = reduction.run(frame, own)
-        frames: dict[int, StepFrame] = {}
+        index = self.index
+        frames: Frames | None = None
 
         def awaited() -> set[int]:
+            nonlocal frames
             try:
                 missing = next(running)
             except StopIteration as stop:
-                frames.update(stop.value)
+                frames = stop.value
                 return set()
-            return {self.view.donor} if self.view.exchange > self.index else missing
+            return {self.view.donor} if self.view.exchange > index else missing
 
-        while not (yield from self._wait(awaited)) and self.view.exchange > self.index:
+        while not (yield from self._wait(awaited)) and self.view.exchange > index:
             pass
         return frames
 
@@ -203,6 +207,10 @@ class StepGroup:
             pass
         return {m: data for m, data in self.mailbox.received(tag).items() if m in authors}
 
+    def await_gradient(self, machine: int, timeout: float) -> StoreCoroutine[None]:
+        """Waits until a member has completed its gradient for the next exchange."""
+        yield from self.collect(Tag(Kind.FRAME, self.index, self.view.number), [machine], timeout)
+
     def _have_gone_on(self) -> set[int]:
         later = (
             *(tag for tag in self.mailbox.tags(Kind.NOTE) if tag >= self._next_note),
@@ -249,14 +257,13 @@ class StepGroup:
     def _wait(self, awaited: Callable[[], set[int]]) -> StoreCoroutine[bool]:
         """Waits until a function names no member; returns False if the view has changed first."""
         mailbox = self.mailbox
-        began = looked_at = yield from now()
+        began = looked_at = self._system.monotonic()
         while True:
             # Before the messages: a connection delivers all of those before it ends.
-            lost = {m for m in mailbox.connections if not mailbox.is_connected(m)}
-            lost |= {m for m, at in list(mailbox.leaving.items()) if at <= self.index}
+            lost = mailbox.lost()
             if not (missing := awaited()):
                 return True
-            time = yield from now()
+            time = self._system.monotonic()
             if missing & lost:
                 break
             if time - looked_at < LOOK_INTERVAL:

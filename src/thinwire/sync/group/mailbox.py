@@ -11,6 +11,8 @@ from thinwire.base.host import Bytes
 from thinwire.sync.group.view import View
 from thinwire.transport.peers.messages import Call, Connection, Kind, Message, Network, Tag
 
+_ALIVE = ("connecting", "open")
+
 
 class Mailbox:
     """One thread at a time may call it.
@@ -34,6 +36,7 @@ class Mailbox:
         self._machine = machine
         self._network = network
         self._wake = wake
+        self._sending_order: list[int] = []
         self._arrived: deque[Message] = deque()
         self._held: dict[Tag, dict[int, Bytes]] = {}
         self._timed: list[Message] = []
@@ -62,21 +65,29 @@ class Mailbox:
             connection = self.connections[machine] = self._network.connect(call)
             for message in self._announced:
                 connection.send(message)
+        # Each begins with its right neighbour, so that not all send to the same member first.
+        self._sending_order = sorted(self.connections, key=lambda m: (m < self._machine, m))
         self._release_leaving()
 
     def is_connected(self, machine: int) -> bool:
         """Returns False once the connection to a member has ended."""
         connection = self.connections.get(machine)
-        return connection is not None and connection.state in ("connecting", "open")
+        return connection is not None and connection.state in _ALIVE
+
+    def lost(self) -> set[int]:
+        """Returns the members that will send nothing more for the next exchange."""
+        lost = {m for m, each in self.connections.items() if each.state not in _ALIVE}
+        if self.leaving:
+            lost |= {m for m, at in list(self.leaving.items()) if at <= self.exchange}
+        return lost
 
     def send(self, tag: Tag, data: Bytes, to: Collection[int]) -> None:
         """Sends a message to these members, of which this one may be one."""
         message = Message(tag, self._machine, data)
-        # Each begins with its right neighbour, so that not all send to the same member first.
-        for machine in sorted(to, key=lambda each: (each < self._machine, each)):
-            if machine == self._machine:
-                self._held.setdefault(tag, {})[machine] = data
-            elif machine in self.connections:
+        if self._machine in to:
+            self._held.setdefault(tag, {})[self._machine] = data
+        for machine in self._sending_order:
+            if machine in to and machine in self.connections:
                 self.connections[machine].send(message)
 
     def announce(self, tag: Tag, data: Bytes) -> None:
@@ -86,7 +97,8 @@ class Mailbox:
 
     def received(self, tag: Tag) -> Mapping[int, Bytes]:
         """Returns the messages with a tag, by author."""
-        self._sort()
+        if self._arrived:
+            self._sort()
         return self._held.get(tag, {})
 
     def forget(self, tag: Tag) -> None:
@@ -128,7 +140,8 @@ class Mailbox:
         received = [m for m in self._timed if (m.tag.exchange, m.tag.view) == (ended, view)]
         self._timed = [each for each in self._timed if each.tag.exchange > ended]
         self._announced = []
-        self._release_leaving()
+        if self.leaving:
+            self._release_leaving()
         return received
 
     def dismiss(self, machine: int) -> None:

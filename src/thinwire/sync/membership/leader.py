@@ -53,9 +53,14 @@ Wants = dict[str, Want]
 
 
 class Leader:
-    """The answering side of one machine."""
+    """The answering side of one machine.
+
+    Attributes:
+        standing_by: the machines that stood by when it last read the bids.
+    """
 
     def __init__(self, member: Member) -> None:
+        self.standing_by: set[int] = set()
         self._member = member
         self._setup = member.setup
         self._channel = member.setup.channel
@@ -90,6 +95,7 @@ class Leader:
         began = yield from now()
         while True:
             bids = yield from member.read_bids()
+            self.standing_by = {m for m, bid in bids.items() if bid.standing == Standing.STANDS_BY}
             wants = yield from read_wants(bids)
             awaited = member.expected & bids.keys()
             if member.group is None:

@@ -40,6 +40,7 @@ class Setup:
         replica: its training.
         local_steps: whether the run may turn to those: "forbidden" by the user, or "impossible"
             for this caller.
+        keeps_machines: whether the user's `--sync` forbids dropping machines that slow the run.
     """
 
     identity: MachineId
@@ -48,6 +49,7 @@ class Setup:
     network: Network
     replica: Replica
     local_steps: Literal["allowed", "forbidden", "impossible"] = "allowed"
+    keeps_machines: bool = False
 
 
 class Fallback(NamedTuple):

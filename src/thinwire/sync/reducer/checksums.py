@@ -12,23 +12,38 @@ from torch import Tensor, nn
 from thinwire.base import piecewise
 
 PIECE_ENTRIES = 1 << 18
-"""The temporaries of a check stay this small, since the GPU may be full."""
+"""The elements that a check reads at once on the host, so that its temporaries stay in a cache."""
+GPU_PIECE_ENTRIES = 1 << 22
+"""The same on a GPU, where each piece costs several launches, but the memory may be full."""
 
 
 def checksum_of_tensors(tensors: Iterable[Tensor]) -> int:
     """Returns a number that changes with any bit of these tensors. Their device computes it."""
+    dense = [*filter(is_dense, tensors)]
+    owners = []
     sums = []
-    for piece in small_pieces(tensors):
-        kind = {2: torch.int16, 4: torch.int32}.get(piece.element_size(), torch.uint8)
-        words = piece.reshape(-1).contiguous().view(kind).int()
-        # In a plain sum, one entry that is rounded up would hide one that is rounded down.
-        sums.append((2 * words).add_(1).mul_(words).sum(dtype=torch.int32))
-    return crc32(repr(entries_of(sums)).encode()) | 1
+    for index, tensor in enumerate(dense):
+        kind = {2: torch.int16, 4: torch.int32}.get(tensor.element_size(), torch.uint8)
+        for piece in _pieces_on_device(tensor):
+            words = piece.reshape(-1).contiguous().view(kind).int()
+            # In a plain sum, one element that is rounded up would hide one that is rounded down.
+            sums.append((2 * words).add_(1).mul_(words).sum(dtype=torch.int32))
+            owners.append(index)
+    # The sums of a tensor's pieces add up, so that devices may divide it differently.
+    totals = [0] * len(dense)
+    for index, value in zip(owners, entries_of(sums), strict=True):
+        totals[index] = (totals[index] + int(value)) % (1 << 32)
+    return crc32(repr(totals).encode()) | 1
 
 
 def are_finite(tensors: Iterable[Tensor]) -> bool:
     """Returns whether these tensors hold neither NaN nor +inf. A weight of -inf is a mask."""
-    return all(entries_of([(piece < math.inf).all() for piece in small_pieces(tensors)]))
+    pieces = (piece for each in filter(is_dense, tensors) for piece in _pieces_on_device(each))
+    return all(entries_of([(piece < math.inf).all() for piece in pieces]))
+
+
+def _pieces_on_device(tensor: Tensor) -> Iterable[Tensor]:
+    return piecewise.pieces(tensor, PIECE_ENTRIES if tensor.is_cpu else GPU_PIECE_ENTRIES)
 
 
 def is_dense(tensor: Tensor) -> bool:

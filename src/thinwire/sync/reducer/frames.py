@@ -1,29 +1,31 @@
-"""A frame: all that a member says in an exchange, beside its gradient.
+"""Frames: everything that a member sends in an exchange besides its gradient.
 
-    4 bytes      the length of the header, little-endian
-    header       a `StepHeader`, as JSON
-    statistics   the running statistics of its normalization layers, in float32
+    head         `_HEAD`: the numbers and flags of every step, and the lengths of the next two parts
+    lists        learning rates, losses, and the indices of missing tensors and changed buckets
+    extras       a `Report`, a `ReplicaCheck` and `Orders`, as JSON; most frames have none
+    statistics   the running statistics of normalization layers, in float32
 
-All members get all frames, and derive the same decisions from them.
+All numbers are little-endian. All members get all frames, and derive the same decisions from them.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from collections import defaultdict
+import struct
 from collections.abc import Collection, Mapping, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from thinwire.algorithm.step_report import StepReport
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError
 
-MAX_HEADER = 1 << 20
+MAX_EXTRAS = 1 << 20
+_HEAD = struct.Struct("<Id8q8?5I")
 
 
 class Mismatch(FrameError):
-    """This member cannot take a step with these `machines`."""
+    """This member cannot take a step with the given `machines`."""
 
     def __init__(self, why: str, machines: Collection[int]) -> None:
         super().__init__(why)
@@ -31,19 +33,19 @@ class Mismatch(FrameError):
 
 
 class GradientInfo(NamedTuple):
-    """What a frame's gradient is, and how it counts.
+    """Describes a member's gradient, and how it counts in the mean.
 
     Args:
         layout: a checksum of the optimizer's number and of its tensors' shapes.
-        divisor: its loss's, such as its samples; 0 if its machine has had no share.
-        overflows: whether it has an entry that is not finite.
-        missing: the indices of the tensors that have none.
+        divisor: what the loss is a mean over, such as the number of samples; 0 without a share.
+        overflows: whether the gradient has an element that is not finite.
+        missing: the indices of the tensors that have no gradient.
         rates: the learning rate of each parameter group.
-        is_whole: whether it is of all samples of the step.
-        losses: the place and the value of each scalar in its loss.
-        changed: the buckets whose gradients have changed after they were sent.
-        is_scaled: whether its loss scale is above 1, so that overflows are to be expected.
-        position: the loop and the step in it, if the program names them.
+        is_whole: whether the gradient covers all samples of the step.
+        losses: a key and a value for each scalar of the loss.
+        changed: the buckets whose gradients changed after they were sent.
+        is_scaled: whether the loss scale is above 1, so that overflows are to be expected.
+        position: the number of the loop and the step in it, if the program names them.
     """
 
     layout: int = 0
@@ -55,11 +57,11 @@ class GradientInfo(NamedTuple):
     losses: Sequence[tuple[int, float]] = ()
     changed: Sequence[int] = ()
     is_scaled: bool = False
-    position: str = ""
+    position: tuple[int, int] = (0, 0)
 
     @property
     def is_sent(self) -> bool:
-        """Whether the frame has a gradient."""
+        """Whether the member has sent a gradient."""
         return self.divisor > 0 and not self.overflows
 
 
@@ -67,8 +69,8 @@ class ReplicaCheck(NamedTuple):
     """What machines compare now and then. It is taken between two steps; see drift.py.
 
     Args:
-        step: of its optimizer, after which it was taken; 0 in a frame without a check.
-        optimizer: that one's number.
+        step: the number of steps that the optimizer had taken.
+        optimizer: the number of that optimizer.
         is_finite: whether all trained weights are.
         codec: a checksum of the codec's sizes.
         model: one of the trained weights, and of the buffers that are no running statistics.
@@ -125,6 +127,32 @@ class LinkReport(NamedTuple):
     per_byte_without: float = 0.0
 
 
+class Report(NamedTuple):
+    """A member's measurements, from which the group reviews its bits, shares and size.
+
+    Args:
+        step: the time in which the member computes its share, and a whole step.
+        link: the speed of its links.
+        has_share: whether its gradient counts in this exchange.
+        period: the seconds from one step to the next, with all waits; 0 if not known yet.
+        contention: the factor by which `step.whole` shrinks if the other machines are idle.
+        host: is equal for machines on one computer; 0 if unknown.
+        keeps_machines: whether `--sync` forbids dropping machines that slow the run down.
+    """
+
+    step: StepReport = StepReport()
+    link: LinkReport = LinkReport()
+    has_share: bool = True
+    period: float = 0.0
+    contention: float = 1.0
+    host: int = 0
+    keeps_machines: bool = False
+
+
+Reports = Mapping[int, Report]
+"""The reports of one exchange, by machine."""
+
+
 class BatchLabel(NamedTuple):
     """Names the batch of a frame, since a script may skip one on some machines only.
 
@@ -150,85 +178,199 @@ class BatchLabel(NamedTuple):
 
 
 class StepHeader(NamedTuple):
-    """All but the tensors of a frame."""
+    """A frame without its running statistics. Most steps have no report, check or orders."""
 
     gradient: GradientInfo = GradientInfo()
-    report: StepReport = StepReport()
-    check: ReplicaCheck = ReplicaCheck()
-    link: LinkReport = LinkReport()
-    orders: Orders = Orders()
-    is_newcomer: bool = False
     batch: BatchLabel = BatchLabel()
+    is_newcomer: bool = False
+    report: Report | None = None
+    check: ReplicaCheck | None = None
+    orders: Orders | None = None
 
 
 class StepFrame(NamedTuple):
-    """One member's."""
+    """One member's frame."""
 
     header: StepHeader
     statistics: Bytes = b""
 
     def with_info(self, info: GradientInfo) -> StepFrame:
         """Returns the same frame for another gradient."""
-        return self._replace(header=self.header._replace(gradient=info))
+        return StepFrame(self.header._replace(gradient=info), self.statistics)
 
     def to_bytes(self) -> bytes:
-        """Returns what `read_frame` takes."""
-        text = json.dumps(self.header, separators=(",", ":")).encode()
-        return b"".join((len(text).to_bytes(4, "little"), text, self.statistics))
+        """Returns the bytes that `read_frame` parses."""
+        info, label, is_newcomer, *extras = self.header
+        text = json.dumps(extras, separators=(",", ":")).encode() if any(extras) else b""
+        counts = len(info.rates), len(info.losses), len(info.missing), len(info.changed)
+        head = _HEAD.pack(
+            info.layout, info.divisor, *info.position, *(label.place or (0, 0)),
+            label.batches, label.step, label.schedule, label.terms,
+            info.overflows, info.is_whole, info.is_scaled, is_newcomer,
+            bool(label.place), label.may_drop, label.is_empty, label.is_repeat,
+            *counts, len(text),
+        )  # fmt: skip
+        rates = [math.nan if rate is None else rate for rate in info.rates]
+        keys, values = zip(*info.losses, strict=True) if info.losses else ((), ())
+        lists = struct.pack(_lists(*counts), *rates, *keys, *values, *info.missing, *info.changed)
+        return b"".join((head, lists, text, self.statistics))
 
 
-Frames = Mapping[int, StepFrame]
-"""Those of one exchange, by machine, in order."""
+def _lists(rates: int, losses: int, missing: int, changed: int) -> str:
+    """Returns the `struct` format of a frame's lists, given their lengths."""
+    return f"<{rates}d{losses}q{losses}d{missing + changed}I"
+
+
+class Frames(dict[int, StepFrame]):
+    """The frames of one exchange in the order of their machines, and what follows from them.
+
+    Attributes:
+        headers, infos: these parts of each frame, by machine.
+        have_same_label: whether all members are at the same batch and step, as they usually are.
+        is_void: whether the exchange changes no gradient, since some machine has skipped a batch.
+        overflows: whether some member's gradient is not finite.
+        counted: the machines whose parts make up the step.
+        reports: the members' reports if all have sent one; otherwise empty.
+    """
+
+    def __init__(self, frames: Mapping[int, StepFrame]) -> None:
+        super().__init__(sorted(frames.items()))
+        self.headers: dict[int, StepHeader] = {}
+        self.infos: dict[int, GradientInfo] = {}
+        self.overflows = False
+        labels = set()
+        parts: list[int] = []
+        wholes: list[int] = []
+        reports = {}
+        for machine, (header, _) in self.items():
+            self.headers[machine] = header
+            self.infos[machine] = info = header.gradient
+            self.overflows |= info.overflows
+            labels.add(header.batch)
+            if info.divisor:
+                (wholes if info.is_whole else parts).append(machine)
+            if header.report is not None:
+                reports[machine] = header.report
+        self.have_same_label = len(labels) == 1
+        if self.have_same_label:
+            self.is_void = labels.pop().is_empty
+        else:
+            self.is_void = _are_apart([*self.headers.values()])
+        # A machine that was alone has read whole batches ahead, which hold the others' parts.
+        self.counted = wholes or parts
+        self.reports: Reports = reports if len(reports) == len(self) else {}
+
+    def mean_of_losses(self) -> dict[int, float]:
+        """Returns the whole step's value of each scalar in the machines' losses."""
+        sums: dict[int, tuple[float, float]] = {}
+        for machine in self.counted:
+            info = self.infos[machine]
+            for key, value in info.losses:
+                total, divisor = sums.get(key, (0.0, 0.0))
+                sums[key] = total + info.divisor * value, divisor + info.divisor
+        return {key: total / divisor for key, (total, divisor) in sums.items()}
+
+    def missing(self) -> list[int]:
+        """Returns the indices of the tensors for which no machine has a gradient."""
+        if self.overflows or not (self.counted and self.infos[self.counted[0]].missing):
+            return []
+        return sorted(set.intersection(*({*self.infos[m].missing} for m in self.counted)))
+
+    def missed_steps(self) -> dict[int, int]:
+        """Returns how many steps some machines have left out, if all are at one batch."""
+        if self.have_same_label or self.is_void:
+            return {}
+        labels = {m: each.batch for m, each in self.headers.items() if not each.is_newcomer}
+        places = {label.place for label in labels.values()}
+        if len(places) != 1 or () in places:
+            return {}
+        most = max(label.step for label in labels.values())
+        return {m: most - label.step for m, label in labels.items() if label.step < most}
 
 
 def read_frame(data: Bytes, machine: int, own: StepFrame) -> StepFrame:
-    """Returns another machine's frame, given this one's of the same exchange.
+    """Returns another machine's frame, given this machine's frame of the same exchange.
 
     Raises:
-        FrameError: it is invalid, or of another model.
+        FrameError: the frame is invalid, or belongs to another model.
     """
-    where = f"the frame of machine {machine}"
-    length = int.from_bytes(data[:4], "little")
     try:
-        parts = json.loads(bytes(data[4 : 4 + min(length, MAX_HEADER)]))
-        gradient, report, check, link, orders, is_newcomer, (place, *batch) = parts
-        header = StepHeader(
-            GradientInfo(*gradient),
-            StepReport(*report),
-            _check_in(ReplicaCheck(*check)),
-            LinkReport(*link),
-            Orders(*orders),
-            bool(is_newcomer),
-            BatchLabel(tuple(map(int, place)), *batch),
-        )
-        losses = [(int(place), float(value)) for place, value in header.gradient.losses]
-        header = header._replace(gradient=header.gradient._replace(losses=tuple(losses)))
-        span = tuple(map(float, header.report.span))
-        header = header._replace(report=header.report._replace(span=span))
-        numbers = (header.gradient.divisor, header.report.seconds, *header.link._replace(slowest=0))
-        is_valid = all(0 <= number < math.inf for number in numbers)
-        indices = (*header.gradient.changed, *header.gradient.missing, header.link.slowest)
-        is_valid &= all(type(index) is int for index in indices)
-        is_valid &= all(isinstance(number, int) for number in batch)
-    except (ValueError, TypeError, RecursionError, OverflowError):
-        is_valid = False
-    if not is_valid:
-        raise FrameError(f"{where} has a damaged header")
-    if _are_apart([header, own.header]):
-        return StepFrame(header, data[4 + length :])  # It may be of another optimizer.
-    if header.gradient.layout != own.header.gradient.layout:
+        frame = _parse(data)
+    except (struct.error, ValueError, TypeError, RecursionError, OverflowError):
+        raise FrameError(f"the frame of machine {machine} has a damaged header") from None
+    info = frame.header.gradient
+    expected = own.header.gradient
+    is_same_step = info.layout == expected.layout and info.position == expected.position
+    if is_same_step and len(frame.statistics) == len(own.statistics):
+        return frame
+    if _are_apart([frame.header, own.header]):
+        return frame  # It may belong to another optimizer, and the exchange is void.
+    where = f"the frame of machine {machine}"
+    if info.layout != expected.layout:
         raise Mismatch(f"{where} is of another optimizer, or of other tensors", [machine])
-    if header.gradient.position != own.header.gradient.position:
-        raise Mismatch(
-            f"machine {machine} is at {header.gradient.position}, and this one at "
-            f"{own.header.gradient.position}", [machine],
-        )  # fmt: skip
-    statistics = data[4 + length :]
-    if len(statistics) != len(own.statistics):
-        raise FrameError(
-            f"{where} has {len(statistics):,} bytes of statistics, and not {len(own.statistics):,}"
-        )
-    return StepFrame(header, statistics)
+    if info.position != expected.position:
+        theirs, ours = (f"step {s} of loop {n}" for n, s in (info.position, expected.position))
+        raise Mismatch(f"machine {machine} is at {theirs}, and this one at {ours}", [machine])
+    raise FrameError(
+        f"{where} has {len(frame.statistics):,} bytes of statistics, and not "
+        f"{len(own.statistics):,}"
+    )
+
+
+def _parse(data: Bytes) -> StepFrame:
+    (
+        layout, divisor, loop, index, epoch, batch, batches, step, schedule, terms,
+        overflows, is_whole, is_scaled, is_newcomer, has_place, may_drop, is_empty, is_repeat,
+        rate_count, loss_count, missing_count, changed_count, text_length,
+    ) = _HEAD.unpack_from(data)  # fmt: skip
+    lists = _lists(rate_count, loss_count, missing_count, changed_count)
+    text_start = _HEAD.size + struct.calcsize(lists)
+    text_end = text_start + text_length
+    if not (0 <= divisor < math.inf and text_length <= MAX_EXTRAS and text_end <= len(data)):
+        raise ValueError
+    numbers = struct.unpack_from(lists, data, _HEAD.size)
+    values_start = rate_count + loss_count
+    missing_start = values_start + loss_count
+    changed_start = missing_start + missing_count
+    keys = numbers[rate_count:values_start]
+    info = GradientInfo(
+        layout=layout,
+        divisor=divisor,
+        overflows=overflows,
+        missing=numbers[missing_start:changed_start],
+        rates=[None if math.isnan(rate) else rate for rate in numbers[:rate_count]],
+        is_whole=is_whole,
+        losses=tuple(zip(keys, numbers[values_start:missing_start], strict=True)),
+        changed=numbers[changed_start:],
+        is_scaled=is_scaled,
+        position=(loop, index),
+    )
+    place = (epoch, batch) if has_place else ()
+    label = BatchLabel(place, batches, step, may_drop, is_empty, schedule, terms, is_repeat)
+    if not text_length:
+        return StepFrame(StepHeader(info, label, is_newcomer), data[text_end:])
+    report, check, orders = json.loads(bytes(data[text_start:text_end]))
+    header = StepHeader(
+        info, label, is_newcomer,
+        report=_report_in(report) if report else None,
+        check=_check_in(ReplicaCheck(*check)) if check else None,
+        orders=Orders(*orders) if orders else None,
+    )  # fmt: skip
+    return StepFrame(header, data[text_end:])
+
+
+def _report_in(parsed: Sequence[Any]) -> Report:
+    """Raises a ValueError or a TypeError unless all times and sizes are valid."""
+    step_fields, link_fields, *rest = parsed
+    step = StepReport(*step_fields)
+    link = LinkReport(*link_fields)
+    report = Report(step._replace(span=tuple(map(float, step.span))), link, *rest)
+    numbers = (step.seconds, step.whole, report.period, *link._replace(slowest=0))
+    is_valid = all(0 <= number < math.inf for number in numbers)
+    is_valid &= 0 < step.fraction <= 1 and 0 < report.contention <= 1
+    if not (is_valid and type(link.slowest) is int and type(report.host) is int):
+        raise ValueError
+    return report
 
 
 def _check_in(parsed: ReplicaCheck) -> ReplicaCheck:
@@ -245,11 +387,6 @@ def _check_in(parsed: ReplicaCheck) -> ReplicaCheck:
     )
 
 
-def is_void(frames: Frames) -> bool:
-    """Returns whether an exchange changes no gradient, since some machine has skipped a batch."""
-    return _are_apart([frame.header for frame in frames.values()])
-
-
 def _are_apart(headers: Sequence[StepHeader]) -> bool:
     if any(header.batch.is_empty for header in headers):
         return True
@@ -264,41 +401,3 @@ def furthest_batch(headers: Sequence[StepHeader]) -> BatchLabel:
     # A running training gives up no data for a machine that joins it.
     labels = (each.batch for each in headers if not (each.is_newcomer and each.batch.step))
     return max(labels, default=BatchLabel())
-
-
-def missed_steps(headers: Mapping[int, StepHeader]) -> dict[int, int]:
-    """Returns how many steps some machines have left out, if all are at one batch."""
-    labels = {m: each.batch for m, each in headers.items() if not each.is_newcomer}
-    places = {label.place for label in labels.values()}
-    if len(places) != 1 or () in places or _are_apart([*headers.values()]):
-        return {}
-    most = max(label.step for label in labels.values())
-    return {machine: most - label.step for machine, label in labels.items() if label.step < most}
-
-
-def counted_in(frames: Frames) -> list[int]:
-    """Returns the machines whose parts make up the step."""
-    infos = {machine: frame.header.gradient for machine, frame in sorted(frames.items())}
-    senders = [machine for machine, info in infos.items() if info.divisor]
-    # A machine that was alone has read whole batches ahead, which hold the others' parts.
-    return [machine for machine in senders if infos[machine].is_whole] or senders
-
-
-def mean_of_losses(frames: Frames) -> dict[int, float]:
-    """Returns the whole step's value of each scalar in the machines' losses."""
-    sums: defaultdict[int, float] = defaultdict(float)
-    divisors: defaultdict[int, float] = defaultdict(float)
-    for machine in counted_in(frames):
-        info = frames[machine].header.gradient
-        for place, value in info.losses:
-            sums[place] += info.divisor * value
-            divisors[place] += info.divisor
-    return {place: total / divisors[place] for place, total in sums.items()}
-
-
-def missing_in(frames: Frames) -> list[int]:
-    """Returns the indices of the tensors for which no machine has a gradient."""
-    counted = [{*frames[machine].header.gradient.missing} for machine in counted_in(frames)]
-    if not counted or any(each.header.gradient.overflows for each in frames.values()):
-        return []
-    return sorted(set.intersection(*counted))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import nullcontext
+from typing import NamedTuple
 
 import torch
 from isal.isal_zlib import crc32
@@ -19,12 +20,14 @@ from thinwire import kernels
 from thinwire.base import host
 from thinwire.base.device_number import DeviceNumber
 from thinwire.base.flat import common_device
-from thinwire.base.private_apis.torch import version_of
+from thinwire.base.private_apis.torch import copy_each, versions_of
 from thinwire.base.streams import SideStream
+from thinwire.errors import ConfigError
 from thinwire.kernels.gradient_format import BLOCK
 from thinwire.sync.gradients.codec import GradientCodec
 from thinwire.sync.gradients.padded import PaddedGradients
-from thinwire.sync.reducer.buckets import MIN_BUCKET, Body, buckets_of
+from thinwire.sync.reducer.bodies import Body, DeviceBody, sections_of
+from thinwire.sync.reducer.buckets import MAX_BUCKET, MIN_BUCKET, buckets_of, pieces_of, shards_of
 from thinwire.sync.reducer.checksums import checksum_of_tensors
 
 MAX_CHANGES = 2
@@ -33,22 +36,40 @@ CHECKED_PASSES = 2
 """After so many, checksums show whether the script writes `grad.data`, which has no version."""
 
 
-class GradientMean:
-    """The mean gradient of some tensors.
+class _Bucket(NamedTuple):
+    """What a bucket's encoding needs, prepared once.
 
     Args:
-        params: those that train, in the same order on all machines.
+        tensors: the indices of its tensors.
+        span: its elements in the flat buffer.
+        u: that part of the buffer.
+        codec: the codec of that part.
+        is_piece: whether it covers only a part of one tensor.
+    """
+
+    tensors: range
+    span: slice
+    u: Tensor
+    codec: GradientCodec
+    is_piece: bool
+
+
+class GradientMean:
+    """Holds the buffers and the bucket layout with which some tensors get their mean gradient.
+
+    Args:
+        params: the tensors that train, in the same order on all machines.
         optimizer: the number of their optimizer.
-        least: entries of a bucket.
-        on_host: whether its buffers must stay off the tensors' GPU.
+        least, most: the fewest and the most elements of a bucket.
+        on_host: whether the buffers must stay off the tensors' GPU.
 
     Attributes:
         layout: see `GradientInfo`.
         flat: (entries,) float32; after `apply`, the mean.
-        buckets: the indices of each one's tensors.
-        entries: of each bucket.
+        buckets: the indices of each bucket's tensors. A very large tensor is in several buckets.
+        entries: the number of elements of each bucket.
         accumulations: how often autograd was seen to write a gradient of each bucket.
-        codec: has the residual, and the entries' sizes.
+        codec: has the residual, and the recent magnitudes of the elements.
     """
 
     def __init__(
@@ -56,125 +77,186 @@ class GradientMean:
         params: Sequence[Tensor],
         optimizer: int = 0,
         least: int = MIN_BUCKET,
+        most: int = MAX_BUCKET,
         on_host: bool = False,
     ) -> None:
         self.params = list(params)
         sizes = [p.numel() for p in params]
         self.layout = crc32(repr((optimizer, sizes)).encode())
         # Where a device has no kernels, only the gradient should travel, and not the codec's state.
-        device = host.CPU if on_host else kernels.usable(common_device(params[:1]))
-        self._padded = PaddedGradients([p.shape for p in params], device)
+        self._device = host.CPU if on_host else kernels.usable(common_device(params[:1]))
+        self._padded = PaddedGradients([p.shape for p in params], self._device)
         self.flat = self._padded.vector
-        self.buckets = buckets_of(sizes, least)
-        self._spans = [self._padded.span(each) for each in self.buckets]
-        self.entries: list[int] = [span.stop - span.start for span in self._spans]
+        self.codec = self._padded.codec
+        self._buckets: list[_Bucket] = []
+        for tensors in buckets_of(sizes, least, most):
+            whole = self._padded.span(tensors)
+            spans = pieces_of(whole, most) if len(tensors) == 1 else [whole]
+            self._buckets += [
+                _Bucket(tensors, span, self.flat[span], self.codec.part(span), len(spans) > 1)
+                for span in spans
+            ]
+        self.buckets = [bucket.tensors for bucket in self._buckets]
+        self.entries = [len(bucket.u) for bucket in self._buckets]
+        self.accumulations = [0] * len(self.buckets)
         self._changes = [0] * len(self.buckets)
         self._early_passes = 0
-        self.accumulations = [0] * len(self.buckets)
-        self.codec = self._padded.codec
-        self._codecs = [self.codec.part(span) for span in self._spans]
-        self._side = SideStream(self.flat.device)
+        self._side = SideStream(self._device)
+        self._shards: dict[tuple[int, ...], list[dict[int, range]]] = {}
 
     def _grads(self, bucket: int) -> list[Tensor | None]:
-        return [self.params[index].grad for index in self.buckets[bucket]]
+        tensors = self.buckets[bucket]
+        return [p.grad for p in self.params[tensors.start : tensors.stop]]
 
     def blocks(self, bucket: int) -> int:
-        """Returns how many a bucket has."""
+        """Returns the number of blocks in a bucket."""
         return self.entries[bucket] // BLOCK
 
+    def shards(self, owners: Sequence[int]) -> list[dict[int, range]]:
+        """Returns, for each bucket, the blocks that each of these owners sums."""
+        key = tuple(owners)
+        if key not in self._shards:
+            self._shards = {key: [shards_of(entries, owners) for entries in self.entries]}
+        return self._shards[key]
+
     def versions(self, bucket: int) -> object:
-        """Returns what changes with a bucket's gradients."""
+        """Returns a value that changes whenever a bucket's gradients do."""
         grads = [each for each in self._grads(bucket) if each is not None]
         is_checked = self.accumulations[bucket] and self._early_passes < CHECKED_PASSES
         checksum = checksum_of_tensors(grads) if is_checked else 0
-        return self.accumulations[bucket], checksum, [(id(g), version_of(g)) for g in grads]
+        return self.accumulations[bucket], checksum, [*map(id, grads)], versions_of(grads)
 
     def note_changes(self, sent: Collection[int], changed: Collection[int]) -> None:
-        """Takes the buckets that a backward pass has sent, and those that have changed since."""
+        """Records the buckets that a backward pass has sent, and those that have changed since."""
         self._early_passes += bool(sent)
         for bucket in sent:
             self._changes[bucket] = self._changes[bucket] + 1 if bucket in changed else 0
+
+    def has_changed(self, bucket: int) -> bool:
+        """Returns whether a bucket changed after the last backward pass that sent it."""
+        return self._changes[bucket] > 0
 
     def is_final_after_pass(self, bucket: int) -> bool:
         """Returns whether a bucket is worth sending during the backward pass."""
         return self._changes[bucket] < MAX_CHANGES
 
-    @torch.no_grad()
-    def encode(self, bucket: int, bits: int, factor: float | DeviceNumber) -> Body:
+    def encode(self, bucket: int, bits: int, factor: float | DeviceNumber) -> DeviceBody:
         """Returns the body of u = factor * gradients + residual, and keeps u in `flat`."""
         self._side.join()  # An attempt that was given up may still be summing.
-        self._padded.read(self._grads(bucket), self.buckets[bucket].start)
-        u = self.flat[self._spans[bucket]]
+        tensors, span, u, codec, is_piece = self._buckets[bucket]
+        grads = self._grads(bucket)
+        with torch.no_grad():
+            if is_piece:
+                self._padded.read_piece(grads[0], tensors.start, span)
+            else:
+                self._padded.read(grads, tensors.start)
         if isinstance(factor, DeviceNumber) and factor.tensor.device == u.device:
             u.mul_(factor.tensor)
             factor = 1.0
-        return Body(self._codecs[bucket].encode_marked(u, bits, float(factor)), bits)
+        encode = kernels.active(self._device).encode_gradient
+        body = encode(u, codec.residual, codec.sizes, bits, _in_float32(float(factor)))
+        return DeviceBody(body, bits, self._side)
 
     def sum_shard(
         self, bucket: int, blocks: range, others: Iterable[Body], bits: int, counts: bool
-    ) -> Body:
-        """Returns the body of a shard's sum, and keeps that sum in the place of u.
+    ) -> tuple[DeviceBody, Body | None]:
+        """Adds up a shard, and keeps the sum in the place of u.
 
-        If this machine's gradient `counts`, its body must be ready. Else it adds only its residual.
+        If this machine's gradient `counts`, its body must be complete. Otherwise the machine adds
+        only its residual.
+
+        Returns:
+            The body of the sum, and its copy on the host if that is complete already.
         """
         codec, u = self._shard(bucket, blocks)
         # On the script's stream, the sum would wait for the rest of the backward pass.
         with self._side() if counts else nullcontext():
-            bodies = [self._on_device(each) for each in others]
+            bodies = [each.to(self._device) for each in others]
             if not counts:
                 self._side.join()
                 u.copy_(codec.residual)
-            return Body(codec.encode_sum(u, bodies, bits), bits)
+            total = DeviceBody(codec.encode_sum(u, bodies, bits), bits, self._side)
+            return total, total.on_host()
 
-    def apply(self, bucket: int, bodies: Sequence[Body], own: int | None, factor: float) -> None:
-        """Writes factor * the sum of some bodies into `flat`; `own` is the place of u's."""
-        tensors = [self._on_device(each) for each in bodies]
-        u = self.flat[self._spans[bucket]]
-        self._codecs[bucket].apply(u, tensors, bodies[0].bits, own, factor)
+    def apply(
+        self, bucket: int, bodies: Sequence[Body | DeviceBody], bits: int, factor: float
+    ) -> None:
+        """Writes factor * the sum of some bodies into `flat`, and updates the codec's state.
+
+        A `DeviceBody` among them is this machine's, and its rounding error becomes the residual.
+        """
+        tensors = []
+        own = -1
+        for place, body in enumerate(bodies):
+            if isinstance(body, DeviceBody):
+                own = place
+                tensors.append(body.tensor)
+            else:
+                tensors.append(body.to(self._device))
+        self._apply(bucket, tensors, bits, own, factor)
 
     def apply_sum(
-        self, bucket: int, total: Body, own: Body | None, owned: range, factor: float
+        self,
+        bucket: int,
+        total: Body,
+        own: DeviceBody | None,
+        owned: range,
+        bits: int,
+        factor: float,
     ) -> None:
-        """Writes factor * the owners' sums into `flat`, and keeps this machine's errors.
+        """Writes factor * the owners' sums into `flat`, and keeps this machine's rounding errors.
 
         Args:
-            bucket: its index.
+            bucket: the bucket's index.
             total: the sums of all its shards.
-            own: u's body, if that is in the sums.
+            own: the body of u, if that is in the sums. It is overwritten.
             owned: the blocks that this machine has summed.
-            factor: 1 over all divisors.
+            bits: the number of bits per element.
+            factor: 1 over the sum of all divisors.
         """
-        rounded = owned
+        sums = total.to(self._device)
+        own_sum = sections_of(sums, owned, bits)
         if own is not None:
-            own.copy_blocks(total, owned)
-            rounded = range(self.blocks(bucket))
+            copy_each(sections_of(own.tensor, owned, bits), own_sum)
+            _, _, u, codec, _ = self._buckets[bucket]
+            codec.keep_error(u, own.tensor, bits)
         elif owned:
-            own = Body.unpacked(total.packed(owned), len(owned), total.bits)
-        if own is not None:
-            codec, u = self._shard(bucket, rounded)
-            codec.keep_error(u, self._on_device(own), own.bits)
-        self.apply(bucket, [total], None, factor)
+            codec, u = self._shard(bucket, owned)
+            codec.keep_error(u, torch.cat(own_sum), bits)
+        self._apply(bucket, [sums], bits, -1, factor)
 
     def skip(self) -> None:
         """Makes the mean NaN, after an overflow on any machine. No residual changes."""
         self._side.join()
         self.flat.fill_(math.nan)
 
-    @torch.no_grad()
     def write(self, missing: Collection[int], loss_scale: float) -> None:
         """Gives each tensor its part of `flat` as its gradient."""
         if loss_scale != 1:
             self.flat.mul_(loss_scale)
-        prepare_gradients(self.params, missing)
-        self._padded.write([p.grad for p in self.params])
+        with torch.no_grad():
+            prepare_gradients(self.params, missing)
+            self._padded.write([p.grad for p in self.params])
+
+    def _apply(self, bucket: int, bodies: list[Tensor], bits: int, own: int, factor: float) -> None:
+        # The codec's own checks are for users' arguments. The kernel still checks all sizes.
+        _, _, u, codec, _ = self._buckets[bucket]
+        apply = kernels.active(self._device).apply_gradients
+        apply((u, codec.residual, codec.sizes), bodies, bits, own, _in_float32(factor), codec.never)
 
     def _shard(self, bucket: int, blocks: range) -> tuple[GradientCodec, Tensor]:
-        start = self._spans[bucket].start
+        start = self._buckets[bucket].span.start
         entries = slice(start + BLOCK * blocks.start, start + BLOCK * blocks.stop)
         return self.codec.part(entries), self.flat[entries]
 
-    def _on_device(self, body: Body) -> Tensor:
-        return host.to_device(body.tensor, self.flat.device)
+
+def _in_float32(factor: float) -> float:
+    if not -host.LARGEST <= factor <= host.LARGEST:
+        raise ConfigError(
+            f"a gradient's weight over its loss scale is {factor:g}, which float32 cannot hold. "
+            "Check what the loss is divided by, and the scale of the GradScaler"
+        )
+    return factor
 
 
 def prepare_gradients(params: Sequence[Tensor], missing: Collection[int]) -> None:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import math
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from threading import Lock
+from typing import NamedTuple
 from weakref import WeakKeyDictionary, finalize
 
 from torch import Tensor
@@ -17,17 +19,83 @@ from thinwire.errors import FrameError
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.reduction import Contribution, Reduction
 
-LOOKS = 4
-"""How often a pass looks for arrived messages while it fills one bucket."""
+KEPT_HOOKS = 4
+"""The hooks that a bucket keeps once its order is known. Each also handles arrived messages."""
+STEADY_PASSES = 3
+"""A bucket's order is known once its gradients have come in that order in so many passes."""
 
 
-@dataclass
-class _Pass:
-    """A backward pass; `lacking` counts each bucket's tensors that have no gradient yet."""
+class _BucketHooks:
+    """The hooks on one bucket's tensors.
+
+    At first every tensor has a hook. Once the gradients keep arriving in one order, only a few
+    keep theirs, the last one among them. If the order then changes, the bucket may leave too early.
+    The exchange notices that and sends it again, and all hooks return for good.
+
+    Attributes:
+        arrived: the tensors whose hooks have run in the present pass, in order.
+    """
+
+    def __init__(self, params: dict[int, Tensor], hook: Callable[[int, Tensor], None]) -> None:
+        self.arrived: list[int] = []
+        self._params = params
+        self._hook = hook
+        self._handles: dict[int, RemovableHandle] = {}
+        self._last_order: list[int] = []
+        self._repeats = 0
+        self._may_thin_out = True
+        self._add_all()
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the last hook has just run."""
+        return len(self.arrived) == len(self._handles)
+
+    @property
+    def is_turn_for_messages(self) -> bool:
+        """Whether the hook that has just run is one of the `KEPT_HOOKS` that handle messages."""
+        stride = -(-len(self._handles) // KEPT_HOOKS)
+        return (len(self._handles) - len(self.arrived)) % stride == 0
+
+    def pass_begins(self, has_changed: bool) -> None:
+        """Learns from the previous pass; `has_changed` if the bucket changed after it was sent."""
+        order = self.arrived
+        self.arrived = []
+        is_steady = order == self._last_order and not has_changed
+        if self._repeats >= STEADY_PASSES:
+            # An optimizer's pass may have served another one, and reached none of these tensors.
+            if order and not is_steady:
+                self._may_thin_out = False
+                self._repeats = 0
+                self._add_all()
+            return
+        is_whole = len(order) == len(self._handles)
+        self._repeats = self._repeats + 1 if is_steady and is_whole and self._may_thin_out else 1
+        self._last_order = order
+        if self._repeats == STEADY_PASSES:
+            stride = math.ceil(len(order) / KEPT_HOOKS) or 1
+            self._last_order = order[::-stride][::-1]
+            for index in self._handles.keys() - {*self._last_order}:
+                self._handles.pop(index).remove()
+
+    def remove(self) -> None:
+        """Removes all hooks."""
+        while self._handles:
+            self._handles.popitem()[1].remove()
+
+    def _add_all(self) -> None:
+        for index, p in self._params.items():
+            if p.requires_grad and index not in self._handles:
+                hook = never_compiled(partial(self._hook, index))
+                self._handles[index] = p.register_post_accumulate_grad_hook(hook)  # type: ignore[no-untyped-call]
+
+
+class _Pass(NamedTuple):
+    """A backward pass whose buckets are sent."""
 
     reduction: Reduction
     own: Contribution
-    lacking: list[int]
+    hooks: list[_BucketHooks]
 
 
 class BackwardOverlap:
@@ -35,16 +103,16 @@ class BackwardOverlap:
 
     def __init__(self) -> None:
         self._pass: _Pass | None = None
-        self._hooks: WeakKeyDictionary[GradientMean, list[RemovableHandle]] = WeakKeyDictionary()
+        self._hooks: WeakKeyDictionary[GradientMean, list[_BucketHooks]] = WeakKeyDictionary()
         self._lock = Lock()  # Each GPU has a thread of its own in a backward pass.
 
     def pass_begins(self, reduction: Reduction, own: Contribution) -> None:
         """Takes a pass that should be its step's last."""
         mean = reduction.mean
-        if mean not in self._hooks:
-            self._hook(mean)
-        lacking = [sum(mean.params[i].requires_grad for i in each) for each in mean.buckets]
-        self._pass = _Pass(reduction, own, lacking)
+        hooks = self._hooks.get(mean) or self._add_hooks(mean)
+        for bucket, each in enumerate(hooks):
+            each.pass_begins(mean.has_changed(bucket))
+        self._pass = _Pass(reduction, own, hooks)
 
     def drain_device(self) -> None:
         """Sends each bucket of a pass that has returned, as soon as its GPU gets there."""
@@ -53,7 +121,7 @@ class BackwardOverlap:
                 self._pass.reduction.drain_device()
 
     def pass_ends(self) -> None:
-        """Sends nothing more."""
+        """Sends no further bucket."""
         self._pass = None
 
     def close(self) -> None:
@@ -62,30 +130,33 @@ class BackwardOverlap:
         while self._hooks:
             _remove(self._hooks.popitem()[1])
 
-    def _hook(self, mean: GradientMean) -> None:
-        handles = self._hooks[mean] = []
-        finalize(mean, _remove, handles)
-        for bucket, indices in enumerate(mean.buckets):
-            hook = never_compiled(partial(self._has_gradient, id(mean), bucket))
-            for p in (mean.params[i] for i in indices if mean.params[i].requires_grad):
-                handles.append(p.register_post_accumulate_grad_hook(hook))  # type: ignore[no-untyped-call]
+    def _add_hooks(self, mean: GradientMean) -> list[_BucketHooks]:
+        hooks = self._hooks[mean] = [
+            _BucketHooks(
+                {index: mean.params[index] for index in indices},
+                partial(self._has_gradient, id(mean), bucket),
+            )
+            for bucket, indices in enumerate(mean.buckets)
+        ]
+        finalize(mean, _remove, hooks)
+        return hooks
 
-    def _has_gradient(self, mean: int, bucket: int, _: Tensor) -> None:
-        under_way = self._pass
-        if under_way is None or id(under_way.reduction.mean) != mean:
+    def _has_gradient(self, mean_id: int, bucket: int, index: int, _: Tensor) -> None:
+        if self._pass is None or id(self._pass.reduction.mean) != mean_id:
             return
-        reduction = under_way.reduction
+        reduction, own, all_hooks = self._pass
+        hooks = all_hooks[bucket]
         # The exchange meets the same error, outside the script's backward pass.
         with self._lock, OWN_TIME, suppress(FrameError):
             reduction.mean.accumulations[bucket] += 1
-            under_way.lacking[bucket] -= 1
-            if not under_way.lacking[bucket] and reduction.mean.is_final_after_pass(bucket):
-                reduction.send_bucket(bucket, under_way.own)
-            # A look at all buckets costs more than the backward pass of a small tensor.
-            if under_way.lacking[bucket] % (1 + len(reduction.mean.buckets[bucket]) // LOOKS) == 0:
+            hooks.arrived.append(index)
+            if hooks.is_complete and reduction.mean.is_final_after_pass(bucket):
+                reduction.send_bucket(bucket, own)
+            # To handle messages costs more than the backward pass of a small tensor.
+            if hooks.is_turn_for_messages:
                 reduction.advance()
 
 
-def _remove(handles: list[RemovableHandle]) -> None:
-    for handle in handles:
-        handle.remove()
+def _remove(hooks: list[_BucketHooks]) -> None:
+    for each in hooks:
+        each.remove()

@@ -21,23 +21,30 @@ has reached the host, and unpacks what has arrived.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Generator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from enum import IntEnum
 from math import isclose
 from typing import NamedTuple, Protocol
 
 from thinwire.base.device_number import DeviceNumber
-from thinwire.base.host import Bytes
+from thinwire.base.host import ALL_PINNED, Bytes
 from thinwire.errors import FrameError
-from thinwire.sync.reducer.buckets import Body, shards_of
-from thinwire.sync.reducer.frames import Frames, StepFrame, counted_in, is_void, read_frame
+from thinwire.sync.reducer.bodies import Body, DeviceBody
+from thinwire.sync.reducer.frames import Frames, StepFrame, read_frame
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.transport.peers.messages import Kind
 
+MAX_STAGED = ALL_PINNED // 4
+"""The bytes of bodies that may be on their way from a GPU at once. Later buckets wait on the GPU,
+since the backward pass would stall at a copy for which no pinned memory is left."""
+
 
 class Coverage(IntEnum):
-    """How much of a step a gradient has; the first byte of a SHARD. Only the highest counts."""
+    """How much of a step a gradient covers. Only the gradients with the highest coverage count.
+
+    It is the last byte of a SHARD to an owner, which sums before the frames have arrived.
+    """
 
     NOTHING = 0
     PART = 1
@@ -55,6 +62,8 @@ class Contribution(NamedTuple):
 
     def is_same(self, other: Contribution) -> bool:
         """Returns whether both give a gradient the same weight, to float32's precision."""
+        if self == other:
+            return True
         is_close = isclose(float(self.factor), float(other.factor), rel_tol=1e-6)
         return is_close and self.coverage == other.coverage
 
@@ -96,38 +105,38 @@ class _Stage(IntEnum):
 
 @dataclass
 class _Sent:
-    """A bucket that is encoded.
+    """A bucket that has been encoded.
 
     Args:
-        number: of its messages: twice its index, and one more if it is reduced again.
-        made_of: changes with its gradients.
-        own: how they count.
-        body: its rounded gradient; None without one.
-        stage: how far it is.
-        shard_sum: the body of the shard that this member owns.
+        number: the number of its messages: twice its index, and one more if it is reduced again.
+        gradient_versions: identifies its gradients at that time; None if they cannot change.
+        own: how those gradients count.
+        body: the rounded gradient; None on a machine without a share.
+        stage: what it waits for.
+        shard_sum: the body of the shard that this member owns, until that is sent.
         total: the sums of all owners.
-        swapped: without owners, the bodies of the members that have one.
+        swapped: without owners, the bodies of the other members that have one.
     """
 
     number: int
-    made_of: object
+    gradient_versions: object
     own: Contribution
-    body: Body | None
+    body: DeviceBody | None
     stage: _Stage = _Stage.ENCODING
-    shard_sum: Body | None = None
+    shard_sum: DeviceBody | None = None
     total: Body | None = None
     swapped: dict[int, Body] = field(default_factory=dict)
 
 
 class Reduction:
-    """One member's part.
+    """One member's part in one attempt.
 
     Args:
         mean: has the gradients, and gets their mean.
-        bits: of each entry.
-        roles: who does what.
+        bits: the number of bits per element.
+        roles: the members, and the owners of shards.
         mail: carries the messages.
-        pause: is called between two looks at a busy device.
+        pause: is called between two polls of a busy device.
     """
 
     def __init__(
@@ -142,36 +151,57 @@ class Reduction:
         self.mean = mean
         self._bits = bits
         self._machine, self._members, self._owners = roles
+        self._everyone = frozenset(roles.members)
         self._mail = mail
-        self._shards = [shards_of(entries, roles.owners) for entries in mean.entries]
+        self._layout = mean.layout
+        self._shards = mean.shards(roles.owners)
         self._sent: dict[int, _Sent] = {}
+        # The buckets that still wait for a device or for messages, in the order of their encoding.
+        self._pending: dict[int, _Sent] = {}
+        self._staged_bytes = 0
+        self._waits_for_device = False
+        self._overflows = False
 
-    def send_bucket(self, bucket: int, own: Contribution) -> None:
-        """Encodes a bucket, which leaves once it is on the host, unless its gradients overflow."""
+    def send_bucket(self, bucket: int, own: Contribution, may_change: bool = True) -> None:
+        """Encodes a bucket, which leaves once it is on the host, unless its gradients overflow.
+
+        Args:
+            bucket: the bucket's index.
+            own: how its gradients count.
+            may_change: whether the script has control again before the exchange.
+        """
         body = self.mean.encode(bucket, self._bits, own.factor) if own.factor else None
-        number = 2 * bucket + (bucket in self._sent)
-        sent = self._sent[bucket] = _Sent(number, self._made_of(bucket), own, body)
+        earlier = self._sent.get(bucket)
+        if earlier is not None and earlier.body is not None:
+            self._staged_bytes -= earlier.body.pinned_bytes
+        number = 2 * bucket + (earlier is not None)
+        versions = self._gradient_versions(bucket) if may_change else None
+        sent = self._sent[bucket] = self._pending[bucket] = _Sent(number, versions, own, body)
         self._scatter(bucket, sent)
 
     def advance(self) -> set[int]:
         """Does all that needs no wait; returns the members whose messages are still missing."""
         missing: set[int] = set()
-        for bucket, sent in self._sent.items():
+        self._waits_for_device = False
+        for bucket, sent in [*self._pending.items()]:
             if sent.stage is _Stage.ENCODING:
                 self._scatter(bucket, sent)
             if sent.stage is _Stage.SCATTERING:
                 missing |= self._take_shards(bucket, sent)
-            if sent.stage is _Stage.SUMMING:
-                self._send_sum(sent)
+            elif sent.stage is _Stage.SUMMING:
+                assert sent.shard_sum is not None
+                self._send_sum(sent, sent.shard_sum.on_host())
             if sent.stage is _Stage.GATHERING:
                 missing |= self._take_sums(bucket, sent)
+            if sent.stage >= _Stage.COMPLETE:
+                del self._pending[bucket]
         return missing
 
     def drain_device(self) -> set[int]:
-        """Like `advance`, but goes on until no bucket waits for the device."""
+        """Like `advance`, but continues until no bucket waits for the device."""
         while True:
             missing = self.advance()
-            if not any(s.stage in (_Stage.ENCODING, _Stage.SUMMING) for s in self._sent.values()):
+            if not self._waits_for_device:
                 return missing
             self._pause()
 
@@ -184,150 +214,162 @@ class Reduction:
         frame = self._send_rest(frame, own)
         # Without the layout, so that a member with other tensors is found, and not waited for.
         self._mail.send(Kind.FRAME, 0, 0, frame.to_bytes(), self._members)
-        while missing := {*self._members} - self._mail.received(Kind.FRAME, 0, 0).keys():
+        while missing := {*self._members} - (got := self._mail.received(Kind.FRAME, 0, 0)).keys():
             self.drain_device()
             yield missing
-        received = sorted(self._mail.received(Kind.FRAME, 0, 0).items())
-        frames = {m: frame if m == self._machine else read_frame(d, m, frame) for m, d in received}
-        infos = [each.header.gradient for each in frames.values()]
-        if is_void(frames) or any(info.overflows for info in infos):
+        frames = Frames(
+            {m: frame if m == self._machine else read_frame(d, m, frame) for m, d in got.items()}
+        )
+        if frames.is_void or frames.overflows:
             self.mean.skip()
             return frames
-        changed = {bucket for info in infos for bucket in info.changed} & self._sent.keys()
-        for bucket in sorted(changed - {*frame.header.gradient.changed}):
-            self.send_bucket(bucket, own)
+        if changed := {bucket for info in frames.infos.values() for bucket in info.changed}:
+            for bucket in sorted(changed & self._sent.keys() - {*frame.header.gradient.changed}):
+                self.send_bucket(bucket, own, may_change=False)
         while missing := self.drain_device():
             yield missing
         return self._apply(frames)
 
     def _send_rest(self, frame: StepFrame, own: Contribution) -> StepFrame:
-        """Returns the frame with what the gradients have shown."""
-        changed = [
-            bucket
-            for bucket, sent in self._sent.items()
-            if sent.made_of != self._made_of(bucket) or not sent.own.is_same(own)
-        ]
-        self.mean.note_changes(self._sent.keys(), changed)
+        """Sends the remaining buckets, and returns the frame with what the gradients have shown."""
+        changed: tuple[int, ...] = ()
+        if self._sent:
+            changed = tuple(
+                bucket
+                for bucket, sent in self._sent.items()
+                if sent.gradient_versions != self._gradient_versions(bucket)
+                or not sent.own.is_same(own)
+            )
+            self.mean.note_changes(self._sent.keys(), changed)
         for bucket in reversed(range(len(self._shards))):
             if bucket in changed or bucket not in self._sent:
-                self.send_bucket(bucket, own)
-        self.drain_device()
-        overflows = any(sent.stage is _Stage.OVERFLOWN for sent in self._sent.values())
+                self.send_bucket(bucket, own, may_change=False)
+        if self._waits_for_device:
+            self.drain_device()
+        # A bucket that overflowed during the backward pass may have been sent again since.
+        overflows = self._overflows and _Stage.OVERFLOWN in (s.stage for s in self._sent.values())
         missing = [index for index, p in enumerate(self.mean.params) if p.grad is None]
-        info = frame.header.gradient._replace(
-            layout=self.mean.layout, overflows=overflows, missing=missing, changed=changed
+        info = frame.header.gradient
+        if info.layout == self._layout and not (overflows or missing or changed):
+            return frame
+        return frame.with_info(
+            info._replace(
+                layout=self._layout, overflows=overflows, missing=missing, changed=changed
+            )
         )
-        return frame.with_info(info)
 
-    def _made_of(self, bucket: int) -> object:
+    def _gradient_versions(self, bucket: int) -> object:
         return self.mean, self.mean.versions(bucket)
 
-    def _send(self, kind: Kind, number: int, data: Bytes, to: Collection[int]) -> None:
-        self._mail.send(kind, self.mean.layout, number, data, to)
-
-    def _received(self, kind: Kind, number: int) -> Mapping[int, Bytes]:
-        return self._mail.received(kind, self.mean.layout, number)
-
-    def _missing(self, kind: Kind, number: int, authors: Collection[int]) -> set[int]:
-        return {*authors} - self._received(kind, number).keys()
-
     def _scatter(self, bucket: int, sent: _Sent) -> None:
-        body = sent.body
-        if body is not None and not body.is_ready():
-            return
-        if body is not None and body.has_overflow:
-            sent.stage = _Stage.OVERFLOWN
+        body = None
+        if sent.body is not None:
+            self._staged_bytes -= sent.body.pinned_bytes
+            body = sent.body.on_host(has_room=self._staged_bytes < MAX_STAGED)
+            self._staged_bytes += sent.body.pinned_bytes
+            if body is None:
+                self._waits_for_device = True
+                return
+            if body.has_overflow():
+                self._overflows = True
+                sent.stage = _Stage.OVERFLOWN
+                return
+        if not self._owners:
+            data = b"" if body is None else body.packed()
+            self._mail.send(Kind.SHARD, self._layout, sent.number, data, self._members)
+            sent.stage = _Stage.SCATTERING
             return
         shards = self._shards[bucket]
-        head = bytes([sent.own.coverage])
-        if not self._owners:
-            data = body.packed(head=head) if body else head
-            self._send(Kind.SHARD, sent.number, data, self._members)
+        tail = bytes([sent.own.coverage])
         for owner, blocks in shards.items():
-            data = body.packed(blocks, head) if body and owner != self._machine else head
-            self._send(Kind.SHARD, sent.number, data, [owner])
-        gets_shards = self._machine in shards or not self._owners
-        sent.stage = _Stage.SCATTERING if gets_shards else _Stage.GATHERING
+            data = tail if body is None or owner == self._machine else body.packed(blocks, tail)
+            self._mail.send(Kind.SHARD, self._layout, sent.number, data, [owner])
+        sent.stage = _Stage.SCATTERING if self._machine in shards else _Stage.GATHERING
 
-    def _take_shards(self, bucket: int, sent: _Sent) -> set[int]:
-        if missing := self._missing(Kind.SHARD, sent.number, self._members):
+    def _take_shards(self, bucket: int, sent: _Sent) -> Set[int]:
+        received = self._mail.received(Kind.SHARD, self._layout, sent.number)
+        if missing := self._everyone - received.keys():
             return missing
         if self._owners:
-            sent.shard_sum = self._sum(bucket, sent)
-            sent.stage = _Stage.SUMMING
+            sent.shard_sum, body = self._sum(bucket, received)
+            self._send_sum(sent, body)
             return missing
-        for machine, data in self._received(Kind.SHARD, sent.number).items():
-            if machine != self._machine and len(data) > 1:
-                sent.swapped[machine] = self._swapped(bucket, machine)
+        blocks = self.mean.blocks(bucket)
+        for machine, data in received.items():
+            if machine != self._machine and data:
+                sent.swapped[machine] = Body.unpacked(data, blocks, self._bits)
         sent.stage = _Stage.COMPLETE
         return missing
 
-    def _send_sum(self, sent: _Sent) -> None:
-        body = sent.shard_sum
-        assert body is not None
-        if body.is_ready():
-            data = b"" if body.has_overflow else body.packed()
-            self._send(Kind.SUM, sent.number, data, self._members)
-            sent.shard_sum = None
-            sent.stage = _Stage.GATHERING
+    def _send_sum(self, sent: _Sent, body: Body | None) -> None:
+        if body is None:
+            self._waits_for_device = True
+            sent.stage = _Stage.SUMMING
+            return
+        data = b"" if body.has_overflow() else body.packed()
+        self._mail.send(Kind.SUM, self._layout, sent.number, data, self._members)
+        sent.shard_sum = None
+        sent.stage = _Stage.GATHERING
 
-    def _take_sums(self, bucket: int, sent: _Sent) -> set[int]:
-        if missing := self._missing(Kind.SUM, sent.number, self._shards[bucket]):
+    def _take_sums(self, bucket: int, sent: _Sent) -> Set[int]:
+        shards = self._shards[bucket]
+        sums = self._mail.received(Kind.SUM, self._layout, sent.number)
+        if missing := shards.keys() - sums.keys():
             return missing
-        sums = self._received(Kind.SUM, sent.number)
-        sent.total = Body.zeros(self.mean.blocks(bucket), self._bits)
-        for owner, blocks in self._shards[bucket].items():
+        sent.total = Body.empty(self.mean.blocks(bucket), self._bits)
+        for owner, blocks in shards.items():
             if sums[owner]:
                 sent.total.unpack(blocks, sums[owner])
+            else:
+                sent.total.clear(blocks)
         sent.total.check()
         sent.stage = _Stage.COMPLETE
         return missing
 
-    def _sum(self, bucket: int, sent: _Sent) -> Body:
+    def _sum(self, bucket: int, received: Mapping[int, Bytes]) -> tuple[DeviceBody, Body | None]:
         blocks = self._shards[bucket][self._machine]
-        received = self._received(Kind.SHARD, sent.number)
-        if not all(received.values()):
-            raise FrameError("a gradient's body is damaged: it has no bytes")
-        highest = max(Coverage.PART, *(data[0] for data in received.values()))
-        counted = [m for m in self._members if received[m][0] == highest]
-        others = (received[m][1:] for m in counted if m != self._machine)
+        for data in received.values():
+            if not data or data[-1] > Coverage.WHOLE or (len(data) > 1 and not data[-1]):
+                raise FrameError("a gradient's body is damaged: its last byte is invalid")
+        highest = max(Coverage.PART, *(data[-1] for data in received.values()))
+        counted = [m for m in self._members if received[m][-1] == highest]
+        others = (received[m][:-1] for m in counted if m != self._machine)
         bodies = (Body.unpacked(data, len(blocks), self._bits) for data in others)
         return self.mean.sum_shard(bucket, blocks, bodies, self._bits, self._machine in counted)
 
     def _apply(self, frames: Frames) -> Frames:
-        counted = counted_in(frames)
+        counted = frames.counted
         if not counted:
             self.mean.flat.zero_()
             return frames
-        factor = 1 / sum(frames[m].header.gradient.divisor for m in counted)
+        factor = 1 / sum([frames.infos[machine].divisor for machine in counted])
         if self._owners:
             return self._apply_sums(frames, self._machine in counted, factor)
-        own = counted.index(self._machine) if self._machine in counted else None
-        every = {bucket: [self._swapped(bucket, m) for m in counted] for bucket in self._sent}
+        every = {bucket: self._bodies_of(sent, counted) for bucket, sent in self._sent.items()}
         for bucket, bodies in every.items():
-            self.mean.apply(bucket, bodies, own, factor)
+            self.mean.apply(bucket, bodies, self._bits, factor)
         return frames
 
-    def _swapped(self, bucket: int, machine: int) -> Body:
-        sent = self._sent[bucket]
-        if machine == self._machine and sent.body is not None:
-            return sent.body
-        if machine in sent.swapped:
-            return sent.swapped[machine]
-        data = self._received(Kind.SHARD, sent.number)[machine]
-        return Body.unpacked(data[1:], self.mean.blocks(bucket), self._bits)
+    def _bodies_of(self, sent: _Sent, counted: Sequence[int]) -> list[Body | DeviceBody]:
+        bodies: dict[int, Body | DeviceBody] = {**sent.swapped}
+        if sent.body is not None:
+            bodies[self._machine] = sent.body
+        try:
+            return [bodies[machine] for machine in counted]
+        except KeyError:
+            raise FrameError("a gradient's body is damaged: it has no bytes") from None
 
     def _apply_sums(self, frames: Frames, counts: bool, factor: float) -> Frames:
         for bucket, sent in sorted(self._sent.items()):
-            sums = self._received(Kind.SUM, sent.number)
+            sums = self._mail.received(Kind.SUM, self._layout, sent.number)
             for owner in self._shards[bucket]:
                 if not sums[owner]:
                     self.mean.skip()
-                    info = frames[owner].header.gradient._replace(overflows=True)
-                    return {**frames, owner: frames[owner].with_info(info)}
+                    info = frames.infos[owner]._replace(overflows=True)
+                    return Frames({**frames, owner: frames[owner].with_info(info)})
         for bucket, sent in self._sent.items():
             owned = self._shards[bucket].get(self._machine, range(0))
             own = sent.body if counts else None
             assert sent.total is not None
-            self.mean.apply_sum(bucket, sent.total, own, owned, factor)
+            self.mean.apply_sum(bucket, sent.total, own, owned, self._bits, factor)
         return frames

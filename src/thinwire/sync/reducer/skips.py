@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 
 from thinwire.base.warning import log_warning
-from thinwire.sync.reducer.frames import GradientInfo
+from thinwire.sync.reducer.frames import Frames
 
 MAX_OWN_OVERFLOWS = 8
 """A machine leaves if it alone overflows so often in a row, and no loss scale is the cause."""
@@ -23,13 +22,18 @@ class SkipWatch:
         self._own_in_a_row = 0
         self._unexpected = 0
 
-    def is_skipped(self, infos: Mapping[int, GradientInfo], step: int) -> bool:
+    def is_skipped(self, frames: Frames, step: int) -> bool:
         """Returns whether an exchange skips its step; warns unless a scaler explains that."""
+        if not frames.overflows:
+            self._own_in_a_row = 0
+            self._in_a_row = 0
+            return False
+        infos = frames.infos
         culprits = sorted(machine for machine, info in infos.items() if info.overflows)
         unscaled = [machine for machine in culprits if not infos[machine].is_scaled]
         is_own_fault = self._machine in unscaled and any(info.is_sent for info in infos.values())
         self._own_in_a_row = self._own_in_a_row + 1 if is_own_fault else 0
-        self._in_a_row = self._in_a_row + 1 if culprits else 0
+        self._in_a_row += 1
         if unscaled or self._in_a_row > MAX_SKIPS:
             self._unexpected += 1
             if math.log10(self._unexpected).is_integer():
@@ -39,7 +43,7 @@ class SkipWatch:
                     "(%d such steps so far). If that repeats, check the data and the precision, "
                     "or lower the learning rate", step, culprits, self._unexpected,
                 )  # fmt: skip
-        return bool(culprits)
+        return True
 
     @property
     def why_leave(self) -> str:

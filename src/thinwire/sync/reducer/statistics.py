@@ -11,7 +11,7 @@ from torch import Tensor
 from thinwire.base import host
 from thinwire.base.host import Bytes
 from thinwire.base.private_apis.torch import copy_each
-from thinwire.sync.reducer.frames import Frames, counted_in
+from thinwire.sync.reducer.frames import Frames
 
 
 def read_statistics(tensors: Sequence[Tensor]) -> Bytes:
@@ -39,7 +39,7 @@ def write_statistics(tensors: Sequence[Tensor], frames: Frames) -> bool:
 
 def _mean_in(frames: Frames) -> Tensor | None:
     """Returns the machines' running statistics, weighted by their samples; None without any."""
-    counted = [frames[machine] for machine in counted_in(frames)]
+    counted = [frames[machine] for machine in frames.counted]
     # A forward pass that overflows on one machine must not spoil the statistics of all.
     counted = [f for f in counted if np.isfinite(np.frombuffer(f.statistics, np.float32)).all()]
     if not (counted and counted[0].statistics):

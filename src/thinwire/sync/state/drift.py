@@ -67,7 +67,7 @@ def check_of(
 
 def drift_in(checks: Mapping[int, ReplicaCheck]) -> Drift | None:
     """Returns what one exchange shows; None unless two checks can be compared."""
-    taken = {machine: check for machine, check in sorted(checks.items()) if check.step}
+    taken = dict(sorted(checks.items()))
     reference = next((check for check in taken.values() if check.is_finite), None)
     if reference is None or len(taken) < 2:
         return None

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
@@ -132,6 +132,18 @@ class TrainerState(Protocol):
         """Takes that of another machine."""
 
 
+class _LoaderDepth(threading.local):
+    """A context manager that counts how many loaders the current thread is inside of."""
+
+    depth = 0
+
+    def __enter__(self) -> None:
+        self.depth += 1
+
+    def __exit__(self, *exception: object) -> None:
+        self.depth -= 1
+
+
 class MachineData:
     """Gives this machine its shard of each loader that feeds training.
 
@@ -231,7 +243,7 @@ class MachineData:
         self.last_passes: WeakKeyDictionary[LoaderRole, Callable[[], OpenPass | None]] = (
             WeakKeyDictionary()
         )
-        self._thread_local = threading.local()
+        self._loader_depth = _LoaderDepth()
         self._shapes: Sequence[MachineShape] = ()
 
     def _is_alone(self) -> bool:
@@ -434,16 +446,11 @@ class MachineData:
     @property
     def is_nested(self) -> bool:
         """Whether this call comes from inside another loader. Only the outermost one is sharded."""
-        return getattr(self._thread_local, "depth", 0) > 0 or get_worker_info() is not None
+        return self._loader_depth.depth > 0 or get_worker_info() is not None
 
-    @contextmanager
-    def inside_loader(self) -> Iterator[None]:
+    def inside_loader(self) -> AbstractContextManager[None]:
         """Marks a block as running inside a loader, so any loader that it uses stays unsharded."""
-        self._thread_local.depth = getattr(self._thread_local, "depth", 0) + 1
-        try:
-            yield
-        finally:
-            self._thread_local.depth -= 1
+        return self._loader_depth
 
     def register_loader(self, loader: Any) -> None:
         """Registers a new loader."""

@@ -89,7 +89,8 @@ class OptimizerRoster:
 
     def stepped(self) -> None:
         """Notes a step of any optimizer."""
-        self.new.clear()
+        if self.new:
+            self.new.clear()
         self._on_step()
 
     def loaded_steps(self, optimizer: Optimizer) -> int:

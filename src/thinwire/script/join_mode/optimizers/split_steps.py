@@ -13,6 +13,7 @@ from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.planner import Assignment
+from thinwire.coordination.plans.speed_up import Clock, SpeedUp
 from thinwire.coordination.plans.timer import (
     KEPT_STEPS,
     MIN_STEPS,
@@ -24,7 +25,6 @@ from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
 from thinwire.local_steps.runtime.forecaster import Elapsed
 from thinwire.local_steps.store_rounds.metadata import RoundMetadata, UpdateInfo
 from thinwire.script.join_mode.data.loaders import MachineData
-from thinwire.script.join_mode.optimizers.speed_up import Clock, SpeedUp
 from thinwire.script.join_mode.split.part import StepPart
 from thinwire.script.join_mode.watch.advice import option_for_shards
 from thinwire.script.rounds import ScriptRounds

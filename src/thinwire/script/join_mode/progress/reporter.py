@@ -16,7 +16,7 @@ from thinwire.base.platforms import STOP_SIGNALS
 from thinwire.coordination.machine.channel import HALTED, NOTIFIED, STOPPING, TRAINED, Channel
 from thinwire.coordination.machine.polled import PolledChannel
 from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
-from thinwire.local_steps.join_protocol.rounds.status import StatusTracker
+from thinwire.local_steps.join_protocol.rounds.status import RoundStatusTracker
 from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.data.sample_counts import SampleCounts
 from thinwire.script.join_mode.process.store import own_training
@@ -30,8 +30,9 @@ STOP_TIMEOUT = 120.0
 """A script that still takes steps so many seconds after a signal to stop does not mean to stop."""
 MAX_STEPS_AFTER_NOTICE = 3
 """The same for so many steps after SIGUSR1 or SIGUSR2."""
-HANDLER_INTERVAL = 0.02
-"""Steps shorter than so many seconds do not each look for new signal handlers."""
+HANDLER_INTERVAL = 0.5
+FIRST_STEPS = 16
+"""After so many steps, new signal handlers are looked for only every so many seconds."""
 
 
 class Reporter:
@@ -46,7 +47,7 @@ class Reporter:
     def __init__(self, channel: PolledChannel, data: MachineData, counts: SampleCounts) -> None:
         self._counts = counts
         self._channel = channel
-        self.tracker = StatusTracker(channel)
+        self.tracker = RoundStatusTracker(channel)
         self._status = self.tracker.status
         self._losses = LossSum()
         self._watch: ForwardWatch | None = None
@@ -55,6 +56,7 @@ class Reporter:
         # The step of each optimizer that has rounds, and the steps of all trainings before them.
         self._steps: dict[int, int] = {}
         self._earlier_steps = 0
+        self._calls = 0
         self._steps_since_notice = 0
         self._wrapped_at = -math.inf
         self._stopping_since = math.inf
@@ -113,7 +115,9 @@ class Reporter:
             last: the step count at which a trainer has said that it ends, or 0.
             weight: how much one step adds to the step count.
         """
-        if time.monotonic() > self._wrapped_at + HANDLER_INTERVAL:
+        self._calls += 1
+        now = time.monotonic()
+        if self._calls <= FIRST_STEPS or now > self._wrapped_at + HANDLER_INTERVAL:
             self._wrap_signal_handlers()
         if not self.tracker.reports:
             return
@@ -128,7 +132,7 @@ class Reporter:
         step = max(self._steps.values())
         last = last or self._end.after_step(step)
         status.steps = self._earlier_steps + max(last, step) if last else 0
-        self._forget_signals()
+        self._forget_signals(now)
         self.tracker.step_ends()
 
     def _count(self, optimizer: int, taken: int) -> None:
@@ -158,10 +162,9 @@ class Reporter:
             if callable(handler) and getattr(handler, "func", None) is not _record_signal:
                 signal.signal(number, partial(_record_signal, self._channel, os.getpid(), handler))
 
-    def _forget_signals(self) -> None:
+    def _forget_signals(self, now: float) -> None:
         """Withdraws a signal if the script has continued to train after it."""
         channel = self._channel
-        now = time.monotonic()
         self._steps_since_notice = self._steps_since_notice + 1 if channel.is_notified() else 0
         if self._steps_since_notice > MAX_STEPS_AFTER_NOTICE:
             channel.unmark(NOTIFIED)

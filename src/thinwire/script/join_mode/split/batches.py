@@ -71,25 +71,33 @@ class BatchCutter:
 
     def selection(self, index: int, samples: int) -> Callable[[int], list[int]] | None:
         """Returns what selects this machine's samples of the batch that is loaded next, or None."""
-        slot = self._first._replace(at=index // self._per_slot)
+        return self._deal(index, samples)[0]
+
+    def _deal(
+        self, index: int, samples: int
+    ) -> tuple[Callable[[int], list[int]] | None, list[int]]:
+        """Returns `selection`, and the positions that it selects if the batch has its full size."""
+        slot = Slot(self._first.epoch, index // self._per_slot, self._first.length)
         place = (slot.epoch, slot.at) if self.knows_places else ()
         if not (self.is_cutting and samples and self._splitter.applies(self._cut)):
             plan = None
             if self.is_cutting and (whole := self._splitter.one_machine) is not None:
                 _, plan = self._splitter.dealer.deal(whole, slot)
             self._loading.append(StepPart(1.0, samples or 1, plan, place=place))
-            return None
+            return None, []
         select, plan = self._splitter.dealer.deal(self._cut, slot)
         if self._stays_whole(plan):
             is_copy = self._splitter.dealer.machine != min(plan.takers)
             self._loading.append(StepPart(1.0, samples, plan, place=place, is_copy=is_copy))
-            return None
-        own = len(select(samples))
-        self._loading.append(StepPart(own / samples, own, plan, place=place))
-        return select
+            return None, []
+        own = select(samples)
+        self._loading.append(StepPart(len(own) / samples, len(own), plan, place=place))
+        return select, own
 
     def _stays_whole(self, plan: Plan) -> bool:
         whole_steps = self._splitter.whole_steps
+        if whole_steps.has_ended:
+            return False
         dealer = self._splitter.dealer
         if dealer.skims or dealer.machine not in plan.takers:
             whole_steps.end()
@@ -98,10 +106,9 @@ class BatchCutter:
     def own_indices(self, index: int, batch: Any) -> Any:
         """Returns this machine's part of what a batch sampler has yielded."""
         samples = len(batch) if isinstance(batch, list | tuple | Tensor | ndarray) else 0
-        select = self.selection(index, samples)
+        select, own = self._deal(index, samples)
         if select is None:
             return batch
-        own = select(samples)
         if not self._trains and len(own) < samples:
             self.rests.append(_picked(batch, sorted(set(range(samples)) - set(own))))
         return _picked(batch, own)
@@ -139,7 +146,7 @@ def _picked(batch: Any, positions: list[int]) -> Any:
 
 def _shape_of(batch: Any, samples: int) -> BatchShape | None:
     tensors = tensors_of(batch)
-    lengths = {prod(each.shape[:dims]) for each in tensors for dims in (1, 2)}
+    lengths = {prod(shape[:dims]) for shape in [t.shape for t in tensors] for dims in (1, 2)}
     return BatchShape(samples, lengths) if samples else None
 
 

@@ -39,11 +39,16 @@ class CountWatch:
         # A loader may be read ahead of the script.
         self._sizes: deque[set[int]] = deque(maxlen=3)
 
+    @property
+    def is_over(self) -> bool:
+        """Whether it watches no further batch."""
+        return self._batches >= WATCHED_BATCHES + MIN_MATCHES
+
     def counter_before(self, batch: Any, samples: int) -> str:
         """Takes the script's next part, and returns a variable that counts parts; else ""."""
-        self._batches += 1
-        if self._batches > WATCHED_BATCHES + MIN_MATCHES:
+        if self.is_over:
             return ""
+        self._batches += 1
         before = self._values
         self._values = dict(_sums_that_matter())
         sizes = set().union(*self._sizes) - {0, 1}

@@ -13,7 +13,7 @@ one is read from a tensor. It does so only during the first parts, and then leav
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Set
 from itertools import islice
 from math import prod
 from threading import current_thread, main_thread
@@ -43,6 +43,9 @@ REDUCTIONS = ("sum", "mean")
 COMPARISONS = ("__eq__", "eq", "__sub__")
 """A prediction meets its labels in these, also if a function such as `torch.sum` then adds up."""
 READS = ("item", "__float__", "detach")
+FULLY_WATCHED_PARTS = 8
+"""After so many parts, sizes are watched only from the backward pass to the next batch. Every layer
+reads sizes, and a loop that counts its samples does so in every step."""
 SCALARS = (*READS, "__int__", "__radd__", "__iadd__")
 PARTIAL_FIGURE = (
     "%s, of which this machine has only a part. So len(x), a count of hits and a sum over samples "
@@ -54,37 +57,44 @@ WITH_WHOLE_LOSS = (
     ", or with a summed loss",
     ", and loss.item(), which is the whole step's once the first step has ended",
 )
+_ATTRIBUTES = vars(Tensor)
+"""A live view of the attributes that `Tensor` itself defines."""
 
 
 class _Watched:
     """An attribute of `Tensor` that reports its use. The class itself still shows torch's."""
 
-    def __init__(self, name: str, report: Callable[[str, Tensor, FrameType], None]) -> None:
-        self._name = name
+    def __init__(
+        self, name: str, report: Callable[[str, Tensor, FrameType], None], ignored: Set[CodeType]
+    ) -> None:
+        self._ignored = ignored
+        self.name = name
         self._report = report
         self._was_own = False
         self._before: Any = None
 
     def install(self) -> None:
-        name = self._name
-        if vars(Tensor).get(name) is self:
+        name = self.name
+        if _ATTRIBUTES.get(name) is self:
             return
-        self._was_own = name in vars(Tensor)
+        self._was_own = name in _ATTRIBUTES
         self._before = next(vars(each)[name] for each in Tensor.__mro__ if name in vars(each))
         setattr(Tensor, name, self)
 
     def __get__(self, tensor: Tensor | None, owner: type | None = None) -> Any:
         if type(tensor) is Tensor and not torch.compiler.is_compiling():
-            self._report(self._name, tensor, sys._getframe(1))
+            frame = sys._getframe(1)
+            if frame.f_code not in self._ignored:
+                self._report(self.name, tensor, frame)
         return self._before.__get__(tensor, owner)
 
     def remove(self) -> None:
-        if vars(Tensor).get(self._name) is not self:
+        if _ATTRIBUTES.get(self.name) is not self:
             return
         if self._was_own:
-            setattr(Tensor, self._name, self._before)
+            setattr(Tensor, self.name, self._before)
         else:
-            delattr(Tensor, self._name)
+            delattr(Tensor, self.name)
 
 
 class FigureWatch:
@@ -99,6 +109,8 @@ class FigureWatch:
         self._activity = activity
         self._others = others
         self._watched: list[_Watched] = []
+        # The functions whose uses of a tensor are no figures of the script's loop.
+        self._ignored: set[CodeType] = set()
         self._parts_left = WATCHED_PARTS
         self._is_open = False
         self._has_loss = False
@@ -110,15 +122,24 @@ class FigureWatch:
         self._counts: dict[str, int] = {}
         self._finding = ""
 
+    @property
+    def is_over(self) -> bool:
+        """Whether it watches no further part."""
+        return not self._parts_left
+
     def part_begins(self, batch: Any, samples: int) -> None:
         """Runs before the script gets a part."""
         if not self._parts_left:
             return
         if not self._watched:
             names = (*SIZES, *PREDICTIONS, *REDUCTIONS, *COMPARISONS, *SCALARS)
-            self._watched = [_Watched(name, self._is_used) for name in names]
+            self._watched = [_Watched(name, self._is_used, self._ignored) for name in names]
+        watches_sizes = self._parts_left > WATCHED_PARTS - FULLY_WATCHED_PARTS
         for each in self._watched:
-            each.install()  # The patches in reads.py displace some, once other machines have come.
+            if each.name in SIZES and not watches_sizes:
+                each.remove()
+            elif _ATTRIBUTES.get(each.name) is not each:
+                each.install()  # The patches in reads.py displace some, once other machines come.
         self._parts_left -= 1
         tokens = (each for each in tensors_of(batch) if not each.is_floating_point())
         self._lengths |= {samples, *(prod(each.shape[:2]) for each in tokens)}
@@ -147,6 +168,8 @@ class FigureWatch:
         """Looks whether the loop has kept a size, and has not only shaped a tensor with it."""
         self._has_had_pass = True
         self._has_detached = False
+        for each in self._watched[: len(SIZES)]:
+            each.install()
         if not (self._is_open and self._sizes_read):
             return
         for frame in islice(frames_outside(()), SEARCHED_FRAMES):
@@ -159,9 +182,10 @@ class FigureWatch:
                 self._counts |= counts
 
     def _is_used(self, name: str, tensor: Tensor, frame: FrameType) -> None:
-        if not self._is_open or self._finding or frame.f_code.co_name == "forward":
+        if frame.f_code.co_name == "forward" or is_of_library(frame, COUNT_THEIR_SAMPLES):
+            self._ignored.add(frame.f_code)
             return
-        if is_of_library(frame, COUNT_THEIR_SAMPLES) or current_thread() is not main_thread():
+        if not self._is_open or self._finding or current_thread() is not main_thread():
             return
         is_metric = "metric" in str(frame.f_globals.get("__name__"))  # It may be a module, too.
         if self._activity.is_evaluating or (_is_inside_torch(frame) and not is_metric):

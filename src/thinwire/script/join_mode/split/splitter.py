@@ -286,14 +286,15 @@ class StepSplitter:
         whole = round(samples / part.fraction)
         divisors = self._divisors
         divisors.has_ranks = local_ranks() > 1
-        weighing = divisors.weigh(graph, samples, whole, not self._weights, not self.is_idle)
+        is_idle = self.is_idle
+        weighing = divisors.weigh(graph, samples, whole, not self._weights, not is_idle)
         self._weights.append(weighing.divisor)
         self._add_loss(loss, graph, weighing)
         if divisors.ignores_parts:
             self.keep_batches("the loss does not shrink with the batch, so it has other data")
         # The kind of steps is chosen at the first of them.
         may_ask = self.others.is_open or self._activity.has_new_optimizer
-        is_part = part.fraction < 1 and not self.is_idle
+        is_part = part.fraction < 1 and not is_idle
         if divisors.why_inexact and is_part and not may_ask and is_first_rank():
             warn_once("inexact-split", INEXACT % divisors.why_inexact)
         if divisors.shares.is_ambiguous and is_first_rank():
@@ -364,7 +365,7 @@ class StepSplitter:
         """Returns how the backward passes since the last `take_weight` count, given their parts."""
         known = [each for each in self._weights if each is not None]
         # DDP gives all ranks the same weight, so they must have made up for their divisors.
-        is_valid = local_ranks() == 1 or self.others.is_open
+        is_valid = self.others.is_open or local_ranks() == 1
         if known and len(known) == len(self._weights) and is_valid:
             return sum(known)
         return sum(part.weight for part in parts)
@@ -396,6 +397,8 @@ class StepSplitter:
 
     def watch_counts(self, batch: Any, samples: int) -> None:
         """Takes a part of a batch or of a step, before the script gets it."""
+        if self._counts.is_over and self._figures.is_over:
+            return
         if (name := self._counts.counter_before(batch, samples)) and is_first_rank():
             log_warning("inexact-split", COUNTS_PARTS, name)
         if is_first_rank():
@@ -442,8 +445,9 @@ class StepSplitter:
         self._figures.backward_ended()
         if self.micro_batches_left is not None:
             self.mark_micro_batch()
-        is_last = not (self.micro_batches_left or self._activity.is_evaluating or is_capturing())
-        if is_last and self.others.losses == "by notes":
+        if self.others.losses == "by notes" and not (
+            self.micro_batches_left or self._activity.is_evaluating or is_capturing()
+        ):
             self._share_losses()
         self.first_pass_at = self.first_pass_at or REAL.monotonic()
 

@@ -8,7 +8,7 @@ Autograd has saved the divisors for the backward pass, so they are the very ones
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import compress
 from math import prod
 from typing import Any, NamedTuple
@@ -148,7 +148,12 @@ def _is_of_precision(node: Any) -> bool:
 
 
 def _name_of(node: Any) -> str:
-    return str(node.name()).rpartition("::")[2].partition("Backward")[0]
+    return _operation_in(node.name())
+
+
+@lru_cache(1024)
+def _operation_in(name: str) -> str:
+    return name.rpartition("::")[2].partition("Backward")[0]
 
 
 def _reduces_first_dimension(node: Any, operand: Output) -> bool:

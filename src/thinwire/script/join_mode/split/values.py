@@ -35,7 +35,9 @@ class LossValues:
 
     def add(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
         """Takes a backward pass."""
-        tensors = {each.grad_fn: each for each in (loss, *_scalars_of_script())}
+        # Only a loss of several operations can have parts that the script holds, too.
+        others = _scalars_of_script() if len(graph.scalars) > 1 else ()
+        tensors = {each.grad_fn: each for each in (loss, *others)}
         held = {place: tensors[node] for node, place in graph.places(tensors).items()}
         self._last = {}
         for place, tensor in held.items():

@@ -35,6 +35,11 @@ class WholeSteps:
         self._left = {}
         return True
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether no batch is to stay whole at present."""
+        return not self._batches_of_step
+
     def end(self) -> None:
         """Keeps no further batch whole, since other machines have trained before this one."""
         self._batches_of_step = 0

@@ -62,9 +62,8 @@ class RankQuestions:
         self._parts_at.append(REAL.monotonic())
         follower = self._roster.follower
         splitter = self._data.splitter
-        rank, size = own_ranks()
         is_synchronous = bool(follower.synchronous)
-        if is_synchronous and size == 1:
+        if is_synchronous and self._ranks == 1:
             return
         if not (is_synchronous or (splitter.decision and (follower.deferred or follower.rounds))):
             splitter.others.close()
@@ -74,9 +73,14 @@ class RankQuestions:
         self._takers = plan.takers
         group = (*plan.takers, plan.members) if has_others else ()
         splitter.others.follow(group, self._swap, "by notes" if splitter.decision else "none")
-        if splitter.others.shares_losses and not (self._has_logged or rank):
+        if splitter.others.shares_losses and not (self._has_logged or own_ranks()[0]):
             self._has_logged = True
             LOG.info(DECIDES, splitter.decision)
+
+    @cached_property
+    def _ranks(self) -> int:
+        """The number of ranks on this machine, which is final once an optimizer has stepped."""
+        return own_ranks()[1]
 
     @cached_property
     def _folder(self) -> NoteFolder:

@@ -28,7 +28,7 @@ from thinwire.script.join_mode.process.store import (
 )
 from thinwire.script.join_mode.stepping.kind import Stepping
 from thinwire.script.join_mode.stepping.local import LocalStepping
-from thinwire.script.join_mode.synchronous.gradients import marks_of
+from thinwire.script.join_mode.synchronous.gradients import GradientMarks
 from thinwire.script.join_mode.synchronous.session import SyncSession
 from thinwire.script.join_mode.synchronous.steps import CatchUpSkipper, SynchronousSteps
 from thinwire.script.join_mode.synchronous.support import (
@@ -64,7 +64,9 @@ class SynchronousStepping(Stepping):
         self._has_listener = has_listener()
         self._scaler: Callable[[], Any] = lambda: None
         # Of the gradients of each new optimizer, after the last backward pass.
-        self._marks: WeakKeyDictionary[Optimizer, list[Tensor]] = WeakKeyDictionary()
+        self._marks: WeakKeyDictionary[Optimizer, GradientMarks] = WeakKeyDictionary()
+        # The count of backward passes after which all optimizers last had their mean gradient.
+        self._averaged_at = -1
         self._unscaled: WeakSet[Optimizer] = WeakSet()
 
     @property
@@ -106,7 +108,8 @@ class SynchronousStepping(Stepping):
             assert self._roster.reporter is not None
             channel = launcher_channel()
             assert channel is not None
-            session = self._session = SyncSession(data, channel, self._roster.reporter.tracker, why)
+            tracker = self._roster.reporter.tracker
+            session = self._session = SyncSession(data, channel, tracker, optimizer, why)
             session.replica.scaler = self._own_scaler
         passes = self._roster.new.get(optimizer, self._follower.passes - 1)
         data.activity.models.update(map(unwrapped_module, models))
@@ -115,7 +118,7 @@ class SynchronousStepping(Stepping):
             optimizer, number, trained, SynchronousSteps, is_alone=False
         )
         self._follower.synchronize(optimizer, steps)
-        marks = self._marks.pop(optimizer, [])
+        marks = self._marks.pop(optimizer, None)
         steps.synchronize(optimizer, session, models, passes, marks, optimizer in self._unscaled)
         if session.why_local and not steps.steps_behind:
             del self._steps[optimizer]
@@ -136,8 +139,10 @@ class SynchronousStepping(Stepping):
         # A loop may clip after each micro-batch, of which machines have unequally many.
         if not (data.splits_steps and self._has_listener) or data.splitter.micro_batches_left:
             return
-        ids = set(map(id, params))
         follower = self._follower
+        if not self._roster.new and self._averaged_at == follower.passes:
+            return
+        ids = set(map(id, params))
         for optimizer in dict.fromkeys([*self._roster.new, *self._steps]):
             if ids.isdisjoint(map(id, params_of(optimizer))):
                 continue
@@ -171,17 +176,22 @@ class SynchronousStepping(Stepping):
         self._scaler = ref(scaler)
 
     def backward_begins(self) -> None:
-        self._unscaled.clear()
+        if self._unscaled:
+            self._unscaled.clear()
         for steps in self._steps.values():
             steps.backward_begins()
 
     def backward_ended(self) -> None:
         if not (self._data.splits_steps and self._has_listener):
             return
-        for optimizer in self._roster.new:
-            self._marks[optimizer] = marks_of(optimizer)
+        for optimizer in self._roster.new or ():
+            self._marks[optimizer] = GradientMarks(optimizer)
+        are_averaged = True
         for optimizer, steps in list(self._steps.items()):
             steps.backward_ended(optimizer)
+            are_averaged &= steps.is_averaged
+        if are_averaged:
+            self._averaged_at = self._follower.passes
 
     def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
         if self._follower.rounds or not (self._steps and steps_of_epoch):

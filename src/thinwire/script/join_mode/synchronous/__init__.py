@@ -1,4 +1,4 @@
-"""Adapts a script to synchronous steps, whose core is thinwire/sync/.
+"""Adapts a script to synchronous steps, which `Stepper` in thinwire/sync/ takes.
 
 Read session.py first.
 
@@ -6,9 +6,9 @@ Read session.py first.
     gradients.py  when a step's gradient is complete
     drops.py      all machines drop a batch that one of them has skipped
     schedules.py  takes back the step of a scheduler after such a batch
-    equalizer.py  compares and repairs the weights after steps, and before saves
+    saves.py      repairs the weights before the script saves them
     replica.py    the weights and the optimizer state that machines give each other
-    summary.py    what the log says
+    evaluation.py shares out the batches of a trainer's evaluation
     session.py    one process's exchanges, for all its optimizers and ranks
     steps.py      the hooks of one optimizer
 """

@@ -37,6 +37,7 @@ APART = (
     "another place in its data. Skip by the loss, as by torch.isnan(loss), and resume the loader "
     "with the model; or take the steps yourself, with thinwire.connect"
 )
+_NO_BATCH = BatchLabel()
 
 
 class BatchDrops:
@@ -47,7 +48,7 @@ class BatchDrops:
         self._splitter = data.splitter
         self._replica = replica
         self._schedules = Schedules(replica, made_after=data)
-        self._furthest = BatchLabel()
+        self._furthest = _NO_BATCH
         self._trained_batches = 0
         # Whether the last step had the same batch on all machines; None before the first.
         self._was_together: bool | None = None
@@ -63,8 +64,8 @@ class BatchDrops:
             return 0, trained.steps()
         return self._splitter.parts[-1].place
 
-    def take_label(self, trained: Trained) -> BatchLabel:
-        """Returns that of the gradient which the script has just completed."""
+    def take_label(self, trained: Trained, terms: int = 0) -> BatchLabel:
+        """Returns the label of the gradient that the script has just completed."""
         batches = self._splitter.trained_batches - self._trained_batches
         self._trained_batches += batches
         if batches:
@@ -73,14 +74,16 @@ class BatchDrops:
         place = self._place(trained)
         # A script that has loaded a checkpoint may begin its data anywhere.
         is_near = not trained.first_step if self._was_together is None else self._was_together
-        is_repeat = self._last_gradients.get(trained.number) == (place, trained.steps())
-        self._last_gradients[trained.number] = place, trained.steps()
+        position = place, trained.steps()
+        is_repeat = self._last_gradients.get(trained.number) == position
+        self._last_gradients[trained.number] = position
         limit = MAX_ACCUMULATED_DROPS if batches > 1 else MAX_DROPS
         return BatchLabel(
             place=place,
             batches=0 if self._data.has_trainer else batches,
             step=sum(self._replica.steps.values()),
             may_drop=bool(place) and is_near and self._drops < limit,
+            terms=terms,
             is_repeat=is_repeat,
         )
 
@@ -112,7 +115,7 @@ class BatchDrops:
     def drops(self, trained: Trained, label: BatchLabel) -> bool:
         """Returns whether the step under way must have no effect, and prepares that."""
         if not (label.may_drop and label.place < self._furthest.place):
-            self._furthest = BatchLabel()
+            self._furthest = _NO_BATCH
             return False
         self._drops += 1
         trained.is_dropped = True
@@ -135,7 +138,7 @@ class BatchDrops:
 
     def furthest_in(self, frames: Frames, step: int) -> BatchLabel:
         """Returns what `follow` takes, and warns if a machine loses a gradient."""
-        headers = [frame.header for frame in frames.values()]
+        headers = [*frames.headers.values()]
         furthest = furthest_batch(headers)
         if any(_has_missed_step(each.batch, furthest) for each in headers):
             return furthest
@@ -156,7 +159,9 @@ def _has_missed_step(label: BatchLabel, furthest: BatchLabel) -> bool:
 
 def check_same_batch(frames: Frames) -> bool:
     """Returns whether all machines are at one batch, and warns if their gradients have others."""
-    named = [frame.header for frame in frames.values() if frame.header.batch.place]
+    if frames.have_same_label:
+        return True
+    named = [header for header in frames.headers.values() if header.batch.place]
     places = {each.batch.place for each in named}
     counts = {each.batch.batches for each in named if not each.is_newcomer}
     if len(places) > 1 or len(counts) > 1:

@@ -7,8 +7,8 @@ from typing import Any
 
 from thinwire.base import tensor_file
 from thinwire.base.system import REAL
+from thinwire.coordination.membership.status import StatusTracker
 from thinwire.coordination.plans.timer import StepTimes
-from thinwire.local_steps.join_protocol.rounds.status import StatusTracker
 from thinwire.script.join_mode.watch.content import tensors_of
 from thinwire.sync.common.batches import checksum_of_data
 from thinwire.sync.manager import Manager

@@ -11,13 +11,12 @@ further gradients is the whole mean. One that comes too late is seen in the grad
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from thinwire.base.private_apis.torch import norm_each
+from thinwire.base.private_apis.torch import norm_each, versions_of
 from thinwire.local_steps.worker.held import params_of
 
 MAX_PASSES_OF_BATCH = 32
@@ -61,28 +60,49 @@ class PassCounter:
         """
         return in_batch in self._completing or not 0 < in_batch < MAX_PASSES_OF_BATCH
 
-    def exchanges(self, passes: int, in_batch: int = 0) -> bool:
-        """Returns whether a pass has run since the last exchange, and notes a new one."""
-        is_due = passes != self._at_exchange
+    def has_new_passes(self, passes: int) -> bool:
+        """Returns whether a backward pass has run since the last exchange."""
+        return passes != self._at_exchange
+
+    def exchange_begins(self, passes: int, in_batch: int = 0) -> None:
+        """Notes an exchange after so many passes of the process, and of the present batch."""
         self._at_exchange = passes
         self._in_batch = in_batch
-        return is_due
 
 
-def marks_of(optimizer: Optimizer) -> list[Tensor]:
-    """Returns numbers that change with an optimizer's gradients, without waiting for a GPU."""
+class GradientMarks:
+    """Notices if the script writes an optimizer's gradients, without waiting for a GPU.
+
+    Args:
+        optimizer: has the gradients.
+        reads_values: whether to take their norms. Otherwise a write to `grad.data` goes unseen.
+    """
+
+    def __init__(self, optimizer: Optimizer, reads_values: bool = True) -> None:
+        self._reads_values = reads_values
+        self._norms = _norms_of(optimizer) if reads_values else []
+        self._versions = [] if reads_values else _versions_in(optimizer)
+
+    def have_changed(self, optimizer: Optimizer) -> bool:
+        """Returns whether the script has written the gradients since."""
+        if not self._reads_values:
+            return self._versions != _versions_in(optimizer)
+        pairs = zip(self._norms, _norms_of(optimizer) if self._norms else (), strict=False)
+        return any(
+            before.shape != now.shape or bool((before.isfinite() & (before != now)).any())
+            for before, now in pairs
+        )
+
+
+def _versions_in(optimizer: Optimizer) -> list[int]:
+    grads = [p.grad for p in params_of(optimizer) if p.grad is not None]
+    return [*map(id, grads), *versions_of(grads)]
+
+
+def _norms_of(optimizer: Optimizer) -> list[Tensor]:
     alike = defaultdict(list)
     for grad in (p.grad for p in params_of(optimizer)):
         if type(grad) is Tensor and grad.layout == torch.strided and grad.is_floating_point():
             alike[grad.device, grad.dtype].append(grad)
     with torch.no_grad():
         return [norm_each(grads) for grads in alike.values()]
-
-
-def have_changed(marks: Sequence[Tensor], optimizer: Optimizer) -> bool:
-    """Returns whether the script has written the gradients since these marks were taken."""
-    pairs = zip(marks, marks_of(optimizer) if marks else (), strict=False)
-    return any(
-        before.shape != now.shape or bool((before.isfinite() & (before != now)).any())
-        for before, now in pairs
-    )

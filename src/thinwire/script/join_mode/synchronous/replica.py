@@ -45,7 +45,7 @@ from thinwire.sync.costs.admission import Outlook
 from thinwire.sync.costs.choice import StepCosts
 from thinwire.sync.membership.candidate import CatchUp
 from thinwire.sync.reducer.checksums import are_finite, checksum_of_tensors
-from thinwire.sync.reducer.mean import GradientMean
+from thinwire.sync.reducer.means import SIZES, Means
 from thinwire.sync.state.replica import Content
 from thinwire.sync.state.states import Steps, TrainingState
 from thinwire.trainers.rollouts import tensors_in
@@ -58,7 +58,6 @@ class Trained:
         steps: returns those that the script has taken with it.
         add_steps: counts so many more.
         first_step: those that it had when this process began.
-        mean: exists on the first rank while its machine is in a group.
         is_unscaled: whether a scaler has already divided the gradient under way by its scale.
         is_skipped: whether all machines skip the step under way.
         is_dropped: whether that step has no effect, since another machine has skipped its batch.
@@ -84,7 +83,6 @@ class Trained:
         self.is_dropped = False
         self.is_counted = True
         self.place: tuple[int, ...] = ()
-        self.mean: GradientMean | None = None
         self.has_ended = False
         # A script's function may return, and drop its model, before the last state is stored.
         self._held = [unwrapped_module(model) for model in models]
@@ -106,7 +104,6 @@ class Trained:
         self._held = []
         self._layers = []
         self.is_skipped = False
-        self.mean = None
 
     def _named(
         self, of_model: Callable[[nn.Module], Iterable[tuple[str, Any]]]
@@ -126,6 +123,11 @@ class Trained:
         """Returns the buffers that belong to its models' state."""
         return self._named(persistent_buffers)
 
+    @property
+    def has_statistics(self) -> bool:
+        """Whether its models have a normalization layer with running statistics."""
+        return bool(self._layers)
+
     def statistics(self) -> list[Tensor]:
         """Returns the running statistics, which machines average in every step."""
         return [t for layer in self._layers for t in layer.tensors() if t.is_floating_point()]
@@ -135,7 +137,8 @@ class ScriptReplica:
     """The `Replica` of this process.
 
     Args:
-        data: this process's.
+        data: the loaders and the plans of this process.
+        means: of the optimizers' gradients; only a machine's first rank has any.
 
     Attributes:
         trained: by the optimizer's number.
@@ -144,8 +147,9 @@ class ScriptReplica:
         lacking: the steps that the script has run through beyond its state.
     """
 
-    def __init__(self, data: MachineData) -> None:
+    def __init__(self, data: MachineData, means: Means) -> None:
         self._data = data
+        self.means = means
         self.trained: dict[int, Trained] = {}
         self.scaler: Callable[[], Any] = lambda: None
         self.step_costs: Callable[[int], StepCosts]
@@ -162,6 +166,7 @@ class ScriptReplica:
         for old in self.trained.values():
             if old.has_ended or old.optimizer() is None:
                 old.release()
+                self.means.release(old.number)
         self.trained[trained.number] = trained
         self.note_trained(trained)
         self._write_tensors([trained], with_weights=True)
@@ -176,6 +181,8 @@ class ScriptReplica:
 
         A generator's pass runs the discriminator, too, after that one's own exchange.
         """
+        if len(self.trained) == 1 and not trained.has_statistics:
+            return []
         earlier = (each for each in self.trained.values() if each.number < trained.number)
         of_batch = (each for each in earlier if trained.place and each.place == trained.place)
         return list({id(t): t for each in (*of_batch, trained) for t in each.statistics()}.values())
@@ -206,7 +213,7 @@ class ScriptReplica:
         optimizers = (each.optimizer() for each in self.trained.values())
         states = [o.state.get(p, {}) for o in optimizers if o is not None for p in params_of(o)]
         weights = [p for each in self.trained.values() for p in self._weights(each).values()]
-        sizes = [each.mean.codec.sizes for each in self.trained.values() if each.mean is not None]
+        sizes = self.means.entries().values()
         return checksum_of_tensors([*weights, *tensors_in(states), *sizes])
 
     def mismatch(self, signature: Mapping[str, str], machine: int) -> str:
@@ -229,6 +236,7 @@ class ScriptReplica:
 
     def entries(self, content: Content) -> dict[str, Any]:
         entries: dict[str, Any] = {}
+        sizes = self.means.entries()
         for number, each in self.trained.items():
             if each.is_released and not self._is_finite(each):
                 continue  # An earlier trial of a sweep has diverged.
@@ -242,8 +250,8 @@ class ScriptReplica:
             entries |= {f"state/{number}/{i}": s for i, s in saved.pop("state", {}).items()}
             entries[f"optimizer/{number}"] = saved
             entries[f"learned/{number}"] = read_learned(optimizer, self._data)
-            if each.mean is not None:
-                entries[f"sizes/{number}"] = each.mean.codec.sizes
+            if (name := f"{SIZES}{number}") in sizes:
+                entries[name] = sizes[name]
         if (scaler := self.scaler()) is not None:
             entries["scaler"] = scaler.state_dict()
         return entries
@@ -301,10 +309,14 @@ class ScriptReplica:
 
     def steps_behind(self, trained: Trained) -> int:
         """Returns how many steps of an optimizer the script must still run through."""
-        return max(0, self._targets.get(trained.number, 0) - trained.steps())
+        if trained.number not in self._targets:
+            return 0
+        return max(0, self._targets[trained.number] - trained.steps())
 
     def is_before_later_steps(self, trained: Trained) -> bool:
         """Returns whether the script has caught up with one optimizer, but not with a later one."""
+        if self._targets.keys() <= {trained.number}:
+            return False
         steps = self.steps
         later = (number for number in self._targets if number > trained.number)
         is_due = any(n not in steps or steps[n] < self._targets[n] for n in later)
@@ -346,20 +358,10 @@ class ScriptReplica:
                 if p.grad is not None:
                     p.grad.mul_(scaler.get_scale() / before)
 
-    def sizes_of(self, trained: Trained) -> Tensor | None:
-        """Returns the sizes of an optimizer's codec that came with the state, once."""
-        return (
-            None
-            if self._state is None
-            else self._state.entries.pop(f"sizes/{trained.number}", None)
-        )
-
     def training_continues(self) -> None:
-        """Frees the state that was received, but for the sizes that no codec has taken yet."""
+        """Frees the state that was received."""
         self.lacking = 0
-        if self._state is not None:
-            sizes = {n: each for n, each in self._state.entries.items() if n.startswith("sizes/")}
-            self._state = self._state._replace(entries=sizes) if sizes else None
+        self._state = None
 
     @torch.no_grad()
     def _write_tensors(self, optimizers: Iterable[Trained], with_weights: bool) -> None:

@@ -17,11 +17,14 @@ from thinwire.local_steps.worker.held import params_of
 from thinwire.script.follower import Synchronous
 from thinwire.script.join_mode.optimizers.counted_steps import CountedSteps
 from thinwire.script.join_mode.optimizers.state import training_in
-from thinwire.script.join_mode.synchronous.gradients import PassCounter, marks_of
+from thinwire.script.join_mode.synchronous.gradients import GradientMarks, PassCounter
 from thinwire.script.join_mode.synchronous.replica import Trained
 from thinwire.script.join_mode.synchronous.session import SyncSession
 from thinwire.sync.common.skips import without_effect
 from thinwire.sync.reducer.checksums import are_finite
+
+FIRST_STEPS = 4
+"""The usual number of backward passes in a step is not certain before so many steps."""
 
 
 class SynchronousSteps(CountedSteps, Synchronous):
@@ -36,7 +39,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
         session: SyncSession,
         models: Sequence[nn.Module],
         passes: int,
-        marks: Sequence[Tensor],
+        marks: GradientMarks | None,
         is_unscaled: bool,
     ) -> None:
         """Adds the optimizer to the session, and meets the other machines.
@@ -59,7 +62,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
         self._trained = Trained(number, optimizer, models, lambda: self.steps, self._add_steps)
         self._trained.is_unscaled = is_unscaled
         self._hooks.append(optimizer.register_step_pre_hook(never_compiled(self._before_step)))
-        session.add(self._trained, params_of(optimizer)[0].device)
+        session.add(self._trained)
         session.meet(self._trained)
 
     def _add_steps(self, steps: int) -> None:
@@ -76,6 +79,11 @@ class SynchronousSteps(CountedSteps, Synchronous):
     @property
     def has_trained(self) -> bool:
         return self._session.has_trained
+
+    @property
+    def is_averaged(self) -> bool:
+        """Whether no backward pass has followed the last exchange."""
+        return not self._counter.has_new_passes(self._follower.passes)
 
     def step_begins(self, optimizer: Optimizer) -> None:
         if not (self._is_new_step(optimizer) and self.why_local):
@@ -102,11 +110,18 @@ class SynchronousSteps(CountedSteps, Synchronous):
 
     def backward_ended(self, optimizer: Optimizer) -> None:
         """Runs after each backward pass of the script."""
-        self._marks = ()
+        self._marks = None
         if self._is_last_pass():
             self.gradient_is_needed(optimizer)
         elif self._session.in_group and self._data.splitter.micro_batches_left is None:
-            self._marks = marks_of(optimizer)
+            self._marks = GradientMarks(optimizer, reads_values=self._may_step_early())
+
+    def _may_step_early(self) -> bool:
+        """Returns whether a step is likely to follow fewer backward passes than usual."""
+        if self.steps < self._trained.first_step + FIRST_STEPS:
+            return True
+        batches = self._data.batches_of_epoch()
+        return batches is None or batches[0] <= 1
 
     def gradient_is_needed(self, optimizer: Optimizer) -> None:
         """Runs before the script clips or unscales its gradients."""
@@ -123,10 +138,13 @@ class SynchronousSteps(CountedSteps, Synchronous):
         ):
             self._after_step(optimizer)
         if (
-            not is_capturing()
+            self._counter.has_new_passes(self._follower.passes)
+            and not is_capturing()
             and training_in(optimizer)
-            and self._counter.exchanges(self._follower.passes, self._data.splitter.passes_of_batch)
         ):
+            self._counter.exchange_begins(
+                self._follower.passes, self._data.splitter.passes_of_batch
+            )
             with OWN_TIME:
                 self._session.average(self._trained, self._marks)
             self._is_idle = self.steps_behind > 0
@@ -170,7 +188,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
     def _must_skip(self, optimizer: Optimizer) -> bool:
         if self._trained.is_dropped:
             return True
-        if not any(each.is_skipped for each in self._session.replica.trained.values()):
+        if not [each for each in self._session.replica.trained.values() if each.is_skipped]:
             return False
         # Clipping by a common norm carries another optimizer's NaN over to this one.
         grads = (p.grad for p in params_of(optimizer) if p.grad is not None)

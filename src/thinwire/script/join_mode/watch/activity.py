@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from threading import current_thread, main_thread
 from typing import NamedTuple
-from weakref import WeakSet
+from weakref import WeakSet, ref
 
 import torch
 from torch import nn
@@ -37,6 +37,9 @@ class EventCounts(NamedTuple):
     steps: int = 0
     eval_forwards: int = 0
     fetches: int = 0
+
+
+_INDEX_OF_EVENT = {name: index for index, name in enumerate(EventCounts._fields)}
 
 
 class SavedPosition(NamedTuple):
@@ -84,6 +87,7 @@ class Activity:
         self.loaded_position: Callable[[], SavedPosition | None] = lambda: None
         self._has_used_per_machine_rng = False
         self._trains_in_eval_mode = False
+        self._training_model: Callable[[], nn.Module | None] = lambda: None
         self._epochs = 0
         # After a loader has ended: how many further steps may still belong to its epoch.
         self._trailing_steps = 0
@@ -95,7 +99,9 @@ class Activity:
 
     def count(self, event: str) -> None:
         """Increments the field of `counts` that has this name."""
-        self.counts = self.counts._replace(**{event: getattr(self.counts, event) + 1})
+        counts = [*self.counts]
+        counts[_INDEX_OF_EVENT[event]] += 1
+        self.counts = EventCounts(*counts)
 
     @property
     def epochs(self) -> int:
@@ -112,8 +118,19 @@ class Activity:
     @property
     def is_evaluating(self) -> bool:
         """Whether all trained models are in eval mode, unless the script trains in that mode."""
-        in_eval_mode = bool(self.models) and not any(model.training for model in self.models)
-        return in_eval_mode and not self._trains_in_eval_mode
+        if self._trains_in_eval_mode or self._has_model_in_train_mode():
+            return False
+        return bool(self.models)
+
+    def _has_model_in_train_mode(self) -> bool:
+        # Each step asks several times, and to iterate over a WeakSet is slow.
+        model = self._training_model()
+        if model is not None and model.training and model in self.models:
+            return True
+        model = next((each for each in self.models if each.training), None)
+        if model is not None:
+            self._training_model = ref(model)
+        return model is not None
 
     def capture_script_seeds(self) -> None:
         """Captures the script's seeds, from which all shared seeds are derived.
@@ -168,11 +185,10 @@ class Activity:
     def on_backward(self) -> None:
         """Records a backward pass as a sign of training.
 
-        One in eval mode does not count: it may compute an adversarial attack or a saliency map.
+        Do not call it while `is_evaluating`: such a pass may compute an attack or a saliency map.
         """
-        if not self.is_evaluating:
-            self.count("backward")
-            self.use_per_machine_rng()
+        self.count("backward")
+        self.use_per_machine_rng()
 
     def on_step(self, optimizer: int, steps: int) -> None:
         """Records an optimizer step, given the optimizer's index and its step count."""
@@ -180,7 +196,7 @@ class Activity:
         self.use_per_machine_rng()  # A step may come without a backward pass.
         self._last_step = (optimizer, steps)
         self.has_new_optimizer = False
-        self._trains_in_eval_mode = not any(model.training for model in self.models)
+        self._trains_in_eval_mode = not self._has_model_in_train_mode()
         if self._trailing_steps:
             # The loader has ended, so any of these steps may be the last one of the epoch.
             self._trailing_steps -= 1
@@ -208,7 +224,7 @@ class Activity:
 
     def use_per_machine_rng(self) -> None:
         """Switches the global RNGs to this machine's own state."""
-        if self.rng is not None and _can_switch_rng():
+        if self.rng is not None and not self.rng.is_current() and _can_switch_rng():
             self.capture_script_seeds()
             self._has_used_per_machine_rng = True
             self.rng.to_per_machine()

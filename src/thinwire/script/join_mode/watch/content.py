@@ -54,7 +54,11 @@ def _fields(value: Any, depth: int = 0) -> Iterator[Any]:
 
 def tensors_of(batch: Any) -> list[Tensor]:
     """Returns the plain tensors of a batch that have a dimension."""
-    fields = (each for each in islice(_fields(batch), MAX_FIELDS) if type(each) is Tensor)
+    values = batch.values() if type(batch) is dict else batch
+    # Most batches are a few tensors in a list or a dict, and this runs in every step.
+    is_flat = type(batch) in (list, tuple, dict) and {*map(type, values)} == {Tensor}
+    every = islice(values if is_flat else _fields(batch), MAX_FIELDS)
+    fields = [each for each in every if type(each) is Tensor]
     return [t for t in fields if t.layout == torch.strided and not t.is_nested and t.dim()]
 
 

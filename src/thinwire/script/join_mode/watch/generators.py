@@ -135,10 +135,17 @@ def states_in(text: str | bytes) -> States | None:
         set_host_states(before)
 
 
-def _gpu_rngs() -> list[GlobalRNG]:
+def _gpu_generators() -> tuple[torch.Generator, ...]:
     # torch has no default generators for GPUs until the script uses one.
-    generators = (*torch.cuda.default_generators, *getattr(torch.xpu, "default_generators", ()))
-    rngs = [_torch_rng(f"gpu {index}", generator) for index, generator in enumerate(generators)]
+    return *torch.cuda.default_generators, *getattr(torch.xpu, "default_generators", ())
+
+
+def _seeds_of_torch() -> list[int]:
+    return [each.initial_seed() for each in (torch.default_generator, *_gpu_generators())]
+
+
+def _gpu_rngs() -> list[GlobalRNG]:
+    rngs = [_torch_rng(f"gpu {index}", each) for index, each in enumerate(_gpu_generators())]
     if torch.backends.mps.is_available():
         functions = torch.mps.get_rng_state, torch.mps.set_rng_state, torch.mps.manual_seed
         # It does not show its seed; a script's `torch.manual_seed` shows in that of the host.
@@ -195,10 +202,15 @@ class RNGSwitcher:
         # Both are keyed by an RNG's name. The markers are those after the last switch.
         self._seed_markers: dict[str, object] = {}
         self._stash: dict[str, _StashedState] = {}
+        self._torch_seeds: list[int] = []
 
     def _was_reseeded(self, rng: GlobalRNG) -> bool:
         """Returns whether the script has seeded this RNG since the last switch."""
         return rng.seed_marker() not in (None, self._seed_markers.get(rng.name))
+
+    def is_current(self) -> bool:
+        """Returns whether this machine's own state is active, and the script has set no seed."""
+        return self.is_per_machine and self._torch_seeds == _seeds_of_torch()
 
     def to_per_machine(self) -> None:
         """Activates this machine's own state, and derives it again if the script has set a seed."""
@@ -258,6 +270,7 @@ class RNGSwitcher:
         host_rngs = HOST_RNGS if host_changed else ()
         self._seed_markers |= {rng.name: rng.seed_marker() for rng in (*host_rngs, *_gpu_rngs())}
         self.is_per_machine = per_machine
+        self._torch_seeds = _seeds_of_torch()
 
 
 def _rngs_with_seeds(seeds: Seeds) -> list[tuple[GlobalRNG, int]]:

@@ -60,6 +60,12 @@ class ScriptRNG:
         self._kept: States = []
         self._undrawn: States = []
 
+    def is_current(self) -> bool:
+        """Returns whether `to_per_machine` would change nothing."""
+        if self._switcher.is_per_machine:
+            return self.is_per_machine and self._switcher.is_current()
+        return self.is_per_machine and self._is_alone()
+
     def to_per_machine(self) -> None:
         """Activates this machine's own state, unless it is alone."""
         self.is_per_machine = True

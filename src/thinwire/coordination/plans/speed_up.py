@@ -45,13 +45,15 @@ class SpeedUp:
 
     Attributes:
         whole: the seconds of a step alone, as last measured; 0 before that.
+        limit: the speedup that the machines could reach together; no larger one is reported.
     """
 
     def __init__(self) -> None:
         self.whole = 0.0
+        self.limit = math.inf
         self._machine = FASTEST
         self._whole_sum = 0.0
-        self._rounds = 0
+        self._weight = 0.0
         self._total = Clock()
         self._last: Clock | None = None
         self._longest: Span | None = None
@@ -65,6 +67,16 @@ class SpeedUp:
             self._total = Clock(int(steps), seconds, min(paused, seconds), shared)
         self._last = now
 
+    def add_first_step(self, seconds: float, alone: float) -> None:
+        """Adds a first step that has taken `seconds`, of which the script itself needs `alone`."""
+        total = self._total
+        paused = total.paused + min(alone, seconds)
+        self._total = total._replace(seconds=total.seconds + seconds, paused=paused)
+
+    def correct(self, factor: float) -> None:
+        """Multiplies all times of a step alone that it has been given so far."""
+        self._whole_sum *= factor
+
     def is_alone(self) -> None:
         """Leaves the time until the next `step_ends` out of the span."""
         self._last = None
@@ -72,21 +84,29 @@ class SpeedUp:
     def span(self) -> tuple[float, ...]:
         """Returns `StepReport.span`."""
         steps, seconds, paused, shared = self._total
-        if not (self._rounds and seconds > 0):
+        if not (self._weight and seconds > 0):
             return ()
-        alone = steps * self._whole_sum / self._rounds + paused + shared
+        alone = steps * self._whole_sum / self._weight + paused + shared
         return steps, *Span(round(seconds, 4), round(alone, 4), self._machine)
 
-    def take_reports(self, reports: Mapping[int, StepReport], covered: float = 1.0) -> None:
-        """Takes those of an exchange that has had this share of its steps' samples."""
+    def take_reports(
+        self, reports: Mapping[int, StepReport], covered: float = 1.0, weight: float = 1.0
+    ) -> None:
+        """Takes the machines' reports.
+
+        Args:
+            reports: by machine.
+            covered: the share of the samples that their machines have trained on.
+            weight: how much they count in the mean time of a step alone.
+        """
         measured = {m: each.whole for m, each in reports.items() if each.is_measured and each.whole}
         if measured:
             machine = min(measured, key=measured.__getitem__)
             self.whole = measured[machine]
             self._machine = machine if _is_outpaced(machine, reports) else FASTEST
         if self.whole:
-            self._whole_sum += covered * self.whole
-            self._rounds += 1
+            self._whole_sum += weight * covered * self.whole
+            self._weight += weight
         spans = {m: each.span for m, each in reports.items() if len(each.span) == 4}
         if spans:
             # Of equally long ones the fastest machine's, since its evaluations are the baseline's.
@@ -95,14 +115,15 @@ class SpeedUp:
 
     def ratio_in_words(self, ratio: float) -> str:
         """Returns the words for a speed-up that is computed from `whole`."""
-        return _in_words(ratio, self._machine)
+        return _in_words(min(ratio, self.limit), self._machine)
 
     def in_words(self) -> str:
         """Returns a sentence on the run; "" if its speed-up is not known."""
         if self._longest is None or not self._longest.seconds > 0:
             return ""
         seconds, alone, machine = self._longest
-        return f"It took {format_seconds(seconds)}, and was {_in_words(alone / seconds, machine)}"
+        ratio = min(alone / seconds, self.limit)
+        return f"It took {format_seconds(seconds)}, and was {_in_words(ratio, machine)}"
 
 
 def _is_outpaced(machine: int, reports: Mapping[int, StepReport]) -> bool:

@@ -1,0 +1,194 @@
+"""Bodies, which are encoded gradients, on their way between a device and the link.
+
+A body holds the codes of all blocks, followed by their scales. It travels in that form, so neither
+side copies it. If many blocks have two scales of 0, their codes are left out. The rows of an
+embedding that no recent sample has used then cost a quarter of a bit per element.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from thinwire.base import host
+from thinwire.base.host import Bytes, Memory
+from thinwire.base.streams import SideStream, has_streams, mark
+from thinwire.errors import FrameError
+from thinwire.kernels.gradient_format import BLOCK, LEAST_SCALE, MOST_SCALE, SCALE_BYTES
+
+MAX_ZERO_SHARE = 1 / 64
+"""Up to this share of zero blocks is sent with its codes, since leaving them out costs a copy."""
+MIN_REUSED = 1 << 17
+"""The system provides memory of so many bytes one page at a time, so it is better reused."""
+
+
+def _new_memory(size: int) -> Memory:
+    return host.large(size) if size >= MIN_REUSED else np.empty(size, np.uint8)
+
+
+def _row_bytes(bits: int) -> int:
+    """Returns the bytes of one block's codes."""
+    return BLOCK * bits // 8
+
+
+class Body:
+    """A body on the host, viewed as a row of codes and a pair of scales for each block.
+
+    Args:
+        data: (body_bytes,) uint8, which is not copied.
+        bits: the number of bits per element.
+        is_pinned: whether `data` is pinned memory, which is too scarce for messages to hold.
+    """
+
+    def __init__(self, data: Memory, bits: int, is_pinned: bool = False) -> None:
+        self.data = data
+        self._is_pinned = is_pinned
+        self._row = _row_bytes(bits)
+        self._blocks = data.size // (self._row + SCALE_BYTES)
+        self._scales = data[self._row * self._blocks :].view(np.uint32)
+
+    @staticmethod
+    def empty(blocks: int, bits: int) -> Body:
+        """Returns an uninitialized body, for `unpack` to fill."""
+        return Body(_new_memory(blocks * (_row_bytes(bits) + SCALE_BYTES)), bits)
+
+    @staticmethod
+    def unpacked(data: Bytes, blocks: int, bits: int) -> Body:
+        """Returns the body of which `packed` has made these bytes, without a copy if possible.
+
+        Raises:
+            FrameError: the bytes are no valid body.
+        """
+        given = np.frombuffer(data, np.uint8)
+        # torch warns of read-only memory, which only small messages have.
+        if given.size == blocks * (_row_bytes(bits) + SCALE_BYTES) and given.flags.writeable:
+            body = Body(given, bits)
+        else:
+            body = Body.empty(blocks, bits)
+            body.unpack(range(blocks), data)
+        body.check()
+        return body
+
+    def to(self, device: torch.device) -> Tensor:
+        """Returns the body as a tensor on a device, without waiting for that device."""
+        tensor = torch.from_numpy(self.data)
+        return tensor if device.type == "cpu" else host.to_device(tensor, device)
+
+    def has_overflow(self) -> bool:
+        """Returns whether an element of the encoded gradient was not finite."""
+        return bool(np.maximum.reduce(self._scales.view(np.uint16)) > MOST_SCALE)
+
+    def check(self) -> None:
+        """Raises a FrameError unless the body decodes to finite numbers."""
+        # A scale of 0 is valid, and wraps around to the largest word.
+        smallest = np.minimum.reduce(self._scales.view(np.uint16) - np.uint16(1))
+        if smallest < LEAST_SCALE - 1 or self.has_overflow():
+            raise FrameError("a gradient's body is damaged: it has an invalid scale")
+
+    def packed(self, blocks: range | None = None, tail: bytes = b"") -> Bytes:
+        """Returns the bytes that travel for some blocks, or for all, followed by `tail`."""
+        first, last = (0, self._blocks) if blocks is None else (blocks.start, blocks.stop)
+        scales = self._scales[first:last]
+        kept = np.count_nonzero(scales)
+        is_dense = kept >= (1 - MAX_ZERO_SHARE) * scales.size
+        if is_dense and blocks is None and not (tail or self._is_pinned):
+            return self.data.data
+        codes = self.data[self._row * first : self._row * last]
+        end = codes.size if is_dense else self._row * kept
+        packed = _new_memory(end + scales.nbytes + len(tail))
+        if is_dense:
+            packed[:end] = codes
+        else:
+            # With the default mode, NumPy would write a temporary copy first.
+            rows = packed[:end].reshape(-1, self._row)
+            codes.reshape(-1, self._row).take(scales.nonzero()[0], 0, rows, mode="clip")
+        view = packed.data
+        view[end : end + scales.nbytes] = scales.view(np.uint8).data
+        view[end + scales.nbytes :] = tail
+        return view
+
+    def unpack(self, blocks: range, data: Bytes) -> None:
+        """Fills some blocks from packed bytes; raises a FrameError if their size is wrong."""
+        given = np.frombuffer(data, np.uint8)
+        scales = self._scales[blocks.start : blocks.stop]
+        codes = self.data[self._row * blocks.start : self._row * blocks.stop]
+        end = given.size - scales.nbytes
+        if end >= 0:
+            scales.view(np.uint8)[:] = given[end:]
+        if end == codes.size:
+            codes[:] = given[:end]
+        elif end >= 0 and end == self._row * np.count_nonzero(scales):
+            codes[:] = 0
+            codes.reshape(-1, self._row)[scales != 0] = given[:end].reshape(-1, self._row)
+        else:
+            raise FrameError(
+                f"a gradient's body is damaged: {given.size:,} bytes do not fit its "
+                f"{len(blocks):,} blocks"
+            )
+
+    def clear(self, blocks: range) -> None:
+        """Makes some blocks decode to zeros."""
+        self._scales[blocks.start : blocks.stop] = 0
+
+
+class DeviceBody:
+    """A body that a device encodes, and its copy to the host. The host never waits for either.
+
+    Args:
+        tensor: (body_bytes,) uint8 on the device.
+        bits: the number of bits per element.
+        side: runs a copy that could not begin at once.
+
+    Attributes:
+        pinned_bytes: the size of the copy that is under way, if that uses pinned memory; else 0.
+    """
+
+    def __init__(self, tensor: Tensor, bits: int, side: SideStream) -> None:
+        self.tensor = tensor
+        self.pinned_bytes = 0
+        self._bits = bits
+        self._side = side
+        self._copy: tuple[Tensor, Callable[[], bool]] | None = None
+        self._encoded: Callable[[], bool] | None = None
+
+    def on_host(self, has_room: bool = True) -> Body | None:
+        """Begins or continues the copy, and returns it once it is complete; then call no more.
+
+        Args:
+            has_room: whether a copy may take pinned memory now. If not, a later call begins it.
+        """
+        if self._copy is None:
+            self._begin_copy(has_room)
+        if self._copy is None or not self._copy[1]():
+            return None
+        body = Body(self._copy[0].numpy(), self._bits, is_pinned=self.pinned_bytes > 0)
+        self._copy = None
+        self.pinned_bytes = 0
+        return body
+
+    def _begin_copy(self, has_room: bool) -> None:
+        device = self.tensor.device
+        if not has_streams(device):
+            self._copy = host.begin_to_cpu(self.tensor)
+            return
+        if self._encoded is None and has_room:
+            self._copy = host.begin_to_cpu(self.tensor)
+        elif self._encoded is None:
+            self._encoded = mark(device).query
+        elif has_room and self._encoded():
+            # On the script's stream, the copy would wait for the rest of the backward pass.
+            with self._side():
+                self._copy = host.begin_to_cpu(self.tensor)
+        if self._copy is not None:
+            self.pinned_bytes = self.tensor.nbytes
+
+
+def sections_of(body: Tensor, blocks: range, bits: int) -> tuple[Tensor, Tensor]:
+    """Returns views of the codes and of the scales of some blocks of a body, on any device."""
+    row = _row_bytes(bits)
+    scales_start = row * (len(body) // (row + SCALE_BYTES))
+    first, last = (scales_start + SCALE_BYTES * end for end in (blocks.start, blocks.stop))
+    return body[row * blocks.start : row * blocks.stop], body[first:last]

@@ -1,0 +1,499 @@
+"""`Stepper`: what happens between a complete gradient and the next step, in any kind of loop.
+
+A caller knows the loop, and tells the stepper where it is:
+
+    stepper.meet()                      if `manager.is_needed()`; may return a state to load
+    stepper.last_pass_begins(...)       optional: buckets leave during the backward pass
+    stepper.gradient_is_complete(...)   stops the step's timer
+    stepper.all_reduce(gradient)        in a group: the gradients become the mean
+    stepper.script_resumes()            starts the timer again
+    optimizer.step()
+    stepper.step_ends(...)              compares and repairs the weights when that is due
+
+A steady step only sends its gradient and a small frame. Measurements, plans and the status are
+renewed in reviews; see membership/review.py.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import torch
+from isal.isal_zlib import crc32
+from torch import Tensor
+
+from thinwire.algorithm.step_report import StepReport
+from thinwire.base.own_time import OWN_TIME
+from thinwire.base.platforms import linux
+from thinwire.coordination.membership.status import StatusTracker
+from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.plans.ratio import Workload
+from thinwire.coordination.plans.timer import MIN_STEPS, StepTimer, StepTimes, TimedStep
+from thinwire.errors import ConfigError
+from thinwire.sync.manager import Manager
+from thinwire.sync.membership.candidate import CatchUp
+from thinwire.sync.membership.member import Setup
+from thinwire.sync.membership.review import Measurements
+from thinwire.sync.reducer.frames import (
+    BatchLabel,
+    Frames,
+    GradientInfo,
+    ReplicaCheck,
+    Report,
+    StepFrame,
+    StepHeader,
+)
+from thinwire.sync.reducer.means import Means
+from thinwire.sync.reducer.reduction import Contribution
+from thinwire.sync.reducer.skips import SkipWatch
+from thinwire.sync.reducer.statistics import read_statistics, write_statistics
+from thinwire.sync.state.drift import check_of
+from thinwire.sync.state.repair import Occasion
+from thinwire.sync.stepper.step_log import LoggedStep, StepLog
+from thinwire.sync.stepper.summary import Advice, StepSummary
+
+MAX_EXCHANGES_OF_STEP = 16
+"""A script that exchanges more often without a step is timed as if it had taken one."""
+
+
+class Caller(Protocol):
+    """What a stepper asks of its loop. None of it is needed in a steady step."""
+
+    def workload(self) -> Workload:
+        """Returns what the next shares must fit."""
+
+    def unread(self) -> Sequence[int]:
+        """Returns `StepReport.unread`: the position from which new shares could hold."""
+
+    def compared_tensors(self, optimizer: int) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
+        """Returns the weights and the buffers that the machines compare after some steps."""
+
+    def shared_tensors(self, optimizer: int) -> Mapping[str, Tensor]:
+        """Returns the tensors that a repair replaces by the leader's; none if there is no model."""
+
+    def bytes_on_link(self) -> Sequence[int]:
+        """Returns the bytes that this machine has sent and received."""
+
+
+class StepperOptions(NamedTuple):
+    """The settings of a stepper.
+
+    Args:
+        device: where the model computes.
+        parameters: the number of parameters that train.
+        advice: for warnings.
+        speed, log: the options of `thinwire run` with these names.
+        averages_statistics: whether running statistics become the mean of all machines.
+    """
+
+    device: torch.device
+    parameters: int
+    advice: Advice
+    speed: float = 0.0
+    log: str | None = None
+    averages_statistics: bool = True
+
+
+class Gradient(NamedTuple):
+    """This machine's gradient for one exchange.
+
+    Args:
+        optimizer: the number under which its weights are compared and its steps are logged.
+        mean: the number of its `GradientMean`.
+        params: the tensors whose `grad` it consists of.
+        step: the number of the step that it is for, from 1.
+        divisor, is_whole, is_scaled, rates, losses, position: see `GradientInfo`.
+        loss_scale: the factor that is still in the gradient, and that the mean gets, too.
+        is_sum: whether the gradient has not been divided by `divisor`.
+        statistics: the running statistics that are averaged with it.
+        label: names its batch.
+        data: a checksum of the data, if `Stepper.has_check`.
+        has_stepped: see `MeanPlacement.new_mean`.
+    """
+
+    optimizer: int
+    mean: int
+    params: Sequence[Tensor]
+    step: int
+    divisor: float = 0.0
+    is_whole: bool = False
+    is_scaled: bool = False
+    rates: Sequence[float | None] = ()
+    losses: Sequence[tuple[int, float]] = ()
+    position: tuple[int, int] = (0, 0)
+    loss_scale: float = 1.0
+    is_sum: bool = False
+    statistics: Sequence[Tensor] = ()
+    label: BatchLabel = BatchLabel()
+    data: int = 0
+    has_stepped: bool = False
+
+
+class Reduced(NamedTuple):
+    """The result of an exchange.
+
+    Args:
+        frames: of all members. If `frames.is_void`, no gradient has changed.
+        has_statistics: whether the running statistics have been replaced by their mean.
+        is_skipped: whether all gradients are NaN, since some machine's was not finite.
+    """
+
+    frames: Frames
+    has_statistics: bool = False
+    is_skipped: bool = False
+
+
+@dataclass
+class _OptimizerState:
+    """What a stepper keeps for one optimizer.
+
+    Args:
+        skips: follows its skipped steps.
+        check: what its next frame is to carry.
+        mean: the number of the mean that it has used last. A newcomer has no other yet.
+        steps_left: how many steps the loop was expected to take after its last one.
+        logged: how it has taken the present step; None if the machine was alone.
+    """
+
+    skips: SkipWatch
+    check: ReplicaCheck | None = None
+    mean: int = 0
+    steps_left: int | None = None
+    logged: LoggedStep | None = None
+
+
+class Stepper:
+    """Takes one machine's synchronous steps.
+
+    Args:
+        setup, plans: for the `Manager`.
+        caller: the loop.
+        means, times: belong to the loop's replica, which stores the former and estimates by the
+            latter.
+        tracker: keeps the status for the launcher.
+        options: the settings.
+
+    Attributes:
+        manager: meets the other machines, and exchanges with them.
+        timer: times the script's work in each step.
+        last_exchanges: the number of the mean in each exchange of the last complete step.
+        repaired: the optimizers whose weights a repair has replaced. The caller may empty it.
+    """
+
+    def __init__(
+        self,
+        setup: Setup,
+        plans: Sequence[Plan],
+        caller: Caller,
+        means: Means,
+        times: StepTimes,
+        tracker: StatusTracker,
+        options: StepperOptions,
+    ) -> None:
+        self.manager = Manager(setup, plans)
+        self.timer = StepTimer(options.device, times.add)
+        self.last_exchanges: list[int] = []
+        self.repaired: set[int] = set()
+        self._member = self.manager.member
+        self._channel = setup.channel
+        self._clock = setup.driver.system.monotonic
+        self._caller = caller
+        self._means = means
+        self._times = times
+        self._tracker = tracker
+        self._options = options
+        self._host = crc32(boot_id.encode()) if (boot_id := linux.boot_id()) else 0
+        self._measurements = Measurements(self._report, caller.workload)
+        self._summary = StepSummary(times, options.advice)
+        self._log = StepLog(Path(options.log), options.parameters) if options.log else None
+        self._optimizers: defaultdict[int, _OptimizerState] = defaultdict(
+            lambda: _OptimizerState(SkipWatch(setup.identity.machine))
+        )
+        # The mean and the script's count of steps at each exchange of the present step.
+        self._exchanges: list[tuple[int, int]] = []
+        self._has_evaluated = False
+        self._is_exclusive = False
+        self._first_step: tuple[float, float] | None = None
+        setup.driver.on_transfer = tracker.set_moving
+        self._member.transfers.on_change = tracker.set_transfer
+
+    # Before an exchange.
+
+    def meet(self) -> CatchUp | None:
+        """Runs `Manager.meet`. If the result has a state, the caller loads its means, too."""
+        with self.waiting():
+            catch_up = self.manager.meet()
+        if catch_up is not None and catch_up.state is not None:
+            self._forget_checks()
+        if self._member.group is None:
+            self._tracker.status.exchange = ()
+        return catch_up
+
+    def note_first_step(self, began_at: float, seconds: float) -> None:
+        """Lets the speedup include the training's first step, if that is taken with others.
+
+        Args:
+            began_at: when the script got its first batch.
+            seconds: how long its own work in that step has taken.
+        """
+        self._first_step = began_at, seconds
+
+    def last_pass_begins(self, mean: int, own: Contribution) -> None:
+        """Lets a backward pass send the buckets of a mean, if that exists already."""
+        if (found := self._means.by_number.get(mean)) is not None:
+            self.manager.backward_begins(found, own)
+
+    def gradient_is_complete(
+        self, mean: int, steps: int, fraction: float, plan: int, has_evaluated: bool = False
+    ) -> None:
+        """Stops the timer before an exchange. A timed step ends when an optimizer comes again.
+
+        Args:
+            mean: the number of the gradient's mean.
+            steps: how many steps its optimizer has taken.
+            fraction: of the step that this machine has computed.
+            plan: the number of the plan that has given it that share.
+            has_evaluated: whether the script has evaluated since the last exchange.
+        """
+        exchanges = self._exchanges
+        self._has_evaluated |= has_evaluated
+        has_stepped = [count for number, count in exchanges if number == mean and count != steps]
+        if has_stepped or len(exchanges) >= MAX_EXCHANGES_OF_STEP:
+            step = TimedStep(fraction, plan, self._has_evaluated, is_exclusive=self._is_exclusive)
+            self.timer.step_ends(step)
+            self._has_evaluated = False
+            self.last_exchanges = [number for number, _ in exchanges]
+            self._exchanges = []
+        elif exchanges:
+            self.timer.mark_exchange()
+        self._exchanges.append((mean, steps))
+
+    def step_is_passed(self) -> None:
+        """Notes a step that the script only runs through, since the run has taken it."""
+        self._exchanges = []
+        self._first_step = None
+
+    # An exchange.
+
+    def has_check(self, optimizer: int) -> bool:
+        """Returns whether an optimizer's next frame compares the machines' weights and data."""
+        return self._optimizers[optimizer].check is not None
+
+    def all_reduce(self, gradient: Gradient) -> Reduced | None:
+        """Replaces a gradient by the mean of all machines.
+
+        Returns:
+            None if the other machines are gone. The gradient is then unchanged.
+
+        Raises:
+            ConfigError: this machine must leave the run.
+        """
+        state = self._optimizers[gradient.optimizer]
+        state.mean = gradient.mean
+        mean = self._means.of(gradient.mean, gradient.params, gradient.has_stepped)
+        bits = self.manager.bits
+        self._summary.exchange_begins(bits)
+        info = GradientInfo(
+            layout=mean.layout,
+            divisor=gradient.divisor,
+            rates=gradient.rates,
+            is_whole=gradient.is_whole,
+            losses=gradient.losses,
+            is_scaled=gradient.is_scaled,
+            position=gradient.position,
+        )
+        check = state.check and state.check._replace(data=gradient.data)
+        state.check = None
+        header = StepHeader(info, gradient.label, check=check)
+        frame = StepFrame(header, read_statistics(gradient.statistics))
+        self._tracker.wait_begins()
+        try:
+            exchanged = self.manager.all_reduce(
+                mean, frame, gradient.loss_scale, self._measurements, gradient.is_sum
+            )
+        finally:
+            self._tracker.wait_ends()
+        if exchanged is None or exchanged.frames.reports or self._member.group is None:
+            self._renew_status()
+        if exchanged is None:
+            return None
+        frames = exchanged.frames
+        if frames.is_void:
+            return Reduced(frames)
+        self._summarize(frames, has_check=check is not None)
+        has_statistics = bool(gradient.statistics) and self._options.averages_statistics
+        has_statistics = has_statistics and write_statistics(gradient.statistics, frames)
+        is_skipped = state.skips.is_skipped(frames, gradient.step)
+        if is_skipped and (why := state.skips.why_leave):
+            raise ConfigError(why)
+        was_skipped = state.logged is not None and state.logged.skipped
+        state.logged = LoggedStep(gradient.optimizer, len(frames), bits, is_skipped or was_skipped)
+        return Reduced(frames, has_statistics, is_skipped)
+
+    def trains_alone(self) -> None:
+        """Notes a step without other machines, and frees the buffers: whole steps may need them."""
+        self._means.clear()
+        self._forget_checks()
+        self._summary.is_alone()
+        self._first_step = None
+
+    def script_resumes(self) -> None:
+        """Starts the timer again, after an exchange or a step alone."""
+        if len(self._exchanges) > 1:
+            self.timer.mark_exchange()
+            return
+        self._is_exclusive = self._member.group is None or self.manager.await_turn()
+        self.timer.step_begins()
+
+    def _summarize(self, frames: Frames, has_check: bool) -> None:
+        summary = self._summary
+        if len(self._exchanges) == 1:
+            now = self._clock()
+            summary.step_ends(now)
+            if self._first_step is not None:
+                began_at, seconds = self._first_step
+                summary.add_first_step(now - began_at, seconds)
+                self._first_step = None
+        if has_check:
+            summary.compare_data(frames)
+        if frames.reports:
+            member = self._member
+            summary.review_ends(frames.reports, member.assignment.newest.number, member.costs)
+
+    def _report(self) -> Report:
+        times = self._times
+        step = StepReport(
+            plan=times.steps[-1].plan if times.steps else 0,
+            speed=self._options.speed,
+            unread=self._caller.unread(),
+            span=self._summary.span(),
+        )
+        if len(times.steps) < MIN_STEPS:
+            return Report(step, host=self._host)
+        seconds, fraction = times.quick()
+        whole, is_measured = times.whole()
+        step = step._replace(
+            seconds=seconds, fraction=fraction, whole=whole, is_measured=is_measured
+        )
+        return Report(step, contention=times.contention(), host=self._host)
+
+    def _renew_status(self) -> None:
+        self._tracker.status.exchange = self.manager.exchange_status()
+        self._tracker.status.traffic = self._caller.bytes_on_link()
+
+    def _forget_checks(self) -> None:
+        for state in self._optimizers.values():
+            state.check = None
+
+    # Waits within a step.
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Shows the launcher that the script waits for other machines during a block."""
+        self._tracker.wait_begins()
+        try:
+            with OWN_TIME:
+                yield
+        finally:
+            self._tracker.wait_ends()
+
+    @contextmanager
+    def untimed(self) -> Iterator[None]:
+        """Leaves a block between two exchanges out of the step's time."""
+        self.timer.mark_exchange()
+        try:
+            with OWN_TIME:
+                yield
+        finally:
+            self.timer.mark_exchange()
+
+    # Between two steps.
+
+    def step_ends(
+        self,
+        optimizer: int,
+        step: int,
+        steps_left: int | None,
+        place: object,
+        may_wait: bool = True,
+    ) -> None:
+        """Runs after each step that trains, also one that is skipped.
+
+        Args:
+            optimizer: the number of the optimizer that has stepped.
+            step: how many steps it has taken.
+            steps_left: how many the loop is still expected to take; None if that is not known.
+            place: names the step's batch, which several optimizers may share.
+            may_wait: False while a CUDA graph is captured.
+        """
+        state = self._optimizers[optimizer]
+        logged = state.logged
+        state.logged = None
+        if self._member.group is not None and may_wait:
+            was_skipped = logged is not None and logged.skipped
+            self._keep_weights_equal(optimizer, step, steps_left, was_skipped)
+        if logged is not None:
+            self._summary.count_step(optimizer, place)
+        if self._log is not None:
+            if logged is not None:
+                self._tracker.status.traffic = self._caller.bytes_on_link()
+            self._log.step_ends(logged or LoggedStep(optimizer), self._tracker.status)
+
+    def _keep_weights_equal(
+        self, optimizer: int, step: int, steps_left: int | None, was_skipped: bool
+    ) -> None:
+        state = self._optimizers[optimizer]
+        is_last = state.steps_left == 1 and steps_left == 0
+        is_next_to_last = steps_left == 1 and state.steps_left != 1
+        state.steps_left = steps_left
+        self.repair(Occasion(optimizer, is_final=is_last))
+        if is_next_to_last:
+            self.manager.request_review()  # So that the last line of the log covers all steps.
+        # Weights that are not finite first show as an overflow.
+        is_due = self.manager.repairs.step_ends(optimizer) or was_skipped or is_next_to_last
+        if is_due and (mean := self._means.by_number.get(state.mean)) is not None:
+            weights, buffers = self._caller.compared_tensors(optimizer)
+            state.check = check_of(step, optimizer, weights, buffers, mean.codec.sizes)
+
+    def repair(self, occasion: Occasion) -> None:
+        """Gives the model the leader's weights, if the machines have drifted apart too far."""
+        if not self.manager.repairs.is_due(occasion):
+            return
+        # A signal's handler may save amid an exchange.
+        if self._tracker.status.waits_since or self._channel.was_signalled():
+            return
+        if not (tensors := self._caller.shared_tensors(occasion.optimizer)):
+            return
+        with self.untimed(), self.waiting():
+            received = self.manager.repair(occasion, tensors)
+        for name, own in tensors.items():
+            if name in received and received[name].shape == own.shape:
+                own.data.copy_(received[name])  # Another optimizer's graph may still hold it.
+                self.repaired.add(occasion.optimizer)
+
+    # The end.
+
+    def rounds_begin(self) -> None:
+        """Runs when the run turns to local steps."""
+        if self._log is not None:
+            self._log.make_way()
+
+    def training_ends(self) -> None:
+        """Logs what the steps have sent and gained."""
+        traffic = self._caller.bytes_on_link()
+        if self._member.has_met:
+            self._tracker.status.traffic = traffic
+        self._summary.log_end(*traffic)
+
+    def close(self) -> None:
+        """Leaves the run, and ends the file of `--log`."""
+        try:
+            self.manager.close()
+        finally:
+            if self._log is not None:
+                self._log.close()

@@ -1,0 +1,193 @@
+"""Logs the bits of synchronous steps, a forecast, and the speedup that they have reached."""
+
+from __future__ import annotations
+
+from collections import Counter
+from statistics import fmean
+from typing import NamedTuple
+
+from thinwire.base.log import LOG
+from thinwire.base.units import format_seconds, format_size
+from thinwire.base.warning import log_warning
+from thinwire.coordination.plans.speed_up import Clock, SpeedUp
+from thinwire.coordination.plans.streak import MIN_SPEEDUP
+from thinwire.coordination.plans.timer import StepTimes
+from thinwire.sync.costs.choice import LOCAL, MIN_GAIN, StepCosts
+from thinwire.sync.membership.review import FIRST_SOLO_STEP
+from thinwire.sync.reducer.frames import Frames, Reports
+
+FORECAST_STEPS = 8
+"""A forecast is made once so many steps in a row have had the same plan and bits."""
+SLOW_REVIEWS = 4
+"""After so many reviews in a row on a slow link, the log says what would be faster."""
+
+
+class Advice(NamedTuple):
+    """The remedies that depend on how a program uses thinwire.
+
+    Args:
+        for_other_data: what to do if the machines read different batches.
+        for_slow_link: how to get local steps; "" if the run turns to them by itself.
+    """
+
+    for_other_data: str = ""
+    for_slow_link: str = ""
+
+
+class StepSummary:
+    """Follows the exchanges of one machine, whose steps have the given `times`."""
+
+    def __init__(self, times: StepTimes, advice: Advice) -> None:
+        self._times = times
+        self._advice = advice
+        self._speed_up = SpeedUp()
+        self._bits = 0
+        self._steps = 0
+        self._steps_at_review = 0
+        self._contention = 1.0
+        self._limit = 1.0
+        # The end of the last step, until a report or a step alone needs it.
+        self._latest: Clock | None = None
+        self._script_steps = 0
+        # The batch of the script's last step, and the optimizers that have stepped in it.
+        self._place: object = None
+        self._stepped: set[int] = set()
+        # The plan and the bits of the last review, and the step from which they have held.
+        self._steady = (-1, 0)
+        self._steady_since = 0
+        self._slow_reviews = 0
+        self._has_forecast = False
+        self._has_warned_of_data = False
+
+    def exchange_begins(self, bits: int) -> None:
+        """Logs the kind of steps at the first exchange, and any later change of the bits."""
+        if bits == self._bits:
+            return
+        if self._bits:
+            LOG.info("the gradients now have %d bits, to suit the measured link", bits)
+        else:
+            LOG.info("the machines take synchronous steps with %d-bit gradients", bits)
+        self._bits = bits
+
+    def add_first_step(self, seconds: float, alone: float) -> None:
+        """Counts a training's first step, which has the meeting; see `SpeedUp.add_first_step`."""
+        self._speed_up.add_first_step(seconds, alone)
+
+    def step_ends(self, now: float) -> None:
+        """Takes the first exchange of a step with other machines."""
+        self._steps += 1
+        clock = Clock(self._steps, now, self._times.paused, self._times.shared)
+        if self._latest is None:
+            self._speed_up.step_ends(clock)
+        self._latest = clock
+
+    def count_step(self, optimizer: int, place: object) -> None:
+        """Takes a step with other machines. Those of a GAN's optimizers on one batch are one."""
+        if optimizer in self._stepped or place != self._place:
+            self._script_steps += 1
+            self._place = place
+            self._stepped = set()
+        self._stepped.add(optimizer)
+
+    def is_alone(self) -> None:
+        """Notes a step without other machines, which says nothing about the speedup."""
+        if self._latest is not None:
+            self._speed_up.step_ends(self._latest)
+            self._speed_up.is_alone()
+            self._latest = None
+
+    def span(self) -> tuple[float, ...]:
+        """Returns `StepReport.span`."""
+        if self._latest is not None:
+            self._speed_up.step_ends(self._latest)
+        return self._speed_up.span()
+
+    def review_ends(self, reports: Reports, plan: int, costs: StepCosts) -> None:
+        """Takes the members' reports, and the number of the plan and the costs that follow."""
+        takers = {machine: each for machine, each in reports.items() if each.has_share}
+        if not takers:
+            return
+        contention = fmean([each.contention for each in takers.values()])
+        if plan == self._steady[0]:  # The machines have slowed each other before it was measured.
+            self._speed_up.correct(contention / self._contention)
+        self._contention = contention
+        if (plan, self._bits) != self._steady:
+            self._steady = plan, self._bits
+            self._steady_since = self._steps
+        alone = {
+            machine: each.step._replace(whole=each.step.whole * each.contention)
+            for machine, each in reports.items()
+        }
+        self._speed_up.take_reports(alone, weight=max(1, self._steps - self._steps_at_review))
+        self._steps_at_review = self._steps
+        if measured := [alone[machine] for machine in takers if alone[machine].is_measured]:
+            # The run cannot be faster than its fastest machine is at its own share.
+            self._limit = max(self._limit, 1 / min(measured, key=lambda each: each.whole).fraction)
+            self._speed_up.limit = self._limit
+        if not self._has_forecast and self._speed_up.whole:
+            self._forecast(takers)
+        if self._advice.for_slow_link and self._slow_reviews < SLOW_REVIEWS:
+            self._watch_link(costs)
+
+    def _forecast(self, takers: Reports) -> None:
+        period = max(each.period for each in takers.values())
+        steps = self._steps - self._steady_since
+        hosts = Counter(each.host for each in takers.values() if each.host)
+        shares_host = max(hosts.values(), default=1) > 1
+        awaits_solo_step = shares_host and self._contention == 1 and steps < 2 * FIRST_SOLO_STEP
+        if not period or steps < FORECAST_STEPS or awaits_solo_step:
+            return
+        self._has_forecast = True
+        speed_up = self._speed_up.whole / period
+        text = f"{self._speed_up.ratio_in_words(speed_up)}, at {format_seconds(period)} per step"
+        if speed_up >= MIN_SPEEDUP:
+            LOG.info("forecast: %s", text)
+        else:
+            log_warning(
+                "slow-rounds",
+                "forecast: only %s. Further machines do not speed up this job; to gain, use a "
+                "larger batch", text,
+            )  # fmt: skip
+
+    def _watch_link(self, costs: StepCosts) -> None:
+        seconds = costs.seconds(self._bits)
+        is_slow = seconds > MIN_GAIN * costs.seconds(LOCAL)
+        self._slow_reviews = self._slow_reviews + 1 if is_slow else 0
+        if self._slow_reviews == SLOW_REVIEWS:
+            log_warning(
+                "slow-rounds",
+                "the link adds %s to each step of %s, and the steps stay synchronous. More samples "
+                "per step would be faster. %s",
+                format_seconds(seconds - costs.step), format_seconds(costs.step),
+                self._advice.for_slow_link,
+            )  # fmt: skip
+
+    def compare_data(self, frames: Frames) -> None:
+        """Warns once if the checks in these frames show different data."""
+        checks = ((machine, header.check) for machine, header in frames.headers.items())
+        checksums = {machine: check.data for machine, check in checks if check and check.data}
+        if len({*checksums.values()}) > 1 and not self._has_warned_of_data:
+            self._has_warned_of_data = True
+            log_warning(
+                "machines-differ",
+                "machines %s have different data, or read it in different orders, so their shares "
+                "do not add up to one machine's step. %s",
+                sorted(checksums), self._advice.for_other_data,
+            )  # fmt: skip
+
+    def log_end(self, sent: int, received: int) -> None:
+        """Logs the bytes, and the speedup of the steps that were shared."""
+        if self._steps > 1:
+            gain = self._speed_up.in_words()
+            LOG.info(
+                "after %s synchronous steps, this machine has sent %s and received %s%s",
+                f"{self._script_steps:,}", format_size(sent), format_size(received),
+                f". {gain}" if gain else "",
+            )  # fmt: skip
+        self._speed_up = SpeedUp()
+        self._latest = None
+        self._limit = 1.0
+        self._steps = 0
+        self._steps_at_review = 0
+        self._steady_since = 0
+        self._script_steps = 0

@@ -1,0 +1,57 @@
+"""Reports show a group that is slower than one machine, and a busy host is no slow link."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from thinwire.algorithm.routes import MeasuredLink
+from thinwire.algorithm.step_report import StepReport
+from thinwire.sync.costs.link import KEPT_TIMES, LinkTimer
+from thinwire.sync.costs.slowdown import MIN_SECONDS, Slowdown, fastest_subset
+from thinwire.sync.reducer.frames import Report
+from thinwire.transport.peers.messages import Kind, Message, Tag
+
+
+def reports_of(period, *wholes, contention=1.0):
+    """Returns the reports of machines that have equal shares, and these times for a whole step."""
+    fraction = 1 / len(wholes)
+    steps = (StepReport(0, whole * fraction, fraction, whole, True) for whole in wholes)
+    return {m: Report(step, period=period, contention=contention) for m, step in enumerate(steps)}
+
+
+def after(*reviews):
+    slowdown = Slowdown()
+    for reports in reviews:
+        slowdown = slowdown.after(reports, steps=MIN_SECONDS / 4)
+    return slowdown
+
+
+def test_only_a_lasting_slowdown_is_proven() -> None:
+    slow, fast = reports_of(1.2, 1, 1), reports_of(0.9, 1, 1)
+    assert after(*[slow] * 4).is_proven
+    assert not after(*[slow] * 3).is_proven
+    assert not after(*[slow] * 3, fast, *[slow] * 3).is_proven
+
+
+def test_machines_on_one_computer_are_compared_with_one_that_has_it_alone() -> None:
+    assert after(*[reports_of(1.1, 2, 2, contention=0.5)] * 4).is_proven
+    assert not after(*[reports_of(1.1, 2, 2)] * 4).is_proven
+
+
+def test_the_fastest_machine_stays() -> None:
+    reports = reports_of(1.5, 2, 1)
+    assert fastest_subset(reports, after(reports), bits=4) == [1]
+    equal = reports_of(1.5, 1.01, 1)
+    assert fastest_subset(equal, after(equal), bits=4) == [0]
+
+
+@pytest.mark.parametrize(("host_delay", "per_byte"), [(0.0001, 8e-8), (0.02, 1e-9)])
+def test_a_transfer_that_a_busy_host_explains_shows_no_slower_link(host_delay, per_byte) -> None:
+    link = LinkTimer(False, bytes, int)
+    link.probed = MeasuredLink(0.0, 1e-9, 1e-9)
+    connections = {1: SimpleNamespace(trip=0.0, host_delay=host_delay, leads_to_listener=False)}
+    for began in range(0, 20 * KEPT_TIMES, 10):
+        kinds = Kind.SHARD, Kind.FRAME
+        received = [Message(Tag(kind, 0), 1, b"body", began, began + 0.08) for kind in kinds]
+        link.exchange_ends(received, connections, began, body_bytes=1_000_000)
+    assert link.report(connections, trips=1).per_byte == pytest.approx(per_byte)
