@@ -16,7 +16,7 @@ import torch
 
 from bench import stored
 from bench.lan import paced_script
-from bench.lan.gpu_jobs_page import FIXED, GIGABITS, JOBS, MACHINES, NAME, Job
+from bench.lan.gpu_jobs_page import CORES, FIXED, GIGABITS, JOBS, MACHINES, NAME, Job
 from bench.lan.run import Scaled, measure
 from bench.netlab import jobs
 from thinwire.cli.signals import run_program
@@ -26,11 +26,10 @@ MIN_DDP_STEPS = 4
 """DDP is steady from its third step on, so its runs take about that long, and so many steps."""
 
 
-def scaled(job: Job, gigabits: int, way: str) -> Scaled:
-    rate = 1e9 * gigabits * paced_script.PARAMETERS / job.parameters / job.pace
-    step = paced_script.Step(
-        job.seconds * job.pace, job.tensors, job.passes, FIXED, job.has_trainer
-    )
+def scaled(job: Job, gigabits: int, machines: int, way: str) -> Scaled:
+    pace = job.pace * machines / CORES
+    rate = 1e9 * gigabits * paced_script.PARAMETERS / job.parameters / pace
+    step = paced_script.Step(job.seconds * pace, job.tensors, job.passes, FIXED, job.has_trainer)
     seconds_of_ddp = max(step.seconds, 32 * paced_script.PARAMETERS / rate)
     steps_of_ddp = max(MIN_DDP_STEPS, round(DDP_SECONDS / seconds_of_ddp))
     return Scaled(step, steps_of_ddp if way == "ddp" else job.steps, rate)
@@ -44,7 +43,7 @@ def measure_all(asked: argparse.Namespace) -> None:
     for seed, job, gigabits, N, way in cells:
         key = {"job": job, "gigabits": gigabits, "machines": N, "way": way, "seed": seed}
         if not stored.find(stored.reusable(NAME, asked.out), **key):
-            found = measure(way, N, seed, scaled(JOBS[job], gigabits, way))
+            found = measure(way, N, seed, scaled(JOBS[job], gigabits, N, way))
             stored.store(NAME, "python -m bench.lan.gpu_jobs", key, found, asked.out)
     print("`python -m bench.pages` writes the page")
 

@@ -14,6 +14,8 @@ FIXED = 0.2
 """The share of a pass's time that does not shrink with its samples."""
 GIGABITS = (1, 10)
 MACHINES = (2, 4)
+CORES = 2
+"""More machines than this get longer steps and slower links, as if each had a core."""
 
 
 class Job(NamedTuple):
@@ -50,15 +52,15 @@ for one consumer GPU. The model of [the LAN benchmark](lan.md) plays each: it ha
 of tensors, sleeps for its step time, and has a link that carries as many bits per parameter and
 step as the real one. We assume that {FIXED:.0%} of a pass's time does not shrink with its samples.
 
-thinwire's own time on the host counts in full, and four machines share two cores for it. QLoRA's
-steps are shortened to a quarter, so that time counts fourfold there. The model has only half a
-million parameters, so it does not show the time that a GPU needs to compress a large gradient.
-These runs last less than a minute, and a run waits ten before it turns from synchronous steps that
-do not pay to local ones.
+Each method's own time on the host counts in full. Four machines share two cores, so their steps are
+twice as long and their links half as fast, as if each had a core. QLoRA's steps are shortened to a
+quarter, so host time counts fourfold there. The model has only half a million parameters, so it
+does not show the time that a GPU needs to compress a large gradient. These runs last about a
+minute, and a run waits ten before it turns from synchronous steps that do not pay to local ones.
 
-thinwire has default settings. Under DDP, each rank takes whole micro-batches where there are
-enough, and so does thinwire for QLoRA, whose trainer accumulates them. YOLO's loop accumulates by
-hand, so thinwire cuts each of its batches."""
+thinwire has default settings. QLoRA's trainer accumulates micro-batches, and each machine takes
+whole ones. YOLO's loop accumulates by hand, so both methods cut each of its batches, as Ultralytics
+does under DDP. DDP exchanges only the last pass of a step."""
 COLUMNS = """\
 Speedups are over one machine, in the second half of a run. *Learned* is the reduction of the small
 model's held-out loss, as a share of one machine's after the same steps. It is 100% under DDP. With

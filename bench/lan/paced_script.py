@@ -117,9 +117,9 @@ def steps_of(model: nn.Module, rows: Tensor, step: Step) -> Iterator[None]:
 
 
 def steps_of_rank(ddp: nn.Module, rows: Tensor, step: Step) -> Iterator[None]:
-    """The same under DDP, whose ranks take whole passes where there are enough."""
+    """The same under DDP, whose ranks take whole passes if a trainer accumulates them."""
     optimizer = torch.optim.AdamW(ddp.parameters(), lr=1e-3, fused=True)
-    passes = max(1, step.passes // dist.get_world_size())
+    passes = max(1, step.passes // dist.get_world_size()) if step.has_trainer else step.passes
     for batch in rows.split(BATCH):
         for number, x in enumerate(batch[dist.get_rank() :: dist.get_world_size()].chunk(passes)):
             with ddp.no_sync() if number < passes - 1 else nullcontext():

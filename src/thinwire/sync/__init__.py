@@ -3,6 +3,7 @@
 Start with stepper/stepper.py, which both `thinwire.connect` and the patches of `thinwire run` call,
 and then read manager.py. Each part imports only those above it:
 
+    gradients/    the codec, and the DDP hook
     reducer/      from each machine's gradient to the mean
     costs/        how fast the links are, and how many bits they afford
     group/        the members' exchanges, and how they agree on a new view after a fault
@@ -11,6 +12,8 @@ and then read manager.py. Each part imports only those above it:
     manager.py    composes these for one machine
     shared_map.py shares out work that needs no gradient
     stepper/      times a loop's steps, builds its frames, compares its weights, and logs
+    common/       the options and the memory placement that both callers share
+    connect/      `thinwire.connect`
 
 Gradients are messages between the members. The listener's store serves only their rendezvous, under
 steps/, and the stored states. Only thinwire.transport.peers touches a socket or a clock.

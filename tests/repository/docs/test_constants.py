@@ -17,10 +17,10 @@ from thinwire.algorithm.default_method import (
     orthogonalize,
 )
 from thinwire.coordination.plans import planner, ratio, streak
-from thinwire.sync.costs import admission, choice, link
+from thinwire.sync.costs import admission, choice, link, slowdown
 from thinwire.sync.group import quorum
-from thinwire.sync.membership import verdict
-from thinwire.sync.reducer import skips
+from thinwire.sync.membership import review, verdict
+from thinwire.sync.reducer import buckets, skips
 from thinwire.sync.state import repair, writer
 from thinwire.transport.peers import dialer
 
@@ -66,6 +66,10 @@ QUOTED = {
         f"its link is {choice.MIN_RECOVERY:g} times as fast",
         f"too slow for {choice.MIN_SLOW_SECONDS / 60:g} minutes",
         f"last {link.KEPT_SECONDS:g} seconds, or in the last {link.KEPT_TIMES} exchanges",
+        f"at most {buckets.MAX_BUCKET / 1e6:g}M entries",
+        f"every {review.MAX_INTERVAL} steps or {review.INTERVAL_SECONDS:g} seconds",
+        f"every review for {slowdown.MIN_SECONDS:g} seconds",
+        f"over {100 * (slowdown.MIN_SLOWDOWN - 1):g}% slower",
         f"asks again after {admission.FIRST_RETRY:g} seconds",
         f"over {100 * admission.RETRY_SHARE:g}% of the others' time",
         f"causes {skips.MAX_OWN_OVERFLOWS} such skips",

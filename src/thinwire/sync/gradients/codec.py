@@ -22,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from copy import copy
 from functools import lru_cache
+from typing import NoReturn
 
 import torch
 from torch import Tensor
@@ -61,7 +62,7 @@ class GradientCodec:
         sizes: (entries,) float32, each entry's recent size. It must be bit-identical on all
             workers, and stays so if all apply the same bodies with the same factor. A new worker
             takes a copy of it, and keeps its residual of zeros.
-        never: (1,) bool on the device, False; the flag for a step that is never skipped.
+        device: where gradients, bodies and the state are.
     """
 
     def __init__(self, entries: int, device: torch.device) -> None:
@@ -69,12 +70,8 @@ class GradientCodec:
         self.entries = entries
         self.residual = host.untouched_zeros(entries, device)
         self.sizes = host.untouched_zeros(entries, device)
-        self.never = torch.zeros(1, dtype=torch.bool, device=device)
-
-    @property
-    def device(self) -> torch.device:
-        """Where gradients, bodies and the state are."""
-        return self.sizes.device
+        self.device = self.sizes.device
+        self._never = torch.zeros(1, dtype=torch.bool, device=device)
 
     def part(self, entries: slice) -> GradientCodec:
         """Returns the codec of a range of whole blocks, which shares this one's state."""
@@ -156,14 +153,15 @@ class GradientCodec:
         self._check_arguments(gradient, bits, factor)
         if not bodies:
             raise ConfigError("GradientCodec: bodies is empty; give one at least, or skip the step")
-        if own is not None:
+        if own is not None and not (type(own) is int and 0 <= own < len(bodies)):
             whole(self, "own", own, 0, len(bodies) - 1)
         for body in bodies:
             self._check_size(body, bits)
-            self._check_device("a body", body)
+            if body.device != self.device:
+                self._refuse_device("a body", body)
         vectors = gradient.detach(), self.residual, self.sizes
         place = -1 if own is None else own
-        flag = self.never if skip is None else skip.view(1)
+        flag = self._never if skip is None else skip.view(1)
         kernels.active(self.device).apply_gradients(vectors, bodies, bits, place, factor, flag)
 
     def encode_sum(self, u: Tensor, bodies: Sequence[Tensor], bits: int) -> Tensor:
@@ -203,20 +201,21 @@ class GradientCodec:
         self.sizes.copy_(state["sizes"])
 
     def _check_arguments(self, gradient: Tensor, bits: int, factor: float) -> None:
-        check_bits(self, bits)
-        in_range(self, "factor", factor, -host.LARGEST, host.LARGEST)
+        # Each bucket of each step comes here, so usual arguments skip the general checks.
+        if type(bits) is not int or bits not in BITS:
+            check_bits(self, bits)
+        if type(factor) is not float or not -host.LARGEST <= factor <= host.LARGEST:
+            in_range(self, "factor", factor, -host.LARGEST, host.LARGEST)
         if not _is_vector(gradient, torch.float32, self.entries):
             raise ConfigError(
                 f"GradientCodec: the gradient is {_described(gradient)}; copy it into a contiguous "
                 f"buffer of ({self.entries},) torch.float32"
             )
-        self._check_device("the gradient", gradient)
+        if gradient.device != self.device:
+            self._refuse_device("the gradient", gradient)
 
-    def _check_device(self, name: str, tensor: Tensor) -> None:
-        if tensor.device != self.device:
-            raise ConfigError(
-                f"GradientCodec: {name} is on {tensor.device}; move it to {self.device}"
-            )
+    def _refuse_device(self, name: str, tensor: Tensor) -> NoReturn:
+        raise ConfigError(f"GradientCodec: {name} is on {tensor.device}; move it to {self.device}")
 
     def _check_size(self, body: Tensor, bits: int) -> None:
         expected = encoded_bytes(self.entries, bits)

@@ -153,8 +153,7 @@ class GradientMean:
         if isinstance(factor, DeviceNumber) and factor.tensor.device == u.device:
             u.mul_(factor.tensor)
             factor = 1.0
-        encode = kernels.active(self._device).encode_gradient
-        body = encode(u, codec.residual, codec.sizes, bits, _in_float32(float(factor)))
+        body = codec.encode_marked(u, bits, _in_float32(float(factor)))
         return DeviceBody(body, bits, self._side)
 
     def sum_shard(
@@ -186,14 +185,15 @@ class GradientMean:
         A `DeviceBody` among them is this machine's, and its rounding error becomes the residual.
         """
         tensors = []
-        own = -1
+        own = None
         for place, body in enumerate(bodies):
             if isinstance(body, DeviceBody):
                 own = place
                 tensors.append(body.tensor)
             else:
                 tensors.append(body.to(self._device))
-        self._apply(bucket, tensors, bits, own, factor)
+        _, _, u, codec, _ = self._buckets[bucket]
+        codec.apply(u, tensors, bits, own, _in_float32(factor))
 
     def apply_sum(
         self,
@@ -216,14 +216,14 @@ class GradientMean:
         """
         sums = total.to(self._device)
         own_sum = sections_of(sums, owned, bits)
+        _, _, u, codec, _ = self._buckets[bucket]
         if own is not None:
             copy_each(sections_of(own.tensor, owned, bits), own_sum)
-            _, _, u, codec, _ = self._buckets[bucket]
             codec.keep_error(u, own.tensor, bits)
         elif owned:
-            codec, u = self._shard(bucket, owned)
-            codec.keep_error(u, torch.cat(own_sum), bits)
-        self._apply(bucket, [sums], bits, -1, factor)
+            shard_codec, shard = self._shard(bucket, owned)
+            shard_codec.keep_error(shard, torch.cat(own_sum), bits)
+        codec.apply(u, [sums], bits, None, _in_float32(factor))
 
     def skip(self) -> None:
         """Makes the mean NaN, after an overflow on any machine. No residual changes."""
@@ -237,12 +237,6 @@ class GradientMean:
         with torch.no_grad():
             prepare_gradients(self.params, missing)
             self._padded.write([p.grad for p in self.params])
-
-    def _apply(self, bucket: int, bodies: list[Tensor], bits: int, own: int, factor: float) -> None:
-        # The codec's own checks are for users' arguments. The kernel still checks all sizes.
-        _, _, u, codec, _ = self._buckets[bucket]
-        apply = kernels.active(self._device).apply_gradients
-        apply((u, codec.residual, codec.sizes), bodies, bits, own, _in_float32(factor), codec.never)
 
     def _shard(self, bucket: int, blocks: range) -> tuple[GradientCodec, Tensor]:
         start = self._buckets[bucket].span.start

@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
-from thinwire.coordination.plans.shards import Shard
+from thinwire.coordination.plans.shards import ALL_BATCHES, Shard
 
 
 class BatchInfo(NamedTuple):
@@ -101,12 +101,15 @@ class ShardingSampler(Iterator[Any]):
     def _read_group(self) -> bool:
         """Queues the next group, or one batch if unsharded. Returns False at the source's end."""
         first = self._batches_read
-        size = self._shard_at(first).batches_per_group if self._is_sharding else 1
-        group = self._read_source(size)
+        shard = self._shard_at(first) if self._is_sharding else None
+        group = self._read_source(1 if shard is None else shard.batches_per_group)
         self._batches_read += len(group)
-        if not self._is_sharding:
+        if shard is None:
             self._ready += ((BatchInfo(first, False), batch) for batch in group)
             return bool(group)
+        if shard is ALL_BATCHES and self.trains and group:
+            self._ready.append((BatchInfo(first, True, group[0]), group[0]))
+            return True
         shard = self._shard_at(first)
         own = shard.indices_in_last_group(len(group), self._drop_last, is_only=first == 0)
         if not self.trains:  # If the pass never trains, it must still yield each batch once.
