@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
@@ -26,7 +26,6 @@ from tests.repository.house.house_source import (
     tree_of,
 )
 
-IDS = [str(path.relative_to(SRC)) for path in files()]
 LIVE = (
     "base.command", "base.network", "base.platforms.keeper", "base.platforms.linux",
     "base.platforms.posix", "base.platforms.posix_tree", "base.platforms.windows",
@@ -61,11 +60,14 @@ def upward(room: str, imported: set[str]) -> list[str]:
     return sorted(m for m in imported if LEVEL[room_of(m)] > LEVEL[room])
 
 
-@pytest.mark.parametrize("path", files(), ids=IDS)
-def test_arrows_point_down_only(path: Path) -> None:
-    room = room_of(module_of(path))
-    assert room in LEVEL, f"{path.name} is in a room that docs/architecture.md does not know"
-    assert upward(room, own_imports(path)) == []
+def findings(check: Callable[[Path], list[str]], paths: list[Path]) -> dict[str, list[str]]:
+    """Returns what a check finds in each file, without the files in which it finds nothing."""
+    return {str(path.relative_to(SRC)): found for path in paths if (found := check(path))}
+
+
+def test_arrows_point_down_only() -> None:
+    assert {room_of(module_of(path)) for path in files()} - LEVEL.keys() == set()
+    assert findings(lambda path: upward(room_of(module_of(path)), own_imports(path)), files()) == {}
 
 
 def test_the_source_is_one_package_whose_subpackages_import_in_one_direction() -> None:
@@ -101,18 +103,17 @@ def test_the_product_imports_no_demo_and_nothing_for_developers_or_research() ->
     }
 
 
-def made_twice(source: str) -> list[str]:
+def made_twice(tree: ast.Module) -> list[str]:
     """Names that a module makes more than once: whoever reads the first is misled."""
     made: Counter[str] = Counter()
-    for node in ast.parse(source).body:
+    for node in tree.body:
         targets = node.targets if isinstance(node, ast.Assign) else [getattr(node, "target", node)]
         made.update(getattr(target, "id", getattr(target, "name", "")) for target in targets)
     return sorted(name for name, times in made.items() if name and times > 1)
 
 
-@pytest.mark.parametrize("path", files(), ids=IDS)
-def test_a_module_makes_each_name_once(path: Path) -> None:
-    assert made_twice(path.read_text(encoding="utf-8")) == []
+def test_a_module_makes_each_name_once() -> None:
+    assert findings(lambda path: made_twice(tree_of(path)), files()) == {}
 
 
 OWNERS = {
@@ -188,10 +189,8 @@ def test_the_questions_about_writes_have_one_entry() -> None:
 
 
 def test_a_name_made_twice_is_seen() -> None:
-    assert made_twice("A = 1\nB: int = 2\ndef f(): ...\nA = 2\nclass B: ...\nx, y = 1, 2") == [
-        "A",
-        "B",
-    ]
+    tree = ast.parse("A = 1\nB: int = 2\ndef f(): ...\nA = 2\nclass B: ...\nx, y = 1, 2")
+    assert made_twice(tree) == ["A", "B"]
 
 
 def test_an_arrow_that_points_up_is_seen() -> None:
@@ -315,9 +314,8 @@ def test_rooms_form_no_circle() -> None:
         list(TopologicalSorter({**arrows, "errors": {"algorithm"}}).static_order())
 
 
-@pytest.mark.parametrize("path", CORE, ids=[str(p.relative_to(SRC)) for p in CORE])
-def test_a_core_room_touches_no_socket_clock_screen_or_global_draw(path: Path) -> None:
-    assert offences(tree_of(path), "thinwire") == []
+def test_a_core_room_touches_no_socket_clock_screen_or_global_draw() -> None:
+    assert findings(lambda path: offences(tree_of(path), "thinwire"), CORE) == {}
 
 
 @pytest.mark.parametrize(

@@ -97,12 +97,10 @@ def test_a_method_of_the_shell_begins_with_a_sentence(name: str) -> None:
     assert first_sentence(inspect.getdoc(dict(public_methods())[name]))
 
 
-@pytest.mark.parametrize("path", files(), ids=[str(p.relative_to(SRC)) for p in files()])
-def test_a_module_begins_with_a_sentence(path: Path) -> None:
-    doc = ast.get_docstring(tree_of(path))
-    if module_of(path) == "":  # the door begins with the package's own name
-        doc = (doc or "").replace("thinwire: t", "T", 1)
-    assert first_sentence(doc), doc
+def test_a_module_begins_with_a_sentence() -> None:
+    docs = {module_of(path): ast.get_docstring(tree_of(path)) or "" for path in files()}
+    docs[""] = docs[""].replace("thinwire: t", "T", 1)  # It begins with the package's own name.
+    assert [module for module, doc in docs.items() if not first_sentence(doc)] == []
 
 
 def python_blocks(text: str) -> list[str]:
