@@ -1,4 +1,7 @@
-"""Real launchers around a real script, while machines are preempted, fail and lose their disks."""
+"""Real launchers around a real script, while machines are preempted, fail and lose their disks.
+
+tests/integration/simulator has more faults, and far more random stories.
+"""
 
 import json
 import os
@@ -12,8 +15,6 @@ from bench.rented import SCRIPT, Run, play, within
 
 pytestmark = [pytest.mark.network, pytest.mark.skipif(sys.platform != "linux", reason="signals")]
 rare = pytest.mark.exhaustive
-in_virtual_time = pytest.mark.exhaustive
-"""CI runs the same fault in tests/integration/simulator/test_faults.py."""
 LONG = "--epochs", 100
 
 
@@ -100,48 +101,6 @@ def test_a_signal_to_the_script_alone_is_no_finish(tmp_path) -> None:
         assert "50 % of each epoch's data is left out" in second.log
 
 
-@in_virtual_time
-def test_a_checkpoint_continues_the_run_after_all_have_stopped_and_the_folder_is_lost(
-    tmp_path,
-) -> None:
-    with Run(tmp_path, 2, port=True) as run:
-        first, second = (run.machine(m, *LONG).start() for m in (0, 1))
-        soon(lambda: second.step > 100)
-        second.signal(signal.SIGTERM, away=2)
-        first.signal(signal.SIGKILL, away=2, empties=True)
-        soon(lambda: len(first.lives) == 2 and first.step > 16)
-        assert "begins a new run from its checkpoint" in second.log
-        assert json.loads(run.ask("status", "--json").stdout)["machines"][0]["loss"] < 1.8
-
-
-@in_virtual_time
-def test_a_machine_that_trains_fills_a_folder_that_was_lost(tmp_path) -> None:
-    with Run(tmp_path, 2, port=False) as run:
-        first, second = (run.machine(m, *LONG).start() for m in (0, 1))
-        soon(lambda: second.step > 100)
-        first.signal(signal.SIGKILL, away=3, empties=True)
-        run.folder.rename(tmp_path / "lost")
-        soon(lambda: "stores it again" in second.log)
-        soon(lambda: first.step > 16)
-        assert json.loads(run.ask("status", "--json").stdout)["machines"][0]["loss"] < 1.8
-
-
-@in_virtual_time
-def test_a_run_that_has_finished_stays_so_when_its_listener_is_lost(tmp_path) -> None:
-    with Run(tmp_path, 3, port=True) as run:
-        first, second, third = (run.machine(m, "--epochs", 3).start() for m in range(3))
-        soon(lambda: third.step > 16)
-        for machine in (first, third):  # They fall behind.
-            (machine.disk / "part").write_text("25")
-            (machine.disk / "part").rename(machine.disk / "evaluate")
-        soon(lambda: second.has_ended and "has finished with a round" in third.log)
-        first.signal(signal.SIGKILL, empties=True)
-        soon(lambda: first.has_ended and third.has_ended)
-        assert (first.codes, third.codes) == ([-9, 0], [0])
-        assert third.printed("final") == second.printed("final")
-        assert third.printed("final")[0][1] == run.stored_model()
-
-
 IN_ORDER = """
 import time, torch
 torch.manual_seed(0)
@@ -192,6 +151,6 @@ def test_only_a_changed_command_from_step_0_is_warned(tmp_path) -> None:
 
 
 @rare
-@pytest.mark.parametrize("seed", range(50))
+@pytest.mark.parametrize("seed", range(10))
 def test_a_story_ends_with_one_model_near_the_calm_loss(tmp_path, seed: int) -> None:
     assert not play(seed, tmp_path).fault

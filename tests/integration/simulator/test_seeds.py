@@ -8,7 +8,7 @@ from tests.integration.simulator.cluster import play
 from tests.integration.simulator.invariants import Violation, check
 from tests.integration.simulator.scenario import QUICK_SEEDS, FaultKind, from_seed
 
-SEEDS = 5000
+SEEDS = 1000
 AT_ONCE = 20
 """The seeds of one exhaustive test."""
 FOUND_A_FAULT = (

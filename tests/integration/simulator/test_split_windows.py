@@ -87,7 +87,7 @@ def test_after_a_partition_both_say_which_model_is_kept_and_share_again() -> Non
     [
         [*range(12), 179, 230, 482, 795, 871, 945, 1535, 3807],
         [1222, 1251, 1640, 2697, 2806, 3455, 3458, 3987, 4666],
-        pytest.param(range(12, 5000), marks=pytest.mark.exhaustive),
+        *(range(first, first + 50) for first in range(12, 512, 50)),
     ],
 )
 def test_seeds_keep_all_invariants_while_machines_come_and_go(seeds) -> None:

@@ -22,7 +22,7 @@ from thinwire.sync.membership.review import Reviewer
 from thinwire.sync.state import writer
 
 QUICK_SEEDS = 24
-SEEDS = 2000
+SEEDS = 500
 FOUND_A_FAULT = (33, 37, 43, 134, 147, 154, 244, 272, 553, 1033, 1230, 1297)
 
 

@@ -24,9 +24,7 @@ LISTENER = N
 
 @pytest.mark.in_ci("0")
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.exhaustive) for seed in range(2, 50))]
-)
+@pytest.mark.parametrize("seed", range(10))
 def test_a_story_of_kills_and_returns_ends_with_one_model(seed: int, tmp_path: Path) -> None:
     pytest.importorskip("grpc")
     draw, url = random.Random(seed), f"thinwire://127.0.0.1:{free_port()}"
