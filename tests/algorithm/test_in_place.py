@@ -83,10 +83,7 @@ def calls(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return seen
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci(
-    "*-Feedback()-torch.float32", "*Sign()-*-torch.bfloat16", "*Sign()-Feedback()-torch.float16"
-)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.parametrize("feedback", [Feedback(), Feedback(decay=0.9), PERMIT], ids=repr)
 @pytest.mark.parametrize("C", COMPRESSORS, ids=repr)
@@ -217,6 +214,7 @@ def test_code_of_ones_own_may_keep_the_vectors_that_it_is_given(own, same, calls
     assert equal(mine, trained(**same))
 
 
+@pytest.mark.in_ci("{'exchange': Server(feedback=Feedback())}")
 @pytest.mark.parametrize(
     "settings",
     [
@@ -298,7 +296,7 @@ MEASURE = """
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the peak from /proc")
 def test_a_round_in_place_adds_a_tenth_of_a_vector_to_anchor_and_residual() -> None:
     script = textwrap.dedent(MEASURE)

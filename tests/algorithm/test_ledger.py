@@ -60,7 +60,7 @@ def run(exchange: tw.Exchange, compressor: Any, books: bool, **more: Any) -> lis
     return workers
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", SETTINGS)
 def test_every_update_is_said_owed_or_booked_as_forgotten(name: str) -> None:
     exchange, compressor = SETTINGS[name]
@@ -68,7 +68,7 @@ def test_every_update_is_said_owed_or_booked_as_forgotten(name: str) -> None:
     assert conservation_error([worker.books() for worker in workers]) < 1e-5
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", SETTINGS)
 def test_keeping_books_changes_no_bit(name: str) -> None:
     exchange, compressor = SETTINGS[name]

@@ -69,8 +69,7 @@ def finite_and_equal(run: Run) -> None:
             assert all(bool(v.isfinite().all()) for v in p.values() if isinstance(v, torch.Tensor))
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci("(2,)-*", "*-default", "*-sharded")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", SKIPPING)
 @pytest.mark.parametrize("culprits", [(0,), (2,), (0, 1), (0, 1, 2)], ids=str)
 def test_a_skipped_round_says_nothing_and_changes_nothing_but_its_number(name, culprits) -> None:
@@ -101,8 +100,7 @@ def sums(run: Run) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     return owed, run.shells[0].anchor.double(), down
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci("(2,)-*", "*-default", "*-sharded")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", SITTING_OUT)
 @pytest.mark.parametrize("culprits", [(0,), (2,), (1, 3)], ids=str)
 def test_a_round_without_its_culprits_conserves_what_the_others_learned(name, culprits) -> None:
@@ -127,6 +125,7 @@ def test_a_round_without_its_culprits_conserves_what_the_others_learned(name, cu
     finite_and_equal(run)
 
 
+@pytest.mark.in_ci("default")
 @pytest.mark.parametrize("name", ["default", "gather", "gather, in place", "ring of messages"])
 def test_who_is_left_out_owes_what_it_owed_and_the_others_speak_as_ever(name) -> None:
     run = make(name, "drop").steps(5)
@@ -145,6 +144,7 @@ def test_who_is_left_out_owes_what_it_owed_and_the_others_speak_as_ever(name) ->
     close(run.shells[0].anchor, pair.shells[0].anchor)
 
 
+@pytest.mark.in_ci("default")
 @pytest.mark.parametrize("name", SITTING_OUT)
 def test_where_nobody_is_left_the_round_is_skipped(name) -> None:
     run = make(name, "drop").steps(3)
@@ -242,10 +242,9 @@ def poisoned_anchors(rank: int, N: int, args: dict, say) -> None:
         say("end", name=name, anchor=optimizer.anchor.tolist())
 
 
-@pytest.mark.in_ci("skip")
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
-@pytest.mark.slow
 @pytest.mark.parametrize("policy", ["skip", "drop"])
 def test_processes_do_the_same_as_the_simulation_to_the_last_bit(policy) -> None:
     names = [name for name in SITTING_OUT if name != "all-reduce"]  # Its order is the engine's.

@@ -195,8 +195,8 @@ def library(C: Compressor, exchange: tw.Exchange):
     return run
 
 
-@pytest.mark.quick("TopK(k=3) >> Sign()")
-@pytest.mark.in_ci("RandK(k=3)")
+@pytest.mark.slow
+@pytest.mark.in_ci("TopK(k=3) >> Sign()")
 @pytest.mark.parametrize(("C", "Q"), CASES, ids=[repr(C) for C, _ in CASES])
 def test_a_hundred_rounds_follow_algorithm_1(C: Compressor, Q: QComp) -> None:
     run = library(C, tw.Server(tw.Feedback(permit="any")))
@@ -213,7 +213,7 @@ def check_follows(run, Q: QComp) -> None:
         assert worst <= 1e-6 * scale, (round, worst, scale)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_another_algorithm_would_be_noticed() -> None:
     run = library(TopK(k=3) >> Sign(), tw.Server())
     check_follows(run, witness(top(3), sign))

@@ -128,8 +128,7 @@ def trained(N: int, **settings) -> list[list[float]]:
     return [worker.anchor.tolist() for worker in workers]
 
 
-@pytest.mark.quick("*-2-{}")
-@pytest.mark.in_ci("*-2-{'late': 1}", "None-5-{'fragments': 2}")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("more", [{}, {"late": 1}, {"fragments": 2}], ids=str)
 @pytest.mark.parametrize("N", [2, 5])
 @pytest.mark.parametrize("lr", [2.5, None])

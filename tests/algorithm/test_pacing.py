@@ -165,7 +165,7 @@ def test_times_that_vary_by_a_tenth_change_nothing() -> None:
             assert next_stage(now, 100, latency(other), Run(808)) == now
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("link", [latency, lambda n: bandwidth(0.04 / n)], ids=["near", "slow"])
 def test_a_link_that_keeps_changing_makes_a_short_schedule(link) -> None:
     stages = [START]
@@ -276,6 +276,7 @@ def test_a_schedule_of_one_stage_trains_as_its_numbers_do() -> None:
     assert torch.equal(*(cluster_of(2, **settings)[1](range(14)) for settings in given))
 
 
+@pytest.mark.slow
 def test_the_short_warm_up_of_a_logged_schedule_sends_less() -> None:
     sent = []
     for sparsity in (0, 1):

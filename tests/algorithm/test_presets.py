@@ -55,6 +55,7 @@ class Cluster:
         return self
 
 
+@pytest.mark.in_ci("qsparse_*", "qprsgd_*", "isoloco")
 @pytest.mark.slow
 @pytest.mark.parametrize("name", tw.PRESETS)
 def test_every_preset_brings_the_loss_down_in_twenty_rounds(name: str) -> None:
@@ -67,7 +68,7 @@ def test_every_preset_brings_the_loss_down_in_twenty_rounds(name: str) -> None:
     assert all(shell.round >= least for shell in cluster.shells)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", tw.PRESETS)
 def test_replicas_agree_in_bits_or_are_each_workers_own(name: str) -> None:
     cluster = Cluster(tw.PRESETS[name]()).run(6)
@@ -85,7 +86,7 @@ def test_the_server_and_the_ring_of_exact_values_train_alike() -> None:
     near(ring.shells[0].anchor, vanilla.shells[0].anchor, 1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_eight_bits_on_a_ring_train_as_local_sgd_does() -> None:
     exact = Cluster(tw.local_sgd(H=5)).run()
     for form in ("ring", "two-phase"):
@@ -128,7 +129,7 @@ def test_every_preset_goes_to_plain_data_and_back(name: str) -> None:
     assert set(preset) == {"H", "compressor", "exchange", "outer"}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_streaming_diloco_learns_as_diloco_does_with_fewer_bytes() -> None:
     plain = Cluster(tw.diloco(H=10)).run(20)
     streaming = Cluster(tw.streaming_diloco(H=10, late=2)).run(40)

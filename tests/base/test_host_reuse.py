@@ -82,6 +82,7 @@ def test_pieces_of_an_old_size_do_not_add_to_the_peak() -> None:
         del vector
 
 
+@pytest.mark.exhaustive
 def test_threads_never_share_memory() -> None:
     def work(thread: int) -> bool:
         for _ in range(60):
@@ -95,7 +96,7 @@ def test_threads_never_share_memory() -> None:
         assert all(pool.map(work, range(1, 5)))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_vectors_that_live_until_the_end_end_quietly() -> None:
     code = """
 from thinwire.base import host

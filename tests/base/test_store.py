@@ -118,6 +118,7 @@ def test_a_passing_error_is_not_taken_for_a_refusal(store: Store, answer, honour
     assert store.probe("tried/0") is store.exclusive is honours
 
 
+@pytest.mark.in_ci("PreconditionFailed-likes3://")
 @pytest.mark.parametrize("store", ["likes3://"], indirect=True)
 @pytest.mark.parametrize("code", ["PreconditionFailed", "AnotherName"])
 def test_status_412_is_a_refusal_under_any_name(store: Store, code: str) -> None:

@@ -138,8 +138,8 @@ def wait_for(rank: int, N: int, args: dict, say) -> None:
         until(Path(args["both raised"]).exists)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
-@pytest.mark.slow
 def test_a_stopped_rank_is_named_after_the_deadline_and_ends_the_run_after_the_hard_one(tmp_path):
     hard, pids, logs, raised = 3.0, {}, {}, {}
     given = {"hard": hard, "both raised": str(tmp_path / "raised")}

@@ -66,11 +66,13 @@ def run(folder, program):
     return done.returncode, done.stdout
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("moment", MOMENTS)
 def test_nothing_is_printed_if_the_launcher_is_killed_while(moment, tmp_path):
     assert run(tmp_path, MOMENTS[moment]) == (-9, "")
 
 
+@pytest.mark.exhaustive
 def test_an_error_of_the_job_is_printed(tmp_path):
     program = """
 process = launcher.fork_from_server(jobs.fail, writer)

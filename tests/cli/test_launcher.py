@@ -13,6 +13,7 @@ from thinwire.errors import ConfigError, ThinwireError
 pytestmark = pytest.mark.network
 
 
+@pytest.mark.exhaustive
 def test_workers_talk_in_one_group_of_single_threaded_workers(jobs):
     with LocalGroup(3, jobs("threads_and_sum"), {"a": [1, 2]}) as ranks:
         said = {message["rank"]: message for message in ranks.messages()}
@@ -20,6 +21,7 @@ def test_workers_talk_in_one_group_of_single_threaded_workers(jobs):
     assert {(m["total"], m["threads"], m["args"]["a"][1]) for m in said.values()} == {(3.0, 1, 2)}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("job", "words"),
     [
@@ -47,6 +49,7 @@ def test_a_worker_that_cannot_find_its_job_says_so():
         list(ranks.messages())
 
 
+@pytest.mark.exhaustive
 def test_leaving_a_launcher_early_ends_workers_even_those_that_are_stopped(jobs):
     with LocalGroup(2, jobs("sleep"), {}) as ranks:
         talk = ranks.messages()
@@ -57,6 +60,7 @@ def test_leaving_a_launcher_early_ends_workers_even_those_that_are_stopped(jobs)
     assert not any(alive(pid) for pid in ranks.pids)
 
 
+@pytest.mark.exhaustive
 def test_workers_whose_parent_is_killed_end_by_themselves(jobs, tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     program = f"""if True:

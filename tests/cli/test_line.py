@@ -80,6 +80,7 @@ def test_a_wrong_mtu_is_found_amid_loss_and_the_commands_fix_it(Lab) -> None:
     assert 0.005 < sum(measured["loss"]) / 2 < 0.05
 
 
+@pytest.mark.exhaustive
 @needs_relay
 @pytest.mark.network
 def test_a_line_that_dies_is_named_on_both_ends_and_no_program_is_blamed(Lab) -> None:

@@ -155,7 +155,7 @@ def test_a_machine_that_comes_just_after_its_listener_has_failed_learns_why(mach
     assert "before its first step: exit code 1. Fix that there" in line
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_stop_ends_the_loops_of_all_machines_and_the_same_commands_continue(
     machines: Machines, capsys: pytest.CaptureFixture[str]
 ) -> None:

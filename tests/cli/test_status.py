@@ -90,7 +90,7 @@ def test_json_has_the_same(run, capsys) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_report_draws_four_figures_and_keeps_text_as_text(run, capsys, tmp_path) -> None:
     pytest.importorskip("matplotlib")
     printed(capsys, "report", run, "-o", page := tmp_path / "page.html")

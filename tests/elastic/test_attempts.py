@@ -56,16 +56,14 @@ def run_all(setting: Setting, N: int, kinds=KINDS) -> int:
     return count
 
 
-@pytest.mark.in_ci("1")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("N", [1, pytest.param(2, marks=pytest.mark.slow)])
 def test_no_fault_at_any_yield_of_a_small_group_does_harm(N: int) -> None:
     assert survives("gather", N) >= 40 * N
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("what", ["dies", "errs"])
-@pytest.mark.in_ci("dies")
 def test_no_fault_at_any_yield_of_three_does_harm(what: str) -> None:
     assert run_all(SETTINGS["gather"], 3, [(what, None)]) >= 30
 
@@ -89,10 +87,9 @@ def test_replicas_that_part_between_two_quorums_are_found_and_named() -> None:
     assert found.value.ranks == [1]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("N", [1, 2])
 @pytest.mark.parametrize("name", [name for name in SETTINGS if name != "gather"])  # as above
-@pytest.mark.in_ci("ring-1", "sharded-1", "server-1", "gather, no feedback-1")
 def test_no_fault_at_any_yield_of_any_exchange_of_two_does_harm(name: str, N: int) -> None:
     survives(name, N)
 
@@ -138,6 +135,7 @@ def test_who_died_is_gone_from_the_mean_and_who_returns_counts_from_the_next_rou
     assert names[-2:] == [("w0", "w1"), ("w0", "w1", "w2")]
 
 
+@pytest.mark.slow
 def test_without_a_quorum_nobody_goes_on() -> None:
     for at in range(20):
         group = Group(SETTINGS["gather"], 2, [Fault(1, at, None, "dies")])
@@ -161,6 +159,7 @@ def breaks(setting: Setting, N: int, kinds) -> bool:
     return False
 
 
+@pytest.mark.slow
 def test_taking_up_a_round_before_all_are_done_would_be_noticed(monkeypatch) -> None:
     def at_once(*_):
         yield from ()
@@ -170,12 +169,13 @@ def test_taking_up_a_round_before_all_are_done_would_be_noticed(monkeypatch) -> 
     assert breaks(SETTINGS["gather"], 3, [("errs", None)])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_update_counted_twice_would_be_noticed(monkeypatch) -> None:
     monkeypatch.setattr(AttemptLog, "move", lambda self, to, residual, books: AttemptLog(to))
     assert breaks(SETTINGS["gather"], 3, [("errs", None)])
 
 
+@pytest.mark.slow
 def test_an_update_that_is_lost_would_be_noticed(monkeypatch) -> None:
     keep = catch_up._keep_local_steps
 

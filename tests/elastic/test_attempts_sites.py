@@ -53,7 +53,7 @@ def test_a_calm_mesh_runs_plain_rounds() -> None:
     assert term.names == ("s0", "s1", "s2")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_no_fault_of_a_rank_tears_its_site() -> None:
     assert run_all(GATHER, each=180, first=7) >= 8
 
@@ -79,7 +79,7 @@ def test_a_site_without_one_of_its_ranks_ends_and_returns_whole() -> None:
     assert names == [("s0", "s1", "s2"), ("s0", "s1"), ("s0", "s1", "s2")]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_rank_that_took_up_a_round_alone_would_be_noticed(monkeypatch) -> None:
     faults = [f for f in every_fault(GATHER, 3) if f.what == "errs" and f.sends is None]
     monkeypatch.setattr(Worker, "fail_together", lambda _, coroutine: coroutine)

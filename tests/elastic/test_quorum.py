@@ -61,6 +61,7 @@ def test_a_worker_of_other_settings_is_refused_and_the_others_end_in_the_same_bi
     assert "H: 4 against 2" in ends[3][2]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_worker_with_another_key_is_refused_and_the_others_train_on(tmp_path: Path) -> None:
     keys = [tmp_path / "run.key", tmp_path / "old.key"]
@@ -73,7 +74,7 @@ def test_a_worker_with_another_key_is_refused_and_the_others_train_on(tmp_path: 
     assert "has another key than all others" in ends[3][2]
 
 
-@pytest.mark.in_ci("15--15")
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, -2), (signal.SIGTERM, -15)])
 def test_a_worker_that_waits_for_a_quorum_says_so_and_ends_when_it_is_told(number, code) -> None:

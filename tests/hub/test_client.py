@@ -45,6 +45,7 @@ def test_patience_begins_at_a_failure_and_anew_when_the_hub_was_found(monkeypatc
     assert 5.0 < now[0] - began <= 10.0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_hub_that_can_be_reached_and_never_answers_is_not_waited_for_for_good(
     tmp_path: Path,
@@ -103,6 +104,7 @@ def test_no_wait_for_a_word_is_without_a_bound() -> None:
     over.set()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_nan_is_said_to_its_user_though_the_hub_is_gone(tmp_path: Path) -> None:
     with live(tmp_path) as hub:
@@ -117,6 +119,7 @@ def test_a_nan_is_said_to_its_user_though_the_hub_is_gone(tmp_path: Path) -> Non
     optimizer.worker.members.transport.close()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize(("host", "warns"), [("0.0.0.0", True), ("127.0.0.1", False)])
 def test_a_token_that_travels_in_clear_is_warned_of(caplog, host: str, warns: bool) -> None:

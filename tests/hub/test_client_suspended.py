@@ -64,6 +64,7 @@ def test_the_log_names_the_worker_and_says_when_the_hub_is_found(clock, caplog) 
     ]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_hub_that_stood_still_keeps_its_workers(tmp_path: Path, caplog) -> None:
     with (

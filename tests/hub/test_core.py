@@ -61,8 +61,8 @@ def order(n: int, seed: int = 0) -> list[int]:
     return torch.randint(3, (n,), generator=torch.Generator().manual_seed(seed)).tolist()
 
 
+@pytest.mark.exhaustive
 @hubs
-@pytest.mark.slow
 def test_a_worker_ends_with_the_bits_that_the_hub_tells_of(exchange: tw.Hub) -> None:
     hub = core(exchange)
     workers = [Worker(hub, f"w{n}", weight=n + 1.0) for n in range(3)]
@@ -72,8 +72,8 @@ def test_a_worker_ends_with_the_bits_that_the_hub_tells_of(exchange: tw.Hub) -> 
         assert int(workers[who].state.exchange_state["version"]) == hub.state.version
 
 
+@pytest.mark.exhaustive
 @hubs
-@pytest.mark.slow
 def test_the_same_records_end_in_the_same_bits(exchange: tw.Hub) -> None:
     hub = core(exchange, SIGNTOPK)
     workers = [Worker(hub, f"w{n}", weight=n + 1.0) for n in range(3)]
@@ -110,7 +110,7 @@ def test_a_record_that_is_missing_is_an_error() -> None:
             replayed(HUBS[0], [*records[:lost], *records[lost + 1 :]])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_what_was_said_is_applied_or_owed_by_the_hub_or_still_owed_by_its_worker() -> None:
     for exchange in HUBS[:5]:
         hub = core(exchange)
@@ -144,7 +144,7 @@ def test_a_refused_update_stays_in_the_residual_whole() -> None:
     assert hub.state.applied == 4
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("most", "n"), [(0, 3), (4, 8)])
 def test_a_hub_that_refuses_late_updates_goes_on_for_every_worker(most: int, n: int) -> None:
     # With a frame after every n updates more than may be missed would be unsaid, for good.
@@ -189,7 +189,7 @@ def test_the_staleness_of_an_update_is_what_was_applied_since_its_model() -> Non
         assert hub.state.histogram[:4] == [5, 0, 0, 1]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_one_worker_in_turn_is_lock_step_algorithm_2_to_the_last_bit() -> None:
     # Where one speaks per tick, the sum of what was said is what it said.
     for outer in (tw.Average(), tw.Nesterov(lr=0.3)):
@@ -209,7 +209,7 @@ def test_one_worker_in_turn_is_lock_step_algorithm_2_to_the_last_bit() -> None:
             same_bits(w.state.exchange_state["residual"], residuals[who])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_streams_downlink_does_not_grow_with_the_workers() -> None:
     def down(N: int, downlink: tw.Exact | tw.Stream) -> float:
         hub = core(tw.Hub(downlink=downlink))
@@ -370,7 +370,7 @@ def test_a_ring_keeps_its_bound_and_says_what_it_lost() -> None:
     assert ring.stamp(3) is None
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @settings(max_examples=25)
 @given(st.data())
 def test_any_life_of_a_hub_is_its_records(data) -> None:

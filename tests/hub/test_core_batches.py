@@ -103,8 +103,7 @@ def plain(answer: UpdateResult | Rejected) -> tuple:
     return b"".join(answer.reply), record, answer.staleness
 
 
-@pytest.mark.quick("*Average()*Staleness(), downlink=Exact())")
-@pytest.mark.in_ci("*policy='scale'*", "*PerWorker*")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("exchange", HUBS, ids=repr)
 @settings(max_examples=40)
 @given(data=st.data())

@@ -57,6 +57,7 @@ def said_at_once(words: str) -> Iterator[pytest.ExceptionInfo[TransportError]]:
     assert time.monotonic() - began < 60.0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_what_is_wrong_with_a_certificate_is_said_at_once(tmp_path: Path) -> None:
     pem = certificates(tmp_path)
@@ -89,6 +90,7 @@ def test_tls_on_one_side_alone_is_said_at_once(tmp_path: Path) -> None:
         join(hub, patience=300.0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_certificate_that_expires_amid_training_is_named_and_waited_for(
     tmp_path: Path, caplog

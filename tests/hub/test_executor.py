@@ -137,6 +137,7 @@ def serving(
     asyncio.run(main())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize(
     ("error", "sentence"),
@@ -169,6 +170,7 @@ def test_a_hub_that_failed_ends_with_a_sentence_and_comes_back(
         assert hub.state.applied == 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_snapshot_that_fails_is_tried_again(tmp_path: Path, monkeypatch, caplog) -> None:
     async def act(hub: HubServer) -> None:
@@ -193,6 +195,7 @@ def test_a_snapshot_that_fails_is_tried_again(tmp_path: Path, monkeypatch, caplo
     ] * 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_state_that_cannot_be_written_at_the_end_is_a_sentence(
     tmp_path: Path, monkeypatch
@@ -264,6 +267,7 @@ def test_a_state_that_is_gone_or_cannot_be_written_is_no_new_run(
         HubServer(SETTINGS, model, tmp_path / "new")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_the_log_warns_once_before_the_disk_is_full(tmp_path: Path, monkeypatch, caplog) -> None:
     free = [1 << 20]
@@ -282,6 +286,7 @@ def test_the_log_warns_once_before_the_disk_is_full(tmp_path: Path, monkeypatch,
     assert "may need 1024 MB more" in lines[0]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_hub_whose_watch_fails_ends_with_a_sentence(tmp_path: Path, monkeypatch) -> None:
     # Else it would go on without snapshots, and keep workers that are gone.

@@ -35,6 +35,7 @@ from thinwire.hub.hub_pb2 import Up
 from thinwire.hub.settings import HubSettings
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_after_an_interrupted_step_no_answer_is_taken_for_another(tmp_path: Path) -> None:
     with live(tmp_path) as hub:
@@ -59,6 +60,7 @@ def test_after_an_interrupted_step_no_answer_is_taken_for_another(tmp_path: Path
         again.leave()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_join_that_fails_takes_no_seat(tmp_path: Path) -> None:
     with live(tmp_path) as hub:
@@ -67,6 +69,7 @@ def test_a_join_that_fails_takes_no_seat(tmp_path: Path) -> None:
         until(lambda: hub.server.core.live == 0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_worker_of_a_hub_loads_its_state_and_knows_when_it_left(tmp_path: Path) -> None:
     with live(tmp_path / "state") as hub:
@@ -81,6 +84,7 @@ def test_a_worker_of_a_hub_loads_its_state_and_knows_when_it_left(tmp_path: Path
             train(optimizer, model, 1)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_name_that_looks_like_markup_is_shown_as_it_is(tmp_path: Path) -> None:
     with live(tmp_path) as hub:
@@ -92,6 +96,7 @@ def test_a_name_that_looks_like_markup_is_shown_as_it_is(tmp_path: Path) -> None
         assert "[red]b" in shown.getvalue()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_who_says_nothing_does_not_hold_up_a_drain(tmp_path: Path) -> None:
     with live(tmp_path) as hub:
@@ -177,6 +182,7 @@ def test_a_hub_begins_from_finite_parameters(tmp_path: Path) -> None:
     assert not (tmp_path / "state").exists()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_worker_returns_to_a_hub_with_other_memory(tmp_path: Path) -> None:
     def with_memory(memory: int) -> HubSettings:
@@ -197,6 +203,7 @@ def test_a_worker_returns_to_a_hub_with_other_memory(tmp_path: Path) -> None:
         again.leave()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_worker_that_is_dropped_without_a_word_is_gone_from_its_hub(tmp_path: Path) -> None:
     def beats() -> set[threading.Thread]:
@@ -233,6 +240,7 @@ def test_without_grpc_one_line_says_what_to_install(monkeypatch, capsys, call: s
     assert re.fullmatch(f"thinwire: {words}\n", capsys.readouterr().err)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_the_hubs_log_names_each_worker_that_it_sends_away(tmp_path: Path, caplog) -> None:
     caplog.set_level(logging.INFO, "thinwire.hub")

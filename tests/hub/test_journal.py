@@ -55,7 +55,7 @@ def places(data: bytes) -> list[tuple[int, int]]:
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_every_cut_of_the_journal_gives_the_records_before_it(tmp_path: Path) -> None:
     data = written(tmp_path)
     file = tmp_path / f"journal-{0:016d}.twj"

@@ -56,6 +56,7 @@ def log():
     logger.removeHandler(lines)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("few", [0, 1 << 20])
 def test_workers_join_adopt_train_and_hold_the_hubs_bits(
     tmp_path: Path, few: int, monkeypatch
@@ -104,6 +105,7 @@ def test_a_hub_that_comes_back_goes_on_and_its_workers_go_on_by_themselves(
     second.stop()
 
 
+@pytest.mark.exhaustive
 def test_what_was_acknowledged_is_in_the_folder_at_every_moment(tmp_path: Path) -> None:
     # A copy of the folder at any moment is what a power cut would leave.
     with live(tmp_path / "hub") as hub:
@@ -119,6 +121,7 @@ def test_what_was_acknowledged_is_in_the_folder_at_every_moment(tmp_path: Path) 
         optimizer.leave()
 
 
+@pytest.mark.exhaustive
 def test_snapshots_take_the_journals_place_while_it_serves(tmp_path: Path) -> None:
     with live(tmp_path, limits=Limits(timeout=0.4, snapshot=500)) as hub:
         optimizer, model = join(hub, worker="a")
@@ -135,6 +138,7 @@ def test_snapshots_take_the_journals_place_while_it_serves(tmp_path: Path) -> No
     again.stop()
 
 
+@pytest.mark.exhaustive
 def test_a_worker_returns_with_its_residual(tmp_path: Path) -> None:
     with live(tmp_path) as hub:
         optimizer, model = join(hub, worker="a")
@@ -253,6 +257,7 @@ def test_a_refused_caller_learns_nothing_of_the_model(tmp_path: Path) -> None:
         assert hub.state.members == {}
 
 
+@pytest.mark.exhaustive
 def test_a_nan_stops_its_worker_and_not_the_hub(tmp_path: Path, log) -> None:
     with live(tmp_path) as hub:
         optimizer, model = join(hub, worker="a")
@@ -286,6 +291,7 @@ def test_without_tls_or_a_token_only_this_machine_may_enter(tmp_path: Path, log)
         AccessControl(clients=tmp_path)
 
 
+@pytest.mark.exhaustive
 def test_tls_and_mutual_tls_let_in_whom_they_should(tmp_path: Path, log) -> None:
     pem = certificates(tmp_path)
     tls = AccessControl(pem["hub"], pem["hub.key"])
@@ -324,6 +330,7 @@ def test_tls_and_mutual_tls_let_in_whom_they_should(tmp_path: Path, log) -> None
         assert hub.state.applied == 1
 
 
+@pytest.mark.exhaustive
 def test_limits_on_rate_workers_and_silence_hold(tmp_path: Path, log) -> None:
     limits = Limits(workers=1, rate=2.0, timeout=0.6)
     with live(tmp_path, limits=limits) as hub:
@@ -347,6 +354,7 @@ def test_limits_on_rate_workers_and_silence_hold(tmp_path: Path, log) -> None:
         other.leave()
 
 
+@pytest.mark.exhaustive
 def test_a_round_by_time_takes_fewer_steps_on_a_slower_machine(tmp_path: Path) -> None:
     settings = HubSettings(
         H=1000, seconds=0.2, compressor=SETTINGS.compressor, exchange=SETTINGS.exchange
@@ -367,6 +375,7 @@ def test_a_round_by_time_takes_fewer_steps_on_a_slower_machine(tmp_path: Path) -
     assert steps["fast"] > 3 * steps["slow"]
 
 
+@pytest.mark.exhaustive
 def test_status_and_metrics_say_what_the_hub_did(tmp_path: Path) -> None:
     with live(tmp_path, metrics="127.0.0.1:0") as hub:
         optimizer, model = join(hub, worker='we"ird')

@@ -156,6 +156,7 @@ def check_fuzz(folder: Path, count: int) -> tuple[Counter[str], int]:
     return codes, grown
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_five_hundred_altered_or_random_messages_are_refused_and_change_nothing(
     tmp_path: Path,

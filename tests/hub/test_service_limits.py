@@ -15,6 +15,7 @@ from thinwire.hub.protocol import LONGEST, Rejected, one_line
 from thinwire.hub.service import RateLimiter
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_what_a_caller_wrote_leaves_the_hub_as_one_short_line(tmp_path: Path, caplog) -> None:
     keys = ("H\n2026 WARNING refused (OK): forged", "\ud800", "\x1b[2J\u2028", "x" * 4_000_000)
@@ -47,6 +48,7 @@ def test_a_sentence_is_cut_after_it_was_escaped() -> None:
         assert one_line(long).endswith("...")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize("n", [0, 1, 4095])
 def test_a_piece_that_adds_little_is_refused(tmp_path: Path, n: int) -> None:
@@ -71,6 +73,7 @@ def test_an_allowance_belongs_to_its_worker_and_grows_with_time() -> None:
         RateLimiter(None).spend("a", 0.0)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_new_stream_brings_no_new_allowance(tmp_path: Path) -> None:
     with live(tmp_path, limits=Limits(rate=0.1)) as hub:
@@ -84,6 +87,7 @@ def test_a_new_stream_brings_no_new_allowance(tmp_path: Path) -> None:
         second.worker.members.transport.close()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_an_update_that_comes_again_was_counted_when_it_came_first(tmp_path: Path) -> None:
     said: list[bytes] = []

@@ -109,6 +109,7 @@ def test_a_worker_that_hears_the_model_for_longer_than_the_timeout_is_not_lost(
         optimizer.leave()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("late", [False, True], ids=["told at once", "told by its update"])
 def test_a_worker_that_is_lost_on_an_open_stream_joins_again_by_itself(
     tmp_path: Path, monkeypatch, caplog, late: bool
@@ -131,6 +132,7 @@ def test_a_worker_that_is_lost_on_an_open_stream_joins_again_by_itself(
         optimizer.leave()
 
 
+@pytest.mark.exhaustive
 def test_an_update_of_the_first_process_while_the_second_hears_the_model_is_not_taken(
     tmp_path: Path, monkeypatch
 ) -> None:
@@ -149,6 +151,7 @@ def test_an_update_of_the_first_process_while_the_second_hears_the_model_is_not_
         second.leave()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("ends", ["leave", "close"])
 def test_the_first_process_takes_nothing_from_the_second_when_it_ends(
     tmp_path: Path, monkeypatch, ends: str
@@ -165,6 +168,7 @@ def test_the_first_process_takes_nothing_from_the_second_when_it_ends(
         assert hub.server.core.live == 0
 
 
+@pytest.mark.exhaustive
 def test_a_hub_that_goes_while_it_tells_its_model_is_waited_for(
     tmp_path: Path, monkeypatch
 ) -> None:
@@ -186,6 +190,7 @@ def test_a_hub_that_goes_while_it_tells_its_model_is_waited_for(
     second.stop()
 
 
+@pytest.mark.exhaustive
 def test_a_model_that_breaks_off_is_told_anew(tmp_path: Path, monkeypatch) -> None:
     send, broken = service.send, []
 
@@ -205,6 +210,7 @@ def test_a_model_that_breaks_off_is_told_anew(tmp_path: Path, monkeypatch) -> No
         optimizer.leave()
 
 
+@pytest.mark.exhaustive
 def test_a_worker_that_could_not_join_leaves_no_thread_behind(tmp_path: Path, monkeypatch) -> None:
     def beating() -> set[threading.Thread]:
         return {t for t in threading.enumerate() if t.name == "thinwire-beat"}

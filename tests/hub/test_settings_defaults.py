@@ -36,6 +36,7 @@ def test_five_rounds_reach_the_workers() -> None:
     assert left_after_five_rounds(HubSettings()) < 0.6 < left_after_five_rounds(CONSTANT)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize("downlink", [tw.Stream(), tw.Exact(), tw.PerWorker()], ids=type)
 def test_a_live_hub_takes_the_frames_of_every_round_and_of_a_late_worker(

@@ -27,7 +27,7 @@ def buffers(state) -> dict[str, list]:
     return {name: t.tolist() for name, t in state.items() if "running" in name or "num_" in name}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_statistics_reach_other_workers_and_outlast_a_stop_and_a_crash(tmp_path) -> None:
     with live(tmp_path / "hub", model=normed()) as hub:
         (first, one), (second, other) = (join(hub, model=normed()) for _ in range(2))
@@ -66,7 +66,7 @@ def test_an_update_that_comes_again_counts_its_statistics_once(tmp_path) -> None
         optimizer.leave()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_statistics_in_eval_mode_and_local_ones_are_not_sent(tmp_path) -> None:
     with live(tmp_path, model=normed()) as hub:
         for model, given in ((normed().eval(), {}), (normed(), {"buffers": "local"})):
@@ -77,7 +77,7 @@ def test_statistics_in_eval_mode_and_local_ones_are_not_sent(tmp_path) -> None:
         assert not hub.state.statistics.layers
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_worker_with_other_layers_keeps_its_own_statistics_and_is_told(tmp_path) -> None:
     with live(tmp_path, model=normed()) as hub:
         join(hub, model=normed())[0].leave()
@@ -89,7 +89,7 @@ def test_a_worker_with_other_layers_keeps_its_own_statistics_and_is_told(tmp_pat
         optimizer.leave()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_an_update_with_broken_statistics_is_refused_whole(tmp_path, monkeypatch) -> None:
     def infinite(layers, *rest):
         return seal_layers({n: values / 0 for n, values in layers.items()}, *rest)

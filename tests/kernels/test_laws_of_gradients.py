@@ -57,6 +57,7 @@ def agree(table, gradients: list[torch.Tensor], bits: int) -> None:
         same(mine, right)
 
 
+@pytest.mark.quick("cpu-16")
 @every_width
 @fast_tables
 def test_steps_agree(table: Kernels, bits: int) -> None:

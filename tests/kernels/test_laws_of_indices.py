@@ -38,6 +38,7 @@ def chosen(draw: Any) -> tuple[torch.Tensor, torch.Tensor, torch.Tensor]:
     return tensor(index), tensor(counts), tensor(starts)
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(chosen(), st.binary(max_size=3))
 def test_indices_come_back_and_later_bytes_are_left_alone(
@@ -118,6 +119,7 @@ def test_the_entropy_check_notices_four_percent_and_too_little() -> None:
             check_near_entropy(data.new_zeros(size), 1_000_000, 10_000)
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(chosen(), st.integers(0, 15))
 def test_a_section_is_never_above_fixed_width(

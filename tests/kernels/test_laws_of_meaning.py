@@ -66,8 +66,8 @@ def test_first_nonfinite_names_the_first_bad_group(table: Kernels, bad: float) -
         assert table.first_nonfinite(v, starts) == group
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
-@pytest.mark.slow
 def test_a_sum_is_divided_once_and_its_first_bad_group_named(table: Kernels, bad: float) -> None:
     n = 100_000
     starts = torch.tensor([0, 10, 10, 90_000, n])
@@ -132,7 +132,7 @@ def test_norms_agree_with_exact_sums(table: Kernels) -> None:
     assert table.norms(v, starts, "max").item() == max(map(abs, exact))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_norms_add_sixty_four_lanes_in_each_chunk_in_order(table: Kernels) -> None:
     n, first = 140_000, 100
     v = noise(n) * torch.exp2(30 * noise(n, 8))
@@ -206,7 +206,7 @@ def test_quantize_levels_is_unbiased() -> None:
     assert abs(float((total - keys * y).sum() / spread)) < 5.5
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_quantize_never_moves_a_code_further_than_one(table: Kernels) -> None:
     # The interpreter is slow: a few of them there.
     for _, v, starts in NAMED[:: 15 if table.name == "gpu" else 1]:
@@ -239,7 +239,7 @@ def test_quantize_levels_covers_the_smallest_steps(table: Kernels) -> None:
     assert table.unpack(packed, 4, 2).tolist() == [0, 1, 2, 3]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_fit_leaves_a_residual_orthogonal_to_the_codes(table: Kernels) -> None:
     v = noise(5000)
     codes = (noise(5000, 9) * 4).clamp(-15, 15).to(torch.int32)
@@ -351,7 +351,7 @@ def test_use_names_the_choices_when_it_refuses() -> None:
         pass
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_importing_the_kernels_does_not_import_numba() -> None:
     import subprocess
     import sys

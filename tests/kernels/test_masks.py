@@ -33,14 +33,14 @@ def agree(v: torch.Tensor, starts: torch.Tensor, share: float) -> None:
     same(mine[: counts.sum()], defined[: counts.sum()])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("v", "starts"), CASES)
 def test_masks_agree(v: torch.Tensor, starts: torch.Tensor) -> None:
     for share in (0.0, 0.3, 0.99, 1.0):
         agree(v, starts, share)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("share", [0.05, 0.6])
 @pytest.mark.parametrize("name", LONG)
 def test_masks_and_indices_of_long_groups_agree(name: str, share: float) -> None:

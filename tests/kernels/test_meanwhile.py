@@ -206,9 +206,9 @@ if sys.argv[1] == "SIGINT":
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="looks for a process in /proc")
 @pytest.mark.parametrize("end", ["fork", "SIGINT", "SIGKILL"])
-@pytest.mark.slow
 def test_a_program_that_ends_early_leaves_no_process_behind(tmp_path: Path, end: str) -> None:
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, end], env={**os.environ, "NUMBA_CACHE_DIR": str(tmp_path)},

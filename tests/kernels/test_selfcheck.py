@@ -48,7 +48,7 @@ def failing(error: Exception) -> Any:
     return fail
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_device_whose_kernels_agree_is_used(caplog: pytest.LogCaptureFixture) -> None:
     with impostor.impostor():
         assert kernels.usable(CUDA) == CUDA
@@ -152,7 +152,7 @@ def test_a_kernel_that_does_not_start_leaves_rounds_on_the_host_with_one_warning
     assert advice in record.getMessage()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("untried")
 def test_a_division_that_loses_subnormals_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     import triton
@@ -173,7 +173,7 @@ def test_a_division_that_loses_subnormals_is_noticed(monkeypatch: pytest.MonkeyP
     assert "torch 2.11" in found
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.usefixtures("untried")
 def test_a_product_and_a_sum_that_are_rounded_once_are_noticed(
     monkeypatch: pytest.MonkeyPatch,

@@ -14,6 +14,7 @@ def ranks() -> list[dict]:
     return two_ranks_of("around_program.py")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("around")
 @pytest.mark.parametrize(
@@ -30,6 +31,7 @@ def test_it_works_without_a_word(ranks: list[dict], program: str, result: object
     assert [rank[program] for rank in ranks] == [[result, []]] * 2
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("around")
 @pytest.mark.parametrize(
@@ -53,6 +55,7 @@ def test_it_is_named_once(ranks: list[dict], program: str, words: str, result: o
     assert found == ranks[1][program][0] == result
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("around")
 def test_the_others_end_alike_on_both_ranks(ranks: list[dict]) -> None:
@@ -71,6 +74,7 @@ def test_the_others_end_alike_on_both_ranks(ranks: list[dict]) -> None:
     assert "resumed after round 2" in line
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("around")
 def test_ranks_in_different_rounds_raise_and_are_not_aborted(ranks: list[dict]) -> None:

@@ -67,7 +67,7 @@ def step_with_closures(run: Run) -> None:
     run.done += 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ALL)
 @pytest.mark.parametrize(("N", "H"), [(1, 1), (2, 3), (3, 2)])
 def test_every_inner_optimizer_equals_plain_averaged_training(name: str, N: int, H: int) -> None:
@@ -78,10 +78,7 @@ def test_every_inner_optimizer_equals_plain_averaged_training(name: str, N: int,
     replicas_agree(run.nets)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci(
-    "3-SGD momentum-*", "2-*-Gather(feedback=Feedback())", "1-SGD-Gather*", "5-SGD-Sharded*"
-)
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("exchange", DENSE, ids=repr)
 @pytest.mark.parametrize("name", LINEAR)
 @pytest.mark.parametrize("N", [1, 2, 3, 5])
@@ -103,7 +100,7 @@ def test_one_step_rounds_equal_one_optimizer_on_the_mean_gradient(N, name, excha
     replicas_agree(run.nets)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", [n for n in ALL if n != "LBFGS"])
 @pytest.mark.parametrize("H", [1, 3])
 def test_one_worker_with_identity_is_the_plain_optimizer(name: str, H: int) -> None:

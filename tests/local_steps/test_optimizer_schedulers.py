@@ -49,7 +49,7 @@ def plain_run(name: str, steps: int) -> tuple[torch.Tensor, list[float]]:
 
 
 # Warnings are errors here, the one about lr_scheduler.step() before optimizer.step() included.
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", SCHEDULERS)
 @pytest.mark.parametrize("H", [1, 3])
 def test_a_scheduler_on_the_shell_acts_as_on_the_plain_optimizer(name: str, H: int) -> None:

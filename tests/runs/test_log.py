@@ -71,7 +71,7 @@ def test_a_round_has_the_bytes_of_all_ranks_that_hold_the_replica() -> None:
     assert "shards" not in trained(METHODS["qsparse"], steps=2)[0].line
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", METHODS)
 def test_message_classes_add_up_to_the_framed_uplink(name: str) -> None:
     for measured in trained(METHODS[name]):

@@ -90,7 +90,7 @@ print(f"ratios {ratios}", file=sys.stderr)
 """
 
 
-@pytest.mark.in_ci("join-*")
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize(
     ("mode", "names"),

@@ -18,18 +18,14 @@ from tests.integration.groups.ways import Run
 from tests.script import joined
 from tests.script.ddp_runs import two_machines, two_ranks
 
-pytestmark = [pytest.mark.network, pytest.mark.xdist_group("ddp")]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.network, pytest.mark.xdist_group("ddp")]
 WAYS = ["ddp", "run", "line", "machines"]
 JOINED = {"joined": 1, "joined DDP": 2}
-IN_CI = ("ddp", "run", "joined")
-"""Each way runs all idioms once, which takes minutes."""
 
 
 def in_ways(*ways: str) -> pytest.MarkDecorator:
-    rare = pytest.mark.exhaustive
-    return pytest.mark.parametrize(
-        "way", [way if way in IN_CI else pytest.param(way, marks=rare) for way in ways]
-    )
+    """Each way runs all idioms once, which takes minutes."""
+    return pytest.mark.parametrize("way", ways)
 
 
 all_ways, also_late = in_ways(*WAYS, *JOINED), in_ways(*WAYS, "late", *JOINED)
@@ -113,7 +109,6 @@ def test_it_ends_within_15_percent_of_ddps_loss(ran, way: str) -> None:
     assert first["loss"] == second["loss"] < 1.15 * dense["loss"] < 1
 
 
-@pytest.mark.exhaustive
 def test_the_prefix_and_the_changed_line_give_the_same_bits(ran) -> None:
     for idiom in ("a_second_stage", "two_optimizers", "uneven_inputs"):
         assert torch.equal(ran("run", idiom)[0]["saved"], ran("line", idiom)[0]["saved"])

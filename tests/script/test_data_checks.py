@@ -218,6 +218,7 @@ def to_its_end(me, script):
     return found
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("script", "words"),
     [
@@ -242,7 +243,7 @@ def test_a_mismatch_is_named_once_with_the_way_out(tmp_path, script, words: str)
     assert ("--own-data" in line) == (script not in advice)
 
 
-@pytest.mark.in_ci("sound", "augments_in_its_own_way")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "script",
     [
@@ -268,6 +269,7 @@ def test_a_script_without_a_loader_draws_its_own_batches_after_a_score(tmp_path)
     assert [a == b for a, b in zip(first, second, strict=True)] == [True, False, False]
 
 
+@pytest.mark.exhaustive
 def test_the_log_says_what_was_divided_and_what_came_of_it(tmp_path) -> None:
     (run := Run("bucket", 2, tmp_path)).values(to_its_end, script=sound)
     assert "the loader of test_data_checks.py:" in run.logs[1]
@@ -277,6 +279,7 @@ def test_the_log_says_what_was_divided_and_what_came_of_it(tmp_path) -> None:
     assert "the rounds that this process took part in" not in run.logs[1]
 
 
+@pytest.mark.exhaustive
 def test_a_stream_that_resumes_too_early_is_named(tmp_path) -> None:
     run = Run("bucket", 2, tmp_path)
     for is_resumed in (False, True):
@@ -292,6 +295,7 @@ def undivided(me, shuffles):
         return len(loader), seen, torch.cat(list(loader)).tolist()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("shuffles", [False, True])
 def test_with_own_data_each_machine_reads_all_in_an_order_of_its_own(tmp_path, shuffles) -> None:
     first, second = Run("bucket", 2, tmp_path).values(undivided, shuffles=shuffles)
@@ -333,6 +337,7 @@ def reads_a_cache(me, is_zipped, own_data):
         optimizer.step()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("is_zipped", "own_data"), [(False, False), (True, False), (False, True)])
 def test_a_cache_that_a_shard_would_halve_is_refused(tmp_path, is_zipped, own_data) -> None:
     script = partial(reads_a_cache, is_zipped=is_zipped, own_data=own_data)

@@ -90,6 +90,7 @@ def test_a_decision_is_found_with_its_line(name, tmp_path) -> None:
     assert place_in(DECIDE[name], tmp_path) == f"line {last} of {tmp_path / 'train.py'}"
 
 
+@pytest.mark.quick("a print")
 @pytest.mark.parametrize("name", ONLY_SHOW)
 def test_a_loss_that_is_only_shown_is_no_decision(name, tmp_path) -> None:
     assert place_in(ONLY_SHOW[name], tmp_path) == ""

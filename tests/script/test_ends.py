@@ -45,6 +45,7 @@ def test_a_model_that_was_scored_stays(tmp_path: Path) -> None:
     assert first["saved"] == first["end"] == second["end"]
 
 
+@pytest.mark.exhaustive
 def test_a_rank_that_exits_amid_training_ends_the_job(tmp_path: Path) -> None:
     done = command(*THINWIRE_RUN, sys.executable, HERE / "ends.py", tmp_path, "one fails")
     assert done.returncode == 1

@@ -106,7 +106,7 @@ def test_the_norm_of_the_gradient_is_no_such_figure(monkeypatch) -> None:
     assert not warnings_of(monkeypatch, "pass", line)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_watched_model_compiles_as_one_graph(monkeypatch) -> None:
     def compiled(model):
         def run(x):

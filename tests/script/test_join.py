@@ -65,6 +65,7 @@ def test_machines_of_any_size_divide_the_data_and_agree(machines, sizes, inside)
     assert weights == pytest.approx([len(sizes) * size / sum(sizes) for size in sizes])
 
 
+@pytest.mark.in_ci("shuffled", "stream")
 @pytest.mark.parametrize(
     "data", ["shuffled", "in order", "in order, by workers", "stream", "drawn"]
 )
@@ -78,6 +79,7 @@ def test_each_kind_of_data_is_divided_and_evaluation_is_whole(machines, data) ->
     assert [score[0] for end in ends for score in end["scores"]] == [256] * 4
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("sizes", "inside"), [((1, 2), "fsdp2"), pytest.param((2, 2), "ddp", marks=rare)]
 )
@@ -111,6 +113,7 @@ for x in torch.utils.data.DataLoader(torch.randn(160, 16), 4, shuffle=True):
 """
 
 
+@pytest.mark.exhaustive
 def test_a_plain_command_runs_its_last_round_as_it_exits(tmp_path) -> None:
     prefix = [sys.executable, "-m", "thinwire.cli", "run", "--H", "8", "--join", str(tmp_path)]
     commands = [[*prefix, "--machine", f"{m}/2", sys.executable, "-c", SCRIPT] for m in (0, 1)]
@@ -122,6 +125,7 @@ def test_a_plain_command_runs_its_last_round_as_it_exits(tmp_path) -> None:
     assert (status.listed, status.left) == (((0, 1),) * 3, (0, 1))
 
 
+@pytest.mark.exhaustive
 def test_equal_batches_are_named(machines) -> None:
     (run := machines((1, 1))).values(jobs.loop, sizes=(1, 1), data="listed", H=None)
     for log in run.logs:
@@ -129,6 +133,7 @@ def test_equal_batches_are_named(machines) -> None:
         assert "THINWIRE_MACHINE" in log
 
 
+@pytest.mark.exhaustive
 def test_own_data_is_read_whole(machines) -> None:
     ends = machines((1, 1)).values(jobs.loop, sizes=(1, 1), own_data=True, H=64)
     assert [len(end["seen"]) for end in ends] == [jobs.ROWS] * 2
@@ -152,6 +157,7 @@ def test_on_a_slow_line_all_machines_overlap_alike_and_name_the_slow_one(machine
     assert run.logs[0].count("machine 1 is slow") == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("sizes", [(1, 2), pytest.param((1, 1), marks=rare)])
 def test_a_script_that_is_behind_takes_the_rate_and_the_end_of_the_run(machines, sizes) -> None:
     ends = (run := machines(sizes)).values(jobs.returns, sizes=sizes)
@@ -160,6 +166,7 @@ def test_a_script_that_is_behind_takes_the_rate_and_the_end_of_the_run(machines,
     assert "machine 0 has finished with a round at step 40" in run.logs[1]
 
 
+@pytest.mark.exhaustive
 def test_a_script_that_ends_behind_the_run_is_not_told_that_its_model_lacks_steps(machines) -> None:
     one_model(run := machines((1, 1)), run.values(jobs.ends_behind))
     assert "lacks the last" not in run.logs[1]
@@ -186,6 +193,7 @@ def test_a_long_wait_is_neither_a_slow_line_nor_a_timeout_inside_a_machine(machi
     assert "trained alone" not in run.logs[0]
 
 
+@pytest.mark.exhaustive
 def test_rounds_follow_the_optimizer_inside_a_container(machines) -> None:
     ends = (run := machines((1, 1))).values(jobs.returns, sizes=(1, 1), contained=True)
     one_model(run, ends)
@@ -200,6 +208,7 @@ def test_distributed_checkpoints_hold_the_agreed_model_and_resume(machines) -> N
         assert (end["first"], end["end"], end["taken"]) == (before[0]["end"], after[0]["end"], 20)
 
 
+@pytest.mark.exhaustive
 def test_a_site_of_a_bucket_resumes_with_its_residual_and_ends_with_the_mean(machines) -> None:
     run = machines((2, 1))
     before, after = (run.values(jobs.site_of_a_bucket, steps=steps) for steps in (8, 12))
@@ -208,11 +217,13 @@ def test_a_site_of_a_bucket_resumes_with_its_residual_and_ends_with_the_mean(mac
         assert new["means"] == {0.5}
 
 
+@pytest.mark.exhaustive
 def test_each_optimizer_has_rounds_and_a_write_is_allowed(machines) -> None:
     first, second = machines((1, 1)).values(jobs.two_optimizers)
     assert first == second
 
 
+@pytest.mark.exhaustive
 def test_layers_unfreeze_and_freeze_and_such_a_run_resumes(machines) -> None:
     run = machines((2, 1))
     for steps in (range(14), range(14, 22)):
@@ -222,18 +233,21 @@ def test_layers_unfreeze_and_freeze_and_such_a_run_resumes(machines) -> None:
     assert [folder.name for folder in run.folder.glob("run/phase-*")] == ["phase-1"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("by", "unfreezes_at"), [(2, 0), (1, 0), (9, 14)])
 def test_a_loop_that_is_behind_saves_the_same_model(machines, by, unfreezes_at) -> None:
     ends = (run := machines((1, 1))).values(jobs.behind, by=by, unfreezes_at=unfreezes_at)
     one_model(run, ends)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("eval_mode", [False, True])
 def test_rollouts_see_what_trains_and_scores_what_is_saved(machines, eval_mode) -> None:
     given = {"sizes": (2, 1), "field": field_jobs.rollouts, "eval_mode": eval_mode}
     assert machines((2, 1)).values(jobs.of_a_field, **given) == [[True] * 12] * 3
 
 
+@pytest.mark.exhaustive
 def test_steps_that_one_machine_skips_count(machines) -> None:
     given = {"sizes": (1, 2), "field": field_jobs.skips, "bad": [4, 15, 19, 20], "sends": False}
     first, *others = machines((1, 2)).values(jobs.of_a_field, **given)
@@ -263,7 +277,7 @@ def test_a_rank_without_inputs_trains_as_one_without_a_loss(tmp_path, H) -> None
     assert same
 
 
-@pytest.mark.in_ci("lone skip")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["lone skip", "sharded optimizer", "new phase"])
 def test_uneven_inputs_end_with_one_model(machines, how) -> None:
     one_model(run := machines((2, 2)), ends := run.values(ddp_jobs.in_blocks, how=how))
@@ -302,6 +316,7 @@ def test_the_ranks_of_a_machine_score_alike(machines, centred) -> None:
     assert "differ" not in run.logs[0]
 
 
+@pytest.mark.exhaustive
 def test_ranks_that_drift_apart_are_named_once(machines) -> None:
     one_model(run := machines((2, 1)), run.values(ddp_jobs.drifts))
     assert [log.count("differ after local steps") for log in run.logs] == [1, 0, 0]
@@ -322,20 +337,24 @@ def test_a_checkpoint_that_the_run_does_not_continue_is_refused_or_named(machine
         assert "a checkpoint of another run" in second.error
 
 
+@pytest.mark.exhaustive
 def test_updates_by_hand_that_undo_the_rounds_are_refused(machines) -> None:
     ends = machines((1, 1)).start(jobs.by_hand_from_copies, enough=1)
     assert any("undoes each round" in (end.error or "") for end in ends if end)
 
 
+@pytest.mark.exhaustive
 def test_other_first_weights_give_way_to_those_of_machine_0(machines) -> None:
     assert (run := machines((1, 1))).values(jobs.other_weights) == [[0] * 5] * 2
     assert ["began with other weights" in log for log in run.logs] == [False, True]
 
 
+@pytest.mark.exhaustive
 def test_optimizers_of_inputs_cost_one_search_and_a_caught_exit_is_no_failure(machines) -> None:
     assert machines((1,)).values(jobs.attacks) == [(1, True, False)]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(find_spec("torchdata") is None, reason="needs torchdata")
 def test_a_stateful_loader_resumes_in_a_later_epoch(machines) -> None:
     for first, second in zip(*machines((1, 1)).values(jobs.stateful), strict=True):
@@ -345,12 +364,14 @@ def test_a_stateful_loader_resumes_in_a_later_epoch(machines) -> None:
         ]
 
 
+@pytest.mark.exhaustive
 def test_another_model_is_refused_on_its_machine_alone(machines) -> None:
     first, second = machines((1, 1)).start(jobs.other_model)
     assert not first.error
     assert "(34, 32)" in second.error
 
 
+@pytest.mark.exhaustive
 def test_fsdp1_is_refused_at_the_first_step(machines) -> None:
     for ended in machines((2,)).start(jobs.loop, sizes=(2,), inside="fsdp1"):
         assert "Use FSDP2" in ended.error
@@ -378,6 +399,7 @@ def test_lightning_skips_the_steps_that_the_run_has_taken(machines) -> None:
     assert len(end["seen"]) == 288
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("split", [False, True])
 def test_unequal_machines_divide_a_stream_that_accelerate_dispatches(machines, split) -> None:
     job = Job("tests.script.join_trainer_jobs", "streamed")

@@ -28,6 +28,7 @@ def trains_on(machine, steps: int = 24) -> None:
     soon(lambda: machine.step > before + steps, 40)
 
 
+@pytest.mark.exhaustive
 def test_a_run_outlives_its_listener_is_watched_and_is_stopped(tmp_path) -> None:
     pytest.importorskip("grpc")
     with Run(tmp_path, 2, port=True) as run:
@@ -84,6 +85,7 @@ def test_a_machine_with_two_ranks_saves_while_it_waits_for_a_listener(tmp_path, 
         assert second.codes != [0]
 
 
+@pytest.mark.exhaustive
 def test_a_signal_to_the_script_alone_is_no_finish(tmp_path) -> None:
     with Run(tmp_path, 2, port=False) as run:
         first, second = (run.machine(m, *LONG).start(loops=False) for m in (0, 1))
@@ -127,6 +129,7 @@ def test_the_part_of_a_machine_that_stays_away_trains_in_the_next_epoch(tmp_path
         assert "Machines that were away have left out 4" in first.log
 
 
+@pytest.mark.exhaustive
 def test_a_signal_ends_the_wait_for_the_other_machines_with_one_line(tmp_path) -> None:
     with Run(tmp_path, 2, port=False) as run:
         machine = run.machine(0).start(loops=False)

@@ -51,7 +51,7 @@ if __name__ == "__main__":
 """
 
 
-@pytest.mark.in_ci("stream-spawn-split")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("kind", "method", "batch"),
     [("stream", "spawn", "split"), ("rows", "spawn", "keep"), ("rows", "forkserver", "split")],

@@ -107,7 +107,7 @@ def test_a_damaged_plan_is_refused(steps) -> None:
         parse_plan([steps, "typed", 0, 0], Workload([8, 8]))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_probe_names_this_hardware_and_its_speed() -> None:
     name, rate = probe.measured()
     assert name.startswith(probe.hardware())
@@ -141,7 +141,7 @@ def test_typed_speeds_divide_an_epoch_and_all_score_one_model(train, given, leng
         assert ends[0]["stage"].H % max(ends[0]["ratios"][0]) == 0
 
 
-@pytest.mark.in_ci("stream-0.3")
+@pytest.mark.exhaustive
 @network
 @pytest.mark.parametrize("wire", [1e-4, 0.3])
 @pytest.mark.parametrize("data", ["shuffled", "workers", "stream"])
@@ -155,6 +155,7 @@ def test_without_a_length_the_data_is_divided_anew_amid_the_epoch(train, data, w
     assert data == "stream" or ends[0]["means"] == ends[1]["means"] == [1.0] * 3
 
 
+@pytest.mark.exhaustive
 @network
 def test_a_wrong_estimate_costs_only_waiting_and_is_mended_in_the_next_run(train) -> None:
     ends, logs = train(jobs.epochs, asks=True, count=1, cards=(1.0, 2.0), warns=True)
@@ -180,8 +181,8 @@ def test_equal_machines_a_fixed_H_and_epochs_of_own_data_keep_equal_steps(train,
     assert ("--speed 0.25 on machine 1" in logs[0]) == ("warns" in given)
 
 
+@pytest.mark.exhaustive
 @network
-@pytest.mark.in_ci("5")
 @pytest.mark.parametrize("accumulates", [5, 7, 8])
 def test_steps_of_several_batches_end_with_one_model(train, accumulates) -> None:
     ends, logs = train(jobs.epochs, typed=True, asks=True, accumulates=accumulates, count=6)
@@ -200,8 +201,8 @@ def test_a_slower_machine_that_rounds_its_steps_up_does_not_drift_ahead(train) -
 # Scripts that count steps.
 
 
+@pytest.mark.exhaustive
 @network
-@pytest.mark.in_ci("drawn-0.3")
 @pytest.mark.parametrize("wire", [1e-4, 0.3])
 @pytest.mark.parametrize("data", ["drawn", "loader"])
 def test_a_slower_script_follows_the_rate_and_ends_with_the_run(train, data, wire) -> None:
@@ -214,8 +215,8 @@ def test_a_slower_script_follows_the_rate_and_ends_with_the_run(train, data, wir
         assert len({*fast["seen"], *slow["seen"]}) == ROWS
 
 
+@pytest.mark.exhaustive
 @network
-@pytest.mark.in_ci("steps-False")
 @pytest.mark.parametrize("typed", [False, True])
 @pytest.mark.parametrize("job", [jobs.steps, jobs.epochs])
 def test_a_machine_that_would_only_hold_up_the_run_gets_its_model(train, job, typed) -> None:
@@ -249,8 +250,8 @@ def test_trainers_end_together_by_epochs_and_by_steps(train, name, most, lasts) 
     assert name == "Lightning" or max(fast["rate"], slow["rate"]) < 0.001
 
 
+@pytest.mark.exhaustive
 @network
-@pytest.mark.in_ci("(0.1, 0.4)")
 @pytest.mark.parametrize("seconds", [(0.1, 0.1), QUARTER], ids=str)
 def test_the_classes_of_all_machines_are_learned(train, seconds) -> None:
     ends, logs = train(jobs.own_classes, seconds=seconds)

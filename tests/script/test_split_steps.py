@@ -102,6 +102,7 @@ def test_a_checkpoint_passes_between_any_numbers_of_machines(tmp_path) -> None:
     assert all(end == pytest.approx(ends[0], abs=1e-5) for end in ends)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("kind", "sizes", "words"),
     [
@@ -122,12 +123,14 @@ def test_the_log_says_what_was_chosen_and_why(tmp_path, kind, sizes, words) -> N
     assert run.logs[0].count(words) == 1
 
 
+@pytest.mark.exhaustive
 def test_a_script_without_a_loader_is_told_that_it_ends_no_sooner(tmp_path) -> None:
     run = Run("bucket", 2, tmp_path)
     run.values(split_jobs.draws_its_batches)
     assert run.logs[0].count("each machine takes all 60. It ends sooner") == 1
 
 
+@pytest.mark.exhaustive
 def test_a_pass_that_only_looks_like_training_loses_no_sample(tmp_path) -> None:
     run = Run("bucket", 2, tmp_path)
     for seen in run.values(split_jobs.looks_like_training):
@@ -135,7 +138,7 @@ def test_a_pass_that_only_looks_like_training_loses_no_sample(tmp_path) -> None:
     assert "was expected to train" in run.logs[0]
 
 
-@slow
+@pytest.mark.exhaustive
 def test_a_machine_cannot_return_to_a_split_run_without_the_option(tmp_path) -> None:
     run = Run("bucket", 2, tmp_path)
     run.values(split_jobs.unusual, kind="plain")
@@ -143,7 +146,7 @@ def test_a_machine_cannot_return_to_a_split_run_without_the_option(tmp_path) -> 
     assert "Add --batch split" in ended.error
 
 
-@slow
+@pytest.mark.exhaustive
 def test_shares_follow_the_speeds_and_each_sample_trains_once(tmp_path) -> None:
     run = Run("bucket", 2, tmp_path)
     machines = run.values(split_jobs.paced, fixed=0.0, each=(0.004, 0.016), steps=80)
@@ -152,7 +155,7 @@ def test_shares_follow_the_speeds_and_each_sample_trains_once(tmp_path) -> None:
     assert machines[0]["end"] == machines[1]["end"]
 
 
-@slow
+@pytest.mark.exhaustive
 def test_the_first_steps_stay_whole_so_the_last_line_is_measured(tmp_path) -> None:
     run = Run("bucket", 2, tmp_path)
     first, _ = run.values(split_jobs.paced, fixed=0.06, each=(0, 0), steps=60)

@@ -12,13 +12,14 @@ from tests.script.ddp_runs import two_machines, two_ranks
 
 THERE = all(importlib.util.find_spec(name) for name in ("transformers", "lightning"))
 pytestmark = [
+    pytest.mark.exhaustive,
     pytest.mark.network,
     pytest.mark.xdist_group("ddp trainers"),
     pytest.mark.skipif(not THERE, reason="no transformers, or no lightning"),
 ]
 
 
-LONGER = [pytest.param(way, marks=pytest.mark.exhaustive) for way in ("late", "ddp", "machines")]
+LONGER = ["late", "ddp", "machines"]
 
 
 @pytest.fixture(scope="module", params=["auto", *LONGER])

@@ -89,7 +89,7 @@ def test_amid_a_run_of_late_rounds_it_is_what_all_ranks_share(tmp_path: Path) ->
     assert not torch.equal(state["head.weight"], run.models[0].head.weight)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("S", [1, 2])
 @pytest.mark.parametrize(
     "method",

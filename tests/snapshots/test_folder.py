@@ -50,8 +50,7 @@ def test_nothing_is_removed_before_as_many_complete_sets_are_there(tmp_path: Pat
     again.close()
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci("0-cut", "1-flipped", "1-empty")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("altered", ["cut", "flipped", "empty"])
 @pytest.mark.parametrize("rank", [0, 1])
 def test_a_file_that_is_cut_short_or_altered_is_never_loaded(
@@ -163,7 +162,7 @@ def test_two_jobs_on_one_folder_are_refused(tmp_path: Path, where: str) -> None:
     again.close()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_dead_job_holds_no_folder(tmp_path: Path) -> None:
     program = (
         "import os, sys\n"

@@ -55,10 +55,8 @@ def test_both_intervals_are_one_clear_error() -> None:
         tw.Snapshots("runs", every_steps=0)
 
 
-@pytest.mark.quick("{'every': 3}-{'H': 3}")
-@pytest.mark.in_ci(
-    "*every_steps*-{'H': ((0*", "*every_steps*'fragments'*", "{'every': 3}-*RandomGaps*"
-)
+@pytest.mark.slow
+@pytest.mark.in_ci("{'every': 3}-{'H': 3}")
 @pytest.mark.parametrize(
     "method",
     [
@@ -222,7 +220,7 @@ if sys.argv[2] == "fails":
 """
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_program_that_ends_without_close_has_its_last_steps_in_a_snapshot(tmp_path) -> None:
     for how, steps in (("fails", []), ("ends", [3])):
         command = [forked.python(), "-c", PROGRAM, str(tmp_path), how]
@@ -267,7 +265,7 @@ def test_another_number_of_workers_resumes_in_the_middle_of_a_round(tmp_path) ->
     same.close()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("N", [1, 2, 3, 5])
 def test_byte_counts_go_on_whatever_the_number_of_workers(N: int) -> None:
     folder = in_memory()

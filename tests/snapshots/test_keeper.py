@@ -44,8 +44,7 @@ def test_every_preset_is_resumed_here() -> None:
     assert set(tw.PRESETS) == set(PRESETS)
 
 
-@pytest.mark.quick("qsparse_local_sgd-*")
-@pytest.mark.in_ci("*-Average()")
+@pytest.mark.in_ci("qsparse_local_sgd-Average()")
 @pytest.mark.parametrize("outer", OUTERS, ids=repr)
 @pytest.mark.parametrize("name", PRESETS)
 def test_every_preset_and_outer_resumes_in_the_same_bits_from_any_snapshot(name, outer) -> None:
@@ -71,7 +70,7 @@ def test_every_preset_and_outer_resumes_in_the_same_bits_from_any_snapshot(name,
     assert applied == set(range(1, STEPS))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "overlap",
     [{"late": 2}, {"fragments": 2, "residual": "bfloat16"}, {"late": 2, "fragments": 2}],

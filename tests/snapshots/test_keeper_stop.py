@@ -17,7 +17,7 @@ WAYS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", WAYS)
 def test_after_step_sends_nothing_unless_a_snapshot_is_due(tmp_path, way):
     N, settings = WAYS[way]
@@ -29,7 +29,7 @@ def test_after_step_sends_nothing_unless_a_snapshot_is_due(tmp_path, way):
     run.close()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", WAYS)
 def test_one_rank_stops_all_after_the_same_round(tmp_path, way):
     N, settings = WAYS[way]

@@ -102,10 +102,9 @@ def rough(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     return ends
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
-@pytest.mark.slow
 @methods
-@pytest.mark.in_ci("default")
 def test_a_gang_that_died_twice_ends_in_the_bits_of_one_that_never_did(rough, method) -> None:
     same_bits(bits(rough(method)), calm(method))
     third = said(rough(method), 2)
@@ -113,8 +112,8 @@ def test_a_gang_that_died_twice_ends_in_the_bits_of_one_that_never_did(rough, me
     assert {each["began"] for each in third} == {16}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
-@pytest.mark.slow
 def test_sigterm_to_one_rank_lets_all_snapshot_and_exit_cleanly(tmp_path) -> None:
     out = tmp_path / "told"
     gang = torchrun(spec("default", every=1000, told=[1, 9]), out)
@@ -133,8 +132,8 @@ def test_sigterm_to_one_rank_lets_all_snapshot_and_exit_cleanly(tmp_path) -> Non
     same_bits(bits(out), calm("default"))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
-@pytest.mark.slow
 def test_sigterm_to_torchrun_itself_leaves_a_complete_snapshot(tmp_path) -> None:
     out = tmp_path / "told"
     gang = torchrun(spec("default", every=1000, told=[1, 9]), out)
@@ -154,10 +153,9 @@ def test_sigterm_to_torchrun_itself_leaves_a_complete_snapshot(tmp_path) -> None
         keeper.close()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
-@pytest.mark.slow
 @methods
-@pytest.mark.in_ci("default")
 def test_three_stop_and_two_go_on(tmp_path, rough, method) -> None:
     shutil.copytree(rough(method) / "snapshots", tmp_path / "snapshots")
     gang = torchrun(spec(method, steps=STEPS + 14), tmp_path, n=2)

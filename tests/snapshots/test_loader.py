@@ -71,7 +71,7 @@ def batches(data: tw.ResumableLoader, draws: tw.Draws, stops: list) -> list[list
     return seen
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", LOADERS)
 def test_from_any_step_the_rest_is_the_same(name: str) -> None:
     torch.manual_seed(3)
@@ -86,7 +86,7 @@ def test_from_any_step_the_rest_is_the_same(name: str) -> None:
         assert batches(data, draws, []) == calm[done:], done
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("stays", [False, True])
 def test_what_worker_processes_have_loaded_ahead_is_not_lost(stays: bool) -> None:
     def loader() -> DataLoader:

@@ -51,8 +51,7 @@ def mean_of(run: Kept, name: str) -> torch.Tensor:
     return torch.stack([s.worker.state.exchange_state[name].double() for s in run.shells]).mean(0)
 
 
-@pytest.mark.quick("default-*")
-@pytest.mark.in_ci("*-(3, 5)")
+@pytest.mark.in_ci("default-(4, 2)")
 @pytest.mark.parametrize("counts", COUNTS, ids=str)
 @pytest.mark.parametrize("name", SHARED)
 def test_where_replicas_agree_the_mean_residual_is_kept(name, counts) -> None:
@@ -73,8 +72,7 @@ def test_where_replicas_agree_the_mean_residual_is_kept(name, counts) -> None:
     after.close()
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci("*-(4, 2)", "gossip-(3, 5)")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("counts", [(4, 2), (3, 5)], ids=str)
 @pytest.mark.parametrize("name", OWN)
 def test_where_models_differ_all_start_from_their_mean_and_owe_nothing(name, counts) -> None:

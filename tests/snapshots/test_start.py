@@ -22,8 +22,8 @@ def disks(top: Path, names: str) -> list[Path]:
     return [top / name for name in names]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", [METHOD, tw.choco_sgd(), tw.qsparse_async(H=2)], ids=range(3))
-@pytest.mark.slow
 def test_swapped_ranks_resume_bit_identically(tmp_path: Path, monkeypatch, caplog, method) -> None:
     monkeypatch.setattr("thinwire.algorithm.exchange.chain.PIECE", 1000)
     calm = Kept(in_memory(), 3, **method).steps(9)

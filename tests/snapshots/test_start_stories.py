@@ -212,10 +212,8 @@ def story(seed: int, top: Path) -> None:
             N, S = dice.randint(1, 4), dice.choice([1, 1, 2])
 
 
-@pytest.mark.quick(*map(str, range(12)))
-@pytest.mark.in_ci("0", "1", "2", "3", "4", "5", "6", "7")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(STORIES))
-@pytest.mark.slow
 def test_a_story_resumes_from_the_newest_round_that_survived(seed: int, tmp_path: Path) -> None:
     story(seed, tmp_path)
 

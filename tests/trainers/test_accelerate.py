@@ -20,6 +20,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.exhaustive
 def test_only_updates_cross_and_a_run_goes_on_in_the_same_bits(tmp_path) -> None:
     (tmp_path / "again").mkdir()
     ranks, crossed = run(PROGRAM, tmp_path, 12)
@@ -34,6 +35,7 @@ def test_only_updates_cross_and_a_run_goes_on_in_the_same_bits(tmp_path) -> None
     assert torch.equal(again[0]["model"], ranks[0]["model"])
 
 
+@pytest.mark.exhaustive
 def test_an_accelerator_that_gives_each_rank_all_data_is_refused(monkeypatch) -> None:
     model = torch.nn.Linear(2, 1)
     alone = SimpleNamespace(num_processes=1, _dataloaders=[[]])

@@ -31,6 +31,7 @@ def vector(model: nn.Module) -> torch.Tensor:
     return nn.utils.parameters_to_vector(model.parameters()).detach()
 
 
+@pytest.mark.in_ci("{}-AdamW")
 @pytest.mark.parametrize("make", [torch.optim.AdamW, torch.optim.SGD])
 @pytest.mark.parametrize("overlap", [{}, {"late": 1, "fragments": 2}], ids=str)
 def test_a_loop_that_steps_its_own_optimizer_ends_in_the_bits_of_local_sgd(make, overlap) -> None:

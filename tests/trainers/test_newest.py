@@ -13,11 +13,10 @@ from tests.trainers.two_ranks import run
 SAVED_AT = {"huggingface": 6, "lightning": 26, "accelerate": 6}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("trainers")
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", SAVED_AT)
-@pytest.mark.in_ci("huggingface")
 def test_all_ranks_continue_at_the_step_and_rate_of_the_newest(kind: str, tmp_path: Path) -> None:
     if importlib.util.find_spec(kind.replace("huggingface", "transformers")) is None:
         pytest.skip(f"no {kind}")

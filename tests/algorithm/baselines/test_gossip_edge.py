@@ -52,7 +52,7 @@ def textbook(seen: list[Seen], graph: tw.Topology, gamma: float) -> list[np.ndar
     return found
 
 
-@pytest.mark.in_ci("TopK*-RandomMatching()", "QSGD*-Star()")
+@pytest.mark.in_ci("TopK(density=0.1)-RandomMatching()")
 @graphs
 @operators
 def test_it_is_choco_on_each_edge_fed_with_its_own_messages(graph, C) -> None:
@@ -81,7 +81,7 @@ def test_both_ends_of_an_edge_hold_the_same_two_replicas_to_the_last_bit(graph, 
     assert met >= N * (ROUNDS - 1)
 
 
-@pytest.mark.in_ci("TopK*-RandomMatching()", "QSGD*-Star()")
+@pytest.mark.in_ci("TopK(density=0.1)-RandomMatching()")
 @graphs
 @operators
 def test_the_mean_anchor_moves_by_exactly_the_mean_delta(graph, C) -> None:
@@ -124,7 +124,7 @@ def test_any_number_of_workers_and_any_length(workers: int, d: int) -> None:
                     assert bool(direction.isfinite().all())
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_workers_with_different_data_draw_together_on_random_matchings() -> None:
     best = (CURVES * GOALS).sum(0) / CURVES.sum(0)
     start = torch.from_numpy(START).float()

@@ -86,7 +86,7 @@ def test_where_all_agree_the_sign_is_exact() -> None:
         assert torch.equal(ends[0].value[0] >= 0, u[0] >= 0)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("N", WORKERS)
 def test_every_kth_round_is_the_exact_mean_and_the_residual_starts_anew(N: int) -> None:
     K, d = 3, 50

@@ -90,7 +90,7 @@ def test_randk_sends_no_index() -> None:
     assert len(pack((C >> Sign()).compress(drawn(7850), KEY), C >> Sign())) == 9
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("scope", ["tensor", "global", "chunk"])
 def test_randk_chooses_uniformly(scope: str) -> None:
     d, k, rounds = 40, 10, 4000

@@ -34,7 +34,7 @@ def model(seed: int = 0) -> torch.nn.Module:
     )
 
 
-@pytest.mark.in_ci("Identity()", "Sign()", "RandK(k=3)", "QSGD(bits=4)", "* >> TwoLevel()")
+@pytest.mark.in_ci("Identity()")
 @pytest.mark.parametrize("C", [C for C in COMPRESSORS if not isinstance(C, ByTensor)], ids=repr)
 def test_one_rule_for_all_is_the_plain_compressor(C: Compressor) -> None:
     all_alike = ByTensor({"*": C})

@@ -38,6 +38,7 @@ def test_a_density_that_is_asked_for_is_kept_in_all_rounds() -> None:
         tw.qsparse_local_sgd(density=0.01, compressor=own)
 
 
+@pytest.mark.slow
 def test_sparseloco_thins_out_unless_a_density_is_given_and_resumes_an_older_run() -> None:
     constant = tw.TopK(density=0.03, scope="chunk") >> tw.TwoLevel()
     assert tw.sparseloco(density=0.03)["compressor"] == constant

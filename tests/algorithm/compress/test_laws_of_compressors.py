@@ -58,7 +58,7 @@ def same_payload(a: Payload, b: Payload, what: object) -> None:
         same_bits(a.values, b.values, what)
 
 
-@pytest.mark.quick(repr(DEFAULT), "Sign()")
+@pytest.mark.in_ci(repr(DEFAULT), "Sign()")
 @compressors
 def test_the_message_is_a_function_of_vector_and_key(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -78,7 +78,7 @@ def test_sender_and_every_receiver_decode_the_same_bits(C: Compressor) -> None:
         same_bits(C.decompress(arrived), C.decompress(payload), what)
 
 
-@pytest.mark.quick(*ONE_OF_EACH)
+@pytest.mark.in_ci(*ONE_OF_EACH)
 @compressors
 def test_the_body_is_as_long_as_the_price_says(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -88,7 +88,7 @@ def test_the_body_is_as_long_as_the_price_says(C: Compressor) -> None:
             assert len(body) == C.nbytes(spans), what
 
 
-@pytest.mark.quick(repr(DEFAULT), "Sign()")
+@pytest.mark.in_ci(repr(DEFAULT), "Sign()")
 @compressors
 def test_accumulating_is_adding_what_is_decompressed(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -99,7 +99,7 @@ def test_accumulating_is_adding_what_is_decompressed(C: Compressor) -> None:
         same_bits(total, expected, what)
 
 
-@pytest.mark.quick(*ONE_OF_EACH)
+@pytest.mark.in_ci(*ONE_OF_EACH)
 @compressors
 def test_finite_in_finite_out(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -117,7 +117,7 @@ def test_a_zero_is_said_as_zero(C: Compressor) -> None:
             same_bits(said, torch.zeros(spans.d), (name, spans))
 
 
-@pytest.mark.quick(repr(DEFAULT), "Sign()")
+@pytest.mark.in_ci(repr(DEFAULT), "Sign()")
 @compressors
 def test_the_definition_and_the_fast_kernels_agree_on_whole_messages(C: Compressor) -> None:
     for what, spans, u in each_case(C):
@@ -132,7 +132,7 @@ def test_the_definition_and_the_fast_kernels_agree_on_whole_messages(C: Compress
             same_bits(C.decompress(arrived), said, what)
 
 
-@pytest.mark.quick(*ONE_OF_EACH)
+@pytest.mark.in_ci(*ONE_OF_EACH)
 @of_halves
 def test_what_is_kept_is_what_the_layout_announces(C: Compressor) -> None:
     for what, spans, u in each_case(C):

@@ -107,7 +107,7 @@ def test_unbiased_operators_are_right_on_average(C: Compressor) -> None:
         check_unbiased(samples(C, INPUTS[name], 1000), INPUTS[name])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("C", unbiased, ids=repr)
 def test_unbiased_operators_are_right_on_average_over_many_keys(C: Compressor) -> None:
     for u in INPUTS.values():
@@ -136,7 +136,7 @@ def test_biased_operators_are_called_biased_and_are(C: Compressor) -> None:
         check_unbiased(samples(C, INPUTS["normal"], 1600), INPUTS["normal"])
 
 
-@pytest.mark.quick(
+@pytest.mark.in_ci(
     "TopK(density=0.05, thinning=0.75) >> TwoLevel()",
     "Sign()",
     "RandK(k=3)",
@@ -152,15 +152,7 @@ def test_the_contraction_holds(C: Compressor) -> None:
         check_contraction(samples(C, u, 240), u, gamma)
 
 
-@pytest.mark.in_ci(
-    "*TwoLevel*",
-    "RandK(k=*",
-    "QSGD(bits=2*",
-    "Levels()",
-    "Rotated()",
-    "Ternary(scale='none', bucket=7)",
-)
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @compressors
 def test_the_contraction_holds_over_many_keys(C: Compressor) -> None:
     gamma = C.contraction(N_ENTRIES)
@@ -168,7 +160,7 @@ def test_the_contraction_holds_over_many_keys(C: Compressor) -> None:
         check_contraction(samples(C, u, 2000), u, gamma)
 
 
-@pytest.mark.quick("* >> TwoLevel()")
+@pytest.mark.in_ci("TopK(density=0.5) >> TwoLevel()")
 @compressors
 def test_the_contraction_holds_over_tensors_of_many_sizes(C: Compressor) -> None:
     spans = Spans(("a", "b", "none", "c", "d"), ((3, 4), (1,), (0,), (9,), (2, 7)))
@@ -232,8 +224,8 @@ QUANTIZERS = [
 ]
 
 
-@pytest.mark.quick("QSGD(levels=2)")
-@pytest.mark.in_ci("QSGD(levels=2)", "Levels(levels=3)", "Rotated(levels=3)", "Ternary()")
+@pytest.mark.slow
+@pytest.mark.in_ci("QSGD(levels=2)")
 @pytest.mark.parametrize("C", QUANTIZERS, ids=repr)
 def test_the_fitted_scale_is_never_worse_on_the_same_codes(C) -> None:
     for name, u in INPUTS.items():

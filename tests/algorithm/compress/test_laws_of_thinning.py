@@ -209,6 +209,7 @@ def test_simulated_fragments_have_an_age_of_their_own() -> None:
     assert spoken.sent[0] == sum(of_turns)
 
 
+@pytest.mark.in_ci("Exact()-smallest")
 @pytest.mark.parametrize("coding", ["smallest", "fixed"])
 @pytest.mark.parametrize("downlink", [tw.Exact(), tw.Stream(THIN), tw.PerWorker(THIN)], ids=repr)
 def test_a_worker_that_joins_a_hub_late_begins_with_all_entries(downlink, coding: str) -> None:

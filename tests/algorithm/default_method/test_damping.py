@@ -27,10 +27,7 @@ def final_loss(inner: str, N: int, H: int, late: int, monkeypatch, without=()) -
     return float("inf") if alarmed else cluster.models[0].loss()
 
 
-@pytest.mark.in_ci(
-    "16-8-8-exact", "16-8-8-momentum", "2-8-0-momentum", "4-4-4-exact", "256-8-3-adam"
-)
-@pytest.mark.quick("16-8-8-adam")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("inner", ["exact", "momentum", "adam"])
 @pytest.mark.parametrize(
     ("N", "H", "late"),
@@ -44,13 +41,12 @@ def test_the_default_ends_at_the_optimum(inner, N, H, late, monkeypatch) -> None
     assert final_loss(inner, N, H, late, monkeypatch) < 0.01
 
 
-@slow
+@pytest.mark.exhaustive
 def test_without_the_brake_it_would_not(monkeypatch) -> None:
     assert final_loss("exact", 81, 8, 8, monkeypatch, "damping") > 1
 
 
-@pytest.mark.in_ci("2-2-2")
-@slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("N", "shards", "fragments"), [(5, 1, 1), (2, 2, 2)])
 def test_it_holds_with_owners_of_segments_and_in_sites(N, shards, fragments) -> None:
     cluster = Cluster("momentum", N, shards, **tw.isoloco(8), late=8, fragments=fragments)
@@ -107,7 +103,7 @@ def test_a_round_ends_at_the_anchor_and_the_next_step_takes_the_lead() -> None:
     assert torch.equal(cluster.held()[0], ahead)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize(("shards", "late"), [(1, 0), (1, 1), (2, 0), (2, 2)])
 def test_the_lead_is_not_taken_for_something_learned(shards, late, dtype) -> None:
@@ -125,7 +121,7 @@ def test_the_lead_is_not_taken_for_something_learned(shards, late, dtype) -> Non
     torch.testing.assert_close(when_all_is_sent(), before, rtol=0, atol=1e-7)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("stop", [12, 13, 15])
 @pytest.mark.parametrize(
     "layout", [{}, {"late": 2}, {"shards": 2}, {"shards": 2, "late": 4, "fragments": 2}], ids=str
@@ -145,7 +141,7 @@ def test_a_lockstep_with_late_rounds_saves_the_agreed_model() -> None:
         assert not torch.equal(saved, own)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_layers_that_train_in_turns_keep_their_brakes(monkeypatch) -> None:
     monkeypatch.setattr(tw.Evened, "gains", lambda *_: (4.0, 3.0))
 

@@ -75,7 +75,7 @@ def test_the_ranks_of_a_site_hold_each_entry_of_the_sample_once() -> None:
     assert len((whole.index % 64).unique()) == 64
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("inner", "method", "way_out"),
     [
@@ -93,7 +93,7 @@ def test_any_method_names_the_tensor_and_the_way_out(inner, method, way_out, cap
     assert way_out in line
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("layout", [{}, {"shards": 2, "late": 2, "fragments": 2}], ids=str)
 def test_the_default_falls_back_on_all_ranks_and_recovers(layout, caplog, monkeypatch) -> None:
     # A fault that the brake cannot mend.

@@ -90,7 +90,7 @@ class Workers:
         return self
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_two_workers_learn_what_one_learns_in_twice_the_steps() -> None:
     start = Workers(1).loss().item()
     alone, joined = (start - Workers(N).train(480 // N).loss().item() for N in (1, 2))
@@ -98,7 +98,7 @@ def test_two_workers_learn_what_one_learns_in_twice_the_steps() -> None:
     assert start - without.train(240).loss().item() < 0.75 * alone < 0.95 * alone < joined
 
 
-@pytest.mark.quick("settings0")
+@pytest.mark.slow
 @pytest.mark.parametrize("settings", [{"H": 3}, {"late": 4}])
 def test_a_resume_is_bit_identical_while_the_boost_acts(settings) -> None:
     first, second = Workers(2, **settings).train(25), Workers(2, **settings)
@@ -109,7 +109,7 @@ def test_a_resume_is_bit_identical_while_the_boost_acts(settings) -> None:
     assert torch.equal(*(each.train(23).workers[1].worker.anchor for each in (first, second)))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_after_an_overshoot_the_brake_and_the_boost_do_not_both_lower_the_gain() -> None:
     late = Workers(4, late=8)
     for each in late.workers:
@@ -123,6 +123,7 @@ def test_after_an_overshoot_the_brake_and_the_boost_do_not_both_lower_the_gain()
     assert next(factor for boost, factor in found[found.index(max(found)) :] if boost == 1) > 0.5
 
 
+@pytest.mark.slow
 def test_it_does_not_act_where_no_step_is_missing() -> None:
     worker = (workers := Workers(2).train(64)).workers[0].worker
     raised = coefficients_of(worker, 100)[0].step_size

@@ -85,6 +85,7 @@ def test_workers_with_other_classes_learn_all_without_more_bytes(monkeypatch, ca
     assert corrected.sent < 1.02 * plain.sent
 
 
+@pytest.mark.slow
 def test_with_like_data_the_comparison_changes_no_bit_and_no_byte(monkeypatch) -> None:
     compared = Pair(by_class=0).train(48)
     assert compared.workers[0].worker.monitor.comparison.phase == REST
@@ -95,8 +96,7 @@ def test_with_like_data_the_comparison_changes_no_bit_and_no_byte(monkeypatch) -
     assert compared.sent == plain.sent
 
 
-@pytest.mark.in_ci("2-0-*", "5-4-101")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("stop", [27, 43, 61, 101])
 @pytest.mark.parametrize(("N", "late"), [(2, 0), (2, 4), (5, 0), (5, 4)])
 def test_a_resume_is_bit_identical_before_and_after_the_correction_begins(N, late, stop) -> None:
@@ -128,13 +128,14 @@ def test_a_weight_without_a_gradient_gets_no_shift() -> None:
     assert not any(p.grad.any() for _, p in worker.named)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_shifts_of_two_workers_stay_opposite() -> None:
     first, second = (each.worker.drift._known.shifts for each in Pair().train(240).workers)
     for a, b in zip(first, second, strict=True):
         assert torch.cosine_similarity(a.flatten(), b.flatten(), dim=0) < -0.999
 
 
+@pytest.mark.slow
 def test_with_a_bound_the_log_names_what_is_not_corrected(caplog) -> None:
     assert Pair(N=3, exchange=tw.Gather(bound=2.0)).train(48).corrects == [False] * 3
     assert caplog.text.count("cannot correct with a bound") == 1
@@ -186,7 +187,7 @@ def test_a_second_update_lowers_the_loss_at_a_low_learning_rate(monkeypatch) -> 
     assert corrected.loss() < 0.8 * Pair(N=6, lr=0.001).train(160).loss()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_steps_by_signs_get_only_the_slight_correction_and_a_warning(monkeypatch, caplog) -> None:
     corrected = Pair(N=4, inner=Signs).train(160)
     assert corrected.skews == {Skew.MILD}
@@ -195,6 +196,7 @@ def test_steps_by_signs_get_only_the_slight_correction_and_a_warning(monkeypatch
     assert corrected.loss() < Pair(N=4, inner=Signs).train(160).loss()
 
 
+@pytest.mark.slow
 def test_a_state_that_only_says_that_the_data_differ_keeps_the_full_correction() -> None:
     worker = Pair().train(56).workers[0]
     state = copy.deepcopy(worker.state_dict())
@@ -211,7 +213,7 @@ def test_only_steps_by_signs_are_taken_for_such(kind) -> None:
     assert probe(kind(classifier().parameters(), 0.01)).takes_signs == (kind is Signs)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_worker_that_has_lost_its_comparison_comes_to_the_verdict_of_all() -> None:
     workers = Pair(N=6).train(24)
     workers.workers[2].worker.monitor.comparison = Comparison()

@@ -38,6 +38,7 @@ def test_without_all_parts_it_is_the_plain_mean() -> None:
     assert (bare - plain).norm() < 0.01 * plain.norm() < 0.1 * (whole - plain).norm()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("inner", [torch.optim.SGD, torch.optim.Adam])
 def test_workers_with_a_part_of_the_batch_move_as_far_as_one_machine(inner) -> None:
     torch.manual_seed(0)

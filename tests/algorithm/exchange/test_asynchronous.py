@@ -138,14 +138,14 @@ def test_three_hundred_ticks_follow_algorithm_2(H, root) -> None:
     check_follows(traced(tw.Asynchronous(root=root), H))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_dividing_by_who_spoke_would_be_noticed() -> None:
     run = traced(tw.Asynchronous(), tw.RandomGaps(4))
     with pytest.raises(AssertionError):
         check_follows(run, divide_by=lambda spoke: max(1, len(spoke)))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_at_gap_one_it_is_the_server_to_the_last_bit() -> None:
     for outer in (tw.Average(), tw.Nesterov()):
         run = Run(tw.Asynchronous(outer=outer), 1)

@@ -20,6 +20,7 @@ def rounds_bytes(run: Run) -> list[int]:
     return [sum(each.stats.sent.get(kind, 0) for kind in kinds) for each in run.shells]
 
 
+@pytest.mark.in_ci("2")
 @pytest.mark.parametrize("N", [2, 5])
 def test_a_biased_compressor_alone_trains_as_the_default_preset(N: int) -> None:
     preset = tw.qsparse_local_sgd(H=2)
@@ -83,6 +84,7 @@ def test_auto_needs_a_number_of_workers() -> None:
         tw.Auto(gather_up_to=0)
 
 
+@pytest.mark.exhaustive
 def test_no_error_of_the_library_advises_a_master() -> None:
     def advises(path) -> bool:
         errors = [n for n in nodes_of(tree_of(path)) if isinstance(n, ast.Raise)]

@@ -133,8 +133,8 @@ def test_the_ledger_holds_if_updates_are_left_out(kind, feedback):
     assert conservation_error([worker.books() for worker in workers]) < 1e-6
 
 
-@pytest.mark.quick("topk-Gather")
-@pytest.mark.in_ci("*-Gather", "topk-Server")
+@pytest.mark.slow
+@pytest.mark.in_ci("topk-Gather")
 @pytest.mark.parametrize("kind", [tw.Gather, tw.Server])
 @pytest.mark.parametrize("compressor", COMPRESSORS, ids=["dense", "topk", "codes", "by_tensor"])
 def test_with_a_worker_left_out_a_run_has_the_bits_of_the_others_alone(kind, compressor):

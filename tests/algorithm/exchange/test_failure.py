@@ -45,7 +45,7 @@ def with_one_fault(exchange, C: Compressor, N: int, rank: int, number: int, faul
     return ends
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @forms
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_ring_that_hears_a_broken_frame_ends_on_all_ranks(form: str, fault: str) -> None:
@@ -65,7 +65,7 @@ def test_a_ring_that_hears_a_broken_frame_ends_on_all_ranks(form: str, fault: st
             assert all(isinstance(end.error, tw.FrameError) for end in ends), number
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("fault", FAULTS)
 def test_a_marsit_ring_that_hears_a_broken_frame_ends_on_all_ranks(fault: str) -> None:
     N = 4
@@ -105,12 +105,7 @@ def same_refusal(ends: Sequence[End], found: list[tuple[int, str]], round: int) 
         assert str(end.error) == str(ends[0].error)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci(
-    "QSGD(bits=8, norm='max', scale='none', bucket=8)-nan-two-phase",
-    "QSGD*-nan-*",
-    "Identity()-inf-two-phase",
-)
+@pytest.mark.exhaustive
 @forms
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), -float("inf")])
 @pytest.mark.parametrize("C", [UNBIASED, Identity()], ids=repr)
@@ -133,8 +128,7 @@ def test_all_ranks_name_every_rank_whose_values_are_not_finite(form: str) -> Non
         same_refusal(ends, [(0, "w"), (1, "b"), (N - 1, "w")], 3)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci("True-two-phase", "False-ring")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("form", ["ring", "two-phase"])
 @pytest.mark.parametrize("held_back", [False, True])
 def test_each_rank_is_named_with_its_first_tensor_however_late_a_piece_shows_it(
@@ -234,7 +228,7 @@ GRAPHS = (tw.RingGraph(), tw.Hypercube(), tw.Complete(), tw.Star(),
           tw.Graph(tuple((i, i + 1) for i in range(7))))  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("exchange", "C"), GOSSIPS, ids=repr)
 @pytest.mark.parametrize("graph", GRAPHS, ids=repr)
 def test_a_nan_is_known_to_all_within_the_graphs_diameter(exchange, C, graph) -> None:
@@ -266,7 +260,7 @@ def test_a_neighbour_of_two_bad_workers_names_one_of_them_at_least() -> None:
         assert ends[rank].error.found[0] in [(0, "w"), (2, "b")]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("exchange", "C"), GOSSIPS, ids=repr)
 @pytest.mark.parametrize(
     "fault", [f for f in FAULTS if f not in ("empty", "an unreadable refusal")]

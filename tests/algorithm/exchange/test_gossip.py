@@ -221,7 +221,7 @@ def test_deep_squeeze_is_the_textbooks_fed_with_its_own_messages(graph, C) -> No
     alike(path(seen), deep_squeeze(graph.mixing(N), fed(seen), 0.3), 1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mixing", ["after", "before"])
 @pytest.mark.parametrize("graph", [*GRAPHS, tw.RandomMatching(), tw.OnePeerExponential()], ids=repr)
 def test_d_psgd_mixes_whole_models_by_w(graph: tw.Topology, mixing: str) -> None:
@@ -261,7 +261,7 @@ DIFFERENCES = (
 differences = pytest.mark.parametrize(("exchange", "C"), DIFFERENCES, ids=repr)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @differences
 def test_the_p_of_all_workers_sum_to_zero_after_every_round(exchange, C) -> None:
     apart = 0.0
@@ -283,7 +283,7 @@ def test_p_is_ones_own_replica_less_the_mix_of_the_replicas(exchange, C) -> None
         alike([p], [hat - W @ hat], 1e-5)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @differences
 @pytest.mark.parametrize("lost", [[(2, 5, 0)], [(2, 5, 0), (3, 5, 1), (3, 0, 0)]], ids=repr)
 def test_p_is_right_again_after_messages_were_lost(exchange, C, lost) -> None:
@@ -299,7 +299,7 @@ def test_p_is_right_again_after_messages_were_lost(exchange, C, lost) -> None:
     assert max(off[6:]) < 1e-4, off
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("exchange", "C"),
     [
@@ -326,7 +326,7 @@ def test_the_mean_anchor_of_gossip_moves_by_the_mean_of_what_was_said() -> None:
             near(total(seen.moved) / N, (total(seen.anchors) - said) / N, 3e-6)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("exchange", "C"),
     [
@@ -354,7 +354,7 @@ def test_each_neighbour_hears_the_same_frame_and_nobody_else(exchange, C) -> Non
             assert heard == sorted(speakers, key=lambda j: (rank - j) % N)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_memory_is_as_many_vectors_as_the_docstring_says() -> None:
     for graph in (tw.RingGraph(), tw.Complete()):
         for exchange, names in (
@@ -376,7 +376,7 @@ def test_one_worker_alone_moves_by_what_it_says() -> None:
         assert seen.ends[0].posted == []
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("workers", [1, 2, 3, 4, 5, 8, 13])
 @pytest.mark.parametrize("d", [0, 1, 7])
 def test_any_number_of_workers_and_any_length(workers: int, d: int) -> None:
@@ -393,7 +393,7 @@ def test_any_number_of_workers_and_any_length(workers: int, d: int) -> None:
 # The consensus step and the trigger.
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "C", [TopK(density=0.1), Sign(), TopK(k=9) >> Sign(), Identity()], ids=repr
 )

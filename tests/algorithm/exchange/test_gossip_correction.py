@@ -89,9 +89,8 @@ def far(seen: list[Seen]) -> float:
     return float(np.linalg.norm(X - BEST) / np.linalg.norm(np.tile(BEST, (N, 1))))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("mixing", ["after", "before"])
-@pytest.mark.in_ci("before")
 def test_workers_with_different_data_all_reach_the_common_minimum_at_a_constant_step(
     mixing: str,
 ) -> None:
@@ -117,6 +116,7 @@ def test_without_correction_the_bits_are_those_of_gossip() -> None:
             same_bits(a, b)
 
 
+@pytest.mark.in_ci("after")
 @pytest.mark.parametrize("mixing", ["after", "before"])
 def test_s_is_right_again_after_a_message_was_lost(mixing: str) -> None:
     W, hat, s = tw.RingGraph().mixing(N), np.tile(START, (N, 1)), np.zeros((N, D))

@@ -236,7 +236,7 @@ FIRST = (("gossip", 2), ("all-reduce", 2))
 """One group of neighbours, one that sums: `make test` tries every kind of fault on them."""
 
 
-@pytest.mark.in_ci("gather-2", "server-2")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "N"),
     [
@@ -325,6 +325,7 @@ def test_a_loss_that_is_never_made_good_would_be_noticed(name: str, monkeypatch)
         lose_all(name, 2, 2, [1])
 
 
+@pytest.mark.slow
 def test_an_update_that_is_said_too_little_would_be_noticed(monkeypatch) -> None:
     # Owed for one of the rounds since the loss, and not for both.
     after = ReplicaRepair.after

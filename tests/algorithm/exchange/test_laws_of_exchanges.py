@@ -115,8 +115,7 @@ def test_all_ranks_return_the_same_bits(exchange: tw.Exchange, C: Compressor) ->
                     assert bool(outcome.direction.isfinite().all())
 
 
-@pytest.mark.quick(*WHOLE_QUICK)
-@pytest.mark.in_ci(*WHOLE_IN_CI)
+@pytest.mark.in_ci(*WHOLE_QUICK)
 @whole_updates
 def test_each_worker_says_what_it_learned_or_still_owes_it_or_has_forgotten_it(
     exchange: tw.Exchange, C: Compressor
@@ -143,8 +142,7 @@ def test_each_worker_says_what_it_learned_or_still_owes_it_or_has_forgotten_it(
             same_values(books, learned[rank], scale, (N, rank))
 
 
-@pytest.mark.quick(*QUICK)
-@pytest.mark.in_ci(*IN_CI)
+@pytest.mark.in_ci("Auto(feedback=Feedback())-TopK(density=0.05) >> TwoLevel()")
 @tables
 def test_what_is_owed_and_what_is_agreed_are_what_was_to_be_said(
     exchange: tw.Exchange, C: Compressor
@@ -173,8 +171,7 @@ def test_what_is_owed_and_what_is_agreed_are_what_was_to_be_said(
             same_values(left, total(u) + N * down, float(total(v.abs() for v in u).max() + 1), N)
 
 
-@pytest.mark.quick(*WHOLE_QUICK)
-@pytest.mark.in_ci(*WHOLE_IN_CI)
+@pytest.mark.in_ci(*WHOLE_QUICK)
 @whole_updates
 def test_the_direction_is_the_mean_of_what_was_said(exchange: tw.Exchange, C: Compressor) -> None:
     for N in SIZES:
@@ -209,8 +206,7 @@ def test_gather_and_an_exact_server_on_any_rank_end_in_the_same_bits(feedback, C
                         )
 
 
-@pytest.mark.quick(*QUICK)
-@pytest.mark.in_ci(*IN_CI)
+@pytest.mark.in_ci(*QUICK)
 @tables
 def test_the_library_driver_ends_in_the_same_bits(exchange: tw.Exchange, C: Compressor) -> None:
     N = 3
@@ -238,8 +234,7 @@ def came(outcome: End, rank: int) -> list[int]:
     return [len(frame) for source, frame in outcome.received if source != rank]
 
 
-@pytest.mark.quick(*WHOLE_QUICK)
-@pytest.mark.in_ci(*WHOLE_IN_CI)
+@pytest.mark.in_ci(*WHOLE_QUICK)
 @whole_updates
 def test_the_price_is_what_the_docstring_says(exchange: tw.Exchange, C: Compressor) -> None:
     for N in SIZES:
@@ -309,8 +304,7 @@ IN_COMMON = [
 """Every kind of exchange whose ranks run a round together, rings and gossips included."""
 
 
-@pytest.mark.quick(*QUICK)
-@pytest.mark.in_ci(*IN_CI, *(each.id for each in IN_COMMON))
+@pytest.mark.in_ci(*QUICK)
 @pytest.mark.parametrize(("exchange", "C"), TABLES + IN_COMMON)
 def test_a_round_leaves_its_input_as_it_was(exchange: tw.Exchange, C: Compressor) -> None:
     N = 3
@@ -339,13 +333,7 @@ def test_nothing_learned_is_nothing_moved(exchange: tw.Exchange) -> None:
                 same_bits(outcome.direction, torch.zeros(SPANS.d))
 
 
-@pytest.mark.in_ci(
-    "*-Auto(*",
-    "*-Gather(feedback=Feedback())",
-    "*-Sharded(feedback=Feedback())",
-    "*-Server(feedback=Feedback())",
-    "*-AllReduce()",
-)
+@pytest.mark.in_ci("Spans(names=('vector',), shapes=((0,),))-Auto(feedback=Feedback())")
 @pytest.mark.parametrize("exchange", EXCHANGES, ids=repr)
 @pytest.mark.parametrize("spans", [Spans.of(0), Spans(("a", "b"), ((0,), (2, 0)))], ids=repr)
 def test_an_empty_model_makes_its_rounds_too(exchange: tw.Exchange, spans: Spans) -> None:

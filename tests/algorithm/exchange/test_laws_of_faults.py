@@ -69,12 +69,7 @@ def check_refused(exchange, place: tuple[int, int], outcomes: list[End], what: s
             same_bits(outcome.direction, whole[rank].direction, what)
 
 
-@pytest.mark.quick("Auto(feedback=Feedback())")
-@pytest.mark.in_ci(
-    "Sharded(feedback=Feedback())",
-    "Server(feedback=Feedback())",
-    "Gather(feedback=Feedback(), bound=*",
-)
+@pytest.mark.exhaustive
 @framed
 def test_a_wrong_frame_at_any_yield_is_a_frame_error(exchange: tw.Exchange) -> None:
     for place in places(exchange):
@@ -82,8 +77,7 @@ def test_a_wrong_frame_at_any_yield_is_a_frame_error(exchange: tw.Exchange) -> N
             check_refused(exchange, place, run_with(exchange, place, change), what)
 
 
-@pytest.mark.in_ci("Gather(feedback=Feedback())", "Server(feedback=Feedback(), downlink=Sign())")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "exchange", [tw.Gather(), tw.Sharded(), tw.Server(root=1), tw.Server(downlink=Sign())], ids=repr
 )
@@ -130,7 +124,7 @@ def check_named(outcomes: list[End], found: list[tuple[int, str]], round: int) -
         assert f"round {round}" in str(error)
 
 
-@pytest.mark.quick(
+@pytest.mark.in_ci(
     "*-Auto(*",
     "nan-Sharded(feedback=Feedback())",
     "nan-Server(feedback=Feedback())",
@@ -173,6 +167,7 @@ def test_a_long_tensor_name_hides_no_nan(exchange: tw.Exchange, name: str) -> No
         assert [rank for rank, _ in outcome.error.found] == [1]
 
 
+@pytest.mark.in_ci("Auto(feedback=Feedback())-40")
 @pytest.mark.parametrize(("exchange", "n"), [(tw.Auto(), 40), (tw.Server(), 160)], ids=repr)
 def test_many_ranks_diverging_at_once_are_a_non_finite_error_on_all(exchange, n: int) -> None:
     spans = Spans(("transformer.h.0.attn.c_attn.weight",), ((3,),))
@@ -207,7 +202,7 @@ LOUD = [
 ]
 
 
-@pytest.mark.quick("Gather(feedback=Feedback(permit='any'))-*")
+@pytest.mark.in_ci("Gather(feedback=Feedback(permit='any'))-TopK(density=0.3) >> TwoLevel()")
 @pytest.mark.parametrize("operator", LOUD, ids=repr)
 @pytest.mark.parametrize(
     "exchange",

@@ -40,20 +40,7 @@ def digests(name: str, N: int, dtype: torch.dtype = torch.float32) -> list[str]:
     return [digest(worker) for worker in trained(METHODS[name], N, dtype)]
 
 
-@pytest.mark.quick("default-2-torch.float32")
-@pytest.mark.in_ci(
-    "default-5-torch.float32",
-    "default-3-torch.bfloat16",
-    "outer momentum-2-*",
-    "halved-2-*",
-    "by tensor-2-*",
-    "sharded-3-torch.float32",
-    "qprsgd_ring-3-torch.float32",
-    "two laps-2-*",
-    "server-2-*",
-    "marsit-2-*",
-    "gossip-2-*",
-)
+@pytest.mark.in_ci("default-2-torch.float32")
 @pytest.mark.parametrize(
     ("N", "dtype"), [*((N, torch.float32) for N in WORKERS), (3, torch.bfloat16)], ids=str
 )
@@ -143,7 +130,7 @@ def decoded(body: bytes, codec: Codec, cuts: list[int]) -> torch.Tensor:
     return out
 
 
-@pytest.mark.quick("*TwoLevel()-*", "Identity()-*")
+@pytest.mark.in_ci("*TwoLevel()-*", "Identity()-*")
 @pytest.mark.parametrize(
     ("C", "spans"), [*((C, SHORT) for C in COMPRESSORS), *((C, LONG) for C in DENSE)], ids=repr
 )
@@ -198,8 +185,8 @@ def test_broken_bytes_are_refused_in_slices_as_in_the_whole(C: tw.Compressor) ->
             assert found == outcome(lambda broken=broken: whole(broken))
 
 
-@pytest.mark.quick("100-default")
-@pytest.mark.in_ci("*-default", "100-sharded")
+@pytest.mark.slow
+@pytest.mark.in_ci("100-default")
 @pytest.mark.parametrize("name", ["default", "by tensor", "sharded", "diloco"])
 @pytest.mark.parametrize("round", [0, 1, 100])
 def test_a_nan_in_a_late_slice_is_named_and_nothing_is_written(name: str, round: int) -> None:

@@ -112,6 +112,7 @@ def test_a_replica_that_is_lost_too_is_asked_for_again() -> None:
     assert cluster.p_sum() < 1e-4
 
 
+@pytest.mark.in_ci("DPSGD(topology=RingGraph())-QSGD(bits=8, norm='max', scale='none')")
 @pytest.mark.parametrize(
     ("exchange", "C"),
     [

@@ -95,8 +95,7 @@ def test_replicas_hold_the_same_bits_without_feedback_too(form: str, N: int) -> 
             assert end.value[1] == {}
 
 
-@pytest.mark.in_ci("TopK(density=0.2) >> Sign()-*", "QSGD*")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @forms
 @operators
 def test_the_books_of_many_tensors_balance(form: str, C: Compressor) -> None:
@@ -106,7 +105,7 @@ def test_the_books_of_many_tensors_balance(form: str, C: Compressor) -> None:
             balanced(u, ends, (N, pipeline))
 
 
-@pytest.mark.quick("two-phase")
+@pytest.mark.slow
 @forms
 def test_the_exact_ring_is_the_dense_mean(form: str) -> None:
     for N in WORKERS:
@@ -117,7 +116,7 @@ def test_the_exact_ring_is_the_dense_mean(form: str) -> None:
                 near(end.value[0], total(u) / N, 2e-6, (N, d))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @operators
 def test_whole_messages_that_go_round_give_the_bits_of_gather(C: Compressor) -> None:
     for N in WORKERS:
@@ -160,7 +159,7 @@ def parts(frames: list[bytes]) -> Counter[tuple[int, int]]:
                    for f in frames)  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("pipeline", [1 << 20, 33])
 def test_a_finished_segments_codes_travel_unchanged(pipeline: int) -> None:
     for N in WORKERS[1:]:
@@ -217,7 +216,7 @@ def test_two_phase_sends_what_its_formula_says(N: int, pipeline: int) -> None:
             assert len({frame for _, frame in end.posted}) == (N * per if N > 1 else 0)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("N", WORKERS)
 @pytest.mark.parametrize("C", [UNBIASED, TopK(density=0.1) >> Sign()], ids=repr)
 def test_the_gathering_form_sends_every_message_but_its_right_neighbours(N, C) -> None:

@@ -140,8 +140,7 @@ TABLE = [
 ]
 
 
-@pytest.mark.in_ci("max-4-8-*", "l2-4-8-*")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("norm", "bits", "N", "row"), TABLE)
 def test_the_table_of_errors_is_met_within_a_tenth(norm, bits, N, row) -> None:
     C = QSGD(bits=bits, norm=norm, bucket=512, scale="none")

@@ -119,7 +119,7 @@ def test_the_log_names_the_choice_once(N: int, name: str, caplog) -> None:
     assert workers[0].compressor == DEFAULT
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "more",
     [{"late": 1}, {"fragments": 2, "late": 1}, {"residual": "bfloat16"}, {"buffers": "average"}],

@@ -105,8 +105,7 @@ ROUNDS = [
 ]
 
 
-@pytest.mark.quick("Auto*")
-@pytest.mark.in_ci("*-4-*")
+@pytest.mark.in_ci("Auto(feedback=Feedback())-TopK(density=0.05) >> Sign()-2-524288")
 @pytest.mark.parametrize(("exchange", "C", "N", "together"), ROUNDS, ids=repr)
 def test_a_round_of_sizes_says_what_the_round_says(exchange, C, N, together, monkeypatch) -> None:
     monkeypatch.setattr(all_gather, "RING_ABOVE", together)
@@ -127,6 +126,7 @@ def test_a_round_of_sizes_says_what_the_round_says(exchange, C, N, together, mon
                     assert post.frame.n == pytest.approx(len(real.frame), rel=near, abs=near * 60)
 
 
+@pytest.mark.slow
 def test_a_large_model_is_more_of_the_same_tensors() -> None:
     d = 5 * TENSOR + 12_345
     tensors = Spans(tuple("abcdef"), (*(((TENSOR,),) * 5), (12_345,)))

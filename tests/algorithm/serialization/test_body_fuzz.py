@@ -186,6 +186,7 @@ def test_random_bytes_are_no_sparse_vector_or_a_sound_one(d: int, body: bytes) -
     check_sparse(body, d)
 
 
+@pytest.mark.slow
 @fuzzed
 @given(data=st.data(), d=st.integers(1, 60), seed=st.integers(0, 99))
 def test_an_altered_sparse_vector_is_refused_or_sound(data, d: int, seed: int) -> None:
@@ -237,7 +238,7 @@ def test_random_bytes_are_no_reply_or_a_finite_one(C, downlink, form: int, rest:
     check_reply(Kind.REPLY, bytes([form]) + rest, C, downlink)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @fuzzed
 @given(data=st.data(), C=operators, seed=st.integers(0, 9))
 def test_an_altered_reply_is_refused_or_finite(data, C: Compressor, seed: int) -> None:
@@ -263,7 +264,7 @@ reasons = st.one_of(
 )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @fuzzed
 @given(reason=reasons)
 @example({"nonfinite": [[float("inf"), "w"]]})
@@ -304,6 +305,7 @@ def check_verdict(body: bytes) -> None:
         raise AssertionError("it goes on without an answer")
 
 
+@pytest.mark.slow
 @fuzzed
 @given(verdict=anything)
 @example({"error": None})

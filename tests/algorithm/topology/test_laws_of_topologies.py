@@ -21,7 +21,10 @@ def is_quick(topology: Topology, N: int) -> bool:
 
 over_cases = pytest.mark.parametrize(
     ("topology", "N"),
-    [pytest.param(*case, marks=() if is_quick(*case) else pytest.mark.slow) for case in CASES],
+    [
+        pytest.param(*case, marks=() if is_quick(*case) else pytest.mark.exhaustive)
+        for case in CASES
+    ],
     ids=identify,
 )
 
@@ -31,7 +34,6 @@ def test_the_cases_reach_every_size_and_every_topology():
     assert len({type(t).__name__ for t, _ in CASES}) == 9
 
 
-@pytest.mark.slow
 @over_cases
 def test_mixing_is_doubly_stochastic_and_nonnegative(topology, N):
     for round in ROUNDS:
@@ -51,7 +53,6 @@ def test_an_undirected_mixing_is_symmetric_to_the_bit(topology, N):
             assert np.array_equal(W, W.T)
 
 
-@pytest.mark.slow
 @over_cases
 def test_a_row_is_the_row_of_the_mixing_matrix_and_names_the_neighbours(topology, N):
     for round in ROUNDS:
@@ -91,7 +92,6 @@ def test_check_passes_where_the_topology_fits(topology, N):
     topology.check(N, symmetric=not topology.directed)
 
 
-@pytest.mark.slow
 @over_cases
 def test_fixed_says_whether_the_rounds_differ(topology, N):
     differ = any(
@@ -104,7 +104,6 @@ def test_fixed_says_whether_the_rounds_differ(topology, N):
         assert topology.period(N) == 1
 
 
-@pytest.mark.slow
 @over_cases
 def test_the_mixing_repeats_after_a_period(topology, N):
     p = topology.period(N)

@@ -235,6 +235,7 @@ def test_graphs_with_the_same_edges_are_equal():
     assert Graph.of(multi) == Graph(((0, 1), (1, 2)))
 
 
+@pytest.mark.slow
 def test_a_row_of_ten_thousand_workers_needs_no_matrix():
     import tracemalloc
 

@@ -78,6 +78,7 @@ def test_a_kernel_without_a_place_for_the_cache_is_warned_of(caplog) -> None:
     assert "has no Dispatcher._cache" in caplog.text
 
 
+@pytest.mark.in_ci("core.compiler:CompileResult._rebuild")
 @pytest.mark.parametrize("path", internals.TO_CACHE[1:4])
 def test_a_function_with_other_arguments_costs_the_cache_and_not_the_run(
     monkeypatch, caplog, path: str

@@ -97,7 +97,7 @@ def desk(request, machines, monkeypatch) -> Desk:  # noqa: F811
     return Desk(machines, monkeypatch, listens)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("desk", ["listener", "folder"], indirect=True)
 def test_a_machine_that_is_ready_sooner_follows_into_the_new_experiment(desk) -> None:
     old = desk.trains(first := desk.start("first", 1))
@@ -151,7 +151,7 @@ def test_a_finished_run_and_one_of_another_kind_are_replaced_at_once(desk) -> No
     assert (len(seeds), len(desk.kept), invitation_in(desk.folder)) == (3, 2, invitation)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_bucket_refuses_a_new_experiment_and_keeps_its_run(desk, monkeypatch) -> None:
     pretends = "from thinwire.cli.join import options; options.JoinOptions.is_bucket = True; main()"
     monkeypatch.setattr("tests.cli.test_run_join.QUICK", QUICK.replace("main()", pretends))
@@ -163,7 +163,7 @@ def test_a_bucket_refuses_a_new_experiment_and_keeps_its_run(desk, monkeypatch) 
     assert desk.trains(desk.start("first", 1)) == old
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_numbered_machines_continue_with_a_changed_command(desk) -> None:
     old = desk.trains(first := desk.start("first", 1, options="--machine 0/1"))
     interrupt(first)

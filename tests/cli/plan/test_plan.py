@@ -77,6 +77,7 @@ def test_the_defaults_total_is_that_of_all_its_rounds(N: int) -> None:
     assert link == pytest.approx(max(*ended.sent, *ended.received), rel=0.05)
 
 
+@pytest.mark.slow
 def test_the_needed_H_is_the_fewest_that_reaches_the_utilisation() -> None:
     for found in costs(JOB):
         assert found.utilisation(found.H_needed, JOB.step) >= JOB.utilisation
@@ -108,6 +109,7 @@ def test_no_cores_are_no_machine() -> None:
         replace(JOB, cores=0)
 
 
+@pytest.mark.in_ci("1000000.0-1")
 @pytest.mark.parametrize("cores", [1, 2, 4, 8])
 @pytest.mark.parametrize("rate", [1e6, 1e8, 1e10])
 def test_on_shared_cores_nothing_takes_less_than_no_time(cores, rate) -> None:
@@ -164,7 +166,7 @@ def made_by(line: str) -> dict:
     return eval(f"dict({line})" if line.startswith("H=") else line, {"tw": tw})
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("job", LAN, ids=lambda j: f"{j.workers}, {j.link.say()}, {len(j.coding)}")
 def test_the_code_to_paste_has_the_H_that_is_recommended(job) -> None:
     best, H, _ = advice(job, costs(job))
@@ -290,9 +292,8 @@ WIDEST = [
 ]
 
 
-@pytest.mark.in_ci("7000000000", "7850")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("job", WIDEST, ids=lambda j: f"{j.params}")
-@pytest.mark.slow
 def test_the_table_has_seconds_of_a_round_and_is_whole_in_80_columns(
     job, capsys, monkeypatch
 ) -> None:
@@ -312,7 +313,7 @@ def test_the_table_has_seconds_of_a_round_and_is_whole_in_80_columns(
         assert cells[busy + 1] == (f"{c.H_needed}" if c.possible else "never")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_speeds_recommend_rounds_by_the_clock(tmp_path, capsys) -> None:
     said = "--params 350M --step-time 0.8 --workers 6 --bandwidth 200mbit --latency 40ms"
     file = tmp_path / "plan.json"
@@ -391,6 +392,7 @@ def test_the_store_of_a_long_run_stays_bounded_and_slow_machines_add_less(tmp_pa
     assert 1.2 < plan["speedup"] <= 1.25
 
 
+@pytest.mark.in_ci("100gbit-gradients-16")
 @pytest.mark.parametrize(
     ("bandwidth", "sync", "bits"),
     [
@@ -441,6 +443,7 @@ def test_a_plan_through_a_bucket_has_only_local_steps(tmp_path, capsys) -> None:
     assert "ynchronous" not in said
 
 
+@pytest.mark.in_ci("1-8")
 @pytest.mark.parametrize(("steps", "H"), [(1, 8), (200, 16), (1 << 40, 256)])
 def test_on_a_slow_line_auto_lengthens_its_rounds_with_the_run(steps, H) -> None:
     job = replace(JOB, workers=2, link=Link(1e4, 0.01), steps=steps)

@@ -156,13 +156,13 @@ def test_a_phone_reads_the_page_without_an_error(page: Path, tmp_path: Path) -> 
     assert int(said["figures"]) > 100
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_picture_is_a_png(page: Path, tmp_path: Path) -> None:
     assert report(page.parent, "-o", tmp_path / "r.png") == 0
     assert (tmp_path / "r.png").read_bytes()[:8] == b"\x89PNG\r\n\x1a\n"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_runs_of_two_tasks_are_drawn_apart_and_said(page: Path, tmp_path: Path, capsys) -> None:
     other = write_run(tmp_path / "x.jsonl", "TopK-SGD", task="words")
     assert report(page.parent, other, "-o", tmp_path / "r.html") == 0
@@ -172,7 +172,7 @@ def test_runs_of_two_tasks_are_drawn_apart_and_said(page: Path, tmp_path: Path, 
     assert text.count("<section>") == 2
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_what_is_readable_is_drawn_beside_what_is_not(page: Path, tmp_path: Path, capsys) -> None:
     (tmp_path / "empty.jsonl").write_text("")
     assert report(page.parent, tmp_path, "-o", tmp_path / "r.html") == 0
@@ -215,7 +215,7 @@ def cells(page: str) -> list[str]:
 NAN, INF = float("nan"), float("inf")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("losses", "cell", "said"),
     [
@@ -274,8 +274,8 @@ NAMES = (
 )
 
 
-@pytest.mark.quick("*<script>*")
-@pytest.mark.in_ci("*onload*", "*frac*", "*31mred*")
+@pytest.mark.slow
+@pytest.mark.in_ci("*<script>*")
 @pytest.mark.parametrize("name", NAMES)
 def test_names_stay_text_in_a_page_a_picture_and_a_terminal(
     name: str, tmp_path: Path, capsys

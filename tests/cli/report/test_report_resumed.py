@@ -40,7 +40,7 @@ def row(page: str) -> dict[str, str]:
     return dict(zip(heads, re.findall(r"<td>(.*?)</td>", page), strict=False))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("counted", [0, 720])
 def test_a_run_and_its_resumption_are_one_curve(counted: int, tmp_path: Path) -> None:
     first = own_lines()
@@ -59,7 +59,7 @@ def test_a_run_and_its_resumption_are_one_curve(counted: int, tmp_path: Path) ->
     assert "seeds" not in re.search(r'<ul class="legend">.*?</ul>', page, re.DOTALL)[0]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_seed_that_was_run_twice_has_two_curves_and_no_mean(tmp_path: Path) -> None:
     series, page = drawn(tmp_path, a=own_lines(), b=own_lines(losses=(0.8, 0.4, 0.1)))
     assert [s.label for s in series] == ["Q in a.jsonl", "Q in b.jsonl"]
@@ -71,14 +71,14 @@ def test_a_seed_that_was_run_twice_has_two_curves_and_no_mean(tmp_path: Path) ->
     assert [s.label for s in series] == ["Q, run 1 in a.jsonl", "Q, run 2 in a.jsonl"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_seeds_of_which_one_was_run_again_keep_their_mean(tmp_path: Path) -> None:
     logs = {f"s{seed}": own_lines(seed=seed) for seed in range(3)}
     series, _ = drawn(tmp_path, **logs, z=own_lines(seed=1, losses=(0.8, 0.4)))
     assert [(s.label, len(s.runs)) for s in series] == [("Q", 3), ("Q in z.jsonl", 1)]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_seed_that_ended_early_is_left_out_and_named(tmp_path: Path) -> None:
     logs = {f"s{seed}": own_lines(seed=seed) for seed in range(2)}
     logs["s2"] = own_lines(seed=2, losses=(0.8,))[:-1]
@@ -89,7 +89,7 @@ def test_a_seed_that_ended_early_is_left_out_and_named(tmp_path: Path) -> None:
     assert "Ended early, and left out of the mean: Q in s2.jsonl at step 8." in page
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_seeds_of_unequal_length_are_compared_where_all_have_come(tmp_path: Path) -> None:
     """Such as runs that each stopped at their target."""
     longer, shorter = own_lines(seed=0), own_lines(seed=1, losses=(0.7, 0.3))
@@ -100,7 +100,7 @@ def test_seeds_of_unequal_length_are_compared_where_all_have_come(tmp_path: Path
     assert "Q: its runs end between step 16 and 24. They are compared up to the first end." in page
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_seeds_that_were_tested_at_other_steps_have_a_mean(tmp_path: Path) -> None:
     rows = [line.replace('"step": 8', '"step": 12') for line in own_lines(seed=1)]
     (series,), _ = drawn(tmp_path, a=own_lines(seed=0), b=rows)
@@ -119,7 +119,7 @@ def test_a_mean_between_steps_lies_on_the_straight_line() -> None:
     assert [p.x for p in mean_curve([log(8, 16), log(24, 32, 40)], "step", "loss")] == [24, 32, 40]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_test_before_the_first_byte_is_drawn(tmp_path: Path) -> None:
     rows = later(own_lines(), -8, -240)
     _, page = drawn(tmp_path, a=rows)
@@ -128,7 +128,7 @@ def test_a_test_before_the_first_byte_is_drawn(tmp_path: Path) -> None:
     assert page.count("<figure>") == 2
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_page_speaks_of_bytes_sent(tmp_path: Path) -> None:
     rounds = [{"event": "round", "step": 8, "round": 0, "residual_norm": 1.0}]
     start, *rest = own_lines()
@@ -138,7 +138,7 @@ def test_a_page_speaks_of_bytes_sent(tmp_path: Path) -> None:
     assert not re.search(r"\b(said|told|owed|heard|spoke)\b", page)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_bytes_of_one_worker_are_said_to_be(tmp_path: Path) -> None:
     start, *rest = own_lines(settings={"workers": 2})
     rounds = [{"event": "round", "step": 8 * n, "round": n - 1, "uplink": 240} for n in (1, 2, 3)]

@@ -93,8 +93,7 @@ def test_the_seed_draws_another_matching():
     )
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci("8-*", "1-ring", "2-star")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", TOPOLOGIES)
 @pytest.mark.parametrize("N", [1, 2, 8])
 def test_a_picture_is_a_png(name, N, tmp_path):

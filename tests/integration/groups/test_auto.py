@@ -60,6 +60,7 @@ def test_late_auto_follows_the_line_in_the_same_way(way, tmp_path) -> None:
     assert [first["late"][round] for round in (0, 5, 23)] == [1, 8, 0]
 
 
+@pytest.mark.exhaustive
 def test_late_auto_lets_fragments_take_turns(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         first, second = run.values(jobs.chooses_lateness, late="auto", fragments=2)
@@ -83,7 +84,7 @@ def test_a_file_saved_with_a_round_on_its_way_resumes(way, tmp_path) -> None:
         assert (other["end"], other["H"], other["position"]) == (first["end"], first["H"], 160)
 
 
-@pytest.mark.in_ci("ranks")
+@pytest.mark.exhaustive
 @layouts
 def test_a_layer_may_begin_to_train_while_a_round_is_on_its_way(way, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -94,6 +95,7 @@ def test_a_layer_may_begin_to_train_while_a_round_is_on_its_way(way, tmp_path) -
     assert first["loss"] < 0.1
 
 
+@pytest.mark.exhaustive
 def test_a_script_that_reads_its_state_after_every_step_gets_no_overlap(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         first, _ = run.values(jobs.script, reads=True)
@@ -114,6 +116,7 @@ def test_a_file_of_the_earlier_default_resumes_as_it_was(way, tmp_path) -> None:
     assert (second["H"], second["outer"]) == (8, "Average")
 
 
+@pytest.mark.exhaustive
 def test_snapshots_keep_the_schedule(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         run.values(jobs.keeps_snapshots, stop=60)
@@ -131,6 +134,7 @@ def test_snapshots_of_the_earlier_isoloco_resume_as_they_were(tmp_path) -> None:
         assert resumed == run.values(jobs.keeps_snapshots, stop=40, disk="other", **former)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["elastic", "bucket"])
 def test_a_worker_takes_the_earlier_default_of_the_run_that_it_joins(way, tmp_path) -> None:
     with run_of(way, tmp_path) as run:

@@ -15,7 +15,7 @@ pytestmark = pytest.mark.network
 rare = pytest.mark.exhaustive
 
 
-@pytest.mark.in_ci("dtype1-3")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("dtype", "late"), [(torch.float32, 0), (torch.float32, 3), (torch.bfloat16, 2)]
 )
@@ -122,11 +122,13 @@ def test_the_loss_depends_on_the_shards_less_than_on_the_seed(tmp_path, joins) -
     assert max(means) - min(means) < max(each[0]) - min(each[0]), each
 
 
+@pytest.mark.exhaustive
 def test_a_forward_pass_reads_the_weights_only_after_a_load(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         assert run.values(jobs.reads_in_forward_passes) == [[False] * 4 + [True]] * 2
 
 
+@pytest.mark.exhaustive
 def test_first_weights_go_machine_by_machine_unless_a_rank_names_none() -> None:
     infos = [{"tensors": [], "loaded": [], "machine": [name, ""]} for name in "abab"]
     assert _judge_start(infos)["chain"] == [0, 2, 1, 3]
@@ -149,7 +151,7 @@ def test_a_step_that_one_rank_of_a_machine_skips_counts_on_all(tmp_path, late, s
     assert [first["position"], *(mate.value["position"] for mate in run.mates)] == [24] * 3
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_rank_of_a_joined_machine_may_skip_a_step_alone(tmp_path) -> None:
     with run_of("bucket", tmp_path, N=3) as run:
         ends = run.values(jobs.skips_alone_when_joined)
@@ -157,7 +159,7 @@ def test_a_rank_of_a_joined_machine_may_skip_a_step_alone(tmp_path) -> None:
     assert ends[0] == ends[1] == ends[2]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("job", [jobs.loads_alone, jobs.freezes_after_a_resume])
 def test_no_rank_drops_or_applies_its_machines_round_alone(tmp_path, job) -> None:
     with run_of(variant(2), tmp_path) as run:
@@ -165,7 +167,7 @@ def test_no_rank_drops_or_applies_its_machines_round_alone(tmp_path, job) -> Non
     assert first == second
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("late", [0, 1])
 def test_copies_stay_equal_if_one_rank_finds_a_write_before_the_others(tmp_path, late) -> None:
     with run_of(variant(2), tmp_path) as run:

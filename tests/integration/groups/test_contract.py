@@ -55,19 +55,13 @@ def test_the_default_preset_trains(way, promise, tmp_path) -> None:
     check_preset(way, promise, tmp_path, tw.isoloco(H))
 
 
+@pytest.mark.in_ci("process group", "hub")
 @cell("`qsparse_local_sgd()`")
 def test_qsparse_local_sgd_trains(way, promise, tmp_path) -> None:
     check_preset(way, promise, tmp_path, tw.qsparse_local_sgd(H))
 
 
-@pytest.mark.in_ci(
-    "compressed-process group",
-    "compressed-elastic",
-    "compressed-bucket",
-    "compressed-hub",
-    "exact-process group",
-    "exact-bucket",
-)
+@pytest.mark.exhaustive
 @cell("no `exchange=`, with a compressor or without")
 @pytest.mark.parametrize("more", [{}, {"compressor": None}], ids=["compressed", "exact"])
 def test_a_program_that_names_no_exchange_trains(way, promise, more, tmp_path) -> None:
@@ -77,6 +71,7 @@ def test_a_program_that_names_no_exchange_trains(way, promise, more, tmp_path) -
     assert {each["exchange"] for each in ended} == {"Auto" if promise == YES else "Hub"}
 
 
+@pytest.mark.exhaustive
 @cell("`Evened`, `Isotropic`")
 @pytest.mark.parametrize("outer", [tw.Isotropic(), tw.Evened()], ids=repr)
 def test_even_singular_values_keep_replicas_equal(way, promise, outer, tmp_path) -> None:
@@ -93,6 +88,7 @@ def test_even_singular_values_keep_replicas_equal(way, promise, outer, tmp_path)
         assert model["1.weight"].tolist() == first["weight"]
 
 
+@pytest.mark.exhaustive
 @cell('`H="auto"`')
 def test_h_is_chosen_where_all_workers_take_part_in_every_round(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -102,12 +98,14 @@ def test_h_is_chosen_where_all_workers_take_part_in_every_round(way, promise, tm
         check_learned(way, [each["agreed"] for each in run.values(jobs.trains, H="auto")])
 
 
+@pytest.mark.exhaustive
 @cell("`attach`")
 def test_attach_trains(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
         check_learned(way, [each["agreed"] for each in run.values(jobs.trains, attach=True)])
 
 
+@pytest.mark.exhaustive
 @cell("`tw.DistributedDataParallel`: it scores what it saves, and resumes")
 def test_a_script_for_ddp_trains_and_resumes(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -119,6 +117,7 @@ def test_a_script_for_ddp_trains_and_resumes(way, promise, tmp_path) -> None:
     assert [each["moments"] for each in second] == [45, 45]
 
 
+@pytest.mark.exhaustive
 @cell("`agreed_model()` and `model.state_dict()` between rounds")
 def test_between_rounds_a_program_reads_the_agreed_model(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -128,6 +127,7 @@ def test_between_rounds_a_program_reads_the_agreed_model(way, promise, tmp_path)
         assert each["state"] == each["shown"] == each["agreed"] != each["own"] == each["after"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_with_two_optimizers_on_one_model_a_save_holds_the_agreed_one(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
@@ -135,6 +135,7 @@ def test_with_two_optimizers_on_one_model_a_save_holds_the_agreed_one(tmp_path) 
     assert first["saved"] == second["saved"] == first["agreed"] != first["own"]
 
 
+@pytest.mark.exhaustive
 @cell("export of the global model")
 def test_an_export_holds_the_agreed_model(way, promise, tmp_path) -> None:
     pytest.importorskip("safetensors")
@@ -156,6 +157,7 @@ def check_change(way: str, promise: str, run, after: int, **how) -> list[dict]:
     return ended
 
 
+@pytest.mark.exhaustive
 @cell("the same weights loaded before step 1")
 def test_weights_loaded_before_the_first_step(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -163,6 +165,7 @@ def test_weights_loaded_before_the_first_step(way, promise, tmp_path) -> None:
     assert promise != YES or apart(ended[0]["end"], LOADED) < 0.01
 
 
+@pytest.mark.exhaustive
 @cell("the same weights loaded between rounds")
 def test_weights_loaded_between_rounds(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -170,12 +173,14 @@ def test_weights_loaded_between_rounds(way, promise, tmp_path) -> None:
     assert promise != YES or apart(ended[0]["end"], LOADED) < 0.01
 
 
+@pytest.mark.exhaustive
 @cell("a layer frozen between rounds")
 def test_a_layer_frozen_between_rounds(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
         check_change(way, promise, run, after=3, freezes=True)
 
 
+@pytest.mark.exhaustive
 @cell("weights loaded on one worker alone")
 @pytest.mark.parametrize("after", [0, 3])
 def test_weights_loaded_on_one_worker_split_no_replicas(way, promise, after, tmp_path) -> None:
@@ -189,6 +194,7 @@ def test_weights_loaded_on_one_worker_split_no_replicas(way, promise, after, tmp
         assert "counts as learned" in odd.log
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_an_elastic_group_goes_on_without_the_worker_that_loaded_weights(tmp_path) -> None:
     with run_of("elastic", tmp_path, N=3, there=2) as run:
@@ -198,6 +204,7 @@ def test_an_elastic_group_goes_on_without_the_worker_that_loaded_weights(tmp_pat
     assert apart(others[0], START) < 0.1 * apart(LOADED, START)
 
 
+@pytest.mark.exhaustive
 @cell("frozen weights that differ")
 def test_frozen_weights_that_differ(way, promise, tmp_path) -> None:
     trained = list(net()[2].named_parameters(prefix="2"))
@@ -210,6 +217,7 @@ def test_frozen_weights_that_differ(way, promise, tmp_path) -> None:
         assert ended[0].value == ended[1].value == jobs.values(net()[0].parameters())
 
 
+@pytest.mark.in_ci("process group", "bucket")
 @cell("`finish()` with local steps left")
 def test_finish_sends_the_last_steps(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -221,6 +229,7 @@ def test_finish_sends_the_last_steps(way, promise, tmp_path) -> None:
         assert each["end"] != each["last"] or way == "hub"
 
 
+@pytest.mark.exhaustive
 @cell("`finish()` after all loaded the same weights")
 def test_finish_keeps_loaded_weights_exactly(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -228,6 +237,7 @@ def test_finish_keeps_loaded_weights_exactly(way, promise, tmp_path) -> None:
             assert each["end"] == each["state"] == LOADED
 
 
+@pytest.mark.exhaustive
 @cell("`finish()` after each loaded other weights")
 def test_finish_compresses_no_loaded_weights(way, promise, tmp_path) -> None:
     own = [jobs.values(net(seed).parameters()) for seed in (7, 8)]
@@ -250,16 +260,19 @@ def check_resume(way: str, job, folder: Path) -> None:
             assert run.values(job, rounds=20)[0]["model"] == second[0]["model"]
 
 
+@pytest.mark.in_ci("process group", "bucket")
 @cell("stop, and resume by `Snapshots`")
 def test_a_run_resumes_from_snapshots(way, promise, tmp_path) -> None:
     check_resume(way, jobs.resumes_by_snapshots, tmp_path)
 
 
+@pytest.mark.exhaustive
 @cell("stop, and resume by `state_dict`")
 def test_a_run_resumes_from_state_dicts(way, promise, tmp_path) -> None:
     check_resume(way, jobs.resumes_by_state_dict, tmp_path)
 
 
+@pytest.mark.exhaustive
 @cell("`Timed`")
 def test_workers_take_the_steps_that_fit_the_time(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -268,6 +281,7 @@ def test_workers_take_the_steps_that_fit_the_time(way, promise, tmp_path) -> Non
     assert fast["steps"] > slow["steps"] >= 4
 
 
+@pytest.mark.exhaustive
 @cell("`outer_on`, `residual`")
 def test_the_state_may_be_on_the_host_and_halved(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -285,6 +299,7 @@ def bounded(way: str, folder: Path, rates: list[float], bound):
         return run.start(jobs.is_bounded, rates=rates, bound=bound)
 
 
+@pytest.mark.exhaustive
 @cell("a bound, with three workers")
 def test_a_bound_holds_one_of_three_workers_back(way, promise, tmp_path) -> None:
     rates = [0.01, 0.01, 1.0]
@@ -292,6 +307,7 @@ def test_a_bound_holds_one_of_three_workers_back(way, promise, tmp_path) -> None
     assert apart(held, START) < 0.2 * apart(free, START)
 
 
+@pytest.mark.exhaustive
 @cell("a bound, with two workers")
 def test_a_bound_never_drops_the_healthy_one_of_two(way, promise, tmp_path) -> None:
     rates = [0.05, 1e-5]
@@ -303,6 +319,7 @@ def test_a_bound_never_drops_the_healthy_one_of_two(way, promise, tmp_path) -> N
     assert ("the bound does nothing" in ended[0].log) == ("warning" in promise)
 
 
+@pytest.mark.in_ci("process group", "bucket")
 @cell("a NaN on one worker")
 def test_a_nan_is_named_and_never_applied(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -315,6 +332,7 @@ def test_a_nan_is_named_and_never_applied(way, promise, tmp_path) -> None:
         assert jobs.loss_of(healthy["end"]) < jobs.loss_of(START)
 
 
+@pytest.mark.exhaustive
 @cell('`Watch(nonfinite="skip")`')
 def test_a_round_with_a_nan_is_skipped(way, promise, tmp_path) -> None:
     watch = tw.Watch(nonfinite="skip")
@@ -334,16 +352,19 @@ def check_option(way: str, promise: str, folder: Path, **option) -> None:
             check_learned(way, [each["agreed"] for each in ended])
 
 
+@pytest.mark.exhaustive
 @cell("`late`")
 def test_rounds_are_late(way, promise, tmp_path) -> None:
     check_option(way, promise, tmp_path, late=1)
 
 
+@pytest.mark.exhaustive
 @cell("`fragments`")
 def test_fragments_take_turns(way, promise, tmp_path) -> None:
     check_option(way, promise, tmp_path, fragments=2)
 
 
+@pytest.mark.exhaustive
 @cell("BatchNorm statistics: saved with their weights, equal after `sync()`")
 def test_statistics_belong_to_their_weights_and_end_equal(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path, model=jobs.normed()) as run:
@@ -367,6 +388,7 @@ def test_statistics_belong_to_their_weights_and_end_equal(way, promise, tmp_path
     assert {name: model[name].tolist() for name in first["end"]} == first["end"]
 
 
+@pytest.mark.exhaustive
 @cell("BatchNorm statistics: saved with their weights, equal after `sync()`")
 def test_workers_that_resume_or_catch_up_have_the_statistics(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path, model=jobs.normed()) as run:
@@ -374,6 +396,7 @@ def test_workers_that_resume_or_catch_up_have_the_statistics(way, promise, tmp_p
     assert after[0]["first"] == after[0]["later"] == after[1]["later"] == before[0]["first"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize("N", [3, 5])
 def test_statistics_beside_long_updates_end_in_the_bits_of_a_simulation(N, tmp_path) -> None:
@@ -390,6 +413,7 @@ def test_statistics_beside_long_updates_end_in_the_bits_of_a_simulation(N, tmp_p
         assert [jobs.ended(*each[:2]) for each in made] == [each[number] for each in real]
 
 
+@pytest.mark.exhaustive
 @cell("other buffers that training changes")
 def test_another_buffer_that_changes_is_named_once(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -397,6 +421,7 @@ def test_another_buffer_that_changes_is_named_once(way, promise, tmp_path) -> No
     assert [log.count("training changes the buffers 'codebook'") for log in run.logs] == [1, 1]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize("way", ["process group", "elastic"])
 def test_with_parameters_alone_each_worker_saves_its_statistics_of_the_round(way, tmp_path) -> None:
@@ -406,6 +431,7 @@ def test_with_parameters_alone_each_worker_saves_its_statistics_of_the_round(way
     assert [log.count("given parameters and not their module") for log in run.logs] == [1, 1]
 
 
+@pytest.mark.exhaustive
 @cell('`buffers="average"`')
 def test_buffers_are_shared(way, promise, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -416,6 +442,7 @@ def test_buffers_are_shared(way, promise, tmp_path) -> None:
             assert first == second != [0.0] * 16
 
 
+@pytest.mark.exhaustive
 @cell("a warning if workers train on the same batches")
 def test_identical_first_updates_are_named(way, promise, tmp_path, caplog) -> None:
     with caplog.at_level(logging.WARNING, "thinwire.hub"), run_of(way, tmp_path) as run:

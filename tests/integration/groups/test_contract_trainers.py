@@ -38,14 +38,7 @@ def check_other_data(one: dict[str, Any], other: dict[str, Any]) -> None:
     assert not {*map(frozenset, one["rows"][:8])} & {*map(frozenset, other["rows"][:8])}
 
 
-@pytest.mark.in_ci(
-    "process group-Trainer",
-    "process group-Lightning",
-    "process group-Accelerate",
-    "elastic-Trainer",
-    "bucket-Accelerate",
-    "hub-Lightning",
-)
+@pytest.mark.in_ci("process group-*")
 @each_trainer
 @cell("Trainer, Lightning, Accelerate: one model, from different batches")
 def test_trainers_end_with_one_model(way, promise, trainer, tmp_path) -> None:
@@ -59,7 +52,7 @@ def test_trainers_end_with_one_model(way, promise, trainer, tmp_path) -> None:
     assert "identical" not in "".join(run.logs)
 
 
-@pytest.mark.in_ci("Trainer")
+@pytest.mark.exhaustive
 @each_trainer
 @pytest.mark.network
 def test_the_commands_key_encrypts_the_rounds_of_a_scripts_own_plug_in(trainer, tmp_path) -> None:
@@ -69,7 +62,7 @@ def test_the_commands_key_encrypts_the_rounds_of_a_scripts_own_plug_in(trainer, 
         assert min(run.values(job, key=str(key), trainer=trainer)) > STEPS // H
 
 
-@pytest.mark.in_ci("Trainer")
+@pytest.mark.exhaustive
 @each_trainer
 @pytest.mark.network
 def test_stages_change_inside_a_trainer_and_the_schedule_replays_it(trainer, tmp_path) -> None:
@@ -93,13 +86,7 @@ def test_data_that_is_not_shuffled_differs_too(way, data, trainer, tmp_path) -> 
         check_other_data(*run.values(trains, trainer=trainer, data=data, steps=8))
 
 
-@pytest.mark.in_ci(
-    "process group-Trainer",
-    "process group-Lightning",
-    "process group-Accelerate",
-    "bucket-Trainer",
-    "hub-Accelerate",
-)
+@pytest.mark.exhaustive
 @each_trainer
 @cell("their checkpoints hold the global model; stop and resume")
 def test_trainers_resume_from_between_two_rounds(way, promise, trainer, tmp_path) -> None:
@@ -116,12 +103,7 @@ def test_trainers_resume_from_between_two_rounds(way, promise, trainer, tmp_path
         assert (resumed["rates"], resumed["round"]) == (rates(SAVES_AT, 11, 11), 6)
 
 
-@pytest.mark.in_ci(
-    "process group-Trainer",
-    "process group-Lightning",
-    "process group-Accelerate",
-    "elastic-Accelerate",
-)
+@pytest.mark.exhaustive
 @each_trainer
 @cell("their best model at the end")
 def test_trainers_end_with_the_best_model(way, promise, trainer, tmp_path) -> None:
@@ -132,7 +114,7 @@ def test_trainers_end_with_the_best_model(way, promise, trainer, tmp_path) -> No
         assert each["end"] == each["saved"] == each["agreed"]
 
 
-@pytest.mark.in_ci("process group-Trainer", "elastic-Lightning")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("trainer", TRAINERS[:2])
 @cell("Trainer and Lightning with `Timed`")
 def test_trainers_by_the_clock(way, promise, trainer, tmp_path) -> None:
@@ -147,7 +129,7 @@ def test_trainers_by_the_clock(way, promise, trainer, tmp_path) -> None:
             assert "each trainer counts its own steps" in each.log
 
 
-@pytest.mark.in_ci("process group")
+@pytest.mark.exhaustive
 @cell("Accelerate with `Timed`")
 def test_accelerate_by_the_clock(way, promise, tmp_path) -> None:
     settings = {"H": tw.Timed(seconds=600, at_most=H)}
@@ -156,7 +138,7 @@ def test_accelerate_by_the_clock(way, promise, tmp_path) -> None:
     check_learned(way, [each["end"] for each in seen])
 
 
-@pytest.mark.in_ci("process group-Trainer", "bucket-Lightning")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("trainer", TRAINERS[:2])
 @cell("a second `train()` or `fit`")
 def test_a_second_training_takes_its_own_steps(way, promise, trainer, tmp_path) -> None:
@@ -170,7 +152,7 @@ def test_a_second_training_takes_its_own_steps(way, promise, trainer, tmp_path) 
         assert each["rates"][5:] == rates(0, 5, 5)
 
 
-@pytest.mark.in_ci("bucket-Trainer")
+@pytest.mark.exhaustive
 @each_trainer
 @pytest.mark.network
 @pytest.mark.parametrize("way", ["bucket", pytest.param("hub", marks=pytest.mark.exhaustive)])
@@ -186,7 +168,7 @@ def test_a_late_worker_has_the_rate_of_the_run_and_ends_with_it(way, trainer, tm
     assert trainer == "Accelerate" or "it takes no step" in run.logs[0]
 
 
-@pytest.mark.in_ci("hub-Trainer")
+@pytest.mark.exhaustive
 @each_trainer
 @pytest.mark.network
 @pytest.mark.parametrize("way", [pytest.param("bucket", marks=pytest.mark.exhaustive), "hub"])
@@ -197,6 +179,7 @@ def test_a_worker_that_was_away_ends_with_the_run(way, trainer, tmp_path) -> Non
     assert other["rates"] == rates(0, 12, 12)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_lightnings_epochs_and_their_schedule_are_the_runs(tmp_path) -> None:
     given = {"trainer": "Lightning", "steps": 12, "epoch": 3, "wait": 0.1}
@@ -206,6 +189,7 @@ def test_lightnings_epochs_and_their_schedule_are_the_runs(tmp_path) -> None:
     assert late["rates"] == pytest.approx([LR * (1 - step // 3 / 12) for step in range(4, 12)])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize("trainer", TRAINERS[:2])
 def test_workers_that_share_a_folder_for_checkpoints_are_refused(trainer, tmp_path) -> None:

@@ -24,7 +24,7 @@ def keys(tmp_path) -> list[str]:
     return list(map(str, files))
 
 
-@pytest.mark.in_ci("elastic", "process group0", "bucket")
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize("way", ["process group", variant(2), "elastic", "bucket"])
 def test_a_script_with_a_group_of_its_own_encrypts_every_round(way, keys, tmp_path) -> None:

@@ -48,6 +48,7 @@ def test_machines_train_as_two_workers_with_the_batches_of_their_ranks(run) -> N
     assert run.logs[0].count("2 workers of 2 ranks, each with DDP inside") == 1
 
 
+@pytest.mark.exhaustive
 @network
 def test_layers_may_be_unfrozen_and_frozen_after_the_ddp_line(run) -> None:
     first, second = run.values(jobs.freezes_and_unfreezes)
@@ -55,6 +56,7 @@ def test_layers_may_be_unfrozen_and_frozen_after_the_ddp_line(run) -> None:
     assert "differ" not in run.logs[0]
 
 
+@pytest.mark.exhaustive
 @network
 def test_unused_parameters_and_buffers_are_as_under_ddp(run) -> None:
     first, _ = run.values(jobs.has_unused_parameters_and_a_buffer)
@@ -62,6 +64,7 @@ def test_unused_parameters_and_buffers_are_as_under_ddp(run) -> None:
     assert run.mates[0].value["seen"] == {False: 4, True: 2}
 
 
+@pytest.mark.exhaustive
 @network
 def test_ranks_that_drift_apart_inside_a_machine_are_named_once(run) -> None:
     run.values(jobs.calls_the_module)
@@ -77,7 +80,7 @@ def test_a_rank_without_inputs_follows_its_machine(run, late: int) -> None:
     assert "differ" not in "".join(run.logs)
 
 
-@pytest.mark.in_ci("default")
+@pytest.mark.exhaustive
 @network
 @pytest.mark.parametrize(
     "settings",
@@ -95,7 +98,7 @@ def test_one_rank_alone_reads_the_agreed_model_and_changes_nothing(run, settings
         assert [values(map(piece, model)) for model in last["read"]] == rank["rows"]
 
 
-@pytest.mark.in_ci("nodes0-*", "nodes1-*")
+@pytest.mark.exhaustive
 @network
 @pytest.mark.parametrize(
     ("nodes", "sizes", "given", "N", "sites", "told"),
@@ -125,6 +128,7 @@ def test_which_ranks_are_one_worker(run, nodes, sizes, given, N, sites, told) ->
     assert [told in line for line in lines] == [True] * bool(told), lines
 
 
+@pytest.mark.exhaustive
 @network
 def test_ranks_that_ask_for_different_sizes_all_raise(run) -> None:
     for ended in run.start(jobs.is_placed, nodes=(0, 0, 1, 1), sizes=(None, None, 1, 1)):
@@ -147,6 +151,7 @@ def test_training_ends_with_the_weights_that_the_first_ranks_have_loaded(run, lo
         assert loads < 4 or each["sent"] < 1000
 
 
+@pytest.mark.exhaustive
 @network
 def test_attach_forms_sites_in_a_loop_that_asks_for_them(run) -> None:
     first, second = run.values(jobs.attaches)
@@ -161,6 +166,7 @@ def test_a_compiled_wrapper_compiles_its_module_once_and_averages_its_gradients(
     assert [each["graphs"] for each in run.values(jobs.is_compiled)] == [1, 1]
 
 
+@pytest.mark.exhaustive
 @network
 def test_localsgd_logs_the_line_to_change(run) -> None:
     run.values(jobs.uses_localsgd)
@@ -169,7 +175,7 @@ def test_localsgd_logs_the_line_to_change(run) -> None:
     assert "machines" not in run.logs[1]
 
 
-@pytest.mark.in_ci("1-None-True-diloco", "None-1-True-diloco")
+@pytest.mark.exhaustive
 @network
 @pytest.mark.parametrize(
     "preset", [pytest.param("qsparse_local_sgd", marks=pytest.mark.exhaustive), "diloco"]
@@ -200,12 +206,14 @@ def test_a_machine_on_which_only_one_rank_has_loaded_gets_the_state_of_another(r
     assert first["round"] == 3
 
 
+@pytest.mark.exhaustive
 @network
 def test_a_checkpoint_that_only_rank_0_has_loaded_is_an_error_on_all(run) -> None:
     for ended in run.start(jobs.some_load, loads=(0,)):
         assert "no site has loaded the newest on all its ranks" in ended.error
 
 
+@pytest.mark.exhaustive
 @network
 def test_gossip_resumes_from_its_own_files_without_a_warning(run) -> None:
     assert run.values(jobs.resumes_gossip) == [True, True]

@@ -31,6 +31,7 @@ def trained(folder, layouts, **given):
     return ends[-1] | {"logs": run.logs}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("dtype", "late"), [(torch.float32, 0), (torch.bfloat16, 2)])
 def test_equal_machines_reach_the_bits_of_a_simulation(tmp_path, dtype, late) -> None:
     seats = [tw.Seat(rank, 2, shard, 2) for rank in (0, 1) for shard in (0, 1)]
@@ -90,7 +91,7 @@ def test_without_compression_the_ranks_do_not_change_the_result(tmp_path, outer)
     assert same
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_the_ranks_of_a_new_run_all_start_from_the_first_ones_weights(tmp_path) -> None:
     ends, layouts = [], [(2, "copies"), (1, "copies")]
     for apart in (False, True):
@@ -101,13 +102,13 @@ def test_the_ranks_of_a_new_run_all_start_from_the_first_ones_weights(tmp_path) 
     assert same
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_bound_takes_the_norm_of_all_parts(tmp_path) -> None:
     method = tw.qsparse_local_sgd(H=2) | {"exchange": tw.Gather(bound=1.0), "watch": COMPARED}
     assert trained(tmp_path, UNEQUAL, method=method, louder=1)["held"] == {1: 6}
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_rank_may_have_no_entries(tmp_path) -> None:
     layouts = [(3, "copies"), (1, "copies")]
     found = trained(tmp_path, layouts, method=tw.isoloco(H=2), shapes={"a": (2, 3)})
@@ -136,7 +137,7 @@ def test_ranks_share_their_rows_once_for_all_the_rounds_that_they_replay(tmp_pat
     assert found["unwritten"] == late
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_nan_on_one_rank_stops_its_machine_and_not_the_others(tmp_path) -> None:
     with run_of("bucket", tmp_path, N=3) as run:
         layouts, method = [(1, "copies"), (2, "rows")], tw.isoloco(H=2)
@@ -146,7 +147,7 @@ def test_a_nan_on_one_rank_stops_its_machine_and_not_the_others(tmp_path) -> Non
     assert "'a'" in ranks[0].error
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_machine_says_that_an_earlier_release_cannot_read_its_updates(tmp_path) -> None:
     with run_of("bucket", tmp_path, N=3) as run:
         _, *ranks = run.start(jobs.beside_an_earlier_release)
@@ -154,7 +155,7 @@ def test_a_machine_says_that_an_earlier_release_cannot_read_its_updates(tmp_path
     assert all("an earlier release of thinwire" in end.error for end in ranks)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_state_with_a_lost_piece_gives_way_to_the_one_before(tmp_path, caplog) -> None:
     found = trained(tmp_path, [(2, "rows")], method=tw.isoloco(H=2), sliced=True)
     folders = sorted((tmp_path / "bucket/pieces").iterdir())

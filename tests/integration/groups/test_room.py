@@ -40,7 +40,7 @@ def test_the_ranks_of_a_machine_follow_its_fullest_card(tmp_path, late) -> None:
     assert chosen(found) == [HOST, CARD] * 2
 
 
-@pytest.mark.in_ci("hub")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["elastic", "bucket", "hub"])
 def test_a_full_card_trains_beside_an_empty_one(tmp_path, way) -> None:
     with run_of(way, tmp_path, model=jobs.net()) as run:
@@ -72,6 +72,7 @@ def test_the_correction_of_gradients_leaves_a_card_without_room(tmp_path) -> Non
     assert [each["shifts"] for each in found] == [{"cpu"}, {"cpu"}, {"cuda"}]
 
 
+@pytest.mark.exhaustive
 def test_the_choice_waits_for_a_step_that_the_scaler_has_not_skipped(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         assert run.values(jobs.overflows) == [["cpu", "cuda"]] * 2
@@ -83,6 +84,7 @@ def test_a_script_for_ddp_chooses_too(tmp_path) -> None:
         assert chosen(run.values(jobs.wraps, free=[0.5, 13])) == [HOST, NARROW]
 
 
+@pytest.mark.exhaustive
 def test_rounds_need_no_more_than_the_buckets_of_ddp_even_without_activations(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         found = run.values(jobs.counts, shapes=jobs.SHAPES, free=4, late=1, **tw.isoloco(H=2))

@@ -70,7 +70,7 @@ def check(rows: list[Any], found: list[Any]) -> None:
             assert {name: got[name] for name in expected} == expected, case
 
 
-@pytest.mark.in_ci("prefix, Trainer", "LocalSGD", "drop-in", "attach", "prefix")
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize(
     "way_in", [pytest.param(w, marks=TRAINERS * (n > 3)) for n, w in enumerate(WAYS_IN)]
@@ -91,6 +91,7 @@ def test_ways_in_against_options(way_in: str, tmp_path) -> None:
     assert "From the command line: H=4\n" in run.logs[0]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_hub_fills_in_what_is_left_out_and_overrules_no_option(tmp_path) -> None:
     rows = [

@@ -25,6 +25,7 @@ OLDEST = {2: "ac762224"}
 """For each COMPATIBILITY, the oldest commit that has it; this one calls itself 0.1.0."""
 
 
+@pytest.mark.in_ci("0.1.0-process group", "9.9*-bucket")
 @pytest.mark.parametrize("release", ["9.9+gabcdef12", "0.1.0"])
 def test_compatible_releases_train_together_and_are_named(way, release, tmp_path, caplog) -> None:
     caplog.set_level("INFO", "thinwire")

@@ -23,6 +23,7 @@ LINE = (
 )
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize(
     ("way", "N", "whom"),
@@ -51,6 +52,7 @@ def test_line_and_file_have_round_saving_and_waits(way, N, whom, tmp_path) -> No
     assert saving == pytest.approx(float(lines[-1][2]), rel=0.01)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_resumed_run_continues_its_file_and_outlives_one_that_fails(tmp_path) -> None:
     file = tmp_path / "0.jsonl"
@@ -64,6 +66,7 @@ def test_a_resumed_run_continues_its_file_and_outlives_one_that_fails(tmp_path) 
     assert (run.logs[0].count("training continues without --log"), file.read_text()) == (1, "notes")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize(
     ("how", "printed"),

@@ -29,10 +29,10 @@ ROUNDS = "-m", "bench.netlab.rounds"
 FORMS = pytest.mark.parametrize("form", [(), ("--plain",)], ids=["torchrun", "plain"])
 
 
+@pytest.mark.exhaustive
 @needs_root
 @pytest.mark.network
 @FORMS
-@pytest.mark.in_ci("plain")
 def test_a_job_runs_at_the_rate_and_its_bytes_are_reconciled(tmp_path: Path, form) -> None:
     out = tmp_path / "r.json"
     with lab("run", "--hosts", 2, "--rate", "20mbit", *form, "--", *ROUNDS, "--params", 500_000,
@@ -95,10 +95,10 @@ with lab.Lab(2, None) as hosts:
 """
 
 
+@pytest.mark.exhaustive
 @needs_root
 @pytest.mark.network
 @pytest.mark.parametrize("form", ["torchrun", "plain"])
-@pytest.mark.in_ci("plain")
 def test_a_job_that_is_given_up_ends_before_its_lab_does(tmp_path: Path, form) -> None:
     script = script_of(tmp_path)
     with program(LIMITED, script, form) as process:
@@ -122,6 +122,7 @@ def test_a_job_that_fails_ends_the_others_and_the_lab(tmp_path: Path) -> None:
     assert left_behind(process.pid, script) == NOTHING
 
 
+@pytest.mark.exhaustive
 @needs_root
 @pytest.mark.network
 def test_a_script_is_given_its_arguments_and_its_own_dashes(tmp_path: Path) -> None:
@@ -132,6 +133,7 @@ def test_a_script_is_given_its_arguments_and_its_own_dashes(tmp_path: Path) -> N
     assert said.splitlines()[0] == "['-v', '--', 'a', '--', 'b']"
 
 
+@pytest.mark.exhaustive
 @needs_root
 @pytest.mark.network
 def test_what_a_killed_lab_left_is_swept(tmp_path: Path) -> None:
@@ -189,7 +191,7 @@ def test_what_broke_first_is_raised_and_what_is_left_said_beside_it(module, caps
         raise KeyboardInterrupt
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
@@ -247,6 +249,7 @@ sys.exit(run_program("job", run))
 """
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, 143)])
 def test_ctrl_c_ends_what_runs_on_loopback(tmp_path: Path, number, code) -> None:
@@ -260,6 +263,7 @@ def test_ctrl_c_ends_what_runs_on_loopback(tmp_path: Path, number, code) -> None
     assert running(script) == 0
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_rank_that_fails_on_loopback_ends_the_others(tmp_path: Path) -> None:
     text = "import os, sys\nif os.environ['RANK'] == '2': sys.exit(3)\n"

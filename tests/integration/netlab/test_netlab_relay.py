@@ -67,6 +67,7 @@ def once(hosts, holds):
     return packets
 
 
+@pytest.mark.exhaustive
 @needs_relay
 def test_a_stream_arrives_whole_and_no_sooner_than_rate_and_trip_allow() -> None:
     content = random.Random(0).randbytes(1_000_000)
@@ -79,6 +80,7 @@ def test_a_stream_arrives_whole_and_no_sooner_than_rate_and_trip_allow() -> None
         assert hosts.relay.packets().lost > 0
 
 
+@pytest.mark.exhaustive
 @needs_relay
 def test_loss_counts_for_each_1500_bytes_of_a_stream() -> None:
     content = bytes(20_000_000)
@@ -100,6 +102,7 @@ def test_the_seed_decides_which_packets_are_lost() -> None:
     assert 50 < len(found[0]) < 90
 
 
+@pytest.mark.exhaustive
 @needs_relay
 def test_a_queue_holds_100_ms_and_drops_the_rest() -> None:
     # A packet takes 60 s on a link, so the clock of a busy machine does not matter.
@@ -115,6 +118,7 @@ def test_a_queue_holds_100_ms_and_drops_the_rest() -> None:
         assert time.monotonic() - began > len(came) * 8 * 1500 / 1e6
 
 
+@pytest.mark.exhaustive
 @needs_relay
 def test_faults_drop_packets_until_they_are_lifted() -> None:
     with Lab(3, None, trip=0.0) as hosts:
@@ -132,6 +136,7 @@ def test_faults_drop_packets_until_they_are_lifted() -> None:
             hosts.relay.cut(3)
 
 
+@pytest.mark.exhaustive
 @needs_relay
 def test_a_firewall_forgets_an_idle_connection_for_good() -> None:
     with Lab(2, None, trip=0.0) as hosts, connection(hosts) as (near, far):
@@ -150,6 +155,7 @@ def test_a_firewall_forgets_an_idle_connection_for_good() -> None:
             assert carried(*anew, b"c") == b"c"
 
 
+@pytest.mark.exhaustive
 @needs_relay
 def test_hosts_have_the_chosen_congestion_control_and_buffers(tmp_path: Path) -> None:
     known = Path("/proc/sys/net/ipv4/tcp_available_congestion_control").read_text().split()
@@ -168,6 +174,7 @@ def test_hosts_have_the_chosen_congestion_control_and_buffers(tmp_path: Path) ->
     assert left_behind(os.getpid(), script) == NOTHING
 
 
+@pytest.mark.exhaustive
 @needs_relay
 def test_a_relay_that_dies_during_a_job_is_named(tmp_path: Path) -> None:
     script = script_of(tmp_path, "")
@@ -187,6 +194,7 @@ if os.environ["RANK"] == "1":
 """
 
 
+@pytest.mark.exhaustive
 @needs_relay
 def test_the_command_delays_every_packet_each_way(tmp_path: Path) -> None:
     script = script_of(tmp_path, PING)

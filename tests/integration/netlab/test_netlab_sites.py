@@ -28,10 +28,10 @@ dist.barrier()
 """
 
 
+@pytest.mark.exhaustive
 @needs_root
 @pytest.mark.network
 @pytest.mark.parametrize("form", [(), ("--plain",)], ids=["torchrun", "plain"])
-@pytest.mark.in_ci("plain")
 def test_ranks_of_one_host_talk_past_its_link(tmp_path: Path, form) -> None:
     script = script_of(tmp_path, TALK)
     with lab("run", "--hosts", 2, "--each", 2, *form, "--", script) as process:

@@ -43,7 +43,7 @@ def stages_of(cluster: Cluster) -> Stages:
 GOALS = [(0.1, 2, 0, 0.58), (0.02, 2, 0, 0.65), (0.3, 4, 0, 0.35), (0.2, 2, None, 0.58)]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("budget", "N", "listener", "goal"), GOALS)
 def test_the_run_and_its_plan_know_what_it_gains(budget, N, listener, goal) -> None:
     cluster = epoch(budget, N, listener)
@@ -61,7 +61,7 @@ def test_the_run_and_its_plan_know_what_it_gains(budget, N, listener, goal) -> N
     assert plan.first_step_seconds == pytest.approx(probed - unprobed, abs=2.0)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_run_that_will_not_pay_says_so_once_before_its_first_round() -> None:
     cluster = epoch(0.005)
     assert time_beside_one(cluster) > 1.05
@@ -74,6 +74,7 @@ def test_a_run_that_will_not_pay_says_so_once_before_its_first_round() -> None:
     assert all(way in warning.text for way in ("LoRA", "accumulate", "faster link"))
 
 
+@pytest.mark.exhaustive
 def test_on_a_fast_link_a_bucket_gets_longer_rounds_than_a_listener() -> None:
     machines = (Hardware(1e6, 0.5, latency=1e-5),) * 2
     found = [stages_of(play(Scenario(1e8, machines, 96, listener))) for listener in (0, None)]
@@ -82,19 +83,21 @@ def test_on_a_fast_link_a_bucket_gets_longer_rounds_than_a_listener() -> None:
     assert found[1].chosen[-1].H >= 8
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_long_round_waits_for_a_machine_that_is_a_little_slower() -> None:
     cluster = play(Scenario(1e9, (Hardware(1e3, 4.0), Hardware(1e3, 4.36)), 384, H=192))
     assert not cluster.timeline.warnings()
     check(cluster)
 
 
+@pytest.mark.slow
 def test_latency_alone_makes_no_update_sparser() -> None:
     cluster = play(Scenario(1e7, (Hardware(1e4, 0.02, latency=0.15),) * 2, 160))
     assert {stage.sparsity for stage in stages_of(cluster).chosen} == {0}
     check(cluster)
 
 
+@pytest.mark.in_ci("0")
 @pytest.mark.parametrize("other", [0, 1])
 def test_machines_that_begin_with_different_densities_end_with_one_model(
     other, monkeypatch

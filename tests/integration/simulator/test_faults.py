@@ -41,6 +41,7 @@ def test_a_run_outlives_its_listener() -> None:
     assert all_have_saved(cluster)
 
 
+@pytest.mark.quick("SIGTERM-0")
 @pytest.mark.parametrize("listener", [0, None])
 @pytest.mark.parametrize("kind", ["SIGTERM", "crash"])
 def test_nobody_waits_for_a_machine_whose_launcher_reports_its_end(kind, listener) -> None:

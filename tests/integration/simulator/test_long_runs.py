@@ -18,6 +18,7 @@ SLOW = Hardware(mbit=1000, step_seconds=4.0)
 LONG = {"machines": (SLOW, SLOW), "steps": 240, "status_interval": 2.0}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("listener", [1, None])
 def test_a_script_that_hangs_is_named_killed_and_takes_part_again(listener) -> None:
     cluster = checked(Fault("deadlock", 1, step=30), listener=listener, restarts=True, **LONG)
@@ -28,13 +29,14 @@ def test_a_script_that_hangs_is_named_killed_and_takes_part_again(listener) -> N
     assert len(cluster.machines[1].scripts) == 2
 
 
+@pytest.mark.exhaustive
 def test_without_restart_a_long_pause_is_only_named() -> None:
     cluster = checked(Fault("hang", 1, step=30, seconds=700), **LONG)
     assert "With --restart" in log_of(cluster, 1)
     assert len(cluster.machines[1].scripts) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_machine_that_loads_a_checkpoint_gets_the_whole_schedule(monkeypatch) -> None:
     monkeypatch.setattr(Pacer, "proposal", lambda *given: Stage(0, 4 + given[-1] % 2, 0))
     cluster = checked(Fault("empty disk", 1, step=500), H="auto", steps=600)

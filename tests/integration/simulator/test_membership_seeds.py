@@ -15,6 +15,7 @@ LIMIT = 3 * 3600
 """Virtual seconds by which a run is long overdue."""
 
 
+@pytest.mark.in_ci("1")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_straggler_is_not_waited_for_until_it_is_quick_again(seed: int) -> None:
@@ -33,6 +34,7 @@ def test_a_straggler_is_not_waited_for_until_it_is_quick_again(seed: int) -> Non
         assert f"machine {straggler} is quicker again" in str(cluster.timeline)
 
 
+@pytest.mark.in_ci("2")
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_a_stopped_run_continues_with_another_number_of_machines(seed: int) -> None:

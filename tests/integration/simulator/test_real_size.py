@@ -17,6 +17,7 @@ def share_of_data(cluster: Cluster) -> float:
     return History(cluster).share_of_data(cluster)
 
 
+@pytest.mark.exhaustive
 def test_both_machines_train_1_B_parameters_at_100_mbit() -> None:
     cluster = play(two(1, 100, step_seconds=1, steps=300))
     assert any(1 in each.manifest.ranks for each in History(cluster).rounds.values())
@@ -24,6 +25,7 @@ def test_both_machines_train_1_B_parameters_at_100_mbit() -> None:
     check(cluster)
 
 
+@pytest.mark.slow
 def test_7_B_parameters_at_100_mbit_begin_to_train_at_once() -> None:
     cluster = play(two(7, 100, step_seconds=4, steps=48), until=900)
     assert cluster.machines[1].scripts[0].first_step_at is not None
@@ -34,7 +36,7 @@ def test_a_frozen_base_is_not_uploaded_before_the_first_step() -> None:
     assert cluster.machines[0].scripts[0].link_at_first_step.sent < 0.01 * 4e9
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_machine_on_a_slow_link_returns_after_a_pause() -> None:
     # Its link carries an update in three times a round's steps.
     pause = Fault("hang", 1, step=46, seconds=25)
@@ -63,6 +65,7 @@ SMALLER = 8 * 1024**2 / 1e9
 """Those programs have a model, and a link, that are smaller by this factor."""
 
 
+@pytest.mark.in_ci("a_fast_link")
 @pytest.mark.parametrize("name", MEASURED)
 def test_bytes_and_times_are_within_20_percent_of_a_real_run(name: str) -> None:
     large, real = MEASURED[name]

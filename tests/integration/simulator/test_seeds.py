@@ -33,6 +33,8 @@ FOUND_A_FAULT = (
 """Further seeds that are worth their time in each run of the tests."""
 
 
+@pytest.mark.quick(*map(str, range(10)))
+@pytest.mark.in_ci(*map(str, FOUND_A_FAULT))
 @pytest.mark.parametrize("seed", [*range(QUICK_SEEDS), *FOUND_A_FAULT])
 def test_a_seed_keeps_all_invariants(seed: int) -> None:
     check(play(from_seed(seed)))
@@ -53,6 +55,7 @@ def test_the_quick_seeds_have_every_fault_with_a_listener_and_with_a_bucket() ->
     assert every - drawn == {("lost listener", True)}
 
 
+@pytest.mark.exhaustive
 def test_a_seed_gives_the_same_run_to_the_last_bit() -> None:
     scenario = next(each for each in map(from_seed, range(99)) if len(each.faults) == 3)
     first, second = play(scenario), play(scenario)

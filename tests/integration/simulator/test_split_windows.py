@@ -23,7 +23,7 @@ def assert_each_sample_is_taken_once(cluster: Cluster) -> None:
     assert cluster.machines[0].scripts[-1].windows.in_model == Counter(every)
 
 
-@pytest.mark.in_ci("seconds0-3-200-1.85", "seconds2-8-10-1.7")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("seconds", "window", "mbit", "least"),
     [
@@ -41,6 +41,7 @@ def test_the_speed_up_is_near_its_limit(seconds, window, mbit, least) -> None:
     assert len(first.windows.plans) <= 2
 
 
+@pytest.mark.exhaustive
 def test_shares_follow_a_slow_spell_and_return() -> None:
     cluster = split((1, 1), 12, faults=(Fault("slow steps", 1, step=50, seconds=90),))
     check(cluster)
@@ -81,7 +82,7 @@ def test_after_a_partition_both_say_which_model_is_kept_and_share_again() -> Non
     assert all(each.scripts[-1].windows.plans[-1].takers == [0, 1] for each in cluster.machines)
 
 
-@pytest.mark.in_ci("seeds0")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "seeds",
     [

@@ -35,6 +35,7 @@ def seconds_of(cluster: Cluster) -> float:
     return script.exited_at - script.first_step_at
 
 
+@pytest.mark.quick(*map(str, range(8)))
 @pytest.mark.parametrize("seed", [*range(QUICK_SEEDS), *FOUND_A_FAULT])
 def test_a_seed_keeps_all_invariants(seed: int) -> None:
     check(play(synchronous_from_seed(seed)))
@@ -48,6 +49,7 @@ def test_further_seeds_keep_all_invariants(first: int) -> None:
         check(play(unlike_from_seed(seed)))
 
 
+@pytest.mark.quick("seconds0-1.85")
 @pytest.mark.parametrize(("seconds", "least"), [((4, 4), 1.85), ((4, 12), 1.2), ((4, 4, 4), 2.4)])
 def test_machines_take_each_sample_once_and_gain_by_their_speeds(seconds, least) -> None:
     cluster = run_of(*(Hardware(1000, each) for each in seconds))
@@ -77,6 +79,7 @@ def test_a_slow_link_gets_local_steps_at_once() -> None:
         assert machine.scripts[-1].step == 0
 
 
+@pytest.mark.slow
 def test_a_link_that_slows_down_costs_bits_and_then_leads_to_local_steps() -> None:
     slow = Fault("slow link", 1, step=20, seconds=3600)
     cluster = run_of(Hardware(250, 4), Hardware(250, 4), steps=400, faults=(slow,))
@@ -131,12 +134,14 @@ def test_a_steady_group_reviews_its_plan_only_now_and_then(monkeypatch) -> None:
 # Three machines and more.
 
 
+@pytest.mark.quick("1")
 @pytest.mark.parametrize("seed", range(1, 200))
 @pytest.mark.in_ci(*map(str, range(1, 9)))
 def test_the_survivors_of_faults_amid_an_exchange_take_the_same_steps(seed: int) -> None:
     check(play(many_from_seed(seed)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["departure", "failed call"])
 @pytest.mark.parametrize("step", [3, 5], ids=["amid", "last"])
 @pytest.mark.in_ci("last-departure", "amid-failed call")
@@ -152,6 +157,7 @@ def test_a_fault_at_any_message_leaves_one_model_without_a_new_state(kind, step)
         assert all(each.last_exchange == first.last_exchange for each in others)
 
 
+@pytest.mark.quick("4-1.5")
 @pytest.mark.parametrize(("reachable", "gradients"), [(4, 1.5), (3, 1.5), (2, 2.0), (1, 3.0)])
 def test_machines_that_cannot_connect_own_no_shard(reachable, gradients) -> None:
     machines = (Hardware(1000, 8, is_reachable=number < reachable) for number in range(4))
@@ -171,11 +177,13 @@ def scripts_of(cluster: Cluster) -> list[SynchronousScript]:
     return [machine.scripts[-1] for machine in cluster.machines]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(QUICK_SEEDS // 2))
 def test_a_seed_of_machines_that_differ_keeps_all_invariants(seed: int) -> None:
     check(play(unlike_from_seed(seed)))
 
 
+@pytest.mark.slow
 def test_bad_spells_cost_bits_only_while_they_last() -> None:
     spells = BadSpells(every=400, seconds=240, slowdown=30)
     cluster = run_of(Hardware(500, 4), Hardware(500, 4, bad_spells=spells), steps=270)
@@ -191,6 +199,7 @@ def test_a_wait_for_a_busy_machine_changes_no_bits() -> None:
     assert set(scripts_of(cluster)[0].bits) == {4}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rounding", "least", "most"), [(2**-20, 1, 1), (2**-4, 3, 8)])
 def test_repairs_are_rare_and_cheap_and_end_in_one_model(rounding, least, most) -> None:
     cluster = run_of(Hardware(500, 4), Hardware(500, 4, rounding=rounding), steps=150)
@@ -200,6 +209,7 @@ def test_repairs_are_rare_and_cheap_and_end_in_one_model(rounding, least, most) 
     assert seconds_of(cluster) < 1.025 * seconds_of(alike)
 
 
+@pytest.mark.quick("0-weights-2")
 @pytest.mark.parametrize("machines", [2, 3])
 @pytest.mark.parametrize(("culprit", "what"), [(0, "weights"), (1, "weights"), (1, "sizes")])
 def test_a_broken_member_gets_a_sound_state(monkeypatch, machines, culprit, what) -> None:
@@ -269,6 +279,7 @@ def test_a_full_disk_refuses_the_newcomer_and_holds_up_nobody() -> None:
     assert seconds_of(cluster) < 1.02 * 4 * 30
 
 
+@pytest.mark.slow
 def test_stored_states_write_at_most_50_gb_a_day(monkeypatch) -> None:
     stored = []
     store_state = writer.store_state

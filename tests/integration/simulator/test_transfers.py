@@ -43,6 +43,7 @@ def test_equal_weights_do_not_travel_and_nobody_waits_for_an_upload(listener) ->
         assert script.exited_at - last_round < 5  # The model would take 320 s.
 
 
+@pytest.mark.in_ci("listener")
 @stores
 def test_a_new_run_waits_for_a_machine_that_receives_the_model_and_says_so(listener) -> None:
     cluster = play(two(40, steps=16, listener=listener, same_weights=False))
@@ -90,6 +91,7 @@ def test_a_request_is_served_again_after_its_upload_has_failed(monkeypatch) -> N
     assert cluster.timeline.warnings() == {"cannot-write"}
 
 
+@pytest.mark.in_ci("kill-listener")
 @stores
 @pytest.mark.parametrize("kind", ["kill", "outage"])
 def test_a_broken_transfer_resumes_where_it_stopped(listener, kind) -> None:
@@ -106,6 +108,7 @@ def test_a_broken_transfer_resumes_where_it_stopped(listener, kind) -> None:
     assert machine.scripts[-1].link_at_first_step.received < 1.2 * MODEL
 
 
+@pytest.mark.exhaustive
 @stores
 def test_a_machine_with_its_disk_needs_only_the_updates_that_it_has_missed(listener) -> None:
     crash = Fault("kill", 1, step=34, seconds=60)
@@ -119,6 +122,7 @@ def test_a_machine_with_its_disk_needs_only_the_updates_that_it_has_missed(liste
     assert received_to_return(cluster) < 1.1 * missed * cluster.weights.scale
 
 
+@pytest.mark.exhaustive
 @stores
 def test_a_machine_with_an_empty_disk_needs_little_more_than_one_model(listener) -> None:
     replaced = Fault("empty disk", 1, step=90)
@@ -127,6 +131,7 @@ def test_a_machine_with_an_empty_disk_needs_little_more_than_one_model(listener)
     assert 1.0 < received_to_return(cluster) / MODEL < 1.3
 
 
+@pytest.mark.in_ci("pieces/")
 @pytest.mark.parametrize("folder", ["pieces/", "rounds/", "state/"])
 def test_a_damaged_file_on_a_machines_disk_is_replaced(folder) -> None:
     crash = Fault("kill", 1, step=34, seconds=20)
@@ -147,6 +152,7 @@ def test_a_finished_run_leaves_no_cache() -> None:
     assert [cache.data for cache in cluster.machines[1].disk.caches.values()] == [{}]
 
 
+@pytest.mark.slow
 def test_a_bucket_gets_the_model_beside_the_rounds_if_that_is_quick() -> None:
     scenario = two(3000, steps=48, listener=None, H=8)
     cluster, without = play(scenario), play(replace(scenario, listener=0))
@@ -154,6 +160,7 @@ def test_a_bucket_gets_the_model_beside_the_rounds_if_that_is_quick() -> None:
     assert cluster.machines[0].scripts[0].exited_at < without.machines[0].scripts[0].exited_at + 10
 
 
+@pytest.mark.slow
 def test_a_slow_bucket_gets_the_model_when_an_export_asks_for_it() -> None:
     cluster = Cluster(two(1000, steps=160, listener=None, H=8))
     cluster.run(60)
@@ -168,7 +175,7 @@ def test_a_slow_bucket_gets_the_model_when_an_export_asks_for_it() -> None:
     assert len(cluster.store.names("state")) == 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_storing_the_model_in_a_slow_bucket_holds_no_round_up() -> None:
     cluster = play(two(400, steps=1040, listener=None, H=8))
     check(cluster)

@@ -9,6 +9,7 @@ from tests.integration.simulator.invariants import check
 from tests.integration.simulator.scenario import Hardware, Scenario
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("unreachable", "updates"), [(0, 3), (1, 3), (2, 5), (3, 9)])
 def test_the_listener_relays_only_between_machines_that_cannot_connect(unreachable, updates):
     usual = Hardware(1000, 1.0, 0.005)

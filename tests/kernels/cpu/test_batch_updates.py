@@ -75,7 +75,8 @@ def both_step(given: tuple, divisors: torch.Tensor, room: float, how: str) -> li
     return answers[0][0].tolist()
 
 
-@pytest.mark.quick("TopK(k=5) >> Sign()")
+@pytest.mark.slow
+@pytest.mark.in_ci("TopK(k=5) >> Sign()")
 @pytest.mark.parametrize("C", OPERATORS, ids=repr)
 @settings(max_examples=60)
 @given(data=st.data())

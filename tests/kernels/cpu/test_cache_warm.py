@@ -50,7 +50,7 @@ def test_a_disk_that_locks_nothing_is_no_error(
         pass
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_processes_take_turns_for_one_folder_and_not_for_another(tmp_path: Path) -> None:
     program = """
 import sys
@@ -83,9 +83,9 @@ def compiler_beside(parent: int) -> str | None:
     return None
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the children of a process from /proc")
 @pytest.mark.parametrize("end", [signal.SIGINT, signal.SIGKILL])
-@pytest.mark.slow
 def test_the_process_that_compiles_beside_ends_with_the_first(tmp_path: Path, end: int) -> None:
     warming = subprocess.Popen(
         [sys.executable, "-c", "from thinwire.kernels import cpu; cpu.warm()"],

@@ -51,7 +51,7 @@ def there_and_back(codes: torch.Tensor, width: int, *tables: Kernels) -> torch.T
     return data
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("width", [1, 2, 3, 4, 8, 9, 16])
 @pytest.mark.parametrize("n", [0, 1, 7, 300, 4095, 4097, 9000])
 def test_codes_come_back_and_both_tables_write_the_same(n: int, width: int) -> None:

@@ -12,6 +12,7 @@ from tests.kernels.kernel_cases import CASES, KEY, SIZES, same
 from thinwire.kernels import cpu, reference
 
 
+@pytest.mark.in_ci("*-ragged_with_empty")
 @pytest.mark.quick("*-normal-7-*", "*-1000-ragged_with_empty")
 @pytest.mark.parametrize(("v", "starts"), CASES)
 @pytest.mark.parametrize("comparison", [*COMPARISONS, rotations])

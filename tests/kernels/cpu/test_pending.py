@@ -28,7 +28,7 @@ def kept(sizes: tuple[int, ...]) -> tuple[torch.Tensor, torch.Tensor]:
     return torch.tensor([0, *sizes]).cumsum(0), torch.tensor(counts)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("decay", [None, 1.0, 0.95])
 @pytest.mark.parametrize("scale", [1.0, 1e-6, 1e4, 1e-40])
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)

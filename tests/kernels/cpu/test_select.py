@@ -44,7 +44,7 @@ def changed(marked: MarkedVector, g: torch.Generator, many: int, scale: float, t
     marks_hold(marked)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("cut", CUTS, ids=len)
 @settings(max_examples=40)
 @given(data=st.data())

@@ -114,7 +114,7 @@ def test_long_streams_of_gaps_are_those_of_the_definition() -> None:
             assert answers[0][1:] == answers[1][1:] == (0, "index stream ends early"), size
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_threads_refuse_as_one_does() -> None:
     draw = torch.Generator().manual_seed(9)
     refused = 0
@@ -135,7 +135,7 @@ def test_threads_refuse_as_one_does() -> None:
     assert refused > 60, "most altered streams are refused"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("where", [26, 30, 34, 400_000])
 def test_segments_of_codes_are_refused_alike(where: int) -> None:
     n = conventions.SEGMENT + 5000
@@ -144,7 +144,7 @@ def test_segments_of_codes_are_refused_alike(where: int) -> None:
     assert cpu.decode_codes(data, n, 4, 14)[1:] == reference.decode_codes(data, n, 4, 14)[1:]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_segments_of_codes_are_those_of_the_definition() -> None:
     n = conventions.SEGMENT + 5000
     packed = cpu.pack(cpu.unpack(CODES, N, 4)[:n], 4)

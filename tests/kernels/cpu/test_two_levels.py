@@ -10,7 +10,7 @@ from tests.kernels.kernel_cases import CASES, same
 from thinwire.kernels import Kernels, cpu, reference
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(("v", "starts"), CASES)
 def test_two_levels_agree(v: torch.Tensor, starts: torch.Tensor) -> None:
     mine, defined = cpu.two_levels(v, starts), reference.two_levels(v, starts)
@@ -46,9 +46,8 @@ def least(v: torch.Tensor) -> float:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("seed", range(8))
-@pytest.mark.in_ci("reference-*", "cpu-*", "gpu-0")
 def test_no_other_pair_is_much_better_on_smooth_values(table: Kernels, seed: int) -> None:
     g = torch.Generator().manual_seed(seed)
     v = torch.randn(400, generator=g)
@@ -57,7 +56,7 @@ def test_no_other_pair_is_much_better_on_smooth_values(table: Kernels, seed: int
         assert least(x) * 0.999999 <= lost(x, table) <= 1.03 * least(x)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_pair_is_never_worse_than_one_magnitude(table: Kernels) -> None:
     # Triton's interpreter takes a second for each case; other tests compare its bits with these.
     for v, starts in (p.values[:2] for p in CASES[:: 8 if table.name == "gpu" else 1]):
@@ -66,7 +65,7 @@ def test_a_pair_is_never_worse_than_one_magnitude(table: Kernels) -> None:
             assert lost(v, table) <= one * (1 + 1e-5) + 1e-90
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("v", "levels", "codes"),
     [

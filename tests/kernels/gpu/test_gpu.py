@@ -71,21 +71,15 @@ def agree(mine: torch.Tensor, defined: torch.Tensor) -> None:
     same(mine.cpu(), defined)
 
 
+@pytest.mark.in_ci("*-normal-1000-one", "*-negative_zero-2")
 @pytest.mark.quick("*-normal-5")
-@pytest.mark.in_ci(
-    "*-normal-1000-one",
-    "*-one_huge-5000-*",
-    "*-subnormal-1000-*",
-    "*-all_zero-5000-*",
-    "*-negative_zero-2",
-)
 @cases
 @pytest.mark.parametrize("comparison", COMPARISONS)
 def test_operations_agree(comparison, v: torch.Tensor, starts: torch.Tensor, gpu: Kernels) -> None:
     comparison(Compared(gpu, DEVICE, brief=True), v, starts)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_sums_agree_over_the_edge_of_a_chunk(gpu: Kernels) -> None:
     n = 65536 + 300
     v = vector("wide", n)
@@ -93,7 +87,7 @@ def test_sums_agree_over_the_edge_of_a_chunk(gpu: Kernels) -> None:
     agree(gpu.norms(there(v), starts, "l1"), reference.norms(v, starts, "l1"))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_small_groups_are_summed_in_batches(gpu: Kernels, monkeypatch: pytest.MonkeyPatch) -> None:
     from thinwire.kernels.gpu import vectors
 
@@ -134,6 +128,7 @@ def test_the_first_bad_group_is_named(gpu: Kernels) -> None:
             assert gpu.first_nonfinite(there(v), starts) == group
 
 
+@pytest.mark.in_ci("3000")
 @pytest.mark.parametrize("n", [3000, pytest.param(40_000, marks=pytest.mark.slow)])
 def test_ties_go_to_the_lower_index_over_the_edge_of_a_piece(n: int, gpu: Kernels) -> None:
     drawn = torch.randint(0, 3, (n,), generator=torch.Generator().manual_seed(n))
@@ -149,7 +144,7 @@ def test_infinities_and_nans_are_the_largest_magnitudes(gpu: Kernels) -> None:
     assert gpu.topk(there(v), starts, counts).tolist() == [3, 50, 99]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("levels", [1, 32767])
 def test_rounding_agrees_at_the_ends_of_the_widths(levels: int, gpu: Kernels) -> None:
     v, starts = vector("normal", 4400), torch.tensor([0, 100, 4400])
@@ -194,7 +189,7 @@ def test_rotations_agree(lengths: list[int], gpu: Kernels) -> None:
     rotations(Compared(gpu, DEVICE), vector("wide", int(starts[-1])), starts)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_long_groups_are_sifted_and_where_that_fails_all_is_compared(
     gpu: Kernels, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -237,8 +232,7 @@ def test_long_groups_are_sifted_and_where_that_fails_all_is_compared(
     assert fine == [[True, False, True, False, True]] * 2
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci("True-torch.float32", "False-torch.bfloat16")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16], ids=str)
 @pytest.mark.parametrize("few", [True, False])
 def test_pending_updates_agree(
@@ -274,10 +268,7 @@ SECTIONS = {
 }
 
 
-@pytest.mark.in_ci(
-    "several codes", "bitmaps", "positions *", "gaps over chunks", "no group", "one large gap"
-)
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "name", [pytest.param(n, marks=[pytest.mark.slow] if n == "pieces" else []) for n in SECTIONS]
 )
@@ -311,7 +302,7 @@ def test_a_piece_longer_than_its_gaps_can_be_is_left_to_the_host() -> None:
     assert index.decode_index(data, *cut)[2] == "a gap runs past a group of 900"
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_broken_index_sections_are_refused_in_the_words_of_the_host(gpu: Kernels) -> None:
     draws = torch.Generator().manual_seed(1)
     cut = torch.tensor([6, 3]), torch.tensor([0, 200, 260]), None
@@ -337,7 +328,7 @@ def test_words_agree(n: int, gpu: Kernels) -> None:
         agree(gpu.words(n, key), reference.words(n, key))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_triton_is_imported_for_a_cuda_vector_alone_and_missed_in_one_line() -> None:
     # Making an optimizer would import it, too: torch itself looks for Triton then.
     program = """
@@ -406,8 +397,8 @@ def pending_update(name: str, n: int, to: Callable, residual: bool = True) -> Pe
 fewer_cases = pytest.mark.parametrize(("v", "starts"), QUICK + SLOW[::4])
 
 
-@pytest.mark.quick("normal-1000-one", "subnormal-1")
-@pytest.mark.in_ci("all_zero-5000-*", "one_huge-5000-*")
+@pytest.mark.slow
+@pytest.mark.in_ci("normal-1000-one", "subnormal-1")
 @fewer_cases
 def test_two_levels_agree(v: torch.Tensor, starts: torch.Tensor, gpu: Kernels) -> None:
     agreed = Compared(gpu, DEVICE)
@@ -438,6 +429,7 @@ def test_two_levels_agree_for_more_groups_than_one_program_moves(gpu: Kernels) -
     )
 
 
+@pytest.mark.in_ci("reference")
 def test_what_is_not_finite_shows_in_the_magnitudes_also_beside_a_zero(table: Kernels) -> None:
     v = torch.tensor([[1.0, other, bad] for bad in (torch.nan, -torch.inf) for other in (0, 2)])
     _, levels = table.two_levels(v.view(-1), torch.arange(0, 13, 3))
@@ -458,10 +450,7 @@ def kept_alike(gpu: Kernels, v: torch.Tensor, starts: torch.Tensor, counts: torc
     agree(mine[:k], defined[:k])
 
 
-@pytest.mark.in_ci(
-    "normal-5", "all_equal-5", "opposite_huge-2", "subnormal-1", "negative_zero-2", "all_zero-*"
-)
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @fewer_cases
 def test_masks_agree(v: torch.Tensor, starts: torch.Tensor, gpu: Kernels) -> None:
     for counts in (some_counts(starts, 3), starts.diff()):

@@ -55,6 +55,7 @@ def compiled_for(target: str) -> list[str]:
     return done.stdout.split("\f")
 
 
+@pytest.mark.exhaustive
 def test_kernels_compile_to_instructions_that_round_as_the_definition_does() -> None:
     compiled = compiled_for("90")
     assert len(compiled) > 40

@@ -60,12 +60,14 @@ def case(gang: list[dict[str, Any]], name: str) -> list[dict[str, Any]]:
     return [results[name] for results in gang]
 
 
+@pytest.mark.exhaustive
 def test_a_ring_of_many_pieces_comes_round(gang: list[dict[str, Any]]) -> None:
     ranks = case(gang, "many pieces")
     assert [r.get("error") for r in ranks] == [None] * N, ranks
     assert torch.equal(same_on_all(ranks, "anchor"), torch.full((1200,), 2.0))
 
 
+@pytest.mark.exhaustive
 def test_a_nan_in_the_last_piece_of_a_long_ring_is_told_and_the_next_round_is_right(gang) -> None:
     ranks = fine(case(gang, "long coded"))
     assert [(r["found"], r["round"]) for r in ranks] == [([(1, "held")], 2)] * N
@@ -75,6 +77,7 @@ def test_a_nan_in_the_last_piece_of_a_long_ring_is_told_and_the_next_round_is_ri
     assert (anchor - moved)[:-1].abs().max() < 0.2
 
 
+@pytest.mark.exhaustive
 def test_frames_go_over_gloo_where_an_engine_sums_by_nccl(gang: list[dict[str, Any]]) -> None:
     ranks = fine(case(gang, "beside nccl"))
     expected = in_one_process(program.net, N, exchange=tw.Ring())
@@ -82,18 +85,21 @@ def test_frames_go_over_gloo_where_an_engine_sums_by_nccl(gang: list[dict[str, A
     assert torch.equal(same_on_all(ranks, "second"), expected)
 
 
+@pytest.mark.exhaustive
 def test_beside_another_engine_the_programs_timeout_ends_a_wait(gang) -> None:
     ranks = case(gang, "silent beside nccl")
     assert [r["error"] for r in ranks[:2]] == ["RoundTimeout"] * 2, ranks
     assert all("waited too long for rank 2" in r["message"] for r in ranks[:2])
 
 
+@pytest.mark.exhaustive
 def test_beside_another_engine_a_deadline_ends_the_wait_for_a_missing_rank(gang) -> None:
     first, second, _ = case(gang, "missing beside nccl")
     assert (first["error"], second["error"]) == ("RoundTimeout", "RoundTimeout")
     assert "waited too long for rank 2: it has not made this LocalSGD" in first["message"]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", program.FAR)
 def test_a_long_line_changes_no_bit(gang, name: str) -> None:
     exchange, compressor = program.FAR[name]
@@ -101,11 +107,13 @@ def test_a_long_line_changes_no_bit(gang, name: str) -> None:
     assert torch.equal(same_on_all(fine(case(gang, f"far, {name}")), "anchor"), expected)
 
 
+@pytest.mark.exhaustive
 def test_on_a_long_line_the_round_after_a_nan_is_right(gang) -> None:
     near, far = (fine(case(gang, name)) for name in ("nan, large, gather", "far, nan"))
     assert torch.equal(same_on_all(far, "params"), same_on_all(near, "params"))
 
 
+@pytest.mark.exhaustive
 def test_in_gossip_all_hear_of_a_nan_and_nobody_waits_for_who_has_stopped(gang) -> None:
     ranks = fine(case(gang, "nan, gossip"))
     assert [r["found"] for r in ranks] == [[(1, "0.weight")]] * N
@@ -178,11 +186,13 @@ REFUSALS = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", REFUSALS)
 def test_all_ranks_refuse_alike_what_one_of_them_has_wrong(gang, name: str) -> None:
     refused_on_all(case(gang, name), *REFUSALS[name])
 
 
+@pytest.mark.exhaustive
 def test_refused_on_all_fails_where_one_rank_did_not_refuse(gang) -> None:
     ranks = [dict(r) for r in case(gang, "other H")]
     refused_on_all(ranks, "8 against 4")
@@ -193,12 +203,14 @@ def test_refused_on_all_fails_where_one_rank_did_not_refuse(gang) -> None:
         refused_on_all(ranks, "9 against 4")
 
 
+@pytest.mark.exhaustive
 def test_fine_fails_where_a_rank_raised(gang) -> None:
     fine(case(gang, "vanilla"))
     with pytest.raises(AssertionError):
         fine(case(gang, "other H"))
 
 
+@pytest.mark.exhaustive
 def test_ranks_that_start_apart_end_with_rank_0s_parameters(gang) -> None:
     ranks = fine(case(gang, "other start"))
     assert not torch.equal(ranks[0]["before"], ranks[1]["before"])
@@ -208,12 +220,14 @@ def test_ranks_that_start_apart_end_with_rank_0s_parameters(gang) -> None:
     assert torch.equal(same_on_all(ranks, "anchor"), expected)
 
 
+@pytest.mark.exhaustive
 def test_a_transport_holds_two_pieces_of_a_long_vector_at_most(gang) -> None:
     ranks = fine(case(gang, "long start"))
     assert [r["right"] for r in ranks] == [(True, True)] * N
     assert all(chain.PIECE < r["waiting"] < 2.1 * chain.PIECE for r in ranks), ranks
 
 
+@pytest.mark.exhaustive
 def test_same_on_all_fails_on_one_other_bit(gang) -> None:
     ranks = [dict(r) for r in case(gang, "other start")]
     ranks[2]["anchor"] = ranks[2]["anchor"] + 1e-6
@@ -221,6 +235,7 @@ def test_same_on_all_fails_on_one_other_bit(gang) -> None:
         same_on_all(ranks, "anchor")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "exchange", ["server", "server, root 2", "gather", "large, gather", "all-reduce"]
 )
@@ -235,6 +250,7 @@ def test_a_nan_on_one_rank_is_told_on_every_rank_and_training_goes_on(gang, exch
     assert bool(same_on_all(ranks, "params").isfinite().all())
 
 
+@pytest.mark.exhaustive
 def test_a_step_skipped_by_one_ranks_scaler_keeps_the_rounds_in_step(gang) -> None:
     ranks = fine(case(gang, "scaler skips"))
     assert [r["scale"] for r in ranks] == [64.0, 32.0, 64.0]
@@ -242,6 +258,7 @@ def test_a_step_skipped_by_one_ranks_scaler_keeps_the_rounds_in_step(gang) -> No
     same_on_all(ranks, "params")
 
 
+@pytest.mark.exhaustive
 def test_the_delegated_sum_is_one_for_all_ranks_and_close_to_the_framed_one(gang) -> None:
     delegated = same_on_all(fine(case(gang, "vanilla delegated")), "params")
     framed = same_on_all(fine(case(gang, "vanilla")), "params")
@@ -251,6 +268,7 @@ def test_the_delegated_sum_is_one_for_all_ranks_and_close_to_the_framed_one(gang
     assert torch.equal(framed, in_one_process(program.net, N, **tw.vanilla()))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "exchange", "compressor"),
     [
@@ -270,6 +288,7 @@ def test_frames_of_many_and_of_few_bytes_end_in_the_bits_of_one_process(
     assert torch.equal(anchor, expected)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "exchange", "compressor"),
     [
@@ -285,6 +304,7 @@ def test_a_subgroup_counts_its_own_ranks(gang, name, exchange, compressor) -> No
     assert torch.equal(same_on_all(ranks, "anchor"), expected)
 
 
+@pytest.mark.exhaustive
 def test_a_subgroup_delegates_its_own_sum(gang) -> None:
     ranks = [r["all-reduce"] for r in fine(case(gang, "subgroup"))[1:]]
     expected = in_one_process(program.net, 2, exchange=tw.AllReduce(), H=2)
@@ -299,6 +319,7 @@ ALTERED = {
 }
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ALTERED)
 def test_an_altered_frame_is_refused_on_every_rank_and_the_round_said_again(gang, name) -> None:
     ranks = fine(case(gang, name))
@@ -315,6 +336,7 @@ def test_an_altered_frame_is_refused_on_every_rank_and_the_round_said_again(gang
     same_on_all(ranks, "params")
 
 
+@pytest.mark.exhaustive
 def test_a_silent_rank_becomes_a_timeout_on_the_others(gang) -> None:
     ranks = case(gang, "silent")
     assert ranks[2]["error"] is None

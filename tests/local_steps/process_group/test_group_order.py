@@ -54,6 +54,7 @@ def close(ranks: list[dict[str, Any]], name: str, steps: int, **method: Any) -> 
     torch.testing.assert_close(same_on_all(ranks, name), expected, rtol=1e-6, atol=1e-6)
 
 
+@pytest.mark.exhaustive
 @network
 @pytest.mark.parametrize("method", METHODS)
 def test_runs_stepped_in_another_order_end_in_one_error_and_the_group_is_whole(ranks, method):
@@ -69,12 +70,14 @@ def test_runs_stepped_in_another_order_end_in_one_error_and_the_group_is_whole(r
     close(told, "again", 1, **METHODS[method])
 
 
+@pytest.mark.exhaustive
 @network
 def test_so_do_runs_over_different_groups(ranks) -> None:
     told = case(ranks, "another order, groups")
     one_error(told, "rank 0 is in a round of LocalSGD number 1 of ranks [0, 1]")
 
 
+@pytest.mark.exhaustive
 @network
 def test_a_run_made_on_some_ranks_alone_is_an_error_on_all_and_can_be_made_later(ranks) -> None:
     told = case(ranks, "made on rank 0 alone")
@@ -82,12 +85,14 @@ def test_a_run_made_on_some_ranks_alone_is_an_error_on_all_and_can_be_made_later
     close(told, "again", 1, **order_cases.FRAMES)
 
 
+@pytest.mark.exhaustive
 @network
 def test_runs_made_in_another_order_are_told_apart_by_their_tensors(ranks) -> None:
     for r in fine(case(ranks, "made in another order")):
         assert "ConfigError: rank 1 differs from rank 0 in tensor 0" in r["told"]
 
 
+@pytest.mark.exhaustive
 @network
 @pytest.mark.parametrize("method", METHODS)
 def test_rounds_from_two_threads_keep_apart(ranks, method) -> None:
@@ -97,6 +102,7 @@ def test_rounds_from_two_threads_keep_apart(ranks, method) -> None:
         torch.testing.assert_close(anchor, expected, rtol=1e-6, atol=1e-6)
 
 
+@pytest.mark.exhaustive
 @network
 @pytest.mark.parametrize("method", METHODS)
 def test_what_the_program_sends_and_sums_beside_a_round_is_its_own(ranks, method) -> None:
@@ -106,6 +112,7 @@ def test_what_the_program_sends_and_sums_beside_a_round_is_its_own(ranks, method
     close(told, "anchor", program.STEPS, **METHODS[method])
 
 
+@pytest.mark.exhaustive
 @network
 def test_a_run_that_is_dropped_leaves_no_socket_and_no_thread(ranks) -> None:
     for r in fine(case(ranks, "many runs")):

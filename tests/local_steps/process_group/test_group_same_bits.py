@@ -103,6 +103,7 @@ def in_one_process(s: dict) -> list[tuple[torch.Tensor, dict]]:
     return [(o.anchor, o.stats.as_dict()) for o in shells]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_four_processes_and_one_process_end_in_the_same_bits_and_bytes(tmp_path: Path) -> None:
     specs = [spec(*case) for case in CASES]

@@ -17,6 +17,7 @@ def told() -> list[dict]:
     return two_ranks_of("programs.py")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("programs")
 def test_a_group_made_after_the_optimizer_is_found(told: list[dict]) -> None:
@@ -24,6 +25,7 @@ def test_a_group_made_after_the_optimizer_is_found(told: list[dict]) -> None:
     assert [rank["late group"] for rank in told] == [[], []]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("programs")
 @pytest.mark.parametrize(
@@ -42,6 +44,7 @@ def test_what_saves_nothing_says_so_once_on_one_rank(told, program: str, way_out
     assert second == []
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("programs")
 def test_each_rank_that_steps_the_inner_optimizer_hears_so_once(told: list[dict]) -> None:
@@ -49,12 +52,14 @@ def test_each_rank_that_steps_the_inner_optimizer_hears_so_once(told: list[dict]
         assert "Call step() of the optimizer that LocalSGD returned" in warning
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("programs")
 def test_who_saves_the_optimizer_too_is_not_warned(told: list[dict]) -> None:
     assert [rank["saves_all_amid"] for rank in told] == [[], []]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("programs")
 def test_a_state_read_amid_a_round_is_the_agreed_one_and_needs_no_warning(told: list[dict]) -> None:
@@ -63,6 +68,7 @@ def test_a_state_read_amid_a_round_is_the_agreed_one_and_needs_no_warning(told: 
     assert [rank["read amid a round"] for rank in told] == [0, 0]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("programs")
 def test_a_program_that_ends_amid_a_round_says_so(told: list[dict]) -> None:
@@ -71,6 +77,7 @@ def test_a_program_that_ends_amid_a_round_says_so(told: list[dict]) -> None:
     assert "no round has sent" not in second
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("programs")
 def test_rank_0_says_what_a_run_will_send_and_what_it_has_sent(told: list[dict]) -> None:

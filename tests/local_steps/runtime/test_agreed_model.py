@@ -35,6 +35,7 @@ def ranks() -> list[dict]:
     return two_ranks_of("agreed_program.py")
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("agreed")
 @pytest.mark.parametrize("program", PROGRAMS)
@@ -43,6 +44,7 @@ def test_two_ranks(ranks: list[dict], program: str) -> None:
     assert ranks[0][program] == ranks[1][program]
 
 
+@pytest.mark.in_ci("plain")
 @pytest.mark.parametrize("name", SETTINGS)
 def test_judging_shows_one_model_and_changes_nothing(name: str) -> None:
     method = {"H": 4, "inner": momentum, **SETTINGS[name]}
@@ -155,6 +157,7 @@ def normed() -> nn.Module:
     return nn.Sequential(nn.BatchNorm1d(6), net())
 
 
+@pytest.mark.in_ci("plain")
 @pytest.mark.parametrize("name", [*SETTINGS, "statistics", "fully overlapped"])
 def test_tensors_that_are_kept_from_a_state_follow_the_rounds(name: str) -> None:
     more = {"statistics": {"model": normed}, "fully overlapped": {"late": 4}}

@@ -57,7 +57,7 @@ def bits(workers: Sequence[Worker]) -> list[list[float]]:
     return [worker.optimizer.anchor.tolist() for worker in workers]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", METHODS)
 def test_a_timed_run_has_the_bits_of_one_with_those_H_by_rank(name: str) -> None:
     speeds = (0.1, 0.3, 1.0)
@@ -90,7 +90,7 @@ def test_a_timed_run_has_the_bits_of_one_with_those_H_by_rank(name: str) -> None
     assert bits(timed) == bits(plain)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_unequal_machines_take_95_percent_of_the_steps_that_they_could_alone() -> None:
     N, step, seconds = 8, 0.5, 10.0
     workers = [
@@ -139,7 +139,7 @@ def test_a_loop_that_counts_late_rounds_ends_at_the_same_one_on_all_ranks(at_mos
     assert max(report.local_steps for report in reports) <= at_most
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_as_if_finds_the_mean_of_the_workers_own_optima() -> None:
     """Each worker has an optimum of its own, at 1, 2 and 3, and takes 2, 8 and 20 steps."""
 
@@ -218,6 +218,7 @@ def test_workers_with_other_times_are_told_so_before_the_first_round() -> None:
         tw.LockStep([w.optimizer for w in workers])
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize("late", ["0", "auto"])
 def test_two_processes_of_unequal_speed_meet_by_the_clock(late: str, tmp_path: Path) -> None:

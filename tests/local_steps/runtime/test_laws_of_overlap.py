@@ -83,7 +83,7 @@ def all_equal(run: Run) -> bool:
     return all(torch.equal(first, other) for other in others)
 
 
-@pytest.mark.quick("gather", "sharded")
+@pytest.mark.in_ci("gather", "sharded")
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_neither_late_nor_in_turns_gives_the_bits_of_plain_rounds(name, monkeypatch) -> None:
     exchange, compressor = EXCHANGES[name]
@@ -97,17 +97,7 @@ def test_neither_late_nor_in_turns_gives_the_bits_of_plain_rounds(name, monkeypa
     assert [w.stats.as_dict() for w in plain.workers] == [w.stats.as_dict() for w in same.workers]
 
 
-@pytest.mark.quick("gather-1-1", "gather-3-2", "sharded-3-2")
-@pytest.mark.in_ci(
-    "gather-*",
-    "sharded-3-2",
-    "server, downlink-3-2",
-    "ring-1-1",
-    "marsit-0-2",
-    "all-reduce-4-4",
-    "gossip-3-2",
-    "choco-1-1",
-)
+@pytest.mark.in_ci("gather-1-1")
 @every
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_replicas_agree_and_every_update_is_sent_or_owed(name: str, late: int, F: int) -> None:
@@ -156,8 +146,7 @@ def test_a_late_mean_is_taken_up_as_the_formula_says() -> None:
     assert {worker.round for worker in run.workers} == {1}
 
 
-@pytest.mark.quick("3-2-2")
-@pytest.mark.in_ci("1-1-2", "0-2-3", "3-2-2")
+@pytest.mark.in_ci("3-2-2")
 @pytest.mark.parametrize("S", [2, 3])
 @every
 def test_ranks_that_hold_one_replica_stay_alike(S: int, late: int, F: int) -> None:
@@ -168,8 +157,7 @@ def test_ranks_that_hold_one_replica_stay_alike(S: int, late: int, F: int) -> No
     assert torch.equal(parted.vectors()[0], whole.vectors()[0])
 
 
-@pytest.mark.quick("5-1-1", "7-3-2")
-@pytest.mark.in_ci("5-*", "7-3-2", "8-4-4")
+@pytest.mark.in_ci("5-1-1", "7-3-2")
 @every
 @pytest.mark.parametrize("steps", [5, 7, 8])
 def test_a_saved_state_goes_on_in_the_same_bits(late: int, F: int, steps: int) -> None:
@@ -190,7 +178,7 @@ def test_a_saved_state_goes_on_in_the_same_bits(late: int, F: int, steps: int) -
         assert torch.equal(one, other)
 
 
-@pytest.mark.quick("2-1-*")
+@pytest.mark.in_ci("2-1-*")
 @pytest.mark.parametrize("policy", ["raise", "skip", "drop"])
 @pytest.mark.parametrize(("late", "F"), [(2, 1), (0, 2), (3, 2)])
 def test_a_nan_that_comes_late_is_heard_by_all(policy: str, late: int, F: int) -> None:
@@ -245,6 +233,7 @@ def test_what_cannot_be_is_refused_when_it_is_made(settings, why: str) -> None:
         Run(**settings)
 
 
+@pytest.mark.slow
 def test_a_rounded_residual_is_right_on_average_and_takes_two_bytes() -> None:
     vector = torch.tensor([1.0, -0.3, 1e-20, 0.0, 3.1e38, -7.7])
     draws = torch.stack([rounded(vector, tw.Key(0, n)) for n in range(4000)]).double()

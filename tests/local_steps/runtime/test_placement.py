@@ -25,6 +25,7 @@ def trained(fake, steps: int = 2, **settings) -> tuple[Script, tw.LocalSGD]:
     return own, optimizer
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("free", "settings", "chosen"),
     [
@@ -51,6 +52,7 @@ def test_it_takes_the_best_that_fits_and_keeps_what_was_set(free, settings, chos
         assert Times(*pacer.note(1)).blocks == ("waits" in chosen)
 
 
+@pytest.mark.exhaustive
 def test_a_narrowed_residual_has_the_bits_of_one_that_was_asked_for() -> None:
     found = []
     for free, settings in ((13, {}), (99, {"residual": "bfloat16"})):

@@ -44,10 +44,9 @@ def loaded(N: int, files: list[tuple[dict, dict]], **method) -> Run:
     return run
 
 
-@pytest.mark.in_ci("isoloco-*", "qsparse_local_sgd-*", "*-3")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("N", [1, 3, 4])
 @pytest.mark.parametrize("name", METHODS)
-@pytest.mark.slow
 def test_rank_0s_file_resumes_any_number_of_ranks(name: str, N: int, caplog) -> None:
     method = METHODS[name]
     before = Run(3, adam, **method).steps(STEPS)
@@ -175,7 +174,7 @@ def test_an_older_state_is_refused_if_no_rank_has_loaded_the_newest_model() -> N
         run.step()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["choco_sgd", "qsparse_async"])
 def test_workers_with_models_of_their_own_restart_from_one_that_has_loaded(name: str) -> None:
     before = Run(3, adam, **METHODS[name]).steps(STEPS)
@@ -233,7 +232,7 @@ class Sites(Run):
             backward(model, number // self.S, self.done)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("who", [(0, 1, 2, 3), (0, 1), (0, 1, 3)], ids=str)
 @pytest.mark.parametrize(("old", "new"), [(1, 2), (2, 1), (2, 2)])
 def test_a_state_loads_into_sites_of_another_size(old: int, new: int, who, caplog) -> None:
@@ -255,8 +254,8 @@ def test_a_state_loads_into_sites_of_another_size(old: int, new: int, who, caplo
     same_bits(vector(run.nets[0]), vector(run.nets[3]))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
-@pytest.mark.slow
 def test_loops_that_end_at_different_steps_get_an_error_and_do_not_hang(tmp_path) -> None:
     torchrun = forked.torchrun(2)
     program = Path(__file__).with_name("unequal_loops.py")

@@ -120,14 +120,12 @@ def test_a_model_on_a_device_ends_in_the_bits_of_one_on_the_host(settings: dict)
         assert torch.equal(a, b)
 
 
-@pytest.mark.in_ci("{'late': 2*", "{'outer_on*")
-@pytest.mark.quick("{'late': 1}")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "overlap",
     [{"late": 1}, {"late": 2, "fragments": 2, "residual": "bfloat16"}, {"outer_on": "cpu"}],
     ids=str,
 )
-@pytest.mark.slow
 def test_late_rounds_of_a_model_on_a_device_end_in_the_bits_of_the_host(overlap: dict) -> None:
     settings = {**SETTINGS["topk_qsgd_gather"], "H": 2, **overlap}
     with impostor(selfcheck=False):
@@ -152,7 +150,7 @@ def second_device_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     )
 
 
-@pytest.mark.quick("thinning")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "settings",
     [
@@ -164,8 +162,6 @@ def second_device_fails(monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 @pytest.mark.usefixtures("second_device_fails")
-@pytest.mark.in_ci("thinning", "sign_server")
-@pytest.mark.slow
 def test_a_rank_whose_device_fails_works_on_the_host_and_ends_in_the_same_bits(
     settings: dict,
 ) -> None:
@@ -183,9 +179,8 @@ def test_a_rank_whose_device_fails_works_on_the_host_and_ends_in_the_same_bits(
         assert torch.equal(a, b)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", tw.PRESETS)
-@pytest.mark.in_ci("qsparse_async", "qprsgd_ring")
 def test_every_preset_ends_in_the_bits_of_the_host(name: str) -> None:
     settings = tw.PRESETS[name]()
     settings["H"] = 1
@@ -215,7 +210,7 @@ def test_another_table_may_be_forced_on_a_device(table: str) -> None:
         assert torch.equal(a, b)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_only_what_is_said_leaves_the_device_and_never_the_vector() -> None:
     k = 5
     settings = {"compressor": tw.TopK(k=k, scope="global") >> tw.QSGD(bits=4), **FEEDBACK}
@@ -230,8 +225,7 @@ def test_only_what_is_said_leaves_the_device_and_never_the_vector() -> None:
     assert sum(sizes) < 2 * 2 * 4 * D / 4
 
 
-@pytest.mark.in_ci("TopK(density=0.1) >> QSGD(bits=4)-*")
-@pytest.mark.quick("*QSGD*")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("C", "most"),
     [
@@ -243,7 +237,6 @@ def test_only_what_is_said_leaves_the_device_and_never_the_vector() -> None:
     ],
     ids=repr,
 )
-@pytest.mark.slow
 def test_a_round_waits_for_the_device_four_times_at_most(
     C: tw.Compressor, most: dict, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -260,8 +253,7 @@ DEFAULT = tw.qsparse_local_sgd()
 RAGGED = ((20, 15), (0,), (7,), (190,))
 
 
-@pytest.mark.in_ci("2-1", "5-1")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("N", "round"),
     [
@@ -309,8 +301,7 @@ LIMITS = {
 """The first three are bytes a parameter. Codes of all entries take 0.25, and a mask 0.125."""
 
 
-@pytest.mark.in_ci("2")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("N", [2, pytest.param(5, marks=pytest.mark.slow)])
 def test_the_default_stays_on_the_device_and_only_what_is_sent_crosses(N: int) -> None:
     shapes = language_model(width=96, layers=2, words=1000)
@@ -334,8 +325,7 @@ def test_a_device_names_the_tensor_that_is_not_finite_in_a_later_slice(N: int, b
     assert not group.workers[1].residual.near.any()
 
 
-@pytest.mark.in_ci("torch.bfloat16")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=str)
 def test_a_round_in_place_takes_a_third_of_a_vector_at_most_beside_what_stays(
     dtype: torch.dtype,
@@ -368,7 +358,7 @@ def test_a_round_in_place_takes_a_third_of_a_vector_at_most_beside_what_stays(
         assert peak - cached < 3.3 * vector  # Parameters, anchor, residual.
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_refused_round_has_written_nothing_on_a_device() -> None:
     with impostor(selfcheck=False):
         cluster, params = workers(2, True, SETTINGS["topk_qsgd_gather"])
@@ -381,9 +371,8 @@ def test_a_refused_round_has_written_nothing_on_a_device() -> None:
         assert all(torch.equal(a, b) for a, b in zip(kept, ends(cluster), strict=True))
 
 
-@pytest.mark.in_ci("torch.bfloat16")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16], ids=str)
-@pytest.mark.slow
 def test_half_precision_rounds_in_place_are_those_of_the_host(dtype: torch.dtype) -> None:
     ended = []
     for far in (True, False):
@@ -426,10 +415,8 @@ QUANTIZERS = [
 ]
 
 
-@pytest.mark.quick("TwoLevel()")
-@pytest.mark.in_ci("TwoLevel()", "Sign()")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("Q", QUANTIZERS, ids=repr)
-@pytest.mark.slow
 def test_a_device_finds_what_is_not_finite_by_the_scales(Q: tw.Compressor) -> None:
     spans = Spans(("a", "b"), ((40,), (30,)))
     with impostor(selfcheck=False):
@@ -443,7 +430,7 @@ def test_a_device_finds_what_is_not_finite_by_the_scales(Q: tw.Compressor) -> No
                     assert int.from_bytes(frame[HEADER:], "little") == 1
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_what_a_device_finds_broken_is_told_in_the_words_of_the_host() -> None:
     C, spans = tw.TopK(k=9) >> tw.QSGD(bits=4, coding="fixed"), Spans.of(900)
     body = b"form" + pack(C.compress(torch.randn(900), tw.Key(0)), C)
@@ -465,7 +452,7 @@ def test_what_a_device_finds_broken_is_told_in_the_words_of_the_host() -> None:
             assert read(bytes(broken), CUDA) == read(bytes(broken), host.CPU)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_codes_of_a_device_go_as_they_are_packed_where_the_line_is_fast() -> None:
     C, v = tw.QSGD(bits=4), torch.randn(4000).pow(5)
     near = C.compress(v, tw.Key(0))

@@ -88,10 +88,7 @@ def maker(inner, **arguments):
     return lambda seed: Run(N, inner, lambda: net(seed), **arguments)
 
 
-@pytest.mark.quick("adam-qsparse_local_sgd-*")
-@pytest.mark.in_ci(
-    "momentum-*-Average()", "adam-qsparse_async-Nesterov()", "adam-choco_sgd-Nesterov()"
-)
+@pytest.mark.in_ci("adam-qsparse_local_sgd-Average()")
 @pytest.mark.parametrize("outer", OUTERS, ids=repr)
 @pytest.mark.parametrize("name", PRESETS)
 @pytest.mark.parametrize("inner", [adam, momentum])
@@ -105,7 +102,7 @@ def test_every_preset_resumes_in_the_same_bits_from_any_step(inner, name, outer)
     resumes(maker(inner, **{**PRESETS[name], "outer": outer}))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "arguments",
     [
@@ -122,7 +119,7 @@ def test_memory_draws_and_schedules_resume_in_the_same_bits(arguments) -> None:
     resumes(maker(adam, **arguments))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float64])
 def test_a_model_that_rounds_the_anchor_resumes_in_the_same_bits(dtype) -> None:
     resumes(
@@ -137,7 +134,7 @@ def test_a_model_that_rounds_the_anchor_resumes_in_the_same_bits(dtype) -> None:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("inner", [torch.optim.AdamW, torch.optim.Adagrad, torch.optim.RMSprop])
 def test_other_inner_optimizers_resume_in_the_same_bits(inner) -> None:
     resumes(maker(lambda p: inner(p, lr=0.01), **PRESETS["qsparse_local_sgd"]))

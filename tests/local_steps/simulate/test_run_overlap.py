@@ -17,13 +17,7 @@ LINK = tw.Link.parse("1mbit,5ms")
 every = pytest.mark.parametrize(("late", "F"), [(0, 1), (3, 1), (0, 2), (4, 2), (8, 4)])
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci(
-    "*own=*-Ring*-4-2",
-    "*own=*-Gossip*-3-1",
-    "Compute(step=0.01)-Ring*-0-1",
-    "Compute(step=0.01)-Ring*-8-4",
-)
+@pytest.mark.exhaustive
 @every
 @pytest.mark.parametrize("exchange", [tw.Ring("two-phase"), tw.Gossip()], ids=repr)
 @pytest.mark.parametrize(

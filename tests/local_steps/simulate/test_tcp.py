@@ -56,7 +56,7 @@ def test_a_plan_counts_tcp_and_needs_more_local_steps_with_loss() -> None:
     assert clean.H_needed < lossy.H_needed
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("N", [3, 6, 20])
 def test_batchnorm_adds_the_bytes_that_real_rounds_send(N: int) -> None:
     layers, channels, workers = 48, 256, []

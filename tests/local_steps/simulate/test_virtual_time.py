@@ -138,8 +138,7 @@ METHODS = [
 ]  # fmt: skip
 
 
-@pytest.mark.quick("2-1-Auto*")
-@pytest.mark.in_ci("13-3-*", "40-2-Auto*", "13-None-Auto*")
+@pytest.mark.in_ci("2-1-Auto*")
 @pytest.mark.parametrize("preset", METHODS, ids=lambda p: repr(p["exchange"]))
 @pytest.mark.parametrize(("N", "cores"), [(2, 1), (13, None), (13, 3), (40, 2)])
 def test_the_compiled_clock_is_the_engines_to_the_last_bit(preset, N, cores) -> None:
@@ -202,7 +201,7 @@ TRAINED = [
 ]  # fmt: skip
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("preset", TRAINED, ids=lambda p: repr(p["exchange"]))
 def test_training_in_virtual_time_ends_in_the_bits_of_lock_step(preset) -> None:
     N, rounds = 5, 4
@@ -288,7 +287,7 @@ def test_a_picture_changes_no_time() -> None:
     assert run_sizes(method, [LINK] * 6, 4, compute, timeline=Timeline()) == plain
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_bytes_of_a_worker_are_flat_in_N_for_ring_and_gossip() -> None:
     def busiest(exchange, C, N, d):
         return max(run_sizes(Method(exchange, Sizes(C, d), 1), [LINK] * N, 1, Compute(0.1)).sent)

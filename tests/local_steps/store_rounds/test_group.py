@@ -129,7 +129,7 @@ def in_lock_step(lr: tuple[float, ...] = (0.1,) * N, **more: Any) -> list[float]
     return list(workers[0].anchor.tolist())
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "kind", ["folder", pytest.param("memory", marks=pytest.mark.slow), "like s3"]
 )
@@ -153,7 +153,7 @@ def test_a_run_has_the_bits_of_lock_step_wherever_its_objects_are(
         assert LikeS3.requests["HEAD"] == 0
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_run_over_s3_has_the_bits_of_lock_step(s3: dict[str, Any]) -> None:
     ended = together("s3://runs/a", options=s3)
     anchors = {rank: worker.anchor.tolist() for rank, worker in ended.items()}
@@ -161,6 +161,7 @@ def test_a_run_over_s3_has_the_bits_of_lock_step(s3: dict[str, Any]) -> None:
     assert newest_model(open_store("s3://runs/a", s3))[0] == ROUNDS
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_file_goes_to_s3_in_parts_of_one_size(s3: dict[str, Any], monkeypatch) -> None:
     kind, parts = pytest.importorskip("s3fs").S3File, []
@@ -182,7 +183,7 @@ def test_a_file_goes_to_s3_in_parts_of_one_size(s3: dict[str, Any], monkeypatch)
     assert b"".join(bytes([n]) * n * MiB for n in (6, 7, 3)) in (store.get("file.tws") or b"")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_store_that_is_away_is_waited_for(caplog: pytest.LogCaptureFixture) -> None:
     away = [0]
 
@@ -230,7 +231,7 @@ def test_a_store_that_ignores_how_to_create_is_found_out(caplog: pytest.LogCaptu
     assert "rank 1: the store lets two workers create the same object" in caplog.text
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_steps_go_on_while_updates_are_on_their_way(tmp_path: Path) -> None:
     ended = together(tmp_path, late="auto", H=tw.Timed(seconds=0.2, at_most=20))
     first = newest_model(open_store(tmp_path))[1]["0.weight"].reshape(-1).tolist()
@@ -345,7 +346,7 @@ def test_workers_whose_frozen_weights_differ_are_refused(tmp_path: Path) -> None
         optimizer_of(1)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("limit", [1.0, tw.DropAbove(2.0)])
 def test_a_worker_that_sends_too_much_is_held_back_as_over_a_process_group(
     limit, tmp_path: Path

@@ -443,6 +443,7 @@ def test_a_worker_that_dies_amid_the_mean_is_not_waited_for_for_ever(tmp_path, c
 # The doctor.
 
 
+@pytest.mark.in_ci("-0-conditional writes: yes")
 @pytest.mark.parametrize(
     ("refused", "code", "words"),
     [
@@ -517,7 +518,7 @@ def test_a_worker_stores_the_run_again_also_amid_its_wait(refilling, clock, tmp_
     assert first.train(7) == exported(tmp_path) == machine(tmp_path, 1, seed=1).train(7)
 
 
-@pytest.mark.in_ci("0", "9")
+@pytest.mark.in_ci("0")
 @pytest.mark.parametrize("rounds_of_second", [0, 6, 8, 9, 12])
 def test_workers_at_different_rounds_end_with_one_model(refilling, tmp_path, rounds_of_second):
     first, second, empty = refilling

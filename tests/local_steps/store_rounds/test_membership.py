@@ -80,8 +80,7 @@ def test_nobody_waits_for_ever_for_rank_0_where_it_alone_ends_rounds() -> None:
     assert "has waited for rank 0 for over 100 s" in str(world.lives[1].error)
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci("2-40", "5-60")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("seed", "rounds"),
     [

@@ -30,8 +30,7 @@ def test_a_calm_run_has_all_on_every_list_and_writes_little() -> None:
     assert (puts - start_and_end) / (N * world.rounds) <= 2
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci("1", "9", "17", "25", "37", "45", "53")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("at", each(range(CALLS), quick=25))
 def test_a_death_between_any_two_calls(at: int) -> None:
     for number, what in enumerate(("dies", "dies after")):
@@ -42,7 +41,7 @@ def test_a_death_between_any_two_calls(at: int) -> None:
             world.check()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("at", each(range(0, CALLS, 3), quick=15))
 def test_a_creation_whose_answer_is_lost(at: int) -> None:
     for victim in range(N):
@@ -52,6 +51,8 @@ def test_a_creation_whose_answer_is_lost(at: int) -> None:
         world.check()
 
 
+@pytest.mark.slow
+@pytest.mark.in_ci("28")
 @pytest.mark.parametrize("at", each(range(18, 38), quick=28))
 def test_a_worker_that_sleeps_until_its_round_is_removed(at: int) -> None:
     world = World((Fault(1, at, "sleeps", 60.0),), rounds=22)

@@ -89,7 +89,8 @@ METHODS = {
 }
 
 
-@pytest.mark.quick("default")
+@pytest.mark.slow
+@pytest.mark.in_ci("default")
 @pytest.mark.parametrize("method", METHODS)
 def test_master_weights_change_no_bit(method) -> None:
     kinds = ["plain", "masters", "listed masters", "flat masters"]
@@ -97,7 +98,7 @@ def test_master_weights_change_no_bit(method) -> None:
     assert [torch.equal(plain, each) for each in others] == [True] * 3
 
 
-@pytest.mark.quick("default", "late")
+@pytest.mark.in_ci("default", "late")
 @pytest.mark.parametrize("method", METHODS)
 def test_steps_that_undo_the_rounds_stop_the_run(method) -> None:
     with pytest.raises(tw.ConfigError, match="the step of HiddenMasters undoes each round"):
@@ -139,7 +140,7 @@ def test_a_write_to_one_entry_is_neither_lengthened_nor_spread() -> None:
     assert (pair.train(3) - before).abs().max() < 1e-4
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", ["default", "sites"])
 def test_a_mask_after_each_step_holds_exactly_and_resumes(method) -> None:
     pair, again = (Pair("AdamW", **METHODS[method]) for _ in range(2))

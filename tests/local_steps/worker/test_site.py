@@ -65,7 +65,7 @@ def equal(a: nn.Module, b: nn.Module) -> bool:
     return all(torch.equal(p, q) for p, q in zip(a.parameters(), b.parameters(), strict=True))
 
 
-@pytest.mark.in_ci("2-Gather*", "3-Gather*", "2-Ring*")
+@pytest.mark.in_ci("2-Gather(feedback=Feedback())")
 @pytest.mark.parametrize(
     "exchange", [tw.Gather(), tw.Server(), tw.Ring("gather", tw.Feedback())], ids=repr
 )
@@ -80,7 +80,7 @@ def test_what_loses_nothing_ends_in_the_bits_of_ranks_that_hold_all(exchange, S)
     assert sum(w.stats.uplink for w in workers[:S]) == one.stats.uplink + headers
 
 
-@pytest.mark.quick("gather", "sharded")
+@pytest.mark.in_ci("gather", "sharded")
 @pytest.mark.parametrize("name", EXCHANGES)
 def test_ranks_of_a_site_hold_one_model_after_rounds_of_every_exchange(name: str) -> None:
     exchange, compressor = EXCHANGES[name]

@@ -61,7 +61,7 @@ def all_equal(run: Run) -> Tensor:
     return held(run.nets[0])
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("exchange", EXCHANGES, ids=repr)
 @pytest.mark.parametrize("N", [2, 5])
 def test_a_round_gives_all_ranks_the_mean_and_leaves_the_weights_as_they_were(exchange, N) -> None:
@@ -145,7 +145,7 @@ def waits_of_a_round(run: Run) -> list[int]:
     return waits
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("exchange", EXCHANGES[:4], ids=repr)
 @pytest.mark.parametrize(("N", "more"), [(2, 0), (4, 0), (5, 1)])
 def test_up_to_four_ranks_wait_no_more_often_and_more_ranks_once(exchange, N, more) -> None:
@@ -226,6 +226,7 @@ def test_statistics_that_are_not_finite_neither_raise_nor_spread_nor_stay(caplog
     assert caplog.text.count("'1.running_mean' hold a NaN or an infinity") == 1
 
 
+@pytest.mark.in_ci("3-skip")
 @pytest.mark.parametrize("policy", ["skip", "drop"])
 @pytest.mark.parametrize("N", [3, 5])
 def test_statistics_are_left_out_with_the_update_that_they_belong_to(policy, N, caplog) -> None:
@@ -274,6 +275,7 @@ def with_table(dtype: torch.dtype = torch.float32, persistent: bool = True) -> n
     return model
 
 
+@pytest.mark.in_ci("in place-dtype0")
 @pytest.mark.parametrize("dtype", [torch.float32, torch.int64])
 @pytest.mark.parametrize("change", CHANGES)
 def test_another_buffer_that_changes_is_named_once_and_left_alone(change: str, dtype) -> None:

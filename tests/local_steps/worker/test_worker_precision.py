@@ -41,7 +41,7 @@ def arguments(method) -> dict:
     return dict(zip(("compressor", "exchange", "outer"), method, strict=True))
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", METHODS, ids=repr)
 @pytest.mark.parametrize("dtype", HALVES)
 def test_replicas_of_half_precision_are_identical(dtype, method) -> None:
@@ -55,7 +55,7 @@ def test_replicas_of_half_precision_are_identical(dtype, method) -> None:
         close(vector(run.nets[0]).float(), vector(net(dtype=dtype)).float(), 1e-3)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", METHODS, ids=repr)
 @pytest.mark.parametrize("dtype", HALVES)
 def test_without_a_gradient_nothing_is_said_and_nothing_is_owed(dtype, method) -> None:
@@ -73,7 +73,7 @@ def test_without_a_gradient_nothing_is_said_and_nothing_is_owed(dtype, method) -
     assert run.shells[0].round == 4
 
 
-@pytest.mark.quick("*-Gather(*")
+@pytest.mark.in_ci("*-Gather(*")
 @pytest.mark.parametrize("exchange", [tw.Gather(), tw.Sharded(), tw.Server()], ids=repr)
 @pytest.mark.parametrize("dtype", HALVES)
 def test_the_rounding_of_an_anchor_between_two_halves_is_not_said(dtype, exchange) -> None:
@@ -192,7 +192,7 @@ def trained_on_noise(method, start: nn.Module) -> torch.Tensor:
     return run.shells[0].anchor
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("method", DEFAULTS, ids=repr)
 @pytest.mark.parametrize("dtype", [torch.float64, torch.bfloat16])
 def test_the_default_dtype_changes_no_bit(dtype, method) -> None:

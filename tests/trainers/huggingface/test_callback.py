@@ -27,6 +27,7 @@ def whole(
     return folder, *run(PROGRAM, folder, 10)
 
 
+@pytest.mark.exhaustive
 def test_ranks_end_with_one_model_that_has_learned(whole) -> None:
     _, ranks, _ = whole
     assert torch.equal(ranks[0]["model"], ranks[1]["model"])
@@ -35,6 +36,7 @@ def test_ranks_end_with_one_model_that_has_learned(whole) -> None:
     assert ranks[0]["rounds"] == 4
 
 
+@pytest.mark.exhaustive
 def test_no_gradient_crosses_beside_the_updates(whole) -> None:
     _, ranks, crossed = whole
     if crossed is None:
@@ -44,6 +46,7 @@ def test_no_gradient_crosses_beside_the_updates(whole) -> None:
     assert sent < crossed < sent + 2 * gradients, (sent, crossed, gradients)
 
 
+@pytest.mark.exhaustive
 def test_the_trainers_logs_have_rounds_and_bytes(whole) -> None:
     _, ranks, _ = whole
     logs = ranks[0]["logs"]

@@ -25,7 +25,7 @@ def ranks(folder: Path, job: str, **given: Any) -> tuple[list[Any], str]:
         return run.values(Job(JOBS, job), **given), run.logs[0]
 
 
-@pytest.mark.in_ci("Trainer-True", "Lightning-False")
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts bytes as Linux does")
 @pytest.mark.parametrize("adapters", [True, False])
 @pytest.mark.parametrize("trainer", ["Trainer", "Lightning", "Accelerate"])
@@ -36,6 +36,7 @@ def test_what_both_ranks_have_is_not_sent(tmp_path, trainer, adapters) -> None:
     assert "whole model" not in log
 
 
+@pytest.mark.exhaustive
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts bytes as Linux does")
 def test_an_accelerator_that_has_sent_the_model_is_named(tmp_path) -> None:
     (_, second), log = ranks(tmp_path, "starts", trainer="Accelerate", adapters=True, skips=False)
@@ -43,11 +44,13 @@ def test_an_accelerator_that_has_sent_the_model_is_named(tmp_path) -> None:
     assert re.search(r"has sent rank 0's whole model, 2\.8 MB.*skip_broadcast", log)
 
 
+@pytest.mark.exhaustive
 def test_each_machine_resumes_a_whole_model_from_its_own_disk(tmp_path) -> None:
     (first, second), _ = ranks(tmp_path, "own_disk")
     assert first == second
 
 
+@pytest.mark.exhaustive
 def test_the_figures_for_trls_logs_wait_for_nobody(tmp_path) -> None:
     found, log = ranks(tmp_path, "sft", weighted=False)
     assert [rank["sent"] for rank in found] == [[0] * 4] * 2
@@ -55,6 +58,7 @@ def test_the_figures_for_trls_logs_wait_for_nobody(tmp_path) -> None:
     assert "sends something" not in log
 
 
+@pytest.mark.exhaustive
 def test_a_loss_that_gathers_keeps_its_meaning(tmp_path) -> None:
     found, log = ranks(tmp_path, "sft", weighted=True)
     assert [rank["weights"] for rank in found] == [pytest.approx([n / 3] * 4) for n in (1, 2)]
@@ -63,6 +67,7 @@ def test_a_loss_that_gathers_keeps_its_meaning(tmp_path) -> None:
     assert "Counted's compute_loss and training_step" in log
 
 
+@pytest.mark.exhaustive
 def test_kto_gathers_from_all_ranks(tmp_path) -> None:
     found, log = ranks(tmp_path, "kto")
     assert [set(sizes) for sizes in found] == [{2}, {2}]
@@ -70,6 +75,7 @@ def test_kto_gathers_from_all_ranks(tmp_path) -> None:
     assert "KTOTrainer's compute_loss and training_step" in log
 
 
+@pytest.mark.exhaustive
 def test_a_reference_model_follows_the_policy_only_after_a_round(tmp_path) -> None:
     job = Job(JOBS, "reference_follows")
     with run_of("process group", tmp_path) as run:
@@ -80,6 +86,7 @@ def test_a_reference_model_follows_the_policy_only_after_a_round(tmp_path) -> No
         assert re.match(r"ConfigError: .*frozen tensor 'ref_model\..*after a round", ended.error)
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("trainer", ["Trainer", "Lightning"])
 def test_datasets_of_unequal_length_are_refused(tmp_path, trainer) -> None:
     with run_of("process group", tmp_path) as run:
@@ -87,17 +94,20 @@ def test_datasets_of_unequal_length_are_refused(tmp_path, trainer) -> None:
             assert re.match(r"ConfigError: rank 0 has 8 steps.* 1 has 14.*max_steps", ended.error)
 
 
+@pytest.mark.exhaustive
 def test_loaders_of_unequal_length_are_named(tmp_path) -> None:
     _, log = ranks(tmp_path, "unequal_data", trainer="Accelerate")
     assert "rank 0 has 8 batches in its first loader, and rank 1 has 14" in log
 
 
+@pytest.mark.exhaustive
 def test_the_weights_of_a_loss_are_trained_together(tmp_path) -> None:
     (first, second), _ = ranks(tmp_path, "loss_with_weights")
     assert first == second
     assert first[0] < 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("turns", ["dooddood", "ddooddoo", "doddddddd"])
 def test_adapters_that_take_turns_both_train_and_end_equal(tmp_path, turns) -> None:
     (first, second), _ = ranks(tmp_path, "adapters_in_turns", turns=turns)
@@ -105,6 +115,7 @@ def test_adapters_that_take_turns_both_train_and_end_equal(tmp_path, turns) -> N
     assert all(map(any, first.values()))
 
 
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("attach", [False, True])
 @pytest.mark.parametrize("kind", ["SGD", "Averaging", "ZeroRedundancyOptimizer"])
 def test_an_inner_optimizer_that_sends_is_named_once(tmp_path, kind, attach) -> None:

@@ -21,6 +21,7 @@ pytestmark = [
 ]
 
 
+@pytest.mark.exhaustive
 def test_only_updates_cross_and_a_run_goes_on_in_the_same_bits(tmp_path) -> None:
     (tmp_path / "again").mkdir()
     ranks, crossed = run(PROGRAM, tmp_path, 12)

@@ -19,6 +19,7 @@ def messages(N, job, **args):
         return list(ranks.messages())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
 def test_frames_share_the_receivers_downlink_and_wait_for_the_latency(jobs):
@@ -30,6 +31,7 @@ def test_frames_share_the_receivers_downlink_and_wait_for_the_latency(jobs):
     assert min(m["seconds"] for m in said) <= wanted + SLACK
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
 def test_a_faster_downlink_takes_the_frames_of_several_at_once(jobs):
@@ -69,6 +71,7 @@ def test_what_all_say_to_all_in_one_turn_shares_each_line_once(monkeypatch):
     assert waited == [pytest.approx((N - 1) * link.seconds(n) + 0.01)] * N
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
 def test_a_reduce_takes_as_long_as_a_ring(jobs):
@@ -78,10 +81,10 @@ def test_a_reduce_takes_as_long_as_a_ring(jobs):
     assert wanted - 1e-3 <= min(m["seconds"] for m in said) <= wanted + SLACK
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
 @pytest.mark.parametrize("preset", ["qsparse_local_sgd", "qprsgd_gossip", "vanilla"])
-@pytest.mark.in_ci("qsparse_local_sgd")
 def test_a_link_with_jitter_and_loss_changes_no_bit_and_no_count(jobs, preset):
     said = messages(3, jobs("trains"), link="100mbit,1ms,jitter=3ms,loss=5%", preset=preset)
     for rank in range(3):
@@ -89,6 +92,7 @@ def test_a_link_with_jitter_and_loss_changes_no_bit_and_no_count(jobs, preset):
         assert {**plain, "rank": 0} == {**paced, "rank": 0}
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
 def test_a_frame_that_is_dropped_is_an_error_of_the_round_where_nothing_can_go_on(jobs):

@@ -198,7 +198,7 @@ def trained(model, method, rank, group):
     return optimizer.anchor.clone()
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("method", "d"),
     [

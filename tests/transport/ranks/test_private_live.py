@@ -15,6 +15,7 @@ def messages():
     return run
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
 def test_rounds_over_gloo_have_the_same_bits_with_a_key(messages, tmp_path):
@@ -27,6 +28,7 @@ def test_rounds_over_gloo_have_the_same_bits_with_a_key(messages, tmp_path):
         assert len({digest for _, digest in found}) == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
 @pytest.mark.parametrize("without", [0, 1])

@@ -43,6 +43,7 @@ def tiny(tmp_path_factory):
     return folder, out, json.loads((folder / "r.json").read_text())
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("demo")
 def test_demo_compares_all_methods_and_writes_json_picture_and_log(tiny):
@@ -57,6 +58,7 @@ def test_demo_compares_all_methods_and_writes_json_picture_and_log(tiny):
     assert str(folder) not in (folder / "r.json").read_text()
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("demo")
 def test_demo_counts_ddp_as_a_ring_all_reduce_of_every_gradient(tiny):
@@ -68,6 +70,7 @@ def test_demo_counts_ddp_as_a_ring_all_reduce_of_every_gradient(tiny):
     assert ddp["ratio"] == ddp["fewer_than_ddp"] == 1
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.xdist_group("demo")
 def test_demo_leaves_equal_replicas_and_compresses(tiny):
@@ -152,6 +155,7 @@ def wait_for(there, process, seconds=240):
         time.sleep(0.05)
 
 
+@pytest.mark.exhaustive
 def test_the_split_is_the_seeds_and_covers_all_digits(tmp_path):
     files = [tmp_path / f"{n}.npz" for n in range(3)]
     for file, seed in zip(files, (0, 0, 1), strict=True):

@@ -56,6 +56,7 @@ def test_a_wrong_link_is_refused_before_anything_runs(capsys) -> None:
     assert not capsys.readouterr().out
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.usefixtures("forked_ranks")
 def test_a_run_that_fails_ends_the_demo_and_shows_its_error(capsys) -> None:

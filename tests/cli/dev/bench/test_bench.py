@@ -23,7 +23,7 @@ FIELDS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_every_operation_is_timed_and_weighed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

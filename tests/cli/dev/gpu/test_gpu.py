@@ -28,8 +28,7 @@ def test_without_a_gpu_it_says_so_and_ends_with_0(capsys, tmp_path, monkeypatch)
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.in_ci("parameters", "speed")
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", [part.name for part in PARTS if part.N == 1])
 @pytest.mark.filterwarnings("ignore::RuntimeWarning")
 def test_a_part_runs_and_finds_nothing_wrong_here(name: str) -> None:

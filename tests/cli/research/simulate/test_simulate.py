@@ -19,7 +19,7 @@ def run(arguments, capsys):
     return stop.value.code or 0, said.out, said.err
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_it_trains_for_real_and_draws_who_computes(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     said = "--workers 4 --rounds 5 --H 2 --spread 0.3 --json r.json --picture p.png"
@@ -90,7 +90,7 @@ def test_sizes_only_says_so_and_is_the_same_again(tmp_path, capsys, monkeypatch)
         assert results[0][field] == results[1][field]
 
 
-@pytest.mark.quick("sizes")
+@pytest.mark.in_ci("sizes")
 @pytest.mark.parametrize("more", [[], ["--params", "7850"]], ids=["real", "sizes"])
 def test_late_rounds_leave_machines_less_time_to_wait(more, tmp_path, capsys, monkeypatch) -> None:
     monkeypatch.chdir(tmp_path)
@@ -141,7 +141,7 @@ def test_workers_of_several_ranks_learn_the_same_and_share_a_line(tmp_path, caps
     assert two["frames"] == sizes["frames"]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
@@ -170,6 +170,7 @@ def test_a_wrong_argument_is_refused_with_a_right_one(
     assert said in err.splitlines()[-1]
 
 
+@pytest.mark.exhaustive
 @pytest.mark.network
 def test_ctrl_c_leaves_a_readable_log(tmp_path):
     command = thinwire("simulate", "--rounds", "100000")

@@ -56,8 +56,7 @@ def test_it_reports_the_cost_to_the_target(folder: Path, tmp_path: Path, capsys)
     assert events[-1] == "end"
 
 
-@pytest.mark.slow
-@pytest.mark.in_ci("qsparse_local_sgd", "qsparse_async", "qprsgd_gossip")
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("preset", tw.PRESETS)
 def test_every_preset_trains_and_the_same_seed_gives_the_same_figures(folder, preset) -> None:
     setting = Setting(preset=preset, H=1, workers=4, max_steps=16, target_error=0.0)
@@ -78,7 +77,7 @@ def test_plain_and_gzipped_files_are_the_same(folder: Path) -> None:
 CUT = gzip.compress(idx(torch.zeros(300, 28, 28)), mtime=0)[:60]
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "content", "says"),
     [
@@ -107,7 +106,7 @@ def test_missing_and_broken_files_are_one_sentence(
     assert error.startswith("thinwire: ")
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("options", "says"),
     [
@@ -126,7 +125,7 @@ def test_wrong_options_are_one_sentence(folder, options, says: str, tmp_path, ca
     assert says in capsys.readouterr().err
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 def test_a_run_with_snapshots_goes_on_where_it_was_and_counts_on(folder, tmp_path) -> None:
     def trained(max_steps: int, where: str | None) -> dict:
         setting = Setting(H=2, workers=3, max_steps=max_steps, target_error=0.0)

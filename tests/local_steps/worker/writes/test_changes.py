@@ -50,7 +50,7 @@ def load_data(model: torch.nn.Module, weights: torch.nn.Module) -> None:
         p.data.copy_(q.data)
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", [load, load_data])
 @pytest.mark.parametrize("method", EVERY)
 def test_weights_loaded_before_the_first_step_are_kept(method: str, how) -> None:
@@ -107,7 +107,7 @@ def test_weights_that_are_swapped_and_put_back_change_nothing() -> None:
     same_bits(run.shells[0].stats.totals(), other.shells[0].stats.totals())
 
 
-@pytest.mark.slow
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("amid", [False, True])
 @pytest.mark.parametrize("method", TOGETHER)
 def test_a_frozen_layer_stays_and_an_unfrozen_one_joins(method: str, amid: bool) -> None:
