@@ -120,8 +120,9 @@ figures for join mode.
 ## The host of a joined machine
 
 A machine of eight ranks trains a GPT-2 with a machine of one rank, through an
-encrypted folder. It runs torch's CUDA build on [a mock of the GPUs](../../tests/cuda/README.md),
-with the compressor of a settled run, and without orthogonalization, which runs on the GPUs.
+encrypted folder. It runs torch's CUDA build on
+[a mock of the GPUs](../../tests/integration/cuda/README.md), with the compressor of a settled run,
+and without orthogonalization, which runs on the GPUs.
 
 Figures are bytes for each parameter. The first is the most that one rank copies to its GPU in a
 round. The others are memory on the host: the sum of each rank's peak, without the temporaries of

@@ -48,7 +48,7 @@ thinwire implements [Qsparse-local-SGD](https://arxiv.org/abs/1906.02367), by Ba
 and Diggavi, and [QPRSGD](https://arxiv.org/abs/2004.09125), by Wu and others. In both, each worker
 takes H steps alone, and then sends the compressed change of its weights: that is a *round*.
 The commands below run in a clone, after `pip install .`, and need no dataset."""
-SRC = "../../src/thinwire"
+SRC = "../../src/thinwire/algorithm"
 
 
 def _files(*names: str) -> str:
@@ -66,7 +66,7 @@ QSPARSE_CODE = (
     (
         "Algorithm 1, synchronous",
         "`--preset qsparse_local_sgd`",
-        _files("algorithm/one_round", "exchange/gather"),
+        _files("one_round", "exchange/gather"),
     ),
     ("its master", "`exchange=tw.Server()`", _files("exchange/server")),
     (
