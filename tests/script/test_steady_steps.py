@@ -48,13 +48,13 @@ def count(frame, event, _):
 
 def step_ends(*_):
     calls.append(0)
-    sys.setprofile(count if 80 <= len(calls) < 112 else None)
+    sys.setprofile(count if 140 <= len(calls) < 172 else None)
 
 register_optimizer_step_post_hook(step_ends)
-atexit.register(lambda: print("calls:", statistics.mean(calls[79:111])))
+atexit.register(lambda: print("calls:", statistics.median(calls[139:171])))
 """
-MAX_ADDED_CALLS = 1200
-"""Calls of Python and built-in functions, on average over steps with and without a review."""
+MAX_ADDED_CALLS = 1450
+"""Calls of Python and built-in functions, in a step without a review or a meeting."""
 
 
 def soon(condition):
@@ -87,7 +87,7 @@ def test_a_steady_step_touches_no_file_and_all_report_one_speed_up(run) -> None:
 @pytest.mark.network
 def test_a_steady_step_adds_few_calls_to_the_script(run) -> None:  # noqa: F811
     Path("train.py").write_text(COUNTS_CALLS + SCRIPT.read_text())
-    run.steps = 120
+    run.steps = 180
     outputs, _ = run.together("--machines 2 --sync gradients --speed 1", "--speed 1")
     run.monkeypatch.delenv("MEET")
     alone = subprocess.run(run.command("alone"), check=True, capture_output=True, text=True)

@@ -27,7 +27,6 @@ NO_PATCHES = {
     "script.libraries.torch:patch", "script.libraries.deepspeed.engine:make_optimizer",
     "transport.listener.store:_connected", "local_steps.worker.whole:__init__",
     "base.tensor_file:_filled", "base.torch_archive:_build",
-    "script.join_mode.data.loaders:inside_loader",
     "base.platforms.keeper:wait", "base.platforms.posix:exit_like", "base.platforms.posix_tree:run",
     "base.platforms.posix_tree:_wait_until_readable", "base.platforms.windows:lock",
     "base.platforms.windows_tree:run", "base.platforms.linux:limit_retransmissions",

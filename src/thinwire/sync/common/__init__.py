@@ -5,4 +5,5 @@ batches.py    cuts a loader's batch into shares
 objects.py    the user's objects, as the state that a joining machine receives
 memory.py     checks that the GPU has room for the gradient buffers
 skips.py      lets any optimizer skip a step whose gradient is not finite
+step_log.py   writes the file of --log
 """

@@ -11,6 +11,7 @@ from thinwire.base.encryption import read_key_file
 from thinwire.base.traffic import Traffic
 from thinwire.coordination.machine.identity import MachineId
 from thinwire.errors import ConfigError
+from thinwire.sync.common.step_log import StepLog
 from thinwire.transport.listener.address import SCHEME, Address
 from thinwire.transport.peers.dialer import Dialer
 from thinwire.transport.peers.tcp import TcpNetwork
@@ -60,6 +61,10 @@ class MachineOptions:
             settings=options.get("settings", {}),
             keeps_machines=bool(join.get("sync")),
         )
+
+    def step_log(self, parameters: int) -> StepLog | None:
+        """Returns what writes the file of `--log`, for a model with so many trained parameters."""
+        return StepLog(Path(self.log), parameters) if self.log else None
 
     def network(self, traffic: Traffic) -> TcpNetwork:
         """Returns what connects this process to those of other machines."""

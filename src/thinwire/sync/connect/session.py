@@ -138,10 +138,9 @@ class Session:
         )
         stepping = StepperOptions(
             device=self._objects.device,
-            parameters=sum(p.numel() for p in self._objects.trained()),
             advice=ADVICE,
             speed=options.speed,
-            log=options.log,
+            log=options.step_log(sum(p.numel() for p in self._objects.trained())),
             averages_statistics=self._shares_buffers,
         )
         self._stepper = Stepper(

@@ -2,5 +2,4 @@
 
 stepper.py    everything between a complete gradient and the next step; start here
 summary.py    what the log says about the bits, the forecast and the speedup
-step_log.py   writes the file of --log
 """

@@ -20,7 +20,6 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from pathlib import Path
 from typing import NamedTuple, Protocol
 
 import torch
@@ -30,6 +29,7 @@ from torch import Tensor
 from thinwire.algorithm.step_report import StepReport
 from thinwire.base.own_time import OWN_TIME
 from thinwire.base.platforms import linux
+from thinwire.coordination.machine.channel import Status
 from thinwire.coordination.membership.status import StatusTracker
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.plans.ratio import Workload
@@ -54,7 +54,6 @@ from thinwire.sync.reducer.skips import SkipWatch
 from thinwire.sync.reducer.statistics import read_statistics, write_statistics
 from thinwire.sync.state.drift import check_of
 from thinwire.sync.state.repair import Occasion
-from thinwire.sync.stepper.step_log import LoggedStep, StepLog
 from thinwire.sync.stepper.summary import Advice, StepSummary
 
 MAX_EXCHANGES_OF_STEP = 16
@@ -80,22 +79,40 @@ class Caller(Protocol):
         """Returns the bytes that this machine has sent and received."""
 
 
+class LoggedStep(NamedTuple):
+    """How an optimizer has taken a step; `gradient_bits` is None on a machine alone."""
+
+    optimizer: int
+    machines: int = 1
+    gradient_bits: int | None = None
+    skipped: bool = False
+
+
+class StepRecorder(Protocol):
+    """The interface of common/step_log.py, which documents each method."""
+
+    def step_ends(self, step: LoggedStep, status: Status) -> None: ...
+
+    def make_way(self) -> None: ...
+
+    def close(self) -> None: ...
+
+
 class StepperOptions(NamedTuple):
     """The settings of a stepper.
 
     Args:
         device: where the model computes.
-        parameters: the number of parameters that train.
         advice: for warnings.
-        speed, log: the options of `thinwire run` with these names.
+        speed: the option of `thinwire run` with this name.
+        log: writes the file of `--log`.
         averages_statistics: whether running statistics become the mean of all machines.
     """
 
     device: torch.device
-    parameters: int
     advice: Advice
     speed: float = 0.0
-    log: str | None = None
+    log: StepRecorder | None = None
     averages_statistics: bool = True
 
 
@@ -210,7 +227,7 @@ class Stepper:
         self._host = crc32(boot_id.encode()) if (boot_id := linux.boot_id()) else 0
         self._measurements = Measurements(self._report, caller.workload)
         self._summary = StepSummary(times, options.advice)
-        self._log = StepLog(Path(options.log), options.parameters) if options.log else None
+        self._log = options.log
         self._optimizers: defaultdict[int, _OptimizerState] = defaultdict(
             lambda: _OptimizerState(SkipWatch(setup.identity.machine))
         )

@@ -233,10 +233,9 @@ class SyncSession:
         )
         options = StepperOptions(
             device=self._device,
-            parameters=sum(p.numel() for p in training_in(optimizer)),
             advice=ADVICE,
             speed=machine.speed,
-            log=machine.log,
+            log=machine.step_log(sum(p.numel() for p in training_in(optimizer))),
             averages_statistics=setting("buffers") != "local",
         )
         stepper = Stepper(setup, data.plans, self, self._means, self._times, self._tracker, options)

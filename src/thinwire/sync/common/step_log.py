@@ -16,15 +16,7 @@ from thinwire.coordination.machine.channel import Status
 from thinwire.errors import ConfigError
 from thinwire.runs.command import GAP
 from thinwire.runs.log import RunLog
-
-
-class LoggedStep(NamedTuple):
-    """How an optimizer has taken a step; `gradient_bits` is None on a machine alone."""
-
-    optimizer: int
-    machines: int = 1
-    gradient_bits: int | None = None
-    skipped: bool = False
+from thinwire.sync.stepper.stepper import LoggedStep
 
 
 class _Totals(NamedTuple):
