@@ -31,7 +31,7 @@ test-all: test ## then the long ones: whole enumerations, training, chaos, load,
 fast: .venv/ready ## the tests of `make test` alone
 	$(BIN)/python -m pytest $(IN_TWO) -m "$(QUICK)"
 
-exhaustive: .venv/ready ## what CI has no time for: every fault at every yield of every exchange, all presets and GPUs
+exhaustive: .venv/ready ## what CI has no time for: most process tests of local steps, whole grids, and more seeds
 	$(BIN)/python -m pytest -n 2 --dist loadgroup -m exhaustive
 
 # MINIO=path names the server's program, if it is not on the PATH.

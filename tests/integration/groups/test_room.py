@@ -31,7 +31,7 @@ def test_workers_with_other_room_agree_and_resume_to_the_last_bit(tmp_path) -> N
         assert chosen(elsewhere) == [CARD, HOST]
 
 
-@pytest.mark.exhaustive  # CI has this under --join: joined_machines_choose_each_for_itself.
+@pytest.mark.exhaustive
 @pytest.mark.parametrize("late", [2, 0])
 def test_the_ranks_of_a_machine_follow_its_fullest_card(tmp_path, late) -> None:
     given = {"free": [99, 0.5, 99, 99], "late": late}
