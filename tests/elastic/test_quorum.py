@@ -17,6 +17,8 @@ from thinwire.base.encryption import make_key_file
 from thinwire.cli.launcher import environment
 from thinwire.elastic import Lighthouse
 
+pytestmark = pytest.mark.exhaustive
+
 PROGRAM = Path(__file__).parent / "elastic_program.py"
 SITE_PROGRAM = Path(__file__).parent / "elastic_site_program.py"
 
@@ -50,7 +52,6 @@ def three_and_a_stranger(usual: list[str], strange: list[str]) -> list[tuple[int
     return [(worker.returncode, *end) for worker, end in zip(workers, ends, strict=True)]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_worker_of_other_settings_is_refused_and_the_others_end_in_the_same_bits() -> None:
     ends = three_and_a_stranger(["2", "6"], ["4", "6"])
@@ -61,7 +62,6 @@ def test_a_worker_of_other_settings_is_refused_and_the_others_end_in_the_same_bi
     assert "H: 4 against 2" in ends[3][2]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_worker_with_another_key_is_refused_and_the_others_train_on(tmp_path: Path) -> None:
     keys = [tmp_path / "run.key", tmp_path / "old.key"]
@@ -74,7 +74,6 @@ def test_a_worker_with_another_key_is_refused_and_the_others_train_on(tmp_path: 
     assert "has another key than all others" in ends[3][2]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.network
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, -2), (signal.SIGTERM, -15)])
 def test_a_worker_that_waits_for_a_quorum_says_so_and_ends_when_it_is_told(number, code) -> None:
@@ -100,7 +99,6 @@ def test_a_worker_that_waits_for_a_quorum_says_so_and_ends_when_it_is_told(numbe
     assert ("KeyboardInterrupt" in left) == (number == signal.SIGINT), left
 
 
-@pytest.mark.exhaustive
 @pytest.mark.network
 def test_rounds_that_are_late_outlive_a_worker_and_take_it_in_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -176,7 +174,6 @@ class Site:
             time.sleep(0.1)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.network
 def test_a_site_that_loses_a_rank_ends_and_returns_whole(tmp_path: Path) -> None:
     sites: list[Site] = []

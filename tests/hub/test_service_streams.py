@@ -24,7 +24,7 @@ from thinwire.hub.hub_pb2 import Down, Piece, Up
 from thinwire.hub.hub_pb2_grpc import HubStub
 from thinwire.hub.service import Sessions
 
-pytestmark = pytest.mark.network
+pytestmark = [pytest.mark.exhaustive, pytest.mark.network]
 
 SMALL_WINDOW = (("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", 1 << 16))
 """So that a hub writes no faster than its peer reads."""
@@ -75,7 +75,6 @@ def wide() -> torch.nn.Module:
     return torch.nn.Sequential(torch.nn.Linear(6, 200_000), torch.nn.Linear(200_000, 2))
 
 
-@pytest.mark.exhaustive
 def test_a_worker_that_hears_the_model_for_longer_than_the_timeout_is_not_lost(
     tmp_path: Path, monkeypatch, caplog
 ) -> None:
@@ -109,7 +108,6 @@ def test_a_worker_that_hears_the_model_for_longer_than_the_timeout_is_not_lost(
         optimizer.leave()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("late", [False, True], ids=["told at once", "told by its update"])
 def test_a_worker_that_is_lost_on_an_open_stream_joins_again_by_itself(
     tmp_path: Path, monkeypatch, caplog, late: bool
@@ -132,7 +130,6 @@ def test_a_worker_that_is_lost_on_an_open_stream_joins_again_by_itself(
         optimizer.leave()
 
 
-@pytest.mark.exhaustive
 def test_an_update_of_the_first_process_while_the_second_hears_the_model_is_not_taken(
     tmp_path: Path, monkeypatch
 ) -> None:
@@ -151,7 +148,6 @@ def test_an_update_of_the_first_process_while_the_second_hears_the_model_is_not_
         second.leave()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("ends", ["leave", "close"])
 def test_the_first_process_takes_nothing_from_the_second_when_it_ends(
     tmp_path: Path, monkeypatch, ends: str
@@ -168,7 +164,6 @@ def test_the_first_process_takes_nothing_from_the_second_when_it_ends(
         assert hub.server.core.live == 0
 
 
-@pytest.mark.exhaustive
 def test_a_hub_that_goes_while_it_tells_its_model_is_waited_for(
     tmp_path: Path, monkeypatch
 ) -> None:
@@ -190,7 +185,6 @@ def test_a_hub_that_goes_while_it_tells_its_model_is_waited_for(
     second.stop()
 
 
-@pytest.mark.exhaustive
 def test_a_model_that_breaks_off_is_told_anew(tmp_path: Path, monkeypatch) -> None:
     send, broken = service.send, []
 
@@ -210,7 +204,6 @@ def test_a_model_that_breaks_off_is_told_anew(tmp_path: Path, monkeypatch) -> No
         optimizer.leave()
 
 
-@pytest.mark.exhaustive
 def test_a_worker_that_could_not_join_leaves_no_thread_behind(tmp_path: Path, monkeypatch) -> None:
     def beating() -> set[threading.Thread]:
         return {t for t in threading.enumerate() if t.name == "thinwire-beat"}

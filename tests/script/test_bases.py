@@ -19,7 +19,7 @@ from tests.script.save_jobs import begin, end
 from thinwire.base import piecewise
 from thinwire.base.store import FolderStore
 
-pytestmark = pytest.mark.network
+pytestmark = [pytest.mark.exhaustive, pytest.mark.network]
 
 
 def base_of(seed):
@@ -82,7 +82,6 @@ def stored_bytes(folder) -> int:
     return sum(file.stat().st_size for file in (folder / "run").rglob("*") if file.is_file())
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("kept", ["cast", "outside", "offloaded", "in another dtype"])
 def test_a_base_that_all_have_is_read_once_and_never_stored(tmp_path, kept) -> None:
     if kept == "offloaded":
@@ -94,14 +93,12 @@ def test_a_base_that_all_have_is_read_once_and_never_stored(tmp_path, kept) -> N
     assert "[different-weights]" not in "".join(run.logs)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("mode", ["join", "ddp"])
 def test_another_base_outside_the_model_is_named(tmp_path, mode) -> None:
     (run := Run("bucket", 2, tmp_path)).values(adapts, kept="outside", differs=True, mode=mode)
     assert "outside the trained model, first Sequential.0.weight (2048x32)" in run.logs[0]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("kept", "words"),
     [

@@ -13,8 +13,11 @@ import pytest
 
 from bench.rented import SCRIPT, Run, play, within
 
-pytestmark = [pytest.mark.network, pytest.mark.skipif(sys.platform != "linux", reason="signals")]
-rare = pytest.mark.exhaustive
+pytestmark = [
+    pytest.mark.exhaustive,
+    pytest.mark.network,
+    pytest.mark.skipif(sys.platform != "linux", reason="signals"),
+]
 LONG = "--epochs", 100
 
 
@@ -28,7 +31,6 @@ def trains_on(machine, steps: int = 24) -> None:
     soon(lambda: machine.step > before + steps, 40)
 
 
-@pytest.mark.exhaustive
 def test_a_run_outlives_its_listener_is_watched_and_is_stopped(tmp_path) -> None:
     pytest.importorskip("grpc")
     with Run(tmp_path, 2, port=True) as run:
@@ -60,7 +62,6 @@ def saved_model(machine) -> str:
     return hashlib.sha256(b"".join(t.numpy().tobytes() for t in model.values())).hexdigest()[:16]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("options", [("--H", "8"), ("--H", "8", "--set", "late=4")])
 def test_a_machine_with_two_ranks_saves_while_it_waits_for_a_listener(tmp_path, options) -> None:
     with Run(tmp_path, 2, True, options) as run:
@@ -85,7 +86,6 @@ def test_a_machine_with_two_ranks_saves_while_it_waits_for_a_listener(tmp_path, 
         assert second.codes != [0]
 
 
-@pytest.mark.exhaustive
 def test_a_signal_to_the_script_alone_is_no_finish(tmp_path) -> None:
     with Run(tmp_path, 2, port=False) as run:
         first, second = (run.machine(m, *LONG).start(loops=False) for m in (0, 1))
@@ -117,7 +117,6 @@ for epoch in range(2):
 """
 
 
-@pytest.mark.exhaustive
 def test_the_part_of_a_machine_that_stays_away_trains_in_the_next_epoch(tmp_path) -> None:
     with Run(tmp_path, 2, port=False) as run:
         command = [sys.executable, "-c", IN_ORDER]
@@ -129,7 +128,6 @@ def test_the_part_of_a_machine_that_stays_away_trains_in_the_next_epoch(tmp_path
         assert "Machines that were away have left out 4" in first.log
 
 
-@pytest.mark.exhaustive
 def test_a_signal_ends_the_wait_for_the_other_machines_with_one_line(tmp_path) -> None:
     with Run(tmp_path, 2, port=False) as run:
         machine = run.machine(0).start(loops=False)
@@ -140,7 +138,6 @@ def test_a_signal_ends_the_wait_for_the_other_machines_with_one_line(tmp_path) -
         assert "Traceback" not in machine.log
 
 
-@pytest.mark.exhaustive
 def test_only_a_changed_command_from_step_0_is_warned(tmp_path) -> None:
     with Run(tmp_path, 1, port=False) as run:
         for rate, resumes, warnings in ((1, 0, 0), (1, 0, 0), (2, 1, 0), (3, 0, 1)):
@@ -153,7 +150,6 @@ def test_only_a_changed_command_from_step_0_is_warned(tmp_path) -> None:
             assert machine.log.count("its command has changed") == warnings
 
 
-@rare
 @pytest.mark.parametrize("seed", range(10))
 def test_a_story_ends_with_one_model_near_the_calm_loss(tmp_path, seed: int) -> None:
     assert not play(seed, tmp_path).fault

@@ -19,7 +19,7 @@ from thinwire.coordination.machine.channel import FolderChannel
 from thinwire.coordination.state.trainings import Training, begin_training, find_training
 from thinwire.coordination.store.driver import Driver
 
-pytestmark = pytest.mark.network
+pytestmark = [pytest.mark.exhaustive, pytest.mark.network]
 both_modes = pytest.mark.parametrize("mode", ["join", "ddp"])
 
 
@@ -27,7 +27,6 @@ def run_in(mode: str, folder) -> Run:
     return Run("bucket", sum(jobs.SIZES[mode]), folder)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("pairs", ["few", "some", "all"])
 @pytest.mark.parametrize("H", [8, jobs.LATE], ids=["blocking", "overlapped"])
 @pytest.mark.parametrize("mode", jobs.SIZES)
@@ -42,7 +41,6 @@ def test_each_way_to_read_gets_the_global_model_with_all_steps(tmp_path, mode, H
     assert "[unsent-steps]" not in "".join(run.logs)
 
 
-@pytest.mark.exhaustive
 @both_modes
 @pytest.mark.parametrize("trainer", ["Trainer", "Lightning"])
 def test_a_trainers_epoch_ends_with_one_complete_model(tmp_path, mode, trainer) -> None:
@@ -53,7 +51,6 @@ def test_a_trainers_epoch_ends_with_one_complete_model(tmp_path, mode, trainer) 
     assert "eps is 1e-08 and 2e-08" in run.logs[0]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("H", [8, jobs.LATE], ids=["blocking", "overlapped"])
 def test_lightning_ends_with_one_average_of_any_kind(tmp_path, H) -> None:
     job = Job("tests.script.join_trainer_jobs", "averages")
@@ -66,7 +63,6 @@ def test_lightning_ends_with_one_average_of_any_kind(tmp_path, H) -> None:
         assert first[kind][2] == second[kind][2], kind
 
 
-@pytest.mark.exhaustive
 def test_a_trainer_is_told_what_sharding_does_to_its_count_of_steps(tmp_path) -> None:
     job = Job("tests.script.join_trainer_jobs", "resumes_from_one_machine")
     (run := run_in("join", tmp_path)).values(job)
@@ -75,7 +71,6 @@ def test_a_trainer_is_told_what_sharding_does_to_its_count_of_steps(tmp_path) ->
     assert "one machine alone would take" not in run.logs[0]
 
 
-@pytest.mark.exhaustive
 @both_modes
 def test_short_epochs_cost_no_round_and_still_show_one_model(tmp_path, mode) -> None:
     first, second = (run := run_in(mode, tmp_path)).values(jobs.short_epochs, mode=mode)
@@ -85,14 +80,12 @@ def test_short_epochs_cost_no_round_and_still_show_one_model(tmp_path, mode) -> 
     assert run.logs[0].count("epochs of 3 steps") == 1
 
 
-@pytest.mark.exhaustive
 def test_ranks_whose_epochs_differ_close_only_their_last_step(tmp_path) -> None:
     first, second = run_in("ddp", tmp_path).values(jobs.unequal_loaders)
     assert first == second
     assert first[1] == 6  # 43 steps
 
 
-@pytest.mark.exhaustive
 @both_modes
 @pytest.mark.parametrize(
     ("kind", "words"),
@@ -112,7 +105,6 @@ def test_the_last_line_compares_the_files(tmp_path, mode, kind, words) -> None:
     assert ("% of their norm" in log) == (kind != "settings")
 
 
-@pytest.mark.exhaustive
 @both_modes
 def test_optimizers_in_a_backward_pass_train_and_resume_as_one(tmp_path, mode) -> None:
     first, second = run_in(mode, tmp_path).values(jobs.steps_in_backward, mode=mode)
@@ -122,7 +114,6 @@ def test_optimizers_in_a_backward_pass_train_and_resume_as_one(tmp_path, mode) -
     assert in_backward == usual
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("kind", "told", "batches"),
     [
@@ -150,7 +141,6 @@ print(model.state_dict()["bias"].mean().round().item())
 """
 
 
-@pytest.mark.exhaustive
 def test_a_second_process_of_a_command_is_a_new_training(tmp_path) -> None:
     (script := tmp_path / "train.py").write_text(TRAINING)
     both = f"{forked.python()} {script} 1 && {forked.python()} {script} -1"
@@ -164,7 +154,6 @@ def test_a_second_process_of_a_command_is_a_new_training(tmp_path) -> None:
     assert last_line in [end.stderr.splitlines()[-1] for end in ends]
 
 
-@pytest.mark.exhaustive
 def test_the_files_of_keras_are_compared(tmp_path) -> None:
     """A stand-in has the module through which Keras saves, and also writes without torch."""
     (package := tmp_path / "keras/src/saving").mkdir(parents=True)
@@ -181,7 +170,6 @@ def test_the_files_of_keras_are_compared(tmp_path) -> None:
     assert "all 2 machines have saved the same model, that of step 100 of 100" in "".join(logs)
 
 
-@pytest.mark.exhaustive
 def test_a_machine_that_restarts_finds_its_training_by_the_arguments(tmp_path) -> None:
     def found(arguments: int, last: Training | None) -> Training:
         return Driver(open_store(tmp_path), 0.0).drive(find_training(0, arguments, last))
@@ -193,7 +181,6 @@ def test_a_machine_that_restarts_finds_its_training_by_the_arguments(tmp_path) -
     assert found(7, None) == (0, 7, 0)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("second", "steps", "warns"),
     [((0, 8), 0, True), ((0, 8), 40, False), ((0, 7), 0, False), ((1, 8), 0, False)],

@@ -21,7 +21,7 @@ from thinwire.script.closing import vote
 from thinwire.script.libraries.torch import follower
 from thinwire.trainers import evaluation
 
-pytestmark = pytest.mark.network
+pytestmark = [pytest.mark.exhaustive, pytest.mark.network]
 both_modes = pytest.mark.parametrize("mode", ["join", "ddp"])
 
 
@@ -50,7 +50,6 @@ def drawn_trainings(me, mode, H):
     return [trained(me, mode, seed) for seed in (None, *range(6))]
 
 
-@pytest.mark.exhaustive
 @both_modes
 @pytest.mark.parametrize("H", [8, LATE], ids=["blocking", "overlapped"])
 def test_closures_mode_switches_and_failed_attempts_change_no_bit(tmp_path, mode, H) -> None:
@@ -70,7 +69,6 @@ def swaps_in_a_closure(me, mode):
             attempt(script.wrapped, script.optimizer, loss_of, True, "after backward", None)
 
 
-@pytest.mark.exhaustive
 @both_modes
 def test_a_step_of_the_global_model_ends_the_run(tmp_path, mode) -> None:
     for ended in Run("bucket", 2, tmp_path).start(swaps_in_a_closure, mode=mode):
@@ -91,7 +89,6 @@ def after_a_failed_trial(me, mode, notices):
     return rounds_of(script.optimizer).cycle.steps, script.read()
 
 
-@pytest.mark.exhaustive
 @both_modes
 @pytest.mark.parametrize("notices", [True, False])
 def test_the_optimizer_after_a_failed_step_gets_rounds(tmp_path, mode, notices) -> None:
@@ -113,7 +110,6 @@ def steps_bare_tensors(me):
         attack.step()
 
 
-@pytest.mark.exhaustive
 def test_bare_tensors_that_train_beside_the_model_are_named(tmp_path) -> None:
     (run := Run("bucket", 2, tmp_path)).values(steps_bare_tensors)
     assert "tensors of no module, the first of shape (1,)" in run.logs[0]
@@ -136,7 +132,6 @@ def guesses_alone(me, mode):
     return found
 
 
-@pytest.mark.exhaustive
 @both_modes
 def test_one_machines_guess_does_not_decide_a_closing_round(tmp_path, mode) -> None:
     first, second = (run := Run("bucket", 2, tmp_path)).values(guesses_alone, mode=mode)
@@ -158,7 +153,6 @@ def folds_side_by_side(me):
     return scores
 
 
-@pytest.mark.exhaustive
 def test_folds_that_validate_on_each_others_data_get_the_same_scores(tmp_path) -> None:
     first, second = Run("bucket", 2, tmp_path).values(folds_side_by_side)
     assert first == second
@@ -186,7 +180,6 @@ def moves_in_hooks(me):
     return rounds_of(optimizer).script_steps, saved(model)
 
 
-@pytest.mark.exhaustive
 def test_steps_in_hooks_are_not_taken_for_a_checkpoint(tmp_path) -> None:
     first, second = (run := Run("bucket", 2, tmp_path)).values(moves_in_hooks)
     assert first == second

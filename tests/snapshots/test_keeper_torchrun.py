@@ -22,6 +22,8 @@ from tests.local_steps.runtime.runtime_cases import same_bits, with_rounds_bytes
 from tests.snapshots import snapshot_worker
 from tests.snapshots.snapshot_worker import Worker
 
+pytestmark = pytest.mark.exhaustive
+
 N, STEPS = 3, 26
 """Thirteen rounds; every second leaves a snapshot, and the end of the run the last one."""
 METHODS = {
@@ -102,7 +104,6 @@ def rough(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], Path]:
     return ends
 
 
-@pytest.mark.exhaustive
 @pytest.mark.network
 @methods
 def test_a_gang_that_died_twice_ends_in_the_bits_of_one_that_never_did(rough, method) -> None:
@@ -112,7 +113,6 @@ def test_a_gang_that_died_twice_ends_in_the_bits_of_one_that_never_did(rough, me
     assert {each["began"] for each in third} == {16}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.network
 def test_sigterm_to_one_rank_lets_all_snapshot_and_exit_cleanly(tmp_path) -> None:
     out = tmp_path / "told"
@@ -132,7 +132,6 @@ def test_sigterm_to_one_rank_lets_all_snapshot_and_exit_cleanly(tmp_path) -> Non
     same_bits(bits(out), calm("default"))
 
 
-@pytest.mark.exhaustive
 @pytest.mark.network
 def test_sigterm_to_torchrun_itself_leaves_a_complete_snapshot(tmp_path) -> None:
     out = tmp_path / "told"
@@ -153,7 +152,6 @@ def test_sigterm_to_torchrun_itself_leaves_a_complete_snapshot(tmp_path) -> None
         keeper.close()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.network
 @methods
 def test_three_stop_and_two_go_on(tmp_path, rough, method) -> None:

@@ -10,7 +10,7 @@ from tests.integration.groups.contract import variant
 from tests.integration.groups.stability_jobs import own_classes
 from tests.integration.groups.ways import run_of
 
-pytestmark = pytest.mark.network
+pytestmark = [pytest.mark.exhaustive, pytest.mark.network]
 layouts = pytest.mark.parametrize("way", ["process group", variant(2)], ids=["ranks", "machines"])
 
 
@@ -25,7 +25,6 @@ def run(way, tmp_path):
         yield running
 
 
-@pytest.mark.exhaustive
 def test_each_kind_of_optimizer_ends_near_its_loss_under_ddp(run) -> None:
     first, second = run.values(jobs.each_optimizer)
     assert first == second
@@ -44,7 +43,6 @@ def test_each_kind_of_optimizer_ends_near_its_loss_under_ddp(run) -> None:
     assert "data differs" not in run.logs[0]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("way", "late"), [("process group", 0), (variant(2), 2)])
 def test_steps_that_stay_long_learn_the_classes_of_all_workers(run, late) -> None:
     first, second = run.values(jobs.by_class, late=late)
@@ -54,7 +52,6 @@ def test_steps_that_stay_long_learn_the_classes_of_all_workers(run, late) -> Non
     assert first["loss"] < 0.35
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("way", "late"), [("bucket", 0), ("elastic", 0), (variant(2), 2), (variant(2, "bucket"), 2)]
 )
@@ -66,7 +63,6 @@ def test_adam_learns_the_classes_of_all_workers(run, late) -> None:
     assert first["loss"] < 0.35
 
 
-@pytest.mark.exhaustive
 def test_owners_of_segments_tell_each_other_that_the_data_differ(tmp_path) -> None:
     with run_of("process group", tmp_path, 6) as run:
         found = run.values(own_classes, late=0)
@@ -75,20 +71,17 @@ def test_owners_of_segments_tell_each_other_that_the_data_differ(tmp_path) -> No
     assert found[0]["loss"] < 0.35
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["elastic", "bucket", "hub"])
 def test_master_weights_follow_the_rounds_of_other_groups(run) -> None:
     assert run.values(jobs.masters) == [True, True]
 
 
-@pytest.mark.exhaustive
 def test_a_step_with_a_scaler_argument_is_unscaled_and_counted(run) -> None:
     first, second = run.values(jobs.scaler_as_an_argument)
     assert first == second
     assert (first["rounds"], first["scale"]) == (2, 2**15)
 
 
-@pytest.mark.exhaustive
 @layouts
 @pytest.mark.parametrize("H", ["auto", ((0, 8, 0, 0), (3, 4, 4, 0), (5, 4, 0, 0))], ids=str)
 def test_pruned_weights_are_zero_in_the_saved_model(run, H) -> None:
@@ -99,19 +92,16 @@ def test_pruned_weights_are_zero_in_the_saved_model(run, H) -> None:
     assert "differ after local steps" not in run.logs[0]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("eval_mode", [False, True])
 def test_rollouts_see_what_trains_and_scores_what_is_saved(run, eval_mode) -> None:
     assert run.values(jobs.rollouts, eval_mode=eval_mode) == [[True] * 12] * 2
     assert "without gradients" not in run.logs[0]
 
 
-@pytest.mark.exhaustive
 def test_a_score_on_the_training_set_in_every_step_is_no_rollout(run) -> None:
     assert run.values(jobs.scores_its_training_set) == [[True] * 7] * 2
 
 
-@pytest.mark.exhaustive
 @layouts
 @pytest.mark.parametrize("how", [{"sends": False}, {"sends": True}, {"sends": True, "late": 1}])
 def test_steps_that_one_worker_skips_count_on_all(run, how) -> None:
@@ -120,7 +110,6 @@ def test_steps_that_one_worker_skips_count_on_all(run, how) -> None:
     assert first["position"] == 24
 
 
-@pytest.mark.exhaustive
 @layouts
 @pytest.mark.parametrize("how", [{"barrier": True}, {"barrier": False, "late": 4}])
 def test_a_worker_that_stops_early_keeps_its_weights_and_holds_up_nobody(run, how) -> None:
@@ -132,19 +121,16 @@ def test_a_worker_that_stops_early_keeps_its_weights_and_holds_up_nobody(run, ho
     assert "worker 0 has stopped training after round 1" in run.logs[0]
 
 
-@pytest.mark.exhaustive
 def test_an_optimizer_of_second_order_keeps_its_graph_and_gets_the_plain_mean(run) -> None:
     run.values(jobs.second_order)
     assert "Curved gets the plain mean, since it could not be tried" in run.logs[0]
 
 
-@pytest.mark.exhaustive
 def test_a_line_search_that_sends_is_refused_in_its_first_step(run) -> None:
     for ended in run.start(jobs.line_search):
         assert "ConfigError: LBFGS calls its closure as often as" in ended.error
 
 
-@pytest.mark.exhaustive
 @layouts
 def test_distributed_checkpoints_hold_the_moments_of_one_worker_and_resume(run) -> None:
     first, second = run.values(jobs.checkpoints)
@@ -153,7 +139,6 @@ def test_distributed_checkpoints_hold_the_moments_of_one_worker_and_resume(run) 
     assert first["position"] == second["position"] == 24
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["process group", variant(2), "elastic", "bucket"])
 def test_complex_weights_train_and_buffers_that_are_assigned_are_shared(run, way) -> None:
     options = {} if way in ("elastic", "bucket") else {"buffers": "average"}
@@ -163,7 +148,6 @@ def test_complex_weights_train_and_buffers_that_are_assigned_are_shared(run, way
     assert all(first["saved"][17:49])
 
 
-@pytest.mark.exhaustive
 def test_a_trace_is_the_saved_model_a_copy_is_named_and_zero_gradients_are_not(run) -> None:
     assert run.values(jobs.exports) == [True, True]
     assert "a copy of the model is saved that was made after 5 local steps" in run.logs[0]

@@ -15,7 +15,7 @@ from tests.integration.groups.ways import run_of
 from thinwire.base.store import open_store
 from thinwire.local_steps.store_rounds.reader import newest_model
 
-pytestmark = pytest.mark.network
+pytestmark = [pytest.mark.exhaustive, pytest.mark.network]
 UNEQUAL = [(2, "columns"), (1, "copies"), (3, "rows")]
 COMPARED = tw.Watch(compare=1)
 
@@ -31,7 +31,6 @@ def trained(folder, layouts, **given):
     return ends[-1] | {"logs": run.logs}
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(("dtype", "late"), [(torch.float32, 0), (torch.bfloat16, 2)])
 def test_equal_machines_reach_the_bits_of_a_simulation(tmp_path, dtype, late) -> None:
     seats = [tw.Seat(rank, 2, shard, 2) for rank in (0, 1) for shard in (0, 1)]
@@ -62,7 +61,6 @@ METHODS = {
 
 
 @pytest.mark.slow
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", METHODS)
 def test_unequal_machines_agree_to_the_bit_and_continue_with_other_ranks(tmp_path, name) -> None:
     method = METHODS[name] | {"watch": COMPARED}
@@ -77,7 +75,6 @@ def test_unequal_machines_agree_to_the_bit_and_continue_with_other_ranks(tmp_pat
     assert after["end"]["a"] != before["end"]["a"] != jobs.whole(jobs.noise(0, 48, 33))
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("outer", [tw.Average(), jobs.Normalized()], ids=["mean", "normalized"])
 def test_without_compression_the_ranks_do_not_change_the_result(tmp_path, outer) -> None:
@@ -91,7 +88,6 @@ def test_without_compression_the_ranks_do_not_change_the_result(tmp_path, outer)
     assert same
 
 
-@pytest.mark.exhaustive
 def test_the_ranks_of_a_new_run_all_start_from_the_first_ones_weights(tmp_path) -> None:
     ends, layouts = [], [(2, "copies"), (1, "copies")]
     for apart in (False, True):
@@ -102,20 +98,17 @@ def test_the_ranks_of_a_new_run_all_start_from_the_first_ones_weights(tmp_path) 
     assert same
 
 
-@pytest.mark.exhaustive
 def test_a_bound_takes_the_norm_of_all_parts(tmp_path) -> None:
     method = tw.qsparse_local_sgd(H=2) | {"exchange": tw.Gather(bound=1.0), "watch": COMPARED}
     assert trained(tmp_path, UNEQUAL, method=method, louder=1)["held"] == {1: 6}
 
 
-@pytest.mark.exhaustive
 def test_a_rank_may_have_no_entries(tmp_path) -> None:
     layouts = [(3, "copies"), (1, "copies")]
     found = trained(tmp_path, layouts, method=tw.isoloco(H=2), shapes={"a": (2, 3)})
     assert found["end"]["a"] != jobs.whole(jobs.noise(0, 2, 3))
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("late", [0, 1])
 def test_a_machine_that_was_silent_takes_a_later_state(tmp_path, late) -> None:
@@ -126,7 +119,6 @@ def test_a_machine_that_was_silent_takes_a_later_state(tmp_path, late) -> None:
     assert "rounds ran without this worker" in found["logs"][1]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.slow
 @pytest.mark.parametrize("late", [0, 1])
 def test_ranks_share_their_rows_once_for_all_the_rounds_that_they_replay(tmp_path, late) -> None:
@@ -137,7 +129,6 @@ def test_ranks_share_their_rows_once_for_all_the_rounds_that_they_replay(tmp_pat
     assert found["unwritten"] == late
 
 
-@pytest.mark.exhaustive
 def test_a_nan_on_one_rank_stops_its_machine_and_not_the_others(tmp_path) -> None:
     with run_of("bucket", tmp_path, N=3) as run:
         layouts, method = [(1, "copies"), (2, "rows")], tw.isoloco(H=2)
@@ -147,7 +138,6 @@ def test_a_nan_on_one_rank_stops_its_machine_and_not_the_others(tmp_path) -> Non
     assert "'a'" in ranks[0].error
 
 
-@pytest.mark.exhaustive
 def test_a_machine_says_that_an_earlier_release_cannot_read_its_updates(tmp_path) -> None:
     with run_of("bucket", tmp_path, N=3) as run:
         _, *ranks = run.start(jobs.beside_an_earlier_release)
@@ -155,7 +145,6 @@ def test_a_machine_says_that_an_earlier_release_cannot_read_its_updates(tmp_path
     assert all("an earlier release of thinwire" in end.error for end in ranks)
 
 
-@pytest.mark.exhaustive
 def test_a_state_with_a_lost_piece_gives_way_to_the_one_before(tmp_path, caplog) -> None:
     found = trained(tmp_path, [(2, "rows")], method=tw.isoloco(H=2), sliced=True)
     folders = sorted((tmp_path / "bucket/pieces").iterdir())

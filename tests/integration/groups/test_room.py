@@ -10,7 +10,7 @@ from tests.integration.groups.contract import variant
 from tests.integration.groups.ways import run_of
 
 pytest.importorskip("triton", minversion="3.6")
-pytestmark = [pytest.mark.network, pytest.mark.slow]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.network, pytest.mark.slow]
 HOST, CARD, NARROW = "cpu float32", "cuda float32", "cuda bfloat16"
 
 
@@ -20,7 +20,6 @@ def chosen(found: list[dict]) -> list[str]:
     return [each["chosen"] for each in found]
 
 
-@pytest.mark.exhaustive
 def test_workers_with_other_room_agree_and_resume_to_the_last_bit(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         whole = run.values(jobs.trains, free=[0.5, 22], late=2)
@@ -31,7 +30,6 @@ def test_workers_with_other_room_agree_and_resume_to_the_last_bit(tmp_path) -> N
         assert chosen(elsewhere) == [CARD, HOST]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("late", [2, 0])
 def test_the_ranks_of_a_machine_follow_its_fullest_card(tmp_path, late) -> None:
     given = {"free": [99, 0.5, 99, 99], "late": late}
@@ -40,7 +38,6 @@ def test_the_ranks_of_a_machine_follow_its_fullest_card(tmp_path, late) -> None:
     assert chosen(found) == [HOST, CARD] * 2
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("way", ["elastic", "bucket", "hub"])
 def test_a_full_card_trains_beside_an_empty_one(tmp_path, way) -> None:
     with run_of(way, tmp_path, model=jobs.net()) as run:
@@ -51,7 +48,6 @@ def test_a_full_card_trains_beside_an_empty_one(tmp_path, way) -> None:
         assert chosen(found) == [HOST, CARD]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("free", "places"),
     [
@@ -64,7 +60,6 @@ def test_joined_machines_choose_each_for_itself(tmp_path, free, places) -> None:
         assert chosen(run.values(jobs.joins, sizes=(2, 1), free=free)) == places
 
 
-@pytest.mark.exhaustive
 def test_the_correction_of_gradients_leaves_a_card_without_room(tmp_path) -> None:
     with run_of("process group", tmp_path, 3) as run:
         found = run.values(jobs.trains, free=[0.5, 22, 99], drifts=True)
@@ -72,19 +67,16 @@ def test_the_correction_of_gradients_leaves_a_card_without_room(tmp_path) -> Non
     assert [each["shifts"] for each in found] == [{"cpu"}, {"cpu"}, {"cuda"}]
 
 
-@pytest.mark.exhaustive
 def test_the_choice_waits_for_a_step_that_the_scaler_has_not_skipped(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         assert run.values(jobs.overflows) == [["cpu", "cuda"]] * 2
 
 
-@pytest.mark.exhaustive
 def test_a_script_for_ddp_chooses_too(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         assert chosen(run.values(jobs.wraps, free=[0.5, 13])) == [HOST, NARROW]
 
 
-@pytest.mark.exhaustive
 def test_rounds_need_no_more_than_the_buckets_of_ddp_even_without_activations(tmp_path) -> None:
     with run_of("process group", tmp_path) as run:
         found = run.values(jobs.counts, shapes=jobs.SHAPES, free=4, late=1, **tw.isoloco(H=2))
@@ -102,7 +94,6 @@ METHODS = {name: preset() | {"H": 2} for name, preset in tw.PRESETS.items()} | {
 }
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "names",
     [("late",), pytest.param(METHODS, marks=pytest.mark.exhaustive)],

@@ -11,11 +11,10 @@ from tests.integration.groups.loop_jobs import values
 from tests.integration.groups.stability_jobs import descends
 from tests.integration.groups.ways import run_of
 
-pytestmark = pytest.mark.network
+pytestmark = [pytest.mark.exhaustive, pytest.mark.network]
 ways = pytest.mark.parametrize("way", ["process group", variant(2), "elastic", "bucket"])
 
 
-@pytest.mark.exhaustive
 @ways
 def test_late_rounds_end_at_the_optimum_as_in_a_simulation(way, tmp_path) -> None:
     method = {**tw.isoloco(8), "late": 8}
@@ -28,7 +27,6 @@ def test_late_rounds_end_at_the_optimum_as_in_a_simulation(way, tmp_path) -> Non
         assert first["saved"] == values(simulated.models[0].state_dict().values())
 
 
-@pytest.mark.exhaustive
 @ways
 def test_all_workers_fall_back_in_one_round(way, tmp_path) -> None:
     with run_of(way, tmp_path) as run:
@@ -41,7 +39,6 @@ def test_all_workers_fall_back_in_one_round(way, tmp_path) -> None:
             assert later["diverged"] == first["diverged"]
 
 
-@pytest.mark.exhaustive
 def test_the_workers_of_a_hub_report_divergence(tmp_path) -> None:
     with run_of("hub", tmp_path, model=Quadratic()) as run:
         run.values(descends, inner="too fast", rounds=40)

@@ -169,7 +169,7 @@ class Scenario:
 
 
 QUICK_SEEDS = 100
-"""`make test` runs so many seeds."""
+"""So many seeds together have every kind of fault. Each has its own test."""
 CROSSING_SECONDS = (0.3, 3.0, 3.0, 30.0, 30.0, 300.0)
 """About how long a seed's model takes on the slowest link; 1 B parameters at 100 Mbit/s: 320."""
 

@@ -12,7 +12,7 @@ import thinwire as tw
 from tests.local_steps.process_group import engines_program as program
 from tests.local_steps.process_group.test_group import read, torchrun
 
-pytestmark = [pytest.mark.network, pytest.mark.xdist_group("gossip")]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.network, pytest.mark.xdist_group("gossip")]
 N, DEAD = 4, 3
 
 
@@ -23,7 +23,6 @@ def ranks(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
     return read(folder, range(N))
 
 
-@pytest.mark.exhaustive
 def test_a_late_neighbour_is_waited_for_and_changes_no_bit(ranks) -> None:
     nets = [program.net() for _ in range(N)]
     shells = [
@@ -43,7 +42,6 @@ def test_a_late_neighbour_is_waited_for_and_changes_no_bit(ranks) -> None:
         assert neighbour["began"] < ranks[2]["began"] < neighbour["ended"]
 
 
-@pytest.mark.exhaustive
 def test_a_dead_neighbour_is_lost_by_name_and_nobody_hangs(ranks) -> None:
     for rank in (0, 2):
         assert ranks[rank]["error"] == "PeerLost", ranks[rank]
@@ -57,6 +55,5 @@ def test_a_dead_neighbour_is_lost_by_name_and_nobody_hangs(ranks) -> None:
         assert 4 <= ranks[rank]["done"] <= 5
 
 
-@pytest.mark.exhaustive
 def test_the_survivors_keep_a_whole_state(ranks) -> None:
     assert all(bool(result["anchor"].isfinite().all()) for result in ranks)

@@ -17,7 +17,7 @@ from tests.helpers.ports import free_port
 from tests.local_steps.process_group import overlap_program as program
 
 N = 2
-pytestmark = [pytest.mark.network, pytest.mark.xdist_group("overlap")]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.network, pytest.mark.xdist_group("overlap")]
 
 
 def start(argument: str) -> list[subprocess.Popen[str]]:
@@ -42,7 +42,6 @@ def ranks(tmp_path_factory: pytest.TempPathFactory) -> list[dict[Any, torch.Tens
     return [torch.load(folder / f"rank{rank}.pt") for rank in range(N)]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("overlap", program.OVERLAPS, ids=str)
 @pytest.mark.parametrize("name", program.EXCHANGES)
 def test_rounds_in_a_thread_give_the_bits_of_rounds_in_lock_step(ranks, name, overlap) -> None:
@@ -62,7 +61,6 @@ def test_rounds_in_a_thread_give_the_bits_of_rounds_in_lock_step(ranks, name, ov
         assert torch.equal(ranks[rank][(name, *overlap)], held)
 
 
-@pytest.mark.exhaustive
 def test_each_round_says_how_long_it_took_and_how_long_steps_waited(ranks) -> None:
     for rank in ranks:
         for overlap in program.OVERLAPS:
@@ -79,7 +77,6 @@ def extra(overlap: tuple[int, int, str]) -> int:
     return (program.STEPS % program.H) * overlap[1] // program.H
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", program.EXCHANGES)
 def test_ranks_that_agree_how_late_they_are_hold_one_model(ranks, name: str) -> None:
     held = [rank[name, "auto", 2, "float32"] for rank in ranks]
@@ -88,7 +85,6 @@ def test_ranks_that_agree_how_late_they_are_hold_one_model(ranks, name: str) -> 
         assert torch.equal(*held)
 
 
-@pytest.mark.exhaustive
 def test_a_rank_that_is_told_to_end_waits_for_no_round_on_its_way() -> None:
     first, other = start("interrupted")
     try:

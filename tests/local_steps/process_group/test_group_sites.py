@@ -18,7 +18,7 @@ if not hasattr(torch.distributed.fsdp, "fully_shard"):
     pytest.skip("this torch has no fully_shard", allow_module_level=True)
 from tests.local_steps.process_group import site_program as program
 
-pytestmark = [pytest.mark.network, pytest.mark.xdist_group("sites")]
+pytestmark = [pytest.mark.exhaustive, pytest.mark.network, pytest.mark.xdist_group("sites")]
 Ranks = list[dict[str, Any]]
 
 
@@ -63,26 +63,22 @@ def in_one_process(steps: int, **settings: Any) -> tuple[torch.Tensor, tw.LocalS
     return program.whole(models[0]), workers[0]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["exact", "by group", "tensor parallel", "copied"])
 def test_a_model_held_by_two_ends_in_the_bits_of_one_held_alone(four, alone, name) -> None:
     for rank in four:
         assert torch.equal(rank[name]["model"], alone[0])
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["sharded", "tensor parallel", "copied"])
 def test_amid_a_round_a_site_shows_the_agreed_model_and_trains_on(four: Ranks, name: str) -> None:
     for rank in four:
         assert rank["judged"][name]
 
 
-@pytest.mark.exhaustive
 def test_a_model_that_fsdp_has_gathered_shows_what_rounds_and_programs_write(four: Ranks) -> None:
     assert [rank["gathered"] for rank in four] == [{"synced": True, "loaded": True}] * 4
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["exact", "tensor parallel", "copied"])
 def test_a_site_sends_each_entry_once(four: Ranks, alone, name: str) -> None:
     site = [rank[name] for rank in four[:2]]
@@ -92,13 +88,11 @@ def test_a_site_sends_each_entry_once(four: Ranks, alone, name: str) -> None:
     assert sum(rank["sent"] for rank in site) == alone[1].stats.uplink + more
 
 
-@pytest.mark.exhaustive
 def test_a_model_held_by_three_ends_in_the_same_bits_though_some_hold_nothing(alone, tmp_path):
     ranks = torchrun(["exact", "copied"], 6, tmp_path)
     assert all(torch.equal(rank[name]["model"], alone[0]) for rank in ranks for name in rank)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", ["sharded", "tensor parallel", "copied"])
 def test_late_rounds_of_fragments_end_in_the_same_bits_however_a_model_is_held(four, name) -> None:
     expected, _ = in_one_process(7, **program.LATE)
@@ -106,20 +100,17 @@ def test_late_rounds_of_fragments_end_in_the_same_bits_however_a_model_is_held(f
         assert torch.equal(rank["late"][name], expected)
 
 
-@pytest.mark.exhaustive
 def test_amid_a_run_a_file_for_others_holds_the_model_of_the_last_round(four: Ranks) -> None:
     for rank in four:
         assert rank["exported"] == {"sharded": True, "tensor parallel": True, "copied": True}
 
 
-@pytest.mark.exhaustive
 def test_a_loop_as_people_write_it_learns(four: Ranks) -> None:
     assert all(torch.equal(rank["real"]["model"], four[0]["real"]["model"]) for rank in four)
     losses = torch.tensor([rank["real"]["losses"] for rank in four]).mean(0)
     assert losses[-10:].mean() < 0.5 * losses[:10].mean()
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("name", program.PRESETS)
 def test_every_preset_leaves_one_model_in_a_site(four: Ranks, name: str) -> None:
     held = [rank["presets"][name] for rank in four]
@@ -130,7 +121,6 @@ def test_every_preset_leaves_one_model_in_a_site(four: Ranks, name: str) -> None
         assert torch.equal(held[0], held[2])
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     ("name", "says"),
     [

@@ -13,6 +13,7 @@ from tests.trainers.two_ranks import example, run
 
 PROGRAM = "huggingface_program.py"
 pytestmark = [
+    pytest.mark.exhaustive,
     pytest.mark.network,
     pytest.mark.xdist_group("trainers"),
     pytest.mark.skipif(importlib.util.find_spec("transformers") is None, reason="no transformers"),
@@ -27,7 +28,6 @@ def whole(
     return folder, *run(PROGRAM, folder, 10)
 
 
-@pytest.mark.exhaustive
 def test_ranks_end_with_one_model_that_has_learned(whole) -> None:
     _, ranks, _ = whole
     assert torch.equal(ranks[0]["model"], ranks[1]["model"])
@@ -36,7 +36,6 @@ def test_ranks_end_with_one_model_that_has_learned(whole) -> None:
     assert ranks[0]["rounds"] == 4
 
 
-@pytest.mark.exhaustive
 def test_no_gradient_crosses_beside_the_updates(whole) -> None:
     _, ranks, crossed = whole
     if crossed is None:
@@ -46,7 +45,6 @@ def test_no_gradient_crosses_beside_the_updates(whole) -> None:
     assert sent < crossed < sent + 2 * gradients, (sent, crossed, gradients)
 
 
-@pytest.mark.exhaustive
 def test_the_trainers_logs_have_rounds_and_bytes(whole) -> None:
     _, ranks, _ = whole
     logs = ranks[0]["logs"]
@@ -58,7 +56,6 @@ def test_the_trainers_logs_have_rounds_and_bytes(whole) -> None:
     assert logs[-1]["fewer_than_ddp"] > 0
 
 
-@pytest.mark.exhaustive
 def test_a_run_goes_on_from_the_trainers_checkpoint_in_the_same_bits(whole, tmp_path) -> None:
     folder, ranks, _ = whole
     again, _ = run(PROGRAM, tmp_path, 10, str(folder / "checkpoint-4"))
@@ -66,7 +63,6 @@ def test_a_run_goes_on_from_the_trainers_checkpoint_in_the_same_bits(whole, tmp_
     assert torch.equal(again[1]["model"], ranks[1]["model"])
 
 
-@pytest.mark.exhaustive
 def test_the_example_runs(tmp_path) -> None:
     told = example(tmp_path, "huggingface_trainer.py")
     assert "'rounds': 15" in told

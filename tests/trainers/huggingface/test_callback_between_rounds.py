@@ -11,6 +11,7 @@ import torch
 from tests.trainers.two_ranks import run
 
 pytestmark = [
+    pytest.mark.exhaustive,
     pytest.mark.network,
     pytest.mark.xdist_group("trainers"),
     pytest.mark.skipif(importlib.util.find_spec("transformers") is None, reason="no transformers"),
@@ -23,7 +24,6 @@ def ranks(tmp_path_factory: pytest.TempPathFactory) -> list[dict[str, Any]]:
     return found
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("how", ["called", "evaluated", "saved"])
 def test_what_callbacks_evaluate_and_save_amid_a_round_is_the_agreed_model(ranks, how) -> None:
     for rank in ranks:
@@ -31,7 +31,6 @@ def test_what_callbacks_evaluate_and_save_amid_a_round_is_the_agreed_model(ranks
     assert ranks[0]["judged"]["loss"] == ranks[1]["judged"]["loss"]
 
 
-@pytest.mark.exhaustive
 def test_evaluating_and_saving_changes_no_bit_and_takes_no_round(ranks) -> None:
     for rank in ranks:
         judged = rank["judged"]
@@ -40,19 +39,16 @@ def test_evaluating_and_saving_changes_no_bit_and_takes_no_round(ranks) -> None:
     assert torch.equal(ranks[0]["judged"]["end"], ranks[1]["judged"]["end"])
 
 
-@pytest.mark.exhaustive
 def test_a_run_goes_on_from_amid_a_round_and_from_another_folder_in_the_same_bits(ranks) -> None:
     for rank in ranks:
         assert torch.equal(rank["judged"]["end"], rank["judged"]["end resumed"])
 
 
-@pytest.mark.exhaustive
 def test_a_checkpoint_at_a_signal_holds_each_ranks_own_state(ranks) -> None:
     assert "thinwire-0.pt" in ranks[0]["judged"]["stopped"]
     assert "thinwire-1.pt" in ranks[1]["judged"]["stopped"]
 
 
-@pytest.mark.exhaustive
 def test_nothing_crosses_between_two_rounds(ranks) -> None:
     for rank in ranks:
         # Only the loss for the log after step 8.
@@ -61,7 +57,6 @@ def test_nothing_crosses_between_two_rounds(ranks) -> None:
         assert rank["silent"]["averages tokens"], "the program's arguments are as they were"
 
 
-@pytest.mark.exhaustive
 def test_reporters_that_come_first_get_rounds_and_bytes(ranks) -> None:
     first, *_, last = ranks[0]["silent"]["logs"]
     assert (first["rounds"], last["rounds"]) == (2, 3)
@@ -69,12 +64,10 @@ def test_reporters_that_come_first_get_rounds_and_bytes(ranks) -> None:
     assert last["num_input_tokens_seen"] == 2 * 9 * 4 * 8, "ranks, steps, texts, tokens"
 
 
-@pytest.mark.exhaustive
 def test_a_new_batch_size_ends_the_rounds_of_the_old_one(ranks) -> None:
     assert [rank["batch_size"] for rank in ranks] == [[0, 2], [0, 2]]
 
 
-@pytest.mark.exhaustive
 def test_each_machine_keeps_as_many_checkpoints_as_are_allowed(ranks) -> None:
     for number, rank in enumerate(ranks):
         assert rank["two_disks"]["best"] == 2
@@ -82,6 +75,5 @@ def test_each_machine_keeps_as_many_checkpoints_as_are_allowed(ranks) -> None:
         assert rank["two_disks"]["folders"] == ["checkpoint-2"]
 
 
-@pytest.mark.exhaustive
 def test_all_ranks_end_with_the_best_model_though_one_disk_has_it(ranks) -> None:
     assert torch.equal(ranks[0]["two_disks"]["end"], ranks[1]["two_disks"]["end"])

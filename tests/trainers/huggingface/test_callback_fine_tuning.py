@@ -13,6 +13,7 @@ from tests.integration.groups.ways import Job, run_of
 
 JOBS = "tests.trainers.finetuning_jobs"
 pytestmark = [
+    pytest.mark.exhaustive,
     pytest.mark.network,
     pytest.mark.xdist_group("fine-tuning"),
     pytest.mark.skipif(not all(map(find_spec, ("peft", "trl", "lightning"))), reason="no trainers"),
@@ -25,7 +26,6 @@ def ranks(folder: Path, job: str, **given: Any) -> tuple[list[Any], str]:
         return run.values(Job(JOBS, job), **given), run.logs[0]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts bytes as Linux does")
 @pytest.mark.parametrize("adapters", [True, False])
 @pytest.mark.parametrize("trainer", ["Trainer", "Lightning", "Accelerate"])
@@ -36,7 +36,6 @@ def test_what_both_ranks_have_is_not_sent(tmp_path, trainer, adapters) -> None:
     assert "whole model" not in log
 
 
-@pytest.mark.exhaustive
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts bytes as Linux does")
 def test_an_accelerator_that_has_sent_the_model_is_named(tmp_path) -> None:
     (_, second), log = ranks(tmp_path, "starts", trainer="Accelerate", adapters=True, skips=False)
@@ -44,13 +43,11 @@ def test_an_accelerator_that_has_sent_the_model_is_named(tmp_path) -> None:
     assert re.search(r"has sent rank 0's whole model, 2\.8 MB.*skip_broadcast", log)
 
 
-@pytest.mark.exhaustive
 def test_each_machine_resumes_a_whole_model_from_its_own_disk(tmp_path) -> None:
     (first, second), _ = ranks(tmp_path, "own_disk")
     assert first == second
 
 
-@pytest.mark.exhaustive
 def test_the_figures_for_trls_logs_wait_for_nobody(tmp_path) -> None:
     found, log = ranks(tmp_path, "sft", weighted=False)
     assert [rank["sent"] for rank in found] == [[0] * 4] * 2
@@ -58,7 +55,6 @@ def test_the_figures_for_trls_logs_wait_for_nobody(tmp_path) -> None:
     assert "sends something" not in log
 
 
-@pytest.mark.exhaustive
 def test_a_loss_that_gathers_keeps_its_meaning(tmp_path) -> None:
     found, log = ranks(tmp_path, "sft", weighted=True)
     assert [rank["weights"] for rank in found] == [pytest.approx([n / 3] * 4) for n in (1, 2)]
@@ -67,7 +63,6 @@ def test_a_loss_that_gathers_keeps_its_meaning(tmp_path) -> None:
     assert "Counted's compute_loss and training_step" in log
 
 
-@pytest.mark.exhaustive
 def test_kto_gathers_from_all_ranks(tmp_path) -> None:
     found, log = ranks(tmp_path, "kto")
     assert [set(sizes) for sizes in found] == [{2}, {2}]
@@ -75,7 +70,6 @@ def test_kto_gathers_from_all_ranks(tmp_path) -> None:
     assert "KTOTrainer's compute_loss and training_step" in log
 
 
-@pytest.mark.exhaustive
 def test_a_reference_model_follows_the_policy_only_after_a_round(tmp_path) -> None:
     job = Job(JOBS, "reference_follows")
     with run_of("process group", tmp_path) as run:
@@ -86,7 +80,6 @@ def test_a_reference_model_follows_the_policy_only_after_a_round(tmp_path) -> No
         assert re.match(r"ConfigError: .*frozen tensor 'ref_model\..*after a round", ended.error)
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("trainer", ["Trainer", "Lightning"])
 def test_datasets_of_unequal_length_are_refused(tmp_path, trainer) -> None:
     with run_of("process group", tmp_path) as run:
@@ -94,20 +87,17 @@ def test_datasets_of_unequal_length_are_refused(tmp_path, trainer) -> None:
             assert re.match(r"ConfigError: rank 0 has 8 steps.* 1 has 14.*max_steps", ended.error)
 
 
-@pytest.mark.exhaustive
 def test_loaders_of_unequal_length_are_named(tmp_path) -> None:
     _, log = ranks(tmp_path, "unequal_data", trainer="Accelerate")
     assert "rank 0 has 8 batches in its first loader, and rank 1 has 14" in log
 
 
-@pytest.mark.exhaustive
 def test_the_weights_of_a_loss_are_trained_together(tmp_path) -> None:
     (first, second), _ = ranks(tmp_path, "loss_with_weights")
     assert first == second
     assert first[0] < 1
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("turns", ["dooddood", "ddooddoo", "doddddddd"])
 def test_adapters_that_take_turns_both_train_and_end_equal(tmp_path, turns) -> None:
     (first, second), _ = ranks(tmp_path, "adapters_in_turns", turns=turns)
@@ -115,7 +105,6 @@ def test_adapters_that_take_turns_both_train_and_end_equal(tmp_path, turns) -> N
     assert all(map(any, first.values()))
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize("attach", [False, True])
 @pytest.mark.parametrize("kind", ["SGD", "Averaging", "ZeroRedundancyOptimizer"])
 def test_an_inner_optimizer_that_sends_is_named_once(tmp_path, kind, attach) -> None:
@@ -123,7 +112,6 @@ def test_an_inner_optimizer_that_sends_is_named_once(tmp_path, kind, attach) -> 
     assert log.count(f"the inner optimizer, {kind}, sends data") == (kind != "SGD")
 
 
-@pytest.mark.exhaustive
 @pytest.mark.parametrize(
     "way", ["process group", pytest.param("bucket", marks=pytest.mark.exhaustive)]
 )
@@ -137,7 +125,6 @@ def test_the_example_resumes_on_two_disks_and_its_adapter_loads(tmp_path, way) -
     assert "loaded ['default']" in first["printed"]
 
 
-@pytest.mark.exhaustive
 @pytest.mark.filterwarnings("ignore:`torch.jit.*deprecated")  # Importing the trainers calls it.
 def test_the_example_trains_on_a_hub(tmp_path) -> None:
     from tests.trainers.finetuning_jobs import LoraConfig, base, get_peft_model

@@ -15,13 +15,13 @@ from tests.trainers.two_ranks import example, run
 
 PROGRAM = "lightning_program.py"
 pytestmark = [
+    pytest.mark.exhaustive,
     pytest.mark.network,
     pytest.mark.xdist_group("trainers"),
     pytest.mark.skipif(importlib.util.find_spec("lightning") is None, reason="no lightning"),
 ]
 
 
-@pytest.mark.exhaustive
 def test_only_updates_cross_and_a_run_goes_on_in_the_same_bits(tmp_path) -> None:
     (tmp_path / "again").mkdir()
     ranks, crossed = run(PROGRAM, tmp_path, 12)
@@ -36,14 +36,12 @@ def test_only_updates_cross_and_a_run_goes_on_in_the_same_bits(tmp_path) -> None
     assert again[1]["losses"] == ranks[1]["losses"][4:]
 
 
-@pytest.mark.exhaustive
 def test_the_example_learns(tmp_path) -> None:
     said = example(tmp_path, "lightning_trainer.py", ranks=2)
     assert float(said.split("accuracy ")[1].split()[0]) > 0.9
     assert "56 rounds" in said
 
 
-@pytest.mark.exhaustive
 def test_a_trainer_that_torchrun_starts_again_goes_on_from_its_last_checkpoint(tmp_path) -> None:
     program = Path(__file__).parents[1] / "lightning_restarts.py"
     torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone"]

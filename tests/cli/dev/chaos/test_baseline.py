@@ -14,6 +14,8 @@ from thinwire.cli.dev.chaos.baseline import H, baseline, network, replayed
 from thinwire.cli.dev.chaos.scenario import N, Scenario
 from thinwire.elastic.history import History
 
+pytestmark = pytest.mark.exhaustive
+
 pytest.importorskip("sklearn")
 STORY = Scenario(0, 3, "elastic", "gather", ())
 ROUNDS = 12
@@ -57,19 +59,16 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-@pytest.mark.exhaustive
 def test_where_all_attend_it_is_the_calm_run(folder: Path) -> None:
     assert digest(folder) == baseline(STORY, str(folder / "digits.npz"), ROUNDS)["digest"]
 
 
-@pytest.mark.exhaustive
 def test_one_other_batch_of_one_worker_is_noticed(folder: Path) -> None:
     right = digest(folder)
     noted(folder, 2, 0, [*lines(range(ROUNDS - 1)), *lines(range(ROUNDS - 1, ROUNDS), late=1)])
     assert digest(folder) != right
 
 
-@pytest.mark.exhaustive
 def test_what_a_sleeper_owes_is_in_its_next_update_and_what_a_dead_one_owed_is_not(
     folder: Path,
 ) -> None:
