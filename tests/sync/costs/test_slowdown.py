@@ -6,6 +6,8 @@ import pytest
 
 from thinwire.algorithm.routes import MeasuredLink
 from thinwire.algorithm.step_report import StepReport
+from thinwire.algorithm.waits import Wait
+from thinwire.sync.costs.choice import MIN_STEPS, Choice, StepCosts
 from thinwire.sync.costs.link import KEPT_TIMES, LinkTimer
 from thinwire.sync.costs.slowdown import MIN_SECONDS, Slowdown, fastest_subset
 from thinwire.sync.reducer.frames import Report
@@ -45,8 +47,8 @@ def test_the_fastest_machine_stays() -> None:
     assert fastest_subset(equal, after(equal), bits=4) == [0]
 
 
-@pytest.mark.parametrize(("host_delay", "per_byte"), [(0.0001, 8e-8), (0.02, 1e-9)])
-def test_a_transfer_that_a_busy_host_explains_shows_no_slower_link(host_delay, per_byte) -> None:
+@pytest.mark.parametrize(("host_delay", "bits"), [(0.0001, 2), (0.03, 4)])
+def test_a_transfer_that_a_busy_host_explains_costs_no_bits(host_delay, bits) -> None:
     link = LinkTimer(False, bytes, int)
     link.probed = MeasuredLink(0.0, 1e-9, 1e-9)
     connections = {1: SimpleNamespace(trip=0.0, host_delay=host_delay, leads_to_listener=False)}
@@ -54,4 +56,9 @@ def test_a_transfer_that_a_busy_host_explains_shows_no_slower_link(host_delay, p
         kinds = Kind.SHARD, Kind.FRAME
         received = [Message(Tag(kind, 0), 1, b"body", began, began + 0.08) for kind in kinds]
         link.exchange_ends(received, connections, began, body_bytes=1_000_000)
-    assert link.report(connections, trips=1).per_byte == pytest.approx(per_byte)
+    report = link.report(connections, trips=1)
+    costs = StepCosts(0.1, Wait(0.0, report.per_byte), entries=2_000_000)
+    choice = Choice(4)
+    for _ in range(MIN_STEPS):
+        choice = choice.after_step(costs, True, 1.0, report.is_host_busy)
+    assert (choice.bits, choice.slow_steps > 0) == (bits, bits == 2)

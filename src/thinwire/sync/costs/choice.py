@@ -168,9 +168,16 @@ class Choice(NamedTuple):
         """Returns the same bits without any evidence against them, for other members."""
         return self._replace(steps=0, slow_steps=0, slow_seconds=0.0)
 
-    def after_step(self, costs: StepCosts, may_be_local: bool, seconds: float) -> Choice:
-        """Returns the choice after a further exchange, so many seconds after the last one."""
+    def after_step(
+        self, costs: StepCosts, may_be_local: bool, seconds: float, is_host_busy: bool = False
+    ) -> Choice:
+        """Returns the choice after a further review, so many seconds after the last one.
+
+        On a busy host the link may only seem slow, and fewer than four bits would gain nothing.
+        """
         best = best_bits(costs, may_be_local)
+        if is_host_busy:
+            best = max(best, SAFE_BITS)
         choice = self.afresh()
         if best == LOCAL:
             slow_seconds = self.slow_seconds + seconds

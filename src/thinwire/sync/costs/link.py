@@ -1,7 +1,7 @@
 """Measures a machine's links: first by a probe to the listener, and then by its exchanges.
 
 A busy host can only lengthen a transfer. So a link is as fast as the quickest recent one, and a
-transfer whose duration the host's own delays could explain is no evidence of a slower link.
+transfer whose duration the host's own delays could explain is no reason for fewer than 4 bits.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ KEPT_SECONDS = 5.0
 MIN_TIMED_BYTES = 1 << 16
 MIN_TIMED_SECONDS = 0.1
 """The time of a smaller body shows how busy the hosts are, unless it is longer than this."""
-WAKE_UPS_OF_MESSAGE = 4
-"""A message may wait for a core so many times: on both hosts, and between its records."""
+WAKE_UPS_OF_MESSAGE = 2
+"""A message may wait for a core so many times: once on each host."""
 
 
 class TimedTransfer(NamedTuple):
@@ -42,6 +42,7 @@ class TimedTransfer(NamedTuple):
     overlap: HiddenTransfer = HiddenTransfer()
     slowest: int = -1
     per_byte_without: float = 0.0
+    is_host_busy: bool = False
 
 
 class LinkTimer:
@@ -78,13 +79,9 @@ class LinkTimer:
         factor = PROBE_ERROR if self.has_failed_steps else 1.0
         return self.probed._replace(up=factor * self.probed.up, down=factor * self.probed.down)
 
-    @property
-    def _estimate(self) -> TimedTransfer:
-        return self._quickest[0][1] if self._quickest else TimedTransfer(self.probed.up)
-
     def report(self, connections: Mapping[int, Connection], trips: int) -> LinkReport:
         """Returns the measured part of a report, for a step with so many round trips."""
-        quickest = self._estimate
+        quickest = self._quickest[0][1] if self._quickest else TimedTransfer(self.probed.up)
         others = [each for machine, each in connections.items() if machine != quickest.slowest]
         return LinkReport(
             latency=trips * max((each.trip for each in connections.values()), default=0.0),
@@ -94,6 +91,7 @@ class LinkTimer:
             slowest=quickest.slowest,
             latency_without=trips * max((each.trip for each in others), default=0.0),
             per_byte_without=quickest.per_byte_without,
+            is_host_busy=quickest.is_host_busy,
         )
 
     def probe(self, entries: int) -> StoreCoroutine[None]:
@@ -132,11 +130,12 @@ class LinkTimer:
         per_byte = seconds / body_bytes
         if body_bytes < MIN_TIMED_BYTES and seconds < MIN_TIMED_SECONDS:
             per_byte = min(per_byte, self.probed.up)
+        # The connections wait side by side, and the messages of each one after the other.
+        messages = len(received) / max(1, len(connections))
         host_delay = max((each.host_delay for each in connections.values()), default=0.0)
-        if seconds < WAKE_UPS_OF_MESSAGE * host_delay * len(received):
-            per_byte = min(per_byte, self._estimate.per_byte)
+        is_busy = seconds < WAKE_UPS_OF_MESSAGE * messages * host_delay
         overlap = HiddenTransfer(window, share)
-        self._add(TimedTransfer(per_byte, began, overlap, slowest, without / body_bytes))
+        self._add(TimedTransfer(per_byte, began, overlap, slowest, without / body_bytes, is_busy))
 
     def _add(self, transfer: TimedTransfer) -> None:
         self._exchanges += 1

@@ -175,7 +175,11 @@ class Reviewer:
             return set()
         costs = member.costs = admission.costs_in(reports)
         elapsed = steps * costs.seconds(member.choice.bits)
-        member.choice = member.choice.after_step(costs, may_be_local(reports), elapsed)
+        # A host that is busy delays the messages that others receive from it, too.
+        is_host_busy = any(each.link.is_host_busy for each in reports.values())
+        member.choice = member.choice.after_step(
+            costs, may_be_local(reports), elapsed, is_host_busy
+        )
         if not member.choice.is_too_slow:
             return set()
         member.choice = member.choice.afresh()

@@ -112,6 +112,7 @@ class LinkReport(NamedTuple):
         exchanges: in a step; one for each optimizer.
         slowest: the other member whose link seems slowest, if that is not the listener; or -1.
         latency_without, per_byte_without: the same `Wait` without that member.
+        is_host_busy: whether threads that wait for a core could explain `per_byte`.
     """
 
     latency: float = 0.0
@@ -125,6 +126,7 @@ class LinkReport(NamedTuple):
     slowest: int = -1
     latency_without: float = 0.0
     per_byte_without: float = 0.0
+    is_host_busy: bool = False
 
 
 class Report(NamedTuple):
