@@ -174,7 +174,7 @@ def test_a_tensor_that_is_larger_than_a_bucket_is_sent_in_pieces(owners) -> None
         torch.manual_seed(0)
         means = []
         for _ in range(3):
-            params = [torch.zeros(shape, requires_grad=True) for shape in (7, (50, 41), 300)]
+            params = [torch.zeros(shape, requires_grad=True) for shape in (7, (50, 41), 0, 600, 0)]
             for p in params:
                 p.grad = torch.randn_like(p)
             means.append(GradientMean(params, least=1, most=most))

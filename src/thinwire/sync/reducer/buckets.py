@@ -34,7 +34,7 @@ def buckets_of(
     first = held = 0
     for index, size in enumerate(sizes):
         is_full = held >= enough and left >= enough / 2
-        if held and (is_full or held + size > most):
+        if held and size and (is_full or held + size > most):
             buckets.append(range(first, index))
             first = index
             held = 0

@@ -44,14 +44,14 @@ class _Bucket(NamedTuple):
         span: its elements in the flat buffer.
         u: that part of the buffer.
         codec: the codec of that part.
-        is_piece: whether it covers only a part of one tensor.
+        piece_of: the index of the tensor of which it covers only a part; otherwise None.
     """
 
     tensors: range
     span: slice
     u: Tensor
     codec: GradientCodec
-    is_piece: bool
+    piece_of: int | None
 
 
 class GradientMean:
@@ -91,9 +91,11 @@ class GradientMean:
         self._buckets: list[_Bucket] = []
         for tensors in buckets_of(sizes, least, most):
             whole = self._padded.span(tensors)
-            spans = pieces_of(whole, most) if len(tensors) == 1 else [whole]
+            filled = [index for index in tensors if sizes[index]]
+            spans = pieces_of(whole, most) if len(filled) == 1 else [whole]
+            piece_of = filled[0] if len(spans) > 1 else None
             self._buckets += [
-                _Bucket(tensors, span, self.flat[span], self.codec.part(span), len(spans) > 1)
+                _Bucket(tensors, span, self.flat[span], self.codec.part(span), piece_of)
                 for span in spans
             ]
         self.buckets = [bucket.tensors for bucket in self._buckets]
@@ -104,7 +106,8 @@ class GradientMean:
         self._side = SideStream(self._device)
         self._shards: dict[tuple[int, ...], list[dict[int, range]]] = {}
 
-    def _grads(self, bucket: int) -> list[Tensor | None]:
+    def gradients(self, bucket: int) -> list[Tensor | None]:
+        """Returns the `grad` of each tensor in a bucket."""
         tensors = self.buckets[bucket]
         return [p.grad for p in self.params[tensors.start : tensors.stop]]
 
@@ -121,7 +124,7 @@ class GradientMean:
 
     def versions(self, bucket: int) -> object:
         """Returns a value that changes whenever a bucket's gradients do."""
-        grads = [each for each in self._grads(bucket) if each is not None]
+        grads = [each for each in self.gradients(bucket) if each is not None]
         is_checked = self.accumulations[bucket] and self._early_passes < CHECKED_PASSES
         checksum = checksum_of_tensors(grads) if is_checked else 0
         return self.accumulations[bucket], checksum, [*map(id, grads)], versions_of(grads)
@@ -143,13 +146,12 @@ class GradientMean:
     def encode(self, bucket: int, bits: int, factor: float | DeviceNumber) -> DeviceBody:
         """Returns the body of u = factor * gradients + residual, and keeps u in `flat`."""
         self._side.join()  # An attempt that was given up may still be summing.
-        tensors, span, u, codec, is_piece = self._buckets[bucket]
-        grads = self._grads(bucket)
+        tensors, span, u, codec, piece_of = self._buckets[bucket]
         with torch.no_grad():
-            if is_piece:
-                self._padded.read_piece(grads[0], tensors.start, span)
+            if piece_of is None:
+                self._padded.read(self.gradients(bucket), tensors.start)
             else:
-                self._padded.read(grads, tensors.start)
+                self._padded.read_piece(self.params[piece_of].grad, piece_of, span)
         if isinstance(factor, DeviceNumber) and factor.tensor.device == u.device:
             u.mul_(factor.tensor)
             factor = 1.0

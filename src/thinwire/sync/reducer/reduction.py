@@ -158,6 +158,8 @@ class Reduction:
         self._sent: dict[int, _Sent] = {}
         # The buckets that still wait for a device or for messages, in the order of their encoding.
         self._pending: dict[int, _Sent] = {}
+        # Held until the exchange, so that no new gradient gets the `id` of one that was sent.
+        self._sent_gradients: list[object] = []
         self._staged_bytes = 0
         self._waits_for_device = False
         self._overflows = False
@@ -170,12 +172,15 @@ class Reduction:
             own: how its gradients count.
             may_change: whether the script has control again before the exchange.
         """
+        # Before the gradients are read, since another device's thread may be writing one of them.
+        versions = self._gradient_versions(bucket) if may_change else None
+        if may_change:
+            self._sent_gradients += self.mean.gradients(bucket)
         body = self.mean.encode(bucket, self._bits, own.factor) if own.factor else None
         earlier = self._sent.get(bucket)
         if earlier is not None and earlier.body is not None:
             self._staged_bytes -= earlier.body.pinned_bytes
         number = 2 * bucket + (earlier is not None)
-        versions = self._gradient_versions(bucket) if may_change else None
         sent = self._sent[bucket] = self._pending[bucket] = _Sent(number, versions, own, body)
         self._scatter(bucket, sent)
 
@@ -241,6 +246,7 @@ class Reduction:
                 or not sent.own.is_same(own)
             )
             self.mean.note_changes(self._sent.keys(), changed)
+            self._sent_gradients = []
         for bucket in reversed(range(len(self._shards))):
             if bucket in changed or bucket not in self._sent:
                 self.send_bucket(bucket, own, may_change=False)

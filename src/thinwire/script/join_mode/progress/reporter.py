@@ -30,7 +30,7 @@ STOP_TIMEOUT = 120.0
 """A script that still takes steps so many seconds after a signal to stop does not mean to stop."""
 MAX_STEPS_AFTER_NOTICE = 3
 """The same for so many steps after SIGUSR1 or SIGUSR2."""
-HANDLER_INTERVAL = 0.5
+HANDLER_INTERVAL = 0.02
 FIRST_STEPS = 16
 """After so many steps, new signal handlers are looked for only every so many seconds."""
 

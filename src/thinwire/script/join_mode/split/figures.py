@@ -44,8 +44,8 @@ COMPARISONS = ("__eq__", "eq", "__sub__")
 """A prediction meets its labels in these, also if a function such as `torch.sum` then adds up."""
 READS = ("item", "__float__", "detach")
 FULLY_WATCHED_PARTS = 8
-"""After so many parts, sizes are watched only from the backward pass to the next batch. Every layer
-reads sizes, and a loop that counts its samples does so in every step."""
+"""After so many parts, sizes are watched only from the loss to the next batch, since every layer
+reads sizes."""
 SCALARS = (*READS, "__int__", "__radd__", "__iadd__")
 PARTIAL_FIGURE = (
     "%s, of which this machine has only a part. So len(x), a count of hits and a sum over samples "
@@ -168,8 +168,7 @@ class FigureWatch:
         """Looks whether the loop has kept a size, and has not only shaped a tensor with it."""
         self._has_had_pass = True
         self._has_detached = False
-        for each in self._watched[: len(SIZES)]:
-            each.install()
+        self._watch_sizes()
         if not (self._is_open and self._sizes_read):
             return
         for frame in islice(frames_outside(()), SEARCHED_FRAMES):
@@ -180,6 +179,10 @@ class FigureWatch:
                 if any(counts[n] - self._counts.get(n, 0) == size for n in own):
                     self._finding = self._finding or finding
                 self._counts |= counts
+
+    def _watch_sizes(self) -> None:
+        for each in self._watched[: len(SIZES)]:
+            each.install()
 
     def _is_used(self, name: str, tensor: Tensor, frame: FrameType) -> None:
         if frame.f_code.co_name == "forward" or is_of_library(frame, COUNT_THEIR_SAMPLES):
@@ -221,7 +224,9 @@ class FigureWatch:
         # A float may be a loss that is added up, or the norm of the whole step's gradient.
         if self._has_had_pass or name in ("__radd__", "__iadd__"):
             return scalar.dtype == torch.int64
-        self._has_loss |= scalar.requires_grad
+        if scalar.requires_grad:
+            self._has_loss = True
+            self._watch_sizes()
         return not scalar.requires_grad
 
 
