@@ -14,11 +14,11 @@ from thinwire.sync.reducer.frames import Report
 from thinwire.transport.peers.messages import Kind, Message, Tag
 
 
-def reports_of(period, *wholes, contention=1.0):
+def reports_of(period, *wholes, **more):
     """Returns the reports of machines that have equal shares, and these times for a whole step."""
     fraction = 1 / len(wholes)
     steps = (StepReport(0, whole * fraction, fraction, whole, True) for whole in wholes)
-    return {m: Report(step, period=period, contention=contention) for m, step in enumerate(steps)}
+    return {m: Report(step, period=period, **more) for m, step in enumerate(steps)}
 
 
 def after(*reviews):
@@ -36,8 +36,14 @@ def test_only_a_lasting_slowdown_is_proven() -> None:
 
 
 def test_machines_on_one_computer_are_compared_with_one_that_has_it_alone() -> None:
-    assert after(*[reports_of(1.1, 2, 2, contention=0.5)] * 4).is_proven
+    assert after(*[reports_of(1.1, 2, 2, contention=0.5, solo_steps=3)] * 4).is_proven
+    assert not after(*[reports_of(1.1, 2, 2, contention=0.5, solo_steps=1)] * 4).is_proven
     assert not after(*[reports_of(1.1, 2, 2)] * 4).is_proven
+
+
+def test_shared_work_in_every_step_counts_for_one_machine_too() -> None:
+    assert not after(*[reports_of(5.5, 1, 1, shared_work=10.0)] * 4).is_proven
+    assert after(*[reports_of(5.5, 1, 1, shared_work=2.0)] * 4).is_proven
 
 
 def test_the_fastest_machine_stays() -> None:

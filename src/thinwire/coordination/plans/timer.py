@@ -139,6 +139,11 @@ class StepTimes:
             return False
         return all(each.fraction == 1 for each in steps)
 
+    @property
+    def solo_steps(self) -> int:
+        """The number of steps on which `contention` rests."""
+        return len(self._solo_ratios)
+
     def contention(self) -> float:
         """Returns the factor by which `whole` shrinks if this computer runs no other machine."""
         is_timed_alone = self.alone and self._was_alone_exclusive

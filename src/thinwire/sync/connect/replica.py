@@ -11,7 +11,7 @@ Beside the entries of objects.py, a state has:
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -75,6 +75,7 @@ class LoopReplica:
         self.at = LoopPosition()
         self.epochs: dict[int, tuple[int, int]] = {}
         self.times = StepTimes()
+        self.exchanges_of_step: Callable[[], int] = lambda: 1
         self.placement = MeanPlacement(outer_on)
         self.means = Means(self.placement.new_mean)
 
@@ -118,7 +119,7 @@ class LoopReplica:
         return StepCosts(seconds / fraction / machines, Wait(), max(BLOCK, entries))
 
     def outlook(self) -> Outlook:
-        return Outlook(exchanges=max(1, len(self.means.by_number)))
+        return Outlook(exchanges=max(1, self.exchanges_of_step()))
 
     def is_finite(self) -> bool:
         return are_finite(self.objects.weights().values())

@@ -147,6 +147,7 @@ class Session:
             setup, [self._plan], self, replica.means, replica.times, self.tracker, stepping
         )
         self.manager = self._stepper.manager
+        replica.exchanges_of_step = lambda: len(self._stepper.last_exchanges)
         self._dealer = Dealer(identity.machine)
         self._checksum_of_data = 0
         self._own_seeds = 0
@@ -419,6 +420,7 @@ class Session:
             every = [results[n] if n in results else compute(n) for n in range(items)]
         # One machine would have spent this time, too, and more if others have helped.
         seconds = REAL.monotonic() - began
+        self._stepper.add_shared_work(alone if own else seconds)
         times.paused += seconds
         times.shared += alone - seconds if own else 0.0
         return every

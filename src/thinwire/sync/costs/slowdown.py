@@ -22,6 +22,8 @@ MIN_REVIEWS = 4
 """It must be slower in every review for so many seconds, and in so many reviews."""
 MIN_ESTIMATED_GAIN = 1.1
 """A smaller group is tried only if it promises this speedup over one machine."""
+MIN_SOLO_STEPS = 3
+"""Fewer solo steps may have been quick by chance, as with a short batch."""
 MIN_TRIAL_COST = 6.0
 """The seconds that a further trial of the dropped machines is assumed to cost at least."""
 
@@ -113,7 +115,8 @@ def fastest_subset(reports: Reports, slowdown: Slowdown, bits: int) -> list[int]
 
 
 def _seconds_alone(report: Report) -> float:
-    return report.step.whole * report.contention
+    contention = report.contention if report.solo_steps >= MIN_SOLO_STEPS else 1.0
+    return report.step.whole * contention + report.shared_work
 
 
 def _computing_seconds(reports: Sequence[Report]) -> float:

@@ -12,7 +12,7 @@ from thinwire.base.warning import warn_once
 from thinwire.coordination.machine.channel import Channel
 from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.machine.transfers import TransferMeter
-from thinwire.coordination.plans.plan import Plan
+from thinwire.coordination.plans.plan import FEWER, Plan
 from thinwire.coordination.plans.planner import Assignment
 from thinwire.coordination.store.calls import StoreCoroutine, now
 from thinwire.coordination.store.driver import Driver
@@ -152,8 +152,14 @@ class Member:
 
     def fall_back(self, why: str) -> None:
         """Turns to local steps, if there is a reason; the first one stays."""
-        if why and self.fallback is None:
-            self.fallback = Fallback(why)
+        if not why or self.fallback is not None:
+            return
+        self.fallback = Fallback(why)
+        *earlier, plan = self.assignment.plans
+        if plan.how == FEWER:
+            # Machines that were dropped for synchronous steps come to the rounds as newcomers.
+            plan = plan._replace(members=tuple(plan.takers), how="")
+            self.assignment = self.assignment._replace(plans=(*earlier, plan))
 
     @property
     def shares_steps(self) -> bool:

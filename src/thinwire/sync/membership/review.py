@@ -80,6 +80,7 @@ class Reviewer:
         self._membership: tuple[str, int, list[int]] = ("", 0, [])
         self._last = 0
         self._next = 0
+        self._overdue_at = math.inf
         self._exchange_ends: deque[float] = deque(maxlen=KEPT_PERIODS)
         self._slowdown = Slowdown()
         self._trial_cost = 0.0
@@ -105,6 +106,8 @@ class Reviewer:
     def exchange_ends(self, time: float) -> None:
         """Notes when an exchange has ended."""
         self._exchange_ends.append(time)
+        if time > self._overdue_at:  # The steps have become slower since the schedule was made.
+            self.request()
 
     def period(self, exchanges: int) -> float:
         """Returns the seconds of a step that has so many exchanges; 0 if too few are timed."""
@@ -165,6 +168,7 @@ class Reviewer:
             self._exchange_ends.clear()
         elapsed = index - self._last
         self._last = self._next = index
+        self._overdue_at = math.inf
         return elapsed
 
     def _choose_bits(self, reports: Reports, steps: float) -> set[int]:
@@ -209,6 +213,8 @@ class Reviewer:
         member = self._member
         if not self._is_measured(reports) or member.choice is None:
             return assignment
+        if not all(each.has_share for each in reports.values()):  # As in a skipped batch.
+            return assignment
         slowdown = self._slowdown = self._slowdown.after(reports, steps)
         if not slowdown.is_proven:
             return assignment
@@ -247,6 +253,8 @@ class Reviewer:
         period = min(each.period for each in reports.values())
         interval = max(1, min(MAX_INTERVAL, int(INTERVAL_SECONDS / period)))
         self._next = index + interval * exchanges - 1
+        if self._exchange_ends:
+            self._overdue_at = self._exchange_ends[-1] + 2 * max(INTERVAL_SECONDS, period)
         if index - self._first_index >= self._next_solo_step and exchanges == 1:
             self._next_solo_step = SOLO_STEP_GROWTH * (index - self._first_index)
             self.solo_step = _solo_step(self._member.machine, reports, SOLO_TIMEOUT_STEPS * period)

@@ -140,6 +140,8 @@ class Report(NamedTuple):
         contention: the factor by which `step.whole` shrinks if the other machines are idle.
         host: is equal for machines on one computer; 0 if unknown.
         keeps_machines: whether `--sync` forbids dropping machines that slow the run down.
+        solo_steps: the number of steps by which `contention` is known.
+        shared_work: the seconds that one machine would add to a usual step, as for `run.map`.
     """
 
     step: StepReport = StepReport()
@@ -149,6 +151,8 @@ class Report(NamedTuple):
     contention: float = 1.0
     host: int = 0
     keeps_machines: bool = False
+    solo_steps: int = 0
+    shared_work: float = 0.0
 
 
 Reports = Mapping[int, Report]
@@ -367,7 +371,8 @@ def _report_in(parsed: Sequence[Any]) -> Report:
     step = StepReport(*step_fields)
     link = LinkReport(*link_fields)
     report = Report(step._replace(span=tuple(map(float, step.span))), link, *rest)
-    numbers = (step.seconds, step.whole, report.period, *link._replace(slowest=0))
+    numbers = [step.seconds, step.whole, report.period, report.solo_steps, report.shared_work]
+    numbers += link._replace(slowest=0)
     is_valid = all(0 <= number < math.inf for number in numbers)
     is_valid &= 0 < step.fraction <= 1 and 0 < report.contention <= 1
     if not (is_valid and type(link.slowest) is int and type(report.host) is int):

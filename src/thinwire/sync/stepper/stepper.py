@@ -16,10 +16,11 @@ renewed in reviews; see membership/review.py.
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from statistics import median
 from typing import NamedTuple, Protocol
 
 import torch
@@ -38,7 +39,7 @@ from thinwire.errors import ConfigError
 from thinwire.sync.manager import Manager
 from thinwire.sync.membership.candidate import CatchUp
 from thinwire.sync.membership.member import Setup
-from thinwire.sync.membership.review import Measurements
+from thinwire.sync.membership.review import KEPT_PERIODS, Measurements
 from thinwire.sync.reducer.frames import (
     BatchLabel,
     Frames,
@@ -107,6 +108,7 @@ class StepperOptions(NamedTuple):
         speed: the option of `thinwire run` with this name.
         log: writes the file of `--log`.
         averages_statistics: whether running statistics become the mean of all machines.
+        ends_at_signal: whether a script that has got a signal must not wait for a repair.
     """
 
     device: torch.device
@@ -114,6 +116,7 @@ class StepperOptions(NamedTuple):
     speed: float = 0.0
     log: StepRecorder | None = None
     averages_statistics: bool = True
+    ends_at_signal: bool = False
 
 
 class Gradient(NamedTuple):
@@ -235,6 +238,8 @@ class Stepper:
         self._exchanges: list[tuple[int, int]] = []
         self._has_evaluated = False
         self._is_exclusive = False
+        # For the latest steps, the seconds that one machine would need for their shared work.
+        self._shared_work = deque([0.0], maxlen=KEPT_PERIODS)
         self._first_step: tuple[float, float] | None = None
         setup.driver.on_transfer = tracker.set_moving
         self._member.transfers.on_change = tracker.set_transfer
@@ -284,6 +289,7 @@ class Stepper:
             step = TimedStep(fraction, plan, self._has_evaluated, is_exclusive=self._is_exclusive)
             self.timer.step_ends(step)
             self._has_evaluated = False
+            self._shared_work.append(0.0)
             self.last_exchanges = [number for number, _ in exchanges]
             self._exchanges = []
         elif exchanges:
@@ -397,7 +403,13 @@ class Stepper:
         step = step._replace(
             seconds=seconds, fraction=fraction, whole=whole, is_measured=is_measured
         )
-        return Report(step, contention=times.contention(), host=self._host)
+        return Report(
+            step,
+            contention=times.contention(),
+            host=self._host,
+            solo_steps=times.solo_steps,
+            shared_work=median(self._shared_work),
+        )
 
     def _renew_status(self) -> None:
         self._tracker.status.exchange = self.manager.exchange_status()
@@ -428,6 +440,10 @@ class Stepper:
                 yield
         finally:
             self.timer.mark_exchange()
+
+    def add_shared_work(self, seconds: float) -> None:
+        """Notes how long one machine would have needed for an `untimed` block that all shared."""
+        self._shared_work[-1] += seconds
 
     # Between two steps.
 
@@ -482,7 +498,9 @@ class Stepper:
         if not self.manager.repairs.is_due(occasion):
             return
         # A signal's handler may save amid an exchange.
-        if self._tracker.status.waits_since or self._channel.was_signalled():
+        if self._tracker.status.waits_since:
+            return
+        if self._options.ends_at_signal and self._channel.was_signalled():
             return
         if not (tensors := self._caller.shared_tensors(occasion.optimizer)):
             return

@@ -138,7 +138,8 @@ class StepSummary:
         if not period or steps < FORECAST_STEPS or awaits_solo_step:
             return
         self._has_forecast = True
-        speed_up = self._speed_up.whole / period
+        shared_work = min(each.shared_work for each in takers.values())
+        speed_up = (self._speed_up.whole + shared_work) / period
         text = f"{self._speed_up.ratio_in_words(speed_up)}, at {format_seconds(period)} per step"
         if speed_up >= MIN_SPEEDUP:
             LOG.info("forecast: %s", text)

@@ -237,6 +237,7 @@ class SyncSession:
             speed=machine.speed,
             log=machine.step_log(sum(p.numel() for p in training_in(optimizer))),
             averages_statistics=setting("buffers") != "local",
+            ends_at_signal=True,
         )
         stepper = Stepper(setup, data.plans, self, self._means, self._times, self._tracker, options)
         stepper.manager.member.fall_back(self.why_local)
@@ -264,10 +265,16 @@ class SyncSession:
         """Finds the machines with which the step under way is taken, or how far the run is."""
         while not (self._is_met or self.replica.steps_behind(trained)):
             self.replica.restore()
-            if not (self._is_needed or self._is_wanted_by_all_ranks()):
+            if not (self._is_needed or self._has_lost_group() or self._is_wanted_by_all_ranks()):
                 break
             self._is_met = not self._meet_once()
         self._data.dealer.skims = self.replica.steps_behind(trained) > MAX_READ_AHEAD
+
+    def _has_lost_group(self) -> bool:
+        """Returns whether a single rank has lost the others since its last exchange."""
+        if self._stepper is None or self._size > 1 or not self.in_group:
+            return False
+        return self._stepper.manager.member.group is None and not self.why_local
 
     def _is_wanted_by_all_ranks(self) -> bool:
         """Returns whether a machine that trains alone must meet others that have come."""
