@@ -209,7 +209,7 @@ class MovedModules:
 
     @staticmethod
     def get_code(name: str) -> CodeType:
-        """Returns what `python -m` runs under the earlier name."""
+        """Returns the code that `python -m` runs for a module's earlier name."""
         run = f"from runpy import run_module; run_module({today(name)[0]!r}, run_name='__main__')"
         return compile(run, name, "exec")
 

@@ -1,4 +1,4 @@
-"""What all layers use. Nothing here knows a model's training or another machine's state.
+"""Utilities for all layers, which know nothing of training or of other machines.
 
     private_apis/   the private names of other libraries that thinwire uses
     platforms/      all that differs between operating systems

@@ -41,7 +41,7 @@ READ_ALL_INTERVAL = 20.0
 IDLE_REFRESH = 120.0
 """The same, and the seconds between two histories, while a machine saves requests."""
 STEADY_BEATS = 3
-"""Once a training machine's state has held for so many heartbeats, it looks twice per heartbeat."""
+"""After so many heartbeats in one state, the status is read only twice per heartbeat."""
 
 
 class Intervals(NamedTuple):

@@ -1,4 +1,4 @@
-"""What the heartbeats of the other machines mean for this one's waits. No clock, and no store."""
+"""Decides from heartbeats which machines to wait for. It uses no clock and no store."""
 
 from __future__ import annotations
 

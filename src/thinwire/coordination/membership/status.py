@@ -51,7 +51,8 @@ class StatusTracker:
             self._report()
 
     def has_trained(self, folder: str) -> None:
-        """Records that it has ended. If it was alone, the store will never have its model."""
+        """Records that the optimizer of this folder has finished training."""
+        # The folder stays in `alone`, since the store will never have a model trained alone.
         own = optimizer_folder(folder)
         self.status.trains = [each for each in self.status.trains if each != own]
         self._continues()

@@ -374,7 +374,7 @@ class Session:
                     divisor=weight if share.counts else 0.0,
                     is_whole=share.fraction == 1,
                     is_scaled=scale > 1,
-                    losses=[(_key_of(name), value) for name, value in metrics.items()],
+                    losses=[(_metric_key(name), value) for name, value in metrics.items()],
                     position=(replica.at.loop, replica.at.index),
                     loss_scale=scale,
                     is_sum=is_sum,
@@ -389,7 +389,7 @@ class Session:
         if reduced is not None:
             self.is_skipped |= reduced.is_skipped
             means = reduced.frames.mean_of_losses()
-            metrics = {name: means.get(_key_of(name), own) for name, own in metrics.items()}
+            metrics = {name: means.get(_metric_key(name), own) for name, own in metrics.items()}
         elif to_whole != 1:
             for p in params:
                 if p.grad is not None:
@@ -426,6 +426,6 @@ class Session:
         return every
 
 
-def _key_of(metric: str) -> int:
+def _metric_key(metric: str) -> int:
     """Returns the number under which a metric travels in a frame."""
     return crc32(metric.encode())

@@ -46,7 +46,7 @@ HEAD = f"{'':15}{'time':>8}{'speedup':>10}{'accuracy':>11}{'test loss':>12}{'byt
 NOTES = """\
 Each machine is a process with one thread, so two cores must be free. The link is emulated in the
 same way for both methods, at {rate}. Times include the first step.
-Rounded gradients leave thinwire's weights {apart:.1%} away from one machine's."""
+Rounded gradients leave thinwire's weights {distance:.1%} away from one machine's."""
 
 
 class Result(NamedTuple):
@@ -141,7 +141,7 @@ def _weights_in(file: Path) -> Tensor:
     return torch.cat([each.flatten() for each in torch.load(file, weights_only=True).values()])
 
 
-def summary(alone: str, joined: str, ddp: str, bandwidth: float, apart: float) -> str:
+def summary(alone: str, joined: str, ddp: str, bandwidth: float, distance: float) -> str:
     """Returns the comparison.
 
     Args:
@@ -149,14 +149,14 @@ def summary(alone: str, joined: str, ddp: str, bandwidth: float, apart: float) -
         joined: that of the first of two.
         ddp: that of DDP's first rank.
         bandwidth: the bits per second of the link.
-        apart: the norm of the difference of its model and one machine's, over that of the latter.
+        distance: the relative distance between thinwire's weights and one machine's.
     """
     one = Result.of(alone)
     rows = [one.row("one machine", one)]
     for name, printed in (("two, thinwire", joined), ("two, DDP", ddp)):
         sent = _found(SENT, printed, "count of its bytes")[1]
         rows.append(Result.of(printed).row(name, one, sent))
-    notes = NOTES.format(rate=units.format_rate(bandwidth), apart=apart)
+    notes = NOTES.format(rate=units.format_rate(bandwidth), distance=distance)
     return "\n".join([HEAD, *rows, "", notes])
 
 

@@ -24,7 +24,7 @@ from thinwire.transport.peers.tcp import TcpNetwork
 
 
 class _Uncapped(Traffic):
-    """Adds its bytes to another `Traffic`, without waiting for the cap of that."""
+    """Counts bytes in another `Traffic`, but ignores its bandwidth limit."""
 
     def __init__(self, counted: Traffic) -> None:
         super().__init__()
