@@ -52,7 +52,7 @@ def synchronous_step(shapes: Shapes, far: bool) -> Callable[[], None]:
     def step() -> None:
         for bucket in range(len(mean.buckets)):
             own = mean.encode(bucket, BITS, 1.0)
-            other = Body.unpacked(own.on_host().packed(), mean.blocks(bucket), BITS)
+            other = Body.unpacked(own.on_host().packed(), mean.codecs(BITS)[bucket].blocks, BITS)
             mean.apply(bucket, [own, other], BITS, 0.5)
         mean.write((), 1.0)
 

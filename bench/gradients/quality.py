@@ -8,7 +8,6 @@ The models come from Hugging Face's hub. Runs that are stored already are left o
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
 from functools import cache
 from itertools import product
 from pathlib import Path
@@ -23,38 +22,66 @@ from bench.suite.fine_tuning_jobs import Recipe, recipes, trained
 from bench.suite.fine_tunings import WARM_UP, batches_of
 from bench.suite.fine_tunings_page import JOBS
 from tests.sync.in_memory import Exchange
-from thinwire.sync.gradients.codec import BITS
+from thinwire.sync.gradients.widths import WIDTHS, checked_width, width_of_step
 from thinwire.sync.reducer.frames import GradientInfo
 from thinwire.sync.reducer.mean import GradientMean
 
 COMMAND = "python -m bench.gradients.quality"
 
 
-def flat_gradient(params: Sequence[Tensor]) -> Tensor:
-    parts = [torch.zeros_like(p) if p.grad is None else p.grad for p in params]
-    return torch.cat([part.flatten() for part in parts])
+class Workers:
+    """The reducers of all workers, for the gradients of one model."""
+
+    def __init__(self, model: nn.Module, count: int, bits: float) -> None:
+        self._params = trained(model)
+        self._bits = bits
+        self._gradients: list[list[Tensor | None]] = []
+        self._steps = 0
+        self._means = [GradientMean(self._params, modules=[model]) for _ in range(count)]
+        for mean in self._means:
+            mean.params = [p.detach() for p in self._params]
+        self.sent_bits = 0.0
+
+    def take(self) -> None:
+        """Takes the model's gradient as that of the next worker."""
+        self._gradients.append([p.grad for p in self._params])
+        for p in self._params:
+            p.grad = None
+
+    def average(self) -> None:
+        """Gives the model the mean of the gradients. A small batch leaves some workers idle."""
+        gradients = self._gradients
+        self._gradients = []
+        means = self._exact(gradients) if self._bits == EXACT else self._compressed(gradients)
+        for p, mean in zip(self._params, means, strict=True):
+            p.grad = mean
+
+    def _exact(self, gradients: list[list[Tensor | None]]) -> list[Tensor | None]:
+        columns = [[g for g in each if g is not None] for each in zip(*gradients, strict=True)]
+        return [torch.stack(each).sum(0) / len(gradients) if each else None for each in columns]
+
+    def _compressed(self, gradients: list[list[Tensor | None]]) -> list[Tensor | None]:
+        for mean, gradient in zip(self._means, gradients, strict=False):
+            for p, grad in zip(mean.params, gradient, strict=True):
+                p.grad = grad
+        N = len(self._means)
+        infos = [GradientInfo(divisor=float(worker < len(gradients))) for worker in range(N)]
+        bits = width_of_step(self._bits, self._steps)
+        exchange = Exchange(self._means, bits, range(N) if N > 2 else ())
+        exchange.run(infos)
+        self._steps += 1
+        entries = sum(p.numel() for p in self._params)
+        self.sent_bits += 8 * sum(exchange.sent.values()) / (2 * (N - 1) * entries)
+        return [p.grad for p in self._means[0].params]
 
 
-def mean_of(gradients: list[Tensor], means: list[GradientMean], bits: int) -> Tensor:
-    """Returns what the workers' reducers make of the gradients; a small batch leaves some idle."""
-    if bits == EXACT:
-        return torch.stack(gradients).mean(0)
-    for mean, gradient in zip(means, gradients, strict=False):
-        mean.params[0].grad = gradient
-    workers = range(len(means))
-    infos = [GradientInfo(divisor=float(worker < len(gradients))) for worker in workers]
-    Exchange(means, bits, workers if len(workers) > 2 else ()).run(infos)
-    return gradients[0]
-
-
-def train(recipe: Recipe, seed: int, bits: int, workers: int) -> dict[str, float]:
+def train(recipe: Recipe, seed: int, bits: float, workers: int) -> dict[str, float]:
     """Returns a run's scores. All machines take the same steps, so one model stands for all."""
     torch.manual_seed(seed)
     model = recipe.model().train()
     batches = list(batches_of(recipe, workers, seed))
     params = trained(model)
-    lengths = [p.numel() for p in params]
-    means = [GradientMean([torch.empty(sum(lengths))]) for _ in range(workers)]
+    reducers = Workers(model, workers, bits)
     optimizer = recipe.optimizer(model)
 
     def rate(step: int) -> float:
@@ -62,19 +89,18 @@ def train(recipe: Recipe, seed: int, bits: int, workers: int) -> dict[str, float
 
     scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
     for batch in batches:
-        gradients = []
+        model.zero_grad()
         for part in batch.chunk(workers):
-            model.zero_grad()
             recipe.loss(model, [recipe.rows[n] for n in part.tolist()]).backward()
-            gradients.append(flat_gradient(params))
-        for p, mean in zip(params, mean_of(gradients, means, bits).split(lengths), strict=True):
-            p.grad = mean.view_as(p)
+            reducers.take()
+        reducers.average()
         if recipe.clip is not None:
             nn.utils.clip_grad_norm_(params, recipe.clip, foreach=True)
         optimizer.step()
         scheduler.step()
     with torch.no_grad():
-        return {name: float(f"{score:.5g}") for name, score in recipe.score(model.eval()).items()}
+        scores = recipe.score(model.eval()) | {"sent_bits": reducers.sent_bits / len(batches)}
+    return {name: float(f"{score:.5g}") for name, score in scores.items()}
 
 
 def main() -> None:
@@ -82,11 +108,12 @@ def main() -> None:
     p.add_argument("--text", type=Path, default=Path("text"), help="see suite/fine_tuning_jobs.py")
     p.add_argument("--cifar", type=Path, default=Path("cifar10"), help="see recipes/cifar10")
     p.add_argument("--jobs", nargs="*", choices=JOBS, default=JOBS)
-    p.add_argument("--bits", nargs="*", type=int, choices=BITS, default=[4])
+    p.add_argument("--bits", nargs="*", type=float, choices=WIDTHS, default=[4, 1, 0.5])
     p.add_argument("--workers", nargs="*", type=int, choices=(2, 4, 8), default=[MACHINES])
     asked = run.begin_measuring(p)
     known = {name: cache(make) for name, make in recipes(asked.text, asked.cifar).items()}
-    for seed, N, job, bits in product(asked.seeds, asked.workers, asked.jobs, (EXACT, *asked.bits)):
+    widths = [checked_width("--bits", bits) for bits in asked.bits]
+    for seed, N, job, bits in product(asked.seeds, asked.workers, asked.jobs, (EXACT, *widths)):
         key = {"kind": "quality", "job": job, "workers": N, "bits": bits, "seed": seed}
         if not stored.find(stored.reusable(NAME, asked.out), **key):
             stored.store(NAME, COMMAND, key, train(known[job](), seed, bits, N), asked.out)

@@ -76,6 +76,11 @@ class SideStream:
         """Returns a context for work whose inputs the device has already computed."""
         return nullcontext() if self._stream is None else _cuda.stream(self._stream)
 
+    def follow(self) -> None:
+        """Lets the later work on this stream wait for all that the current stream has queued."""
+        if self._stream is not None:
+            self._stream.wait_stream(_cuda.current_stream(self._stream.device))
+
     def join(self) -> None:
         """Lets the current stream continue only after that work."""
         if self._stream is not None:

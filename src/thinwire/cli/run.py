@@ -148,6 +148,15 @@ def run(
             rich_help_panel=NETWORK,
         ),
     ] = None,
+    min_bits: Annotated[
+        float | None,
+        typer.Option(
+            metavar="BITS",
+            help="Never compress gradients below so many bits per element: 16, 8, 4, 2, 1, 0.5 or "
+            "0.25. More bits stay closer to one machine's model. The default is 0.5.",
+            rich_help_panel=METHOD,
+        ),
+    ] = None,
     max_bandwidth: Annotated[
         str | None,
         typer.Option(
@@ -258,15 +267,20 @@ def run(
             machines,
         )
         joining = replace(
-            joining, speed=speed, restarts=restart, sync=sync, peer_port=not no_peer_port
+            joining,
+            speed=speed,
+            restarts=restart,
+            sync=sync,
+            min_bits=min_bits,
+            peer_port=not no_peer_port,
         )
         if batch is not None:
             joining = replace(joining, batch=batch)
         check(joining, command, chosen | {"key": key or invitation})
-    elif sync is not None:
+    elif sync is not None or min_bits is not None:
         raise ConfigError(
-            "--sync is for join mode, with --listen or --join. In a script for DDP, "
-            "thinwire.gradient_hook compresses the gradients of every step"
+            f"{'--sync' if sync else '--min-bits'} is for join mode, with --listen or --join. In a "
+            "script for DDP, thinwire.gradient_hook compresses the gradients of every step"
         )
     else:
         native.require_posix("DDP mode", "use join mode, with --listen PORT or an invitation")
@@ -289,6 +303,7 @@ def run(
         ("--key", key),
         ("--batch", batch if machines is None else None),  # The run tells the others.
         ("--sync", sync),
+        ("--min-bits", None if min_bits is None else f"{min_bits:g}"),
         ("--preset", preset),
         ("--H", H),
         *(("--set", v) for v in values or ()),

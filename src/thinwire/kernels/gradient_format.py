@@ -92,6 +92,20 @@ def scales_of(body: Tensor, entries: int) -> Tensor:
     return section.view(torch.int16)
 
 
+def has_overflow(body: Tensor, blocks: int) -> Tensor:
+    """Returns whether a body has the mark of an overflow, as one bool on its device."""
+    return scales_of(body, BLOCK * blocks).max() > MOST_SCALE
+
+
+def sections_of(body: Tensor, bits: int, blocks: range | None = None) -> tuple[Tensor, Tensor]:
+    """Returns views of the codes and of the scales of some blocks of a body; by default of all."""
+    row = BLOCK * bits // 8
+    count = len(body) // (row + SCALE_BYTES)
+    first, last = (0, count) if blocks is None else (blocks.start, blocks.stop)
+    scales = body[row * count :]
+    return body[row * first : row * last], scales[SCALE_BYTES * first : SCALE_BYTES * last]
+
+
 def check_layout(vectors: Sequence[Tensor], bodies: Sequence[Tensor], bits: int) -> None:
     """Raises a ValueError unless a kernel can read these without leaving their memory."""
     if bits not in BITS:

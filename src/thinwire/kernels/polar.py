@@ -149,6 +149,12 @@ def _step(X: Tensor, a: float, b: float, c: float) -> Tensor:
     return X.mul_(diagonal.add_(host.float_(a))[:, None]).add_(mixed)
 
 
+def rounded_for_exact_products(X: Tensor, along: int) -> Tensor:
+    """Rounds X so that sums of up to `TERMS` products along an axis are exact on every device."""
+    numbers, units = _whole(X, along)
+    return numbers.mul_(units)
+
+
 def _whole(X: Tensor, along: int) -> tuple[Tensor, Tensor]:
     """Returns whole numbers up to 128, and a power of two for each row (1) or column (0)."""
     largest = torch.maximum(X.amax(along, keepdim=True), X.amin(along, keepdim=True).neg_())

@@ -166,6 +166,7 @@ def _gradient_trials(v: Tensor, bits: int, defined: Any) -> dict[str, Trial]:
     def apply_gradients(table: Any, to: Send) -> Any:
         vectors, skip = (to(v), to(residual), to(sizes)), to(host.zeros(1).bool())
         table.apply_gradients(vectors, [to(body) for body in bodies], bits, 1, 0.3, skip)
+        table.apply_gradients(vectors, [], bits, -1, 0.7, skip)
         return vectors
 
     return {"encode_gradient": encode_gradient, "apply_gradients": apply_gradients}

@@ -27,7 +27,8 @@ from thinwire.coordination.store.calls import Offline, Stopped, StoreCoroutine, 
 from thinwire.errors import ConfigError, FrameError
 from thinwire.sync.costs.choice import SAFE_BITS, gradients_on_link
 from thinwire.sync.costs.routes import Routes
-from thinwire.sync.gradients.codec import encoded_bytes
+from thinwire.sync.gradients.layout import fewest_bits
+from thinwire.sync.gradients.widths import gradient_bytes, width_of_step
 from thinwire.sync.group.group import Exchanged, StepGroup
 from thinwire.sync.group.quorum import Dropped
 from thinwire.sync.membership.candidate import Candidate, CatchUp, Freshness
@@ -78,6 +79,9 @@ class Manager:
         self._is_meeting_due = True
         self._is_offline = False
         self._logged = Routes()
+        # Of several optimizers, the one with the largest gradient decides how few bits are useful.
+        self._largest_entries = 0
+        self._reachable_bits = 0.0
         setup.driver.offline_after = OFFLINE_AFTER
         setup.driver.has_joined = True
 
@@ -92,9 +96,15 @@ class Manager:
         return self.group is not None and self.member.machine in self.group.newcomers
 
     @property
-    def bits(self) -> int:
-        """The number of bits per gradient element in the next exchange."""
+    def chosen_bits(self) -> float:
+        """The number of bits per gradient element that the group has chosen."""
         return self.member.choice.bits if self.member.choice else SAFE_BITS
+
+    @property
+    def bits(self) -> float:
+        """The number of bits in the next exchange. A group's first ones may take more."""
+        group = self.member.group
+        return width_of_step(self.chosen_bits, group.index if group else 0)
 
     @property
     def why_local(self) -> str:
@@ -107,7 +117,7 @@ class Manager:
         if group is None or group.routes is None:
             return ()
         return ExchangeStatus(
-            bits=self.bits,
+            bits=self.chosen_bits,
             owners=len(group.routes.owners),
             is_owner=int(self.member.machine in group.routes.owners),
             relayed=sum(each.is_relayed for each in group.mailbox.connections.values()),
@@ -313,7 +323,7 @@ class Manager:
         def frame_of_attempt() -> StepFrame:
             nonlocal frame
             if frame.header.report is None and self._reviewer.is_due(group):
-                report = self._completed(measurements.report(), group, frame)
+                report = self._completed(measurements.report(), group, mean, frame)
                 frame = StepFrame(frame.header._replace(report=report), frame.statistics)
             return frame
 
@@ -333,32 +343,41 @@ class Manager:
             member.drop_group()
             self._verdicts.follow(orders)
             return None
-        self._note_end_of_exchange()
+        self._note_end_of_exchange(is_typical=bits == self.chosen_bits)
         if exchanged.frames.reports or self._reviewer.is_near(group):
-            size = encoded_bytes(len(mean.flat), bits)
+            size = gradient_bytes(len(mean.flat), bits)
             member.link.exchange_ends(exchanged.received, group.mailbox.connections, began, size)
             self._log_routes(group)
         return exchanged
 
-    def _note_end_of_exchange(self) -> None:
+    def _note_end_of_exchange(self, is_typical: bool) -> None:
         time = self._clock()
-        self._reviewer.exchange_ends(time)
+        if is_typical:
+            self._reviewer.exchange_ends(time)
         # It is decided now, so that a machine's ranks learn it with the result of the exchange.
         next_step_at = time + (time - self._exchanged_at)
         self._is_meeting_due = next_step_at >= self._met_at + MEETING_INTERVAL
         self._exchanged_at = time
 
-    def _completed(self, report: Report, group: StepGroup, frame: StepFrame) -> Report:
+    def _completed(
+        self, report: Report, group: StepGroup, mean: GradientMean, frame: StepFrame
+    ) -> Report:
         """Adds to a training's report what only the manager knows."""
         replica = self._setup.replica
         exchanges = replica.outlook().exchanges
         costs = replica.costs(2)
         link = self.member.link.report(group.mailbox.connections, exchanges + group.notes)
+        if len(mean.flat) > self._largest_entries:
+            self._largest_entries = len(mean.flat)
+            self._reachable_bits = fewest_bits(mean.shapes)
         link = link._replace(
             round_seconds=costs.round,
             entries=costs.entries,
             is_fixed=self._setup.local_steps != "allowed",
             exchanges=exchanges,
+            factoring_seconds=costs.factoring,
+            asked_bits=self._setup.min_bits,
+            reachable_bits=self._reachable_bits,
         )
         return report._replace(
             link=link,

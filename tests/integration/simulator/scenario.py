@@ -115,6 +115,7 @@ class Scenario:
             sharded, and the script takes as many epochs as equal machines need for `steps`.
         is_elastic: whether they are started without numbers.
         sync: as `--sync`; with "auto", a script ends when the run has chosen local steps.
+        min_bits: as `--min-bits`; 0 without that option.
         swaps_notes: whether scripts with synchronous steps ask each other for numbers amid some.
         free_bytes: on the listener's disk; None for plenty.
         seed: of the random numbers that processes draw.
@@ -139,6 +140,7 @@ class Scenario:
     epoch: int = 0
     is_elastic: bool = False
     sync: Literal["updates", "gradients", "auto"] = "updates"
+    min_bits: float = 0.0
     swaps_notes: bool = False
     free_bytes: float | None = None
     seed: int = 0
@@ -257,6 +259,17 @@ def unlike_from_seed(seed: int) -> Scenario:
         for each in scenario.machines
     )
     return replace(scenario, machines=machines)
+
+
+def low_rank_from_seed(seed: int) -> Scenario:
+    """Returns one of the seeds with synchronous steps, on links that afford under two bits."""
+    kinds = many_from_seed, synchronous_from_seed, many_from_seed, unlike_from_seed
+    scenario = kinds[seed % 4](seed // 2 + 1)
+    draw = random.Random(f"low rank {seed}")
+    steps_of_crossing = draw.choice((5, 10, 40))
+    slower = steps_of_crossing * scenario.machines[0].step_seconds / scenario.crossing_seconds()
+    machines = tuple(replace(each, mbit=each.mbit / slower) for each in scenario.machines)
+    return replace(scenario, machines=machines, min_bits=draw.choice((0, 0.25)))
 
 
 def many_from_seed(seed: int) -> Scenario:

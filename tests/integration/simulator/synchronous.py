@@ -60,7 +60,7 @@ class SynchronousScript(Script):
         loaded = self._loaded.samples if self._loaded else Counter()
         self.windows = SplitData(self._identity, scenario, loaded)
         self.can_skip = not scenario.epoch
-        self.bits: list[int] = []
+        self.bits: list[float] = []
         self.notes = 0
         self.repairs = 0
         self._check: ReplicaCheck | None = None
@@ -146,7 +146,10 @@ class SynchronousScript(Script):
         local_steps = "allowed" if self._scenario.sync == "auto" else "forbidden"
         network = self._machine.open_network(self.process)
         keeps_machines = self._scenario.sync == "gradients"
-        setup = Setup(identity, self._channel, driver, network, self, local_steps, keeps_machines)
+        setup = Setup(
+            identity, self._channel, driver, network, self, local_steps, keeps_machines,
+            self._scenario.min_bits,
+        )  # fmt: skip
         self.sync = Manager(setup, dealer.plans)
         self.sync.member.transfers.on_change = self._tracker.set_transfer
         self._notes = Notes(self.rank)

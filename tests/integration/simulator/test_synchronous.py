@@ -13,6 +13,7 @@ from tests.integration.simulator.scenario import (
     Fault,
     Hardware,
     Scenario,
+    low_rank_from_seed,
     many_from_seed,
     synchronous_from_seed,
     unlike_from_seed,
@@ -49,6 +50,13 @@ def test_further_seeds_keep_all_invariants(first: int) -> None:
         check(play(unlike_from_seed(seed)))
 
 
+@pytest.mark.quick("0")
+@pytest.mark.in_ci(*map(str, range(8)))
+@pytest.mark.parametrize("seed", range(100))
+def test_a_seed_with_low_rank_gradients_keeps_all_invariants(seed: int) -> None:
+    check(play(low_rank_from_seed(seed)))
+
+
 @pytest.mark.quick("seconds0-1.85")
 @pytest.mark.parametrize(("seconds", "least"), [((4, 4), 1.85), ((4, 12), 1.2), ((4, 4, 4), 2.4)])
 def test_machines_take_each_sample_once_and_gain_by_their_speeds(seconds, least) -> None:
@@ -59,10 +67,18 @@ def test_machines_take_each_sample_once_and_gain_by_their_speeds(seconds, least)
     assert 100 * 4 / seconds_of(cluster) > least
 
 
-@pytest.mark.parametrize(("mbit", "bits"), [(20_000, 16), (500, 4), (130, 2)])
+@pytest.mark.parametrize(("mbit", "bits"), [(20_000, 16), (500, 4), (110, 2), (45, 1), (22, 0.5)])
 def test_the_link_decides_the_bits(mbit, bits) -> None:
     cluster = run_of(Hardware(mbit, 4), Hardware(mbit, 4), steps=30)
     assert [machine.scripts[-1].bits[-1] for machine in cluster.machines] == [bits, bits]
+
+
+@pytest.mark.parametrize("min_bits", [0.25, 2, 8])
+def test_the_users_minimum_limits_the_bits(min_bits) -> None:
+    cluster = run_of(*[Hardware(5, 4)] * 2, steps=12, sync="gradients", min_bits=min_bits)
+    check(cluster)
+    first, _ = scripts_of(cluster)
+    assert first.bits == [max(4, min_bits)] * 4 + [min_bits] * 8
 
 
 def test_scripts_that_differ_in_their_notes_do_not_wait_for_each_other() -> None:
@@ -73,9 +89,9 @@ def test_scripts_that_differ_in_their_notes_do_not_wait_for_each_other() -> None
 
 
 def test_a_slow_link_gets_local_steps_at_once() -> None:
-    cluster = run_of(Hardware(10, 4), Hardware(10, 4))
+    cluster = run_of(Hardware(3, 4), Hardware(3, 4))
     for machine in cluster.machines:
-        assert machine.scripts[-1].sync.why_local.startswith("even gradients of 2 bits would add")
+        assert machine.scripts[-1].sync.why_local.startswith("even gradients of 0.5 bits would add")
         assert machine.scripts[-1].step == 0
 
 
@@ -143,13 +159,15 @@ def test_the_survivors_of_faults_amid_an_exchange_take_the_same_steps(seed: int)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["departure", "failed call"])
-@pytest.mark.parametrize("step", [3, 5], ids=["amid", "last"])
-@pytest.mark.in_ci("last-departure", "amid-failed call")
-def test_a_fault_at_any_message_leaves_one_model_without_a_new_state(kind, step) -> None:
+@pytest.mark.parametrize("step", [5, 7], ids=["amid", "last"])
+@pytest.mark.parametrize("mbit", [1000, 20], ids=["dense", "low rank"])
+@pytest.mark.in_ci("dense-last-departure", "dense-amid-failed call", "low rank-amid-departure")
+def test_a_fault_at_any_message_leaves_one_model_without_a_new_state(kind, step, mbit) -> None:
     for message in range(10):
         fault = Fault(kind, 2, step, message, "writes")
-        machines = [Hardware(1000, 4, latency) for latency in (0.0, 0.02, 0.0)]
-        cluster = run_of(*machines, steps=6, faults=(fault,))
+        machines = [Hardware(mbit, 4, latency) for latency in (0.0, 0.02, 0.0)]
+        cluster = run_of(*machines, steps=8, faults=(fault,), sync="gradients")
+        assert (scripts_of(cluster)[0].bits[-1] < 2) == (mbit == 20)
         check(cluster)
         first, *others = scripts_of(cluster)[: 2 if kind == "departure" else 3]
         assert cluster.struck

@@ -53,7 +53,7 @@ def test_the_fastest_machine_stays() -> None:
     assert fastest_subset(equal, after(equal), bits=4) == [0]
 
 
-@pytest.mark.parametrize(("host_delay", "bits"), [(0.0001, 2), (0.03, 4)])
+@pytest.mark.parametrize(("host_delay", "bits"), [(0.0001, 1), (0.03, 4)])
 def test_a_transfer_that_a_busy_host_explains_costs_no_bits(host_delay, bits) -> None:
     link = LinkTimer(False, bytes, int)
     link.probed = MeasuredLink(0.0, 1e-9, 1e-9)
@@ -67,4 +67,4 @@ def test_a_transfer_that_a_busy_host_explains_costs_no_bits(host_delay, bits) ->
     choice = Choice(4)
     for _ in range(MIN_STEPS):
         choice = choice.after_step(costs, True, 1.0, report.is_host_busy)
-    assert (choice.bits, choice.slow_steps > 0) == (bits, bits == 2)
+    assert (choice.bits, choice.slow_steps) == (bits, 0)

@@ -9,8 +9,9 @@ import io
 import os
 import sys
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -33,9 +34,10 @@ def case(function: Callable[[torch.device], None]) -> Callable[[torch.device], N
 class Job:
     """A small model under DDP, whose buckets are others from the second step on."""
 
-    def __init__(self, device, bits=4, dtype=torch.float32, scaler=None, **options) -> None:
+    def __init__(self, device, bits=4, dtype=torch.float32, scaler=None, wide=False, **options):
         torch.manual_seed(0)
-        layers = nn.Linear(9, 33), nn.Tanh(), nn.Linear(33, 20), nn.Tanh(), nn.Linear(20, 3)
+        a, b = (130, 100) if wide else (33, 20)
+        layers = nn.Linear(9, a), nn.Tanh(), nn.Linear(a, b), nn.Tanh(), nn.Linear(b, 3)
         self.model = nn.Sequential(*layers).to(device, dtype)
         self.ddp = DistributedDataParallel(self.model, **{"bucket_cap_mb": 0.001} | options)
         self.optimizer = torch.optim.Adam(self.model.parameters(), 0.01)
@@ -258,6 +260,81 @@ def a_subgroup_averages_only_its_ranks(device) -> None:
     alone, _ = dist.new_subgroups(1)
     exact = Job(device, None, process_group=alone).backward(0)
     assert apart(Job(device, 16, process_group=alone).backward(0), exact) < 1e-4
+
+
+@contextmanager
+def first_rank_on_its_own_machine():
+    """The other ranks share a second machine."""
+    with mock.patch.dict(os.environ, GROUP_RANK=str(min(1, dist.get_rank()))):
+        yield
+
+
+def check_nothing_is_lost(job: Job, device: torch.device, steps: int) -> None:
+    plain = Job(device, None, wide=True)
+    missing = 0
+    for number in range(steps):
+        job.optimizer.zero_grad()
+        plain.optimizer.zero_grad()
+        means = of_all_ranks(job.backward(number), device)
+        assert (means == means[0]).all()
+        missing += plain.backward(number) - means[0]
+    assert missing.abs().max() > 0.0005
+    residuals = of_all_ranks(job.held("residual"), device)
+    torch.testing.assert_close(residuals.mean(0), missing, atol=2e-6, rtol=0)
+
+
+@case
+def low_rank_means_are_identical_and_lose_nothing(device) -> None:
+    for bits in (1, 0.25):
+        check_nothing_is_lost(Job(device, bits, wide=True), device, steps=7)
+
+
+@case
+def a_low_rank_run_survives_an_overflow_and_resumes_bit_for_bit(device) -> None:
+    def new_job() -> Job:
+        scaler = torch.amp.GradScaler(device.type, init_scale=1024)
+        # One bucket, since a tile's owner depends on its bucket.
+        return Job(device, 0.5, scaler=scaler, wide=True, bucket_cap_mb=25)
+
+    job = new_job()
+    before = job.train(range(6)), job.held("residual"), job.held("sizes")
+    factor = torch.inf if dist.get_rank() == 1 else 1
+    with job.model[2].weight.register_hook(lambda gradient: gradient * factor):
+        after = job.train([6]), job.held("residual"), job.held("sizes")
+    assert all(map(torch.equal, before, after))
+    parts = ("model", "optimizer", "state", "scaler")
+    resumed = new_job()
+    for part in parts:
+        getattr(resumed, part).load_state_dict(through_a_file(getattr(job, part).state_dict()))
+    assert torch.equal(resumed.train(range(7, 10)), job.train(range(7, 10)))
+
+
+@case
+def the_ranks_of_a_machine_send_one_gradient(device) -> None:
+    with first_rank_on_its_own_machine():
+        for bits in (2, 0.5):
+            job = Job(device, bits, wide=True)
+            check_nothing_is_lost(job, device, steps=6)
+            assert bool(job.held("residual").any()) == (dist.get_rank() < 2)
+        job = Job(device, scaler=torch.amp.GradScaler(device.type, init_scale=1024))
+        before = job.train(range(2))
+        factor = torch.inf if dist.get_rank() == dist.get_world_size() - 1 else 1
+        with job.model[0].bias.register_hook(lambda gradient: gradient * factor):
+            assert torch.equal(job.train([2]), before)
+
+
+@case
+def residuals_that_all_ranks_have_saved_move_to_the_first_of_each_machine(device) -> None:
+    job = Job(device, 2)
+    job.train(range(2))
+    saved = job.state.state_dict()
+    del saved["steps"]  # Earlier releases have not stored them.
+    total = of_all_ranks(job.held("residual"), device).mean(0)
+    with first_rank_on_its_own_machine():
+        resumed = Job(device, 16)
+        resumed.state.load_state_dict(saved)
+        expected = Job(device, None).backward(5) + total
+        assert apart(resumed.backward(5), expected) < 1e-3
 
 
 def main(folder: Path, kind: str) -> None:

@@ -87,7 +87,7 @@ def test_the_residuals_hold_both_roundings_while_owners_and_shares_change(bits) 
         assert all(each.flat.equal(means[0].flat) for each in means)
         assert all(each.codec.sizes.equal(means[0].codec.sizes) for each in means)
     assert lacking.abs().max() > 0.1
-    assert (sum(each.codec.residual[:2000] for each in means) - lacking).abs().max() < 1e-4
+    assert (sum(each.codec.residual[128:2128] for each in means) - lacking).abs().max() < 1e-4
 
 
 @pytest.mark.parametrize(("N", "owners"), [(2, 0), (4, 1), (4, 3), (8, 8), (16, 16)])
@@ -142,6 +142,16 @@ def test_a_body_that_is_short_long_or_invalid_changes_nothing(owners, kind, dama
     assert is_untouched(means)
 
 
+def test_a_large_gradient_with_many_zeros_travels_without_them() -> None:
+    means = [part(1.0, 1 << 20) for _ in range(2)]
+    for mean in means:
+        mean.params[0].grad[1 << 19 :] = 0
+    exchange = Exchange(means, 4)
+    exchange.run()
+    assert exchange.sent[0] < 0.55 * encoded_bytes(1 << 20, 4)
+    assert means[0].params[0].grad.mean() == pytest.approx(0.5, abs=0.05)
+
+
 def test_blocks_of_zeros_cost_only_their_scales() -> None:
     assert len(part(1.0).encode(0, 16, 1.0).on_host().packed()) == encoded_bytes(200, 16) + 4
 
@@ -174,7 +184,9 @@ def test_a_tensor_that_is_larger_than_a_bucket_is_sent_in_pieces(owners) -> None
         torch.manual_seed(0)
         means = []
         for _ in range(3):
-            params = [torch.zeros(shape, requires_grad=True) for shape in (7, (50, 41), 0, 600, 0)]
+            params = [
+                torch.zeros(shape, requires_grad=True) for shape in (7, (500, 41), 0, 6000, 0)
+            ]
             for p in params:
                 p.grad = torch.randn_like(p)
             means.append(GradientMean(params, least=1, most=most))
@@ -184,7 +196,7 @@ def test_a_tensor_that_is_larger_than_a_bucket_is_sent_in_pieces(owners) -> None
         assert torch.allclose(means[0].params[1].grad, exact, atol=1e-3)
         return torch.cat([p.grad.flatten() for p in means[0].params])
 
-    whole, pieces = reduced(most=1 << 20), reduced(most=512)
+    whole, pieces = reduced(most=1 << 20), reduced(most=5400)
     assert torch.allclose(whole, pieces, atol=1e-3)
 
 

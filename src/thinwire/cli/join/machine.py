@@ -196,6 +196,7 @@ class RealHost:
             "awaits_all": options.numbering == "fixed",
             "listens": options.listen is not None,
             "sync": options.sync,
+            "min_bits": options.min_bits,
             "speed": options.speed,
             "peer_port": options.peer_port,
             "command": digest(self.words, options.machine).hex()[:16],

@@ -23,6 +23,8 @@ from thinwire.cli.place import may_be_host, place_of
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import SCHEME, Address
 
+MIN_BITS = (16, 8, 4, 2, 1, 0.5, 0.25)
+"""The widths of sync/gradients/widths.py, which would import torch."""
 MAX_ELASTIC_MACHINES = 16
 """A run without `--machine` or `--machines` admits so many at a time."""
 _NUM_MACHINES_OPTION = re.compile(
@@ -48,6 +50,7 @@ class JoinOptions:
         restarts: whether the launcher starts a command again that has failed, or hangs.
         batch: "split" if the machines divide each step, or "keep" if they shard the data.
         sync: "gradients" or "updates" if the user has chosen what machines exchange.
+        min_bits: the fewest bits per gradient element that the user allows; None if not given.
         numbering: who gives the machines their numbers; see `Numbering`.
         peer_port: whether its script may open a port for other machines.
         is_sidecar: whether the launcher was started by a program that calls `thinwire.connect`.
@@ -64,6 +67,7 @@ class JoinOptions:
     batch: str = "keep"
     numbering: Numbering = "user"
     sync: str | None = None
+    min_bits: float | None = None
     peer_port: bool = True
     is_sidecar: bool = False
 
@@ -238,9 +242,23 @@ def check(joining: JoinOptions, command: list[str], options: Mapping[str, Any]) 
         )
 
 
+def _check_min_bits(joining: JoinOptions, options: Mapping[str, Any]) -> None:
+    if joining.min_bits not in MIN_BITS:
+        choices = ", ".join(map(str, MIN_BITS))
+        raise ConfigError(f"--min-bits {joining.min_bits:g}: give one of {choices}")
+    asks_for_local_steps = joining.sync == "updates" or options["preset"] or options["arguments"]
+    if asks_for_local_steps or joining.batch == "keep" or not joining.by_port:
+        raise ConfigError(
+            "--min-bits is for synchronous steps, and with its other options this run takes local "
+            "steps. Leave it out, or add --sync gradients to see which option is in the way"
+        )
+
+
 def _check_sync(joining: JoinOptions, options: Mapping[str, Any]) -> None:
     if joining.sync not in (None, "gradients", "updates"):
         raise ConfigError(f"--sync {brief(joining.sync)}: give --sync gradients, or --sync updates")
+    if joining.min_bits is not None:
+        _check_min_bits(joining, options)
     if joining.sync != "gradients":
         return
     if not joining.by_port:

@@ -35,10 +35,11 @@ from thinwire.sync.costs.choice import (
     best_bits,
     expected_overlap,
     expected_wait,
+    factoring_seconds,
     gradients_on_link,
     why_local,
 )
-from thinwire.sync.gradients.codec import encoded_bytes
+from thinwire.sync.gradients import widths
 
 WIDTH = 78
 BUCKET = "s3://team/run"
@@ -53,8 +54,8 @@ class SynchronousPlan:
     Args:
         bits: of a gradient's entries.
         speedup: over the fastest machine alone, on the same data.
-        seconds: of all steps, without the time of compression.
-        wait_seconds: that the exchange adds to each step.
+        seconds: of all steps.
+        wait_seconds: that the exchange adds to each step, with the time for low-rank factors.
         gradient_bytes: of one machine in one step, without the headers of packets.
         sent_bytes, received_bytes: of each machine but the listener, in the whole run.
         busiest_link: the bytes on that link, in one direction.
@@ -63,7 +64,7 @@ class SynchronousPlan:
         speedup_by_listener: with the same bits, if the machines can reach only the listener.
     """
 
-    bits: int
+    bits: float
     speedup: float
     seconds: float
     wait_seconds: float
@@ -172,7 +173,8 @@ def _step_costs(job: Job) -> StepCosts:
     entries = BLOCK * blocks_of(job.params)
     device = torch.device("cpu" if job.coding else "cuda")
     overlap = expected_overlap(job.step, entries)
-    return StepCosts(job.step, wait, entries, round_seconds(entries, device), overlap)
+    factoring = factoring_seconds(entries, device)
+    return StepCosts(job.step, wait, entries, round_seconds(entries, device), overlap, factoring)
 
 
 def _synchronous_plan(job: Job, costs: StepCosts, machines: float) -> SynchronousPlan:
@@ -180,8 +182,9 @@ def _synchronous_plan(job: Job, costs: StepCosts, machines: float) -> Synchronou
     bits = best_bits(costs)
     if bits == LOCAL:  # Then only `--sync gradients` gives such steps.
         bits = best_bits(costs, may_be_local=False)
-    gradient_bytes = encoded_bytes(costs.entries, bits) + 8 * job.channels
+    gradient_bytes = widths.gradient_bytes(costs.entries, bits) + 8 * job.channels
     wait = costs.link.of(gradient_bytes) - costs.hidden(bits)
+    wait += costs.factoring if widths.is_low_rank(bits) else 0.0
     one_owner = gradients_on_link(job.workers, owners=1) / gradients_on_link(job.workers)
     by_listener = costs._replace(link=Wait(costs.link.latency, one_owner * costs.link.per_byte))
     on_link = round(gradients_on_link(job.workers) * (1 + HEADERS) * gradient_bytes * job.steps)
@@ -282,12 +285,15 @@ def _synchronous_rows(plan: SynchronousPlan, job: Job, length: str) -> dict[str,
     if job.workers > 2:
         verdict += f"; {plan.speedup_by_listener:.2f} if the machines can reach only the listener"
     hourly = format_size(plan.busiest_link * 3600 / plan.seconds)
+    compression = ", without the time of compression"
+    if widths.is_low_rank(plan.bits):
+        compression = f", with an estimate for their compression. {widths.LOW_RANK_COST}"
     traffic = f"Each link carries {hourly} an hour each way"
     return {
         "forecast": verdict,
         "time": f"{format_seconds(plan.seconds)} {length}",
-        "gradients": f"{plan.bits} bits, or {format_size(plan.gradient_bytes)}, which add "
-        f"{format_seconds(plan.wait_seconds)} to each step, without the time of compression",
+        "gradients": f"{widths.format_width(plan.bits)}, or {format_size(plan.gradient_bytes)}, "
+        f"which add {format_seconds(plan.wait_seconds)} to each step{compression}",
         "overlap": f"the backward pass hides another {format_seconds(plan.hidden_seconds)}, but "
         "less if a step has several passes, and none on a machine with several GPUs",
         "traffic": f"{traffic}. {_busiest_in_words(plan.busiest_link)}",

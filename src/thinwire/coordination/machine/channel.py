@@ -103,7 +103,7 @@ class ExchangeStatus(NamedTuple):
         overlap: the share of the transfer that runs during the backward pass.
     """
 
-    bits: int
+    bits: float
     owners: int
     is_owner: int
     relayed: int
@@ -111,11 +111,12 @@ class ExchangeStatus(NamedTuple):
     overlap: float
 
     def __str__(self) -> str:
+        unit = "bit" if self.bits == 1 else "bits"
         route = "swapped between two machines"
         if self.owners:
             route = f"summed by {self.owners} of the machines"
         return (
-            f"gradients: {self.bits} bits, {route}; the busiest link carries "
+            f"gradients: {self.bits:g} {unit}, {route}; the busiest link carries "
             f"{self.gradients_on_link:.3g} per step, {self.overlap:.0%} of it during the backward "
             "pass"
         )

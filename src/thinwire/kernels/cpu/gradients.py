@@ -306,6 +306,9 @@ def _apply_blocks(
             prefetch(sizes.ctypes.data + 4 * (start + part) + _AHEAD)
             store(weights, part, _weights(load(keys, start + part, _PART), largest))
             store(total, part, view(zeros, np.float32))
+        if addresses.size == 0:
+            for part in range(0, BLOCK, _PART):
+                store(total, part, load(gradient, start + part, _PART))
         codes_at = block * BLOCK * bits // 8
         for place in range(addresses.size):
             body = carray(pointer(addresses[place]), length, np.uint8)

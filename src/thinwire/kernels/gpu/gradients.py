@@ -193,7 +193,7 @@ def _apply_gradients(
         exists = block * _BLOCK < n
         old_sizes = tl.load(sizes + i, mask=inside, other=0.0)
         is_major, weights = _weights(old_sizes)
-        total = tl.full(i.shape, 0.0, tl.float32)
+        total = tl.load(gradient + i, mask=inside & (count == 0), other=0.0)
         body = bodies
         for place in range(count):
             decoded = _decode(body, scales_at, block, exists, is_major, weights, BITS)
@@ -232,8 +232,8 @@ def apply_gradients(
     form.check_layout(vectors, bodies, bits)
     n = len(vectors[0])
     # A table of addresses would have to be copied from the host in every step.
-    stacked = torch.stack(list(bodies))
+    stacked = torch.stack(list(bodies)) if bodies else skip.view(torch.uint8)[None]
     launch(
         _apply_gradients, programs(form.blocks_of(n), _ROWS.value), *vectors, stacked, skip, n,
-        *stacked.shape, form.code_bytes(n, bits), own, float(factor), BITS=bits,
+        len(bodies), stacked.shape[1], form.code_bytes(n, bits), own, float(factor), BITS=bits,
     )  # fmt: skip

@@ -66,7 +66,8 @@ def apply_gradients(
 
     Args:
         vectors: the gradient, which holds u, the residual and the sizes.
-        bodies: one or more, with valid scales unless `skip` is set.
+        bodies: with valid scales unless `skip` is set. If there are none, the gradient holds the
+            sum already.
         bits: of their codes.
         own: the place of u's body among them, or -1 to leave the residual as it is.
         factor: is rounded to float32.
@@ -81,7 +82,7 @@ def apply_gradients(
     for tile in _tiles(len(gradient)):
         old_sizes = _blocks(sizes[tile])
         is_major, weights = _weights(old_sizes)
-        total = torch.zeros_like(weights)
+        total = torch.zeros_like(weights) if bodies else _blocks(gradient[tile])
         for place, body in enumerate(bodies):
             codes, scales = _sections(body, len(gradient), bits, tile)
             decoded = _decode(codes, scales, is_major, weights, bits)

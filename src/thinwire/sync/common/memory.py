@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from thinwire import kernels
 from thinwire.base.flat import common_device
@@ -31,10 +32,16 @@ def compile_kernels(params: Sequence[Tensor], asked: object) -> None:
 
 
 class MeanPlacement:
-    """Makes the `GradientMean` of each optimizer of this process; `asked` is `--set outer_on`."""
+    """Makes the `GradientMean` of each optimizer of this process.
 
-    def __init__(self, asked: object) -> None:
+    Args:
+        asked: the value of `--set outer_on`.
+        modules_of: returns the modules that hold the tensors of the mean with a given number.
+    """
+
+    def __init__(self, asked: object, modules_of: Callable[[int], Sequence[nn.Module]]) -> None:
         self._asked = asked
+        self._modules_of = modules_of
         self._largest_fraction = 0.0
         # The bytes that each optimizer has had on a GPU. Later peaks include them.
         self._granted: dict[int, int] = {}
@@ -53,8 +60,9 @@ class MeanPlacement:
             has_stepped: whether it has taken two steps in this process, so that its peak is known.
         """
         asked = self._asked
+        new = partial(GradientMean, params, number, modules=self._modules_of(number))
         if asked == "cpu" or not has_streams(params[0].device):
-            return GradientMean(params, number, on_host=asked == "cpu")
+            return new(on_host=asked == "cpu")
         entries = sum(p.numel() for p in params)
         needed = (BUFFER_BYTES + SCRATCH_BYTES) * entries
         has_fitted = needed <= self._granted.pop(number, 0)
@@ -62,7 +70,7 @@ class MeanPlacement:
         if asked == "model" or has_fitted or needed <= free:
             empty_cache()  # Else they would split the free blocks that activations need again.
             with suppress(torch.cuda.OutOfMemoryError):  # Another program may have been quicker.
-                mean = GradientMean(params, number)
+                mean = new()
                 self._granted[number] = needed
                 return mean
         if not self._has_logged:
@@ -72,7 +80,7 @@ class MeanPlacement:
                 "their buffers are on the host, where they are slower",
                 format_size(free), format_size(needed),
             )  # fmt: skip
-        return GradientMean(params, number, on_host=True)
+        return new(on_host=True)
 
     def _free(self, params: Sequence[Tensor], has_stepped: bool) -> int:
         budget = GpuBudget(params[:1])

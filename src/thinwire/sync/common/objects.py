@@ -60,6 +60,10 @@ class Objects:
         others = (module for number, module in self._modules.items() if not trains[number])
         self._changing |= {id(p) for module in others for p in module.parameters()}
 
+    def modules(self) -> list[nn.Module]:
+        """Returns the objects that are modules."""
+        return [*self._modules.values()]
+
     def trained(self, optimizer: Optimizer | None = None) -> list[Tensor]:
         """Returns the tensors that one optimizer trains now, or that any does."""
         chosen = self.optimizers if optimizer is None else [optimizer]

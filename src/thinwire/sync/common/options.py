@@ -30,6 +30,7 @@ class MachineOptions:
         speed, max_bandwidth, log, peer_port: the options of `thinwire run` with these names.
         settings: those of `--set`.
         keeps_machines: whether the command has `--sync`, so that no machine is dropped for speed.
+        min_bits: the value of `--min-bits`; 0 without one.
     """
 
     identity: MachineId
@@ -43,6 +44,7 @@ class MachineOptions:
     peer_port: bool
     settings: Mapping[str, object]
     keeps_machines: bool
+    min_bits: float
 
     @staticmethod
     def of(options: Mapping[str, Any]) -> MachineOptions:
@@ -60,6 +62,7 @@ class MachineOptions:
             peer_port=join.get("peer_port", True),
             settings=options.get("settings", {}),
             keeps_machines=bool(join.get("sync")),
+            min_bits=join.get("min_bits") or 0.0,
         )
 
     def step_log(self, parameters: int) -> StepLog | None:

@@ -25,7 +25,7 @@ from thinwire.sync.common.memory import MeanPlacement
 from thinwire.sync.common.objects import Objects
 from thinwire.sync.connect.rng import RngState, rng_state, set_rng_state
 from thinwire.sync.costs.admission import Outlook
-from thinwire.sync.costs.choice import StepCosts
+from thinwire.sync.costs.choice import StepCosts, factoring_seconds
 from thinwire.sync.reducer.checksums import are_finite
 from thinwire.sync.reducer.means import Means
 from thinwire.sync.state.replica import Content
@@ -76,7 +76,7 @@ class LoopReplica:
         self.epochs: dict[int, tuple[int, int]] = {}
         self.times = StepTimes()
         self.exchanges_of_step: Callable[[], int] = lambda: 1
-        self.placement = MeanPlacement(outer_on)
+        self.placement = MeanPlacement(outer_on, lambda _: objects.modules())
         self.means = Means(self.placement.new_mean)
 
     @property
@@ -116,7 +116,9 @@ class LoopReplica:
     def costs(self, machines: int) -> StepCosts:
         entries = BLOCK * sum(blocks_of(p.numel()) for p in self.objects.trained())
         seconds, fraction = self.times.quick() if self.times.steps else (UNTIMED_STEP, 1.0)
-        return StepCosts(seconds / fraction / machines, Wait(), max(BLOCK, entries))
+        factoring = factoring_seconds(entries, self.objects.device)
+        step = seconds / fraction / machines
+        return StepCosts(step, Wait(), max(BLOCK, entries), factoring=factoring)
 
     def outlook(self) -> Outlook:
         return Outlook(exchanges=max(1, self.exchanges_of_step()))

@@ -37,6 +37,7 @@ from thinwire.sync.connect.loops import Loops
 from thinwire.sync.connect.replica import LoopReplica
 from thinwire.sync.connect.session import Session, Share
 from thinwire.sync.connect.sidecar import Ending, Request, Sidecar
+from thinwire.sync.gradients.widths import checked_width
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -51,6 +52,7 @@ def connect(
     machines: int = 1,
     folder: str | Path | None = None,
     peer_port: bool = True,
+    min_bits: float | None = None,
 ) -> Run:
     """Connects a training loop to the same loop on other machines.
 
@@ -67,6 +69,8 @@ def connect(
         machines: the first step waits until so many are connected. More can join at any time.
         folder: where a listener stores the run; by default `thinwire-run-PORT`.
         peer_port: False keeps a machine that joins from opening a port for other machines.
+        min_bits: the fewest bits per gradient element that the run may choose: 16, 8, 4, 2, 1,
+            0.5 or 0.25. By default it is 0.5. If the machines name several, the highest holds.
 
     Raises:
         ConfigError: an argument is wrong, the port is in use, or the listener cannot be reached.
@@ -87,6 +91,7 @@ def connect(
     """
     given = Objects(objects)
     whole("connect", "machines", machines, 1, MAX_MACHINES)
+    asked_bits = 0.0 if min_bits is None else checked_width("connect: min_bits", min_bits)
     if listen is not None and invitation is not None:
         raise ConfigError("connect() takes listen= on one machine, and invitation= on the others")
     for earlier in [run for run in _OPEN_RUNS if run._trains_any(given)]:
@@ -120,7 +125,9 @@ def connect(
         options = sidecar.options
     try:
         own = MachineOptions.of(options)
-        own = replace(own, peer_port=own.peer_port and peer_port)
+        own = replace(
+            own, peer_port=own.peer_port and peer_port, min_bits=max(own.min_bits, asked_bits)
+        )
         replica = LoopReplica(given, own.settings.get("outer_on"))
         session = Session(own, replica, machines, sidecar.check if sidecar else lambda: None)
         return Run(replica, session, sidecar)

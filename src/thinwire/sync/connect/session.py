@@ -135,6 +135,7 @@ class Session:
             replica=replica,
             local_steps="impossible",
             keeps_machines=options.keeps_machines,
+            min_bits=options.min_bits,
         )
         stepping = StepperOptions(
             device=self._objects.device,

@@ -8,7 +8,14 @@ from typing import NamedTuple
 from thinwire.algorithm.waits import Wait
 from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.dealer import MAX_READ_AHEAD
-from thinwire.sync.costs.choice import LOCAL, MIN_GAIN, HiddenTransfer, StepCosts, best_bits
+from thinwire.sync.costs.choice import (
+    DEFAULT_MIN_BITS,
+    LOCAL,
+    MIN_GAIN,
+    HiddenTransfer,
+    StepCosts,
+    best_bits,
+)
 from thinwire.sync.reducer.frames import LinkReport, Report, Reports
 
 PROBE_ERROR = 2.0
@@ -124,7 +131,10 @@ def costs_in(reports: Reports) -> StepCosts:
     slowest = max(links, key=lambda each: each.per_byte)
     overlap = HiddenTransfer(slowest.overlap_seconds, min(1.0, slowest.overlap_share))
     wait = Wait(link.latency, link.per_byte) if len(links) > 1 else Wait()
-    return StepCosts(step, wait, link.entries, link.round_seconds, overlap)
+    min_bits = max(link.asked_bits or DEFAULT_MIN_BITS, link.reachable_bits)
+    return StepCosts(
+        step, wait, link.entries, link.round_seconds, overlap, link.factoring_seconds, min_bits
+    )
 
 
 def on_slowest_link(reports: Reports) -> int | None:

@@ -85,7 +85,7 @@ class Slowdown(NamedTuple):
         )
 
 
-def fastest_subset(reports: Reports, slowdown: Slowdown, bits: int) -> list[int]:
+def fastest_subset(reports: Reports, slowdown: Slowdown, bits: float) -> list[int]:
     """Returns the machines that should train on: fewer than now, and at least one."""
     takers = {machine: each for machine, each in reports.items() if each.has_share}
     # Of equal machines the lowest stays, since that is usually the listener.

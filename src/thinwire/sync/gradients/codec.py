@@ -63,6 +63,7 @@ class GradientCodec:
             workers, and stays so if all apply the same bodies with the same factor. A new worker
             takes a copy of it, and keeps its residual of zeros.
         device: where gradients, bodies and the state are.
+        never: one False on that device, for kernels that take a `skip`.
     """
 
     def __init__(self, entries: int, device: torch.device) -> None:
@@ -71,7 +72,7 @@ class GradientCodec:
         self.residual = host.untouched_zeros(entries, device)
         self.sizes = host.untouched_zeros(entries, device)
         self.device = self.sizes.device
-        self._never = torch.zeros(1, dtype=torch.bool, device=device)
+        self.never = torch.zeros(1, dtype=torch.bool, device=device)
 
     def part(self, entries: slice) -> GradientCodec:
         """Returns the codec of a range of whole blocks, which shares this one's state."""
@@ -112,7 +113,7 @@ class GradientCodec:
 
     def has_overflow(self, body: Tensor) -> Tensor:
         """Returns whether a body of `encode_marked` has the mark, as one bool on its device."""
-        return form.scales_of(body, self.entries).max() > form.MOST_SCALE
+        return form.has_overflow(body, form.blocks_of(self.entries))
 
     def check(self, body: Tensor, bits: int) -> None:
         """Checks a received body, on any device. One that passes decodes to finite numbers.
@@ -161,8 +162,15 @@ class GradientCodec:
                 self._refuse_device("a body", body)
         vectors = gradient.detach(), self.residual, self.sizes
         place = -1 if own is None else own
-        flag = self._never if skip is None else skip.view(1)
+        flag = self.never if skip is None else skip.view(1)
         kernels.active(self.device).apply_gradients(vectors, bodies, bits, place, factor, flag)
+
+    def apply_decoded(self, total: Tensor, factor: float, skip: Tensor | None = None) -> None:
+        """Like `apply`, for a sum that is decoded already. The residual does not change."""
+        self._check_arguments(total, max(BITS), factor)
+        vectors = total, self.residual, self.sizes
+        flag = self.never if skip is None else skip.view(1)
+        kernels.active(self.device).apply_gradients(vectors, [], max(BITS), -1, factor, flag)
 
     def encode_sum(self, u: Tensor, bodies: Sequence[Tensor], bits: int) -> Tensor:
         """Adds the bodies of other workers to u, and returns the marked body of that sum.

@@ -2,17 +2,24 @@
 
 The equations are those of sync/reducer/reduction.py. Two ranks swap their bodies. From three on, a
 reduce-scatter and an all-gather follow each other, and each rank sends 2 (N - 1) / N bodies.
+
+Each of the three classes begins to send a body when it is made. All ranks must then call
+`sum_shard`, `wait` and `apply` in the same order. With NCCL only the current stream waits for a
+collective. With Gloo the calling thread does.
 """
 
 from __future__ import annotations
+
+from collections.abc import Mapping
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
 from thinwire.base import host
-from thinwire.kernels.gradient_format import BLOCK, SCALE_BYTES
-from thinwire.sync.gradients.padded import PaddedGradients
+from thinwire.base.private_apis.torch import copy_each
+from thinwire.kernels.gradient_format import BLOCK, SCALE_BYTES, has_overflow, sections_of
+from thinwire.sync.gradients.bucket import BucketCodec, DenseBucket, LowRankBucket
 
 
 class BlockOwners:
@@ -59,70 +66,68 @@ def _rows(bodies: Tensor, blocks: int) -> tuple[Tensor, Tensor]:
     return bodies[:, :end].reshape(-1, end // blocks), bodies[:, end:].reshape(-1, SCALE_BYTES)
 
 
-class BucketReduction:
-    """One rank's part. All ranks must call the methods in the same order, since each may send.
-
-    With NCCL only the stream waits for a collective. With Gloo the calling thread does.
+class Swap:
+    """Sends a body to the other rank.
 
     Args:
-        padded: holds u.
-        body: u's, which begins to travel at once.
-        bits: of each entry.
-        owners: None if the ranks swap their bodies.
-        group: of the ranks.
+        bucket: holds u.
+        body: the body of u.
+        group: the ranks.
     """
 
-    def __init__(
-        self,
-        padded: PaddedGradients,
-        body: Tensor,
-        bits: int,
-        owners: BlockOwners | None,
-        group: dist.ProcessGroup | None,
-    ) -> None:
-        self._u = padded.vector
-        self._codec = padded.codec
-        self._bits = bits
-        self._owners = owners
-        self._group = group
+    def __init__(self, bucket: BucketCodec, body: Tensor, group: dist.ProcessGroup) -> None:
+        self._bucket = bucket
         self._rank = dist.get_rank(group)
-        self._N = dist.get_world_size(group)
-        if owners is None:
-            self._bodies = [torch.empty_like(body) for _ in range(self._N)]
-            self._work = dist.all_gather(self._bodies, body, group, async_op=True)
-        else:
-            self._rounded = owners.split(body)
-            self._send(self._rounded)
+        self._bodies = [torch.empty_like(body) for _ in range(dist.get_world_size(group))]
+        self._work = dist.all_gather(self._bodies, body, group, async_op=True)
 
     def sum_shard(self) -> None:
-        """Ends the reduce-scatter, and begins the all-gather. An overflow marks the sum, too."""
-        if self._owners is None:
-            return
-        blocks = self._owners.shards[self._rank]
-        count = self._owners.counts[self._rank]
-        rows = self._u.view(-1, BLOCK)
-        u = rows.index_select(0, blocks)
-        self._work.wait()
-        others = [body for rank, body in enumerate(self._received) if rank != self._rank]
-        total = self._codec.copy_of_blocks(blocks).encode_sum(u.view(-1), others, self._bits)
-        self._send(total.repeat(self._N, 1))
-        rows.index_copy_(0, blocks[:count], u[:count])
-        self._rounded[self._rank] = total
+        """Ends the reduce-scatter and begins the all-gather, if there are owners."""
 
     def wait(self) -> list[Tensor]:
         """Returns for each body of the mean whether it has overflowed, as a bool on the device."""
         self._work.wait()
-        if self._owners is not None:
-            self._bodies = [self._owners.join(self._received)]
-        return [self._codec.has_overflow(body) for body in self._bodies]
+        return [has_overflow(body, self._bucket.blocks) for body in self._bodies]
 
-    def apply(self, skip: Tensor) -> None:
-        """Overwrites u with the mean, and keeps this rank's errors; see `GradientCodec.apply`."""
-        own: int | None = self._rank
-        if self._owners is not None:
-            self._codec.keep_error(self._u, self._owners.join(self._rounded), self._bits, skip)
-            own = None
-        self._codec.apply(self._u, self._bodies, self._bits, own, 1 / self._N, skip=skip)
+    def apply(self, factor: float, skip: Tensor) -> None:
+        """Overwrites u with factor * the sum, and keeps this rank's errors unless `skip` is set."""
+        self._bucket.apply(self._bodies, self._rank, factor, skip)
+
+
+class BlockReduction:
+    """Reduces a dense body, whose blocks are dealt by `owners`. See `Swap` for the rest."""
+
+    def __init__(
+        self, bucket: DenseBucket, body: Tensor, group: dist.ProcessGroup, owners: BlockOwners
+    ) -> None:
+        self._bucket = bucket
+        self._owners = owners
+        self._group = group
+        self._rank = dist.get_rank(group)
+        self._rounded = owners.split(body)
+        self._send(self._rounded)
+
+    def sum_shard(self) -> None:
+        blocks = self._owners.shards[self._rank]
+        count = self._owners.counts[self._rank]
+        rows = self._bucket.u.view(-1, BLOCK)
+        u = rows.index_select(0, blocks)
+        self._work.wait()
+        others = [body for rank, body in enumerate(self._received) if rank != self._rank]
+        codec = self._bucket.codec.copy_of_blocks(blocks)
+        total = codec.encode_sum(u.view(-1), others, self._bucket.bits)
+        self._send(total.repeat(len(self._rounded), 1))
+        rows.index_copy_(0, blocks[:count], u[:count])
+        self._rounded[self._rank] = total
+
+    def wait(self) -> list[Tensor]:
+        self._work.wait()
+        self._sums = self._owners.join(self._received)
+        return [has_overflow(self._sums, self._bucket.blocks)]
+
+    def apply(self, factor: float, skip: Tensor) -> None:
+        self._bucket.keep_error(self._owners.join(self._rounded), skip)
+        self._bucket.apply([self._sums], None, factor, skip)
 
     def _send(self, bodies: Tensor) -> None:
         """Sends a row to each rank. Gloo's all-gather would pass it through N - 1 ranks in turn."""
@@ -130,3 +135,60 @@ class BucketReduction:
         self._work = dist.all_to_all_single(
             self._received, bodies, group=self._group, async_op=True
         )
+
+
+class TileReduction:
+    """Reduces a low-rank body, of which each owner sums a range of blocks. See `Swap`."""
+
+    def __init__(
+        self,
+        bucket: LowRankBucket,
+        body: Tensor,
+        group: dist.ProcessGroup,
+        shards: Mapping[int, range],
+    ) -> None:
+        self._bucket = bucket
+        self._body = body
+        self._group = group
+        self._rank = dist.get_rank(group)
+        self._shards = [shards.get(rank, range(0)) for rank in range(dist.get_world_size(group))]
+        self._shard_bytes = [len(body) // bucket.blocks * len(each) for each in self._shards]
+        self._own_bytes = [self._shard_bytes[self._rank]] * len(self._shards)
+        self._send(torch.cat(self._sections(body)), self._shard_bytes, self._own_bytes)
+
+    def sum_shard(self) -> None:
+        self._work.wait()
+        owned = self._shards[self._rank]
+        total = self._body[:0]
+        if owned:
+            bodies = self._received.split(self._own_bytes)
+            others = [body for rank, body in enumerate(bodies) if rank != self._rank]
+            total = self._bucket.shard(owned).encode_sum(others)
+            bits = self._bucket.bits
+            copy_each(sections_of(self._body, bits, owned), sections_of(total, bits))
+        self._send(total.repeat(len(self._shards)), self._own_bytes, self._shard_bytes)
+
+    def wait(self) -> list[Tensor]:
+        self._work.wait()
+        self._sums = torch.empty_like(self._body)
+        sections = self._sections(self._sums)
+        copy_each(sections, self._received.split([len(each) for each in sections]))
+        return [has_overflow(self._sums, self._bucket.blocks)]
+
+    def apply(self, factor: float, skip: Tensor) -> None:
+        self._bucket.keep_error(self._body, skip)
+        self._bucket.apply([self._sums], None, factor, skip)
+
+    def _sections(self, body: Tensor) -> list[Tensor]:
+        """Returns views of a body's codes and scales, shard by shard."""
+        bits = self._bucket.bits
+        return [section for blocks in self._shards for section in sections_of(body, bits, blocks)]
+
+    def _send(self, data: Tensor, sent_bytes: list[int], received_bytes: list[int]) -> None:
+        self._received = data.new_empty(sum(received_bytes))
+        self._work = dist.all_to_all_single(
+            self._received, data, received_bytes, sent_bytes, self._group, async_op=True
+        )
+
+
+BucketReduction = Swap | BlockReduction | TileReduction

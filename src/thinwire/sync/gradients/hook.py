@@ -1,16 +1,23 @@
 """A communication hook for torch's DDP that sends gradients in few bits, with error feedback.
 
-Each bucket is encoded and sent as soon as DDP has filled it, and its shards are summed when the
-next one is. So both phases run during the backward pass; see collectives.py. The means are applied
-after the last bucket, since an overflow in any bucket must leave the state of all as it was.
+A bucket passes through up to three stages, and each later bucket moves it on by one:
 
-Cost: each rank sends and receives 2 (N - 1) / N (bits + 1/4) bits for each parameter.
+    1. the ranks of a machine add their gradients exactly, on the first of them
+    2. the first ranks encode that sum, and send it
+    3. from three machines on, each sums its shard, and sends that; see collectives.py
+
+So all stages run during the backward pass, and on a GPU in a stream of their own. The means are
+applied after the last bucket, since an overflow in any bucket must leave all state as it was.
+
+Cost: with N machines, each link carries 2 (N - 1) / N compressed gradients in each direction.
 Memory: 12 bytes for each parameter, and up to four bodies during a step.
 """
 
 # No `from __future__ import annotations`: DDP compares a hook's annotations with the classes.
 
-from collections.abc import Mapping, Sequence
+import os
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import accumulate
 from typing import Any, NamedTuple
 
@@ -22,12 +29,30 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from thinwire.base import host
+from thinwire.base.arguments import whole
 from thinwire.base.private_apis.torch import is_compiled_whole
+from thinwire.base.streams import SideStream
 from thinwire.errors import ConfigError
 from thinwire.kernels.gradient_format import blocks_of
-from thinwire.sync.gradients.codec import check_bits, check_state
-from thinwire.sync.gradients.collectives import BlockOwners, BucketReduction
+from thinwire.sync.gradients.bucket import DenseBucket, LowRankBucket
+from thinwire.sync.gradients.codec import check_state
+from thinwire.sync.gradients.collectives import (
+    BlockOwners,
+    BlockReduction,
+    BucketReduction,
+    Swap,
+    TileReduction,
+)
+from thinwire.sync.gradients.layout import BucketLayout, Budget, buffer_order, deal_tiles, shapes_of
+from thinwire.sync.gradients.machines import RankGroups, first_ranks, machine_id, rank_groups
 from thinwire.sync.gradients.padded import PaddedGradients, TensorFeedback
+from thinwire.sync.gradients.widths import (
+    WIDTHS,
+    checked_width,
+    code_bits,
+    is_low_rank,
+    width_of_step,
+)
 
 STATE_FORMAT = 1
 """The format of `GradientHookState.state_dict`."""
@@ -37,22 +62,57 @@ _HAS_NO_BUCKETS = (
 )
 
 
-class _BucketLayout(NamedTuple):
-    """The parameters of one of DDP's buckets, by name, their codec, and who sums them."""
+class _Bucket(NamedTuple):
+    """What the state keeps for one of DDP's buckets.
+
+    Args:
+        names: the names of its parameters, in DDP's order.
+        padded: its buffer and its codec.
+        layout: how it is sent at a low-rank width.
+        owners: who sums its blocks at another width; None if the senders swap their bodies.
+    """
 
     names: list[str]
     padded: PaddedGradients
+    layout: BucketLayout
     owners: BlockOwners | None
 
 
-class _SentBucket(NamedTuple):
-    """A bucket whose reduction has begun."""
+@dataclass
+class _SentBucket:
+    """A bucket in the present step.
 
-    padded: PaddedGradients
+    Args:
+        bucket: has its float32 buffer.
+        buffer, gradients: DDP's buffer, and the views of it.
+        result: the future that DDP waits for.
+        reduction: None until it is encoded, and on a rank that does not send.
+    """
+
+    bucket: _Bucket
     buffer: Tensor
     gradients: list[Tensor]
-    reduction: BucketReduction
     result: Future[Tensor]
+    reduction: BucketReduction | None = None
+
+
+class _RankInfo(NamedTuple):
+    """What the ranks tell each other before their first step.
+
+    Args:
+        width: the index of the rank's bits in `WIDTHS`.
+        steps, tensors: how many its loaded state has.
+        checksum: a checksum of that state's sizes.
+        machine: its `machine_id`.
+        token: a random number, to name new process groups.
+    """
+
+    width: int
+    steps: int
+    tensors: int
+    checksum: int
+    machine: int
+    token: int
 
 
 class GradientHookState:
@@ -61,7 +121,8 @@ class GradientHookState:
     Args:
         model: the `DistributedDataParallel` model, or the module that it wraps.
         process_group: DDP's. By default that of `model` if it has one, and else the default group.
-        bits: for each entry of a gradient: 16, 8, 4 or 2, the same on all ranks.
+        bits: the bits for each element of a gradient, the same on all ranks: 16, 8, 4 or 2, or
+            1, 0.5 or 0.25 to send matrices as low-rank factors.
         scaler: the `torch.amp.GradScaler` that scales the loss, if there is one. The residual is
             kept without that scale, so it stays right when the scale changes.
 
@@ -73,23 +134,33 @@ class GradientHookState:
         self,
         model: nn.Module,
         process_group: dist.ProcessGroup | None = None,
-        bits: int = 4,
+        bits: float = 4,
         scaler: torch.amp.GradScaler | None = None,
     ) -> None:
-        check_bits(self, bits)
+        self._bits = checked_width("GradientHookState: bits", bits)
         _check_arguments(model, process_group, scaler)
         if isinstance(model, DistributedDataParallel):
             process_group = model.process_group
             model = model.module
         self._group = process_group
-        self._bits = bits
         self._scaler = scaler
         self._params = dict(model.named_parameters())
         self._names = {id(param): name for name, param in self._params.items()}
         # By name, since DDP deals the parameters to other buckets after the first step.
         self._feedback: dict[str, TensorFeedback] = {}
-        self._layouts: dict[int, _BucketLayout] = {}
+        self._buckets: dict[int, _Bucket] = {}
+        shapes = shapes_of(self._params.values(), [model])
+        self._shapes = dict(zip(self._params, shapes, strict=True))
+        trained = [self._shapes[name] for name, p in self._params.items() if p.requires_grad]
+        self._budget = Budget.of(trained, min(1, self._bits))
+        self._steps = 0
+        # These two are known from the first step on.
+        self._groups = RankGroups(None, None)
+        self._side = SideStream(host.CPU)
+        # The present step.
         self._sent: list[_SentBucket] = []
+        self._stages: list[Iterator[None]] = []
+        self._owner_loads: dict[int, int] = {}
         self._loss_scale = 1.0
 
     def state_dict(self) -> dict[str, Any]:
@@ -98,7 +169,8 @@ class GradientHookState:
             name: {key: vector.to(host.CPU, copy=True) for key, vector in own._asdict().items()}
             for name, own in self._feedback.items()
         }
-        return {"format": STATE_FORMAT, "rank": dist.get_rank(self._group), "tensors": tensors}
+        rank = dist.get_rank(self._group)
+        return {"format": STATE_FORMAT, "rank": rank, "steps": self._steps, "tensors": tensors}
 
     def load_state_dict(self, state: Mapping[str, Any], residual: bool = True) -> None:
         """Continues from what `state_dict` has returned. All ranks must load the same step.
@@ -112,7 +184,8 @@ class GradientHookState:
             ConfigError: the state is of another rank or model, or damaged; nothing has changed.
         """
         self._check_stored(state, residual)
-        self._layouts.clear()
+        self._buckets.clear()
+        self._steps = state.get("steps", 0)
         self._feedback = {}
         for name, stored in state["tensors"].items():
             sizes = stored["sizes"].clone()
@@ -126,6 +199,7 @@ class GradientHookState:
                 f"GradientHookState: the state has the format {found!r}, or lacks a part; load "
                 f"what `state_dict()` has returned, whose format is {STATE_FORMAT}"
             )
+        whole("GradientHookState", "the state's steps", state.get("steps", 0), 0, 1 << 62)
         rank = dist.get_rank(self._group)
         if residual and state["rank"] != rank:
             raise ConfigError(
@@ -141,79 +215,141 @@ class GradientHookState:
                 )
             check_state(stored, self._params[name].numel(), f"GradientHookState, at {name!r}")
 
-    def _send(self, bucket: GradBucket) -> Future[Tensor]:
-        buffer = bucket.buffer()
-        if bucket.index() == 0:
+    def _send(self, ddp_bucket: GradBucket) -> Future[Tensor]:
+        buffer = ddp_bucket.buffer()
+        if ddp_bucket.index() == 0:
             self._begin_step(buffer.device)
-        _, padded, owners = self._layout_of(bucket)
-        gradients = bucket.gradients()
-        padded.read(gradients)
-        body = padded.codec.encode_marked(padded.vector, self._bits, 1 / self._loss_scale)
-        reduction = BucketReduction(padded, body, self._bits, owners, self._group)
-        if self._sent:
-            # Not when its shards arrive: all ranks must begin their collectives in the same order.
-            self._sent[-1].reduction.sum_shard()
+        bucket = self._bucket_for(ddp_bucket)
+        gradients = ddp_bucket.gradients()
+        bucket.padded.read(gradients)
         # With its device, a future makes DDP's stream wait for the stream that completes it.
         result: Future[Tensor] = Future(devices=None if buffer.is_cpu else [buffer.device])
-        self._sent.append(_SentBucket(padded, buffer, gradients, reduction, result))
-        if bucket.is_last():
+        self._sent.append(sent := _SentBucket(bucket, buffer, gradients, result))
+        self._stages.append(self._stages_of(sent))
+        self._side.follow()
+        with self._side():
+            # Not when messages arrive: all ranks must begin their collectives in the same order.
+            self._advance_buckets()
+            if ddp_bucket.is_last():
+                self._average()
+        if ddp_bucket.is_last():
             self._finish_step()
         return result
 
     def _begin_step(self, device: torch.device) -> None:
+        self._side.join()
         self._sent = []  # A backward pass that has failed may have left some.
-        if not self._layouts:
-            self._compare_ranks(device)
+        self._stages = []
+        if not self._buckets:
+            self._meet_ranks(device)
+        if self._groups.senders is not None:
+            self._owner_loads = dict.fromkeys(range(self._groups.senders.size()), 0)
         if self._scaler is not None:
             self._loss_scale = self._scaler.get_scale()
 
+    def _advance_buckets(self) -> None:
+        """Runs the next stage of each bucket, the newest first, since its stage needs no wait."""
+        ended = [stages for stages in reversed(self._stages) if next(stages, stages) is stages]
+        self._stages = [stages for stages in self._stages if stages not in ended]
+
+    def _stages_of(self, sent: _SentBucket) -> Iterator[None]:
+        """Sends a bucket, and yields wherever its next stage would wait for other ranks."""
+        local, senders = self._groups
+        factor = 1 / self._loss_scale
+        if local is not None:
+            u = sent.bucket.padded.vector
+            if factor != 1:
+                u.mul_(factor)
+                factor = 1.0
+            work = dist.reduce(u, dist.get_global_rank(local, 0), group=local, async_op=True)
+            yield
+            work.wait()
+        if senders is not None:
+            sent.reduction = self._encode(sent.bucket, factor, senders)
+            yield
+            sent.reduction.sum_shard()
+
+    def _encode(
+        self, bucket: _Bucket, factor: float, senders: dist.ProcessGroup
+    ) -> BucketReduction:
+        u, codec = bucket.padded.vector, bucket.padded.codec
+        bits = width_of_step(self._bits, self._steps)
+        if is_low_rank(bits) and bucket.layout.blocks:
+            factored = LowRankBucket(u, codec, bucket.layout, self._steps)
+            if bucket.owners is None:
+                return Swap(factored, factored.encode(factor), senders)
+            shards = deal_tiles(bucket.layout, self._owner_loads)
+            return TileReduction(factored, factored.encode(factor), senders, shards)
+        dense = DenseBucket(u, codec, code_bits(bits))
+        if bucket.owners is None:
+            return Swap(dense, dense.encode(factor), senders)
+        return BlockReduction(dense, dense.encode(factor), senders, bucket.owners)
+
+    def _average(self) -> None:
+        """Completes all buckets, and leaves their means in their float32 buffers."""
+        while self._stages:
+            self._advance_buckets()
+        reductions = [sent.reduction for sent in self._sent if sent.reduction is not None]
+        if reductions:
+            skip = torch.stack([mark for each in reductions for mark in each.wait()]).any()
+            for reduction in reductions:
+                reduction.apply(1 / dist.get_world_size(self._group), skip)
+        if (local := self._groups.local) is not None:
+            first = dist.get_global_rank(local, 0)
+            for sent in self._sent:
+                dist.broadcast(sent.bucket.padded.vector, first, local)
+
     def _finish_step(self) -> None:
-        sent = self._sent
+        self._side.join()
+        self._steps += 1
+        buckets = self._sent
         self._sent = []
-        sent[-1].reduction.sum_shard()
-        skip = torch.stack([each for bucket in sent for each in bucket.reduction.wait()]).any()
-        for bucket in sent:
-            padded = bucket.padded
-            bucket.reduction.apply(skip)
+        for sent in buckets:
+            padded = sent.bucket.padded
             if self._loss_scale != 1:
                 # Not a part of the factor: the sizes must agree even if the ranks' scalers do not.
                 padded.vector.mul_(self._loss_scale)
-            padded.write(bucket.gradients)
-            bucket.result.set_result(bucket.buffer)
+            padded.write(sent.gradients)
+            sent.result.set_result(sent.buffer)
 
-    def _layout_of(self, bucket: GradBucket) -> _BucketLayout:
-        """Returns a bucket's layout. A new one takes over the state of its parameters."""
-        params = bucket.parameters()
+    def _bucket_for(self, ddp_bucket: GradBucket) -> _Bucket:
+        """Returns what it keeps for a bucket. A new one takes over the state of its parameters."""
+        params = ddp_bucket.parameters()
         names = [self._name_of(param) for param in params]
-        layout = self._layouts.get(bucket.index())
-        if layout is None or layout.names != names:
-            _check_bucket(bucket.buffer(), names[0])
-            padded = PaddedGradients([param.shape for param in params], bucket.buffer().device)
-            for name, new in zip(names, padded.feedback(), strict=True):
-                if (old := self._feedback.get(name)) is not None:
-                    new.residual.copy_(old.residual)
-                    new.sizes.copy_(old.sizes)
-                self._feedback[name] = new
-            self._forget_layouts_with(names)
-            layout = _BucketLayout(names, padded, self._owners_of(names, padded.vector.device))
-            self._layouts[bucket.index()] = layout
-        return layout
+        bucket = self._buckets.get(ddp_bucket.index())
+        if bucket is not None and bucket.names == names:
+            return bucket
+        _check_bucket(ddp_bucket.buffer(), names[0])
+        device = ddp_bucket.buffer().device
+        shapes = [self._shapes[name] for name in names]
+        order = buffer_order(shapes, range(len(names)))
+        padded = PaddedGradients([param.shape for param in params], device, order)
+        for name, new in zip(names, padded.feedback(), strict=True):
+            if (old := self._feedback.get(name)) is not None:
+                new.residual.copy_(old.residual)
+                new.sizes.copy_(old.sizes)
+            self._feedback[name] = new
+        self._forget_buckets_with(names)
+        layout = BucketLayout.of([shapes[index] for index in order], self._budget)
+        owners = self._owners_of([names[index] for index in order], device)
+        bucket = self._buckets[ddp_bucket.index()] = _Bucket(names, padded, layout, owners)
+        return bucket
 
     def _owners_of(self, names: Sequence[str], device: torch.device) -> BlockOwners | None:
-        N = dist.get_world_size(self._group)
+        senders = self._groups.senders
         blocks = {name: blocks_of(param.numel()) for name, param in self._params.items()}
-        if N < 3 or not any(blocks[name] for name in names):
+        if senders is None or senders.size() < 3 or not any(blocks[name] for name in names):
             return None
         ends = dict(zip(blocks, accumulate(blocks.values()), strict=True))
         numbers = [torch.arange(ends[n] - blocks[n], ends[n], device=host.CPU) for n in names]
-        return BlockOwners(torch.cat(numbers), N, device)
+        return BlockOwners(torch.cat(numbers), senders.size(), device)
 
-    def _forget_layouts_with(self, names: Sequence[str]) -> None:
+    def _forget_buckets_with(self, names: Sequence[str]) -> None:
         moved = set(names)
-        self._layouts = {
-            index: layout
-            for index, layout in self._layouts.items()
-            if moved.isdisjoint(layout.names)
+        self._buckets = {
+            index: bucket
+            for index, bucket in self._buckets.items()
+            if moved.isdisjoint(bucket.names)
         }
 
     def _name_of(self, param: Tensor) -> str:
@@ -225,21 +361,35 @@ class GradientHookState:
             )
         return self._names[id(param)]
 
-    def _compare_ranks(self, device: torch.device) -> None:
-        """Raises on all ranks unless they would decode alike; else their weights would drift."""
+    def _meet_ranks(self, device: torch.device) -> None:
+        """Finds the machines, and raises on all ranks unless they would decode alike."""
+        group = self._group or dist.group.WORLD
+        assert group is not None
         checksum = sum(int(own.sizes.view(torch.int32).sum()) for own in self._feedback.values())
-        own = host.ints([self._bits, checksum % (1 << 63)]).to(device)
-        gathered = [torch.empty_like(own) for _ in range(dist.get_world_size(self._group))]
-        dist.all_gather(gathered, own, self._group)
-        bits, checksums = torch.stack(gathered).T.tolist()
-        if len(set(bits)) > 1:
-            raise ConfigError(f"gradient_hook: the ranks have the bits {bits}; give all the same")
-        others = [rank for rank, other in enumerate(checksums) if other != checksums[0]]
-        if others:
-            raise ConfigError(
-                f"gradient_hook: rank {others[0]} has loaded another state than rank 0; load the "
-                "state of the same step on all ranks, or on none"
-            )
+        token = int.from_bytes(os.urandom(7), "little")
+        own = _RankInfo(
+            WIDTHS.index(self._bits), self._steps, len(self._feedback), checksum % (1 << 63),
+            machine_id(), token,
+        )  # fmt: skip
+        sent = host.ints(own).to(device)
+        gathered = [torch.empty_like(sent) for _ in range(group.size())]
+        dist.all_gather(gathered, sent, group)
+        ranks = [_RankInfo(*numbers) for numbers in torch.stack(gathered).tolist()]
+        _check_ranks(ranks)
+        self._groups = rank_groups(group, [each.machine for each in ranks], ranks[0].token)
+        self._side = SideStream(device)
+        if self._groups.local is not None:
+            self._add_up_residuals(self._groups.local, device)
+
+    def _add_up_residuals(self, local: dist.ProcessGroup, device: torch.device) -> None:
+        """Moves the loaded residuals of a machine's ranks to the first, which alone uses one."""
+        for name in sorted(self._feedback):
+            residual = self._feedback[name].residual
+            total = residual.to(device, copy=True)
+            dist.reduce(total, dist.get_global_rank(local, 0), group=local)
+            if self._groups.senders is None:
+                total.zero_()
+            residual.copy_(total)
 
 
 def gradient_hook(state: GradientHookState, bucket: GradBucket) -> Future[Tensor]:
@@ -284,6 +434,22 @@ def _check_arguments(model: object, group: object, scaler: object) -> None:
     else:
         return
     raise ConfigError(f"GradientHookState: {problem}")
+
+
+def _check_ranks(ranks: Sequence[_RankInfo]) -> None:
+    bits = [WIDTHS[each.width] for each in ranks]
+    if len(set(bits)) > 1:
+        raise ConfigError(f"gradient_hook: the ranks have the bits {bits}; give all the same")
+    first = ranks[0]
+    senders = first_ranks([each.machine for each in ranks])
+    for rank, each in enumerate(ranks):
+        # Only the ranks that send keep their sizes up to date.
+        has_other_sizes = rank in senders and each.checksum != first.checksum
+        if has_other_sizes or (each.steps, each.tensors) != (first.steps, first.tensors):
+            raise ConfigError(
+                f"gradient_hook: rank {rank} has loaded another state than rank 0; load the "
+                "state of the same step on all ranks, or on none"
+            )
 
 
 def _check_bucket(buffer: Tensor, name: str) -> None:

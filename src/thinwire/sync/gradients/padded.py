@@ -28,35 +28,44 @@ class PaddedGradients:
     tensors nor on which of them share a vector.
 
     Args:
-        shapes: of the tensors.
+        shapes: the shapes of the tensors.
         device: where they are.
+        order: the indices of the tensors, in the order in which the vector holds them.
 
     Attributes:
         vector: the working buffer, for the methods of `codec`.
         codec: has the vector's length.
     """
 
-    def __init__(self, shapes: Sequence[torch.Size], device: torch.device) -> None:
-        self._lengths = []
-        for shape in shapes:
-            self._lengths += [shape.numel(), blocks_of(shape.numel()) * BLOCK - shape.numel()]
-        if not sum(self._lengths):
-            self._lengths[-1] = BLOCK  # A codec needs an entry, even if all tensors are empty.
-        self.vector = host.zeros(sum(self._lengths), device)
-        parts = torch.split(self.vector, self._lengths)
-        self._views = [part.view(shape) for part, shape in zip(parts[::2], shapes, strict=True)]
-        self._gaps = [gap if len(gap) else None for gap in parts[1::2]]
+    def __init__(
+        self, shapes: Sequence[torch.Size], device: torch.device, order: Sequence[int] | None = None
+    ) -> None:
+        self._spans = [slice(0)] * len(shapes)
+        end = 0
+        for index in range(len(shapes)) if order is None else order:
+            self._spans[index] = slice(end, end + shapes[index].numel())
+            end += BLOCK * blocks_of(shapes[index].numel())
+        # A codec needs an entry, even if all tensors are empty.
+        self.vector = host.zeros(max(BLOCK, end), device)
+        self._views = [
+            self.vector[span].view(shape) for span, shape in zip(self._spans, shapes, strict=True)
+        ]
+        gaps = [self.vector[span.stop : BLOCK * blocks_of(span.stop)] for span in self._spans]
+        self._gaps = [gap if len(gap) else None for gap in gaps]
+        if not end:
+            self._gaps[-1] = self.vector
         self.codec = GradientCodec(len(self.vector), self.vector.device)
 
     def feedback(self) -> list[TensorFeedback]:
         """Returns views of each tensor's state."""
-        residuals = torch.split(self.codec.residual, self._lengths)[::2]
-        sizes = torch.split(self.codec.sizes, self._lengths)[::2]
-        return [TensorFeedback(*pair) for pair in zip(residuals, sizes, strict=True)]
+        codec = self.codec
+        return [TensorFeedback(codec.residual[span], codec.sizes[span]) for span in self._spans]
 
     def span(self, tensors: range) -> slice:
-        """Returns the entries of some tensors in a row, with the zeros after each."""
-        return slice(*(sum(self._lengths[: 2 * end]) for end in (tensors.start, tensors.stop)))
+        """Returns the entries of some tensors that are adjacent, with the zeros after each."""
+        spans = self._spans[tensors.start : tensors.stop]
+        start = min(span.start for span in spans)
+        return slice(start, BLOCK * blocks_of(max(start + 1, *(span.stop for span in spans))))
 
     def read(self, gradients: Sequence[Tensor | None], first: int = 0) -> None:
         """Copies gradients of any floating-point dtype into the vector; None counts as zeros.
@@ -76,7 +85,7 @@ class PaddedGradients:
 
     def read_piece(self, gradient: Tensor | None, index: int, span: slice) -> None:
         """Like `read`, for a span of the vector that belongs to the one tensor with this index."""
-        start = self.span(range(index, index + 1)).start
+        start = self._spans[index].start
         piece = self.vector[span]
         filled = 0
         if gradient is not None:

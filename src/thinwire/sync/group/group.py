@@ -87,7 +87,7 @@ class StepGroup:
 
     # An exchange.
 
-    def begin_early(self, mean: GradientMean, bits: int) -> Reduction | None:
+    def begin_early(self, mean: GradientMean, bits: float) -> Reduction | None:
         """Returns the next exchange's reduction, for a backward pass; at most once."""
         if self._ahead is not None or self.routes is None or len(self.members) < 2:
             return None
@@ -95,7 +95,7 @@ class StepGroup:
         return self._ahead
 
     def exchange(
-        self, mean: GradientMean, bits: int, frame: Callable[[], StepFrame], own: Contribution
+        self, mean: GradientMean, bits: float, frame: Callable[[], StepFrame], own: Contribution
     ) -> StoreCoroutine[Exchanged | None]:
         """Writes the mean of all members into `mean.flat`; returns None if no other is left.
 
@@ -128,7 +128,7 @@ class StepGroup:
             self.mailbox.dismiss(machine)
             self._forget_routes()
 
-    def _new_reduction(self, mean: GradientMean, bits: int) -> Reduction:
+    def _new_reduction(self, mean: GradientMean, bits: float) -> Reduction:
         assert self.routes is not None
         roles = Roles(self._machine, tuple(self.members), self.routes.owners)
         mail = MailOfAttempt(self.mailbox, self.index, self.view.number)

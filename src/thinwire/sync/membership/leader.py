@@ -12,14 +12,13 @@ from thinwire.coordination.machine.channel import HALTED
 from thinwire.coordination.store.calls import Create, Names, Pause, Remove, StoreCoroutine, now
 from thinwire.sync.costs import admission
 from thinwire.sync.costs.choice import (
-    SAFE_BITS,
+    DEFAULT_MIN_BITS,
     Choice,
     StepCosts,
     best_bits,
     expected_wait,
     why_local,
 )
-from thinwire.sync.gradients.codec import BITS
 from thinwire.sync.group.group import StepGroup
 from thinwire.sync.group.quorum import MAX_POLL, Dropped
 from thinwire.sync.group.view import LEFT, VIEW, View
@@ -149,7 +148,9 @@ class Leader:
         machines = len(wants) + self._member.machines
         links = [MeasuredLink(*want.link) for want in wants] + [self._member.link.probed]
         slowest = MeasuredLink(*map(max, zip(*links, strict=True)))
-        return self._replica.costs(machines)._replace(link=expected_wait(slowest, machines))
+        costs = self._replica.costs(machines)
+        min_bits = self._setup.min_bits or DEFAULT_MIN_BITS
+        return costs._replace(link=expected_wait(slowest, machines), min_bits=min_bits)
 
     def _why_not_local(self, why: str) -> StoreCoroutine[str]:
         if self._setup.local_steps == "impossible":
@@ -236,10 +237,10 @@ class Leader:
         member = self._member
         earlier = sorted(filter(_GROUP_NAME.fullmatch, (yield Names("steps"))))
         yield Remove(tuple(f"steps/{name}/" for name in earlier))
-        bits = max(best_bits(costs, self._setup.local_steps == "allowed"), min(BITS))
+        bits = best_bits(costs, may_be_local=False)
         # A probe is short, so a large gradient gets more bits only once steps have shown the link.
         if costs.entries > SMALL_GRADIENT:
-            bits = min(bits, SAFE_BITS)
+            bits = min(bits, costs.safe_bits)
         # A machine that comes back finds the bits that steps have chosen.
         member.choice = member.choice.afresh() if member.choice else Choice(bits)
         name = self._setup.driver.system.random_bytes(4).hex()

@@ -41,6 +41,7 @@ class Setup:
         local_steps: whether the run may turn to those: "forbidden" by the user, or "impossible"
             for this caller.
         keeps_machines: whether the user's `--sync` forbids dropping machines that slow the run.
+        min_bits: the fewest bits per gradient element that the user allows; 0 for the default.
     """
 
     identity: MachineId
@@ -50,6 +51,7 @@ class Setup:
     replica: Replica
     local_steps: Literal["allowed", "forbidden", "impossible"] = "allowed"
     keeps_machines: bool = False
+    min_bits: float = 0.0
 
 
 class Fallback(NamedTuple):

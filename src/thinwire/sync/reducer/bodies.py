@@ -92,7 +92,7 @@ class Body:
         """Returns the bytes that travel for some blocks, or for all, followed by `tail`."""
         first, last = (0, self._blocks) if blocks is None else (blocks.start, blocks.stop)
         scales = self._scales[first:last]
-        kept = np.count_nonzero(scales)
+        kept = int(np.count_nonzero(scales))
         is_dense = kept >= (1 - MAX_ZERO_SHARE) * scales.size
         if is_dense and blocks is None and not (tail or self._is_pinned):
             return self.data.data
@@ -184,11 +184,3 @@ class DeviceBody:
                 self._copy = host.begin_to_cpu(self.tensor)
         if self._copy is not None:
             self.pinned_bytes = self.tensor.nbytes
-
-
-def sections_of(body: Tensor, blocks: range, bits: int) -> tuple[Tensor, Tensor]:
-    """Returns views of the codes and of the scales of some blocks of a body, on any device."""
-    row = _row_bytes(bits)
-    scales_start = row * (len(body) // (row + SCALE_BYTES))
-    first, last = (scales_start + SCALE_BYTES * end for end in (blocks.start, blocks.stop))
-    return body[row * blocks.start : row * blocks.stop], body[first:last]

@@ -43,17 +43,17 @@ def buckets_of(
     return [*buckets, range(first, len(sizes))]
 
 
-def pieces_of(span: slice, most: int = MAX_BUCKET) -> list[slice]:
-    """Divides a span of whole blocks into equal pieces of at most about `most` elements.
+def pieces_of(span: slice, most: int = MAX_BUCKET, unit: int = BLOCK) -> list[slice]:
+    """Divides a span into equal pieces of at most about `most` elements, at multiples of `unit`.
 
     Example:
         >>> pieces_of(slice(128, 768), most=300)
         [slice(128, 256, None), slice(256, 512, None), slice(512, 768, None)]
     """
-    blocks = (span.stop - span.start) // BLOCK
-    count = max(1, -(-BLOCK * blocks // most))
-    ends = [span.start + BLOCK * (blocks * (piece + 1) // count) for piece in range(count)]
-    return list(map(slice, [span.start, *ends], ends))
+    units = -((span.start - span.stop) // unit)
+    count = max(1, min(units, -(-unit * units // most)))
+    ends = [span.start + unit * (units * piece // count) for piece in range(1, count)]
+    return list(map(slice, [span.start, *ends], [*ends, span.stop]))
 
 
 def shards_of(entries: int, owners: Sequence[int]) -> dict[int, range]:

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 from thinwire.algorithm.step_report import StepReport
 from thinwire.base.host import Bytes
 from thinwire.errors import FrameError
+from thinwire.sync.gradients.widths import WIDTHS
 
 MAX_EXTRAS = 1 << 20
 _HEAD = struct.Struct("<Id8q8?5I")
@@ -113,6 +114,9 @@ class LinkReport(NamedTuple):
         slowest: the other member whose link seems slowest, if that is not the listener; or -1.
         latency_without, per_byte_without: the same `Wait` without that member.
         is_host_busy: whether threads that wait for a core could explain `per_byte`.
+        factoring_seconds: see `StepCosts.factoring`.
+        asked_bits: the user's `--min-bits`; 0 without one.
+        reachable_bits: the fewest bits that the shapes of the model's tensors allow.
     """
 
     latency: float = 0.0
@@ -127,6 +131,9 @@ class LinkReport(NamedTuple):
     latency_without: float = 0.0
     per_byte_without: float = 0.0
     is_host_busy: bool = False
+    factoring_seconds: float = 0.0
+    asked_bits: float = 0.0
+    reachable_bits: float = 0.0
 
 
 class Report(NamedTuple):
@@ -375,6 +382,7 @@ def _report_in(parsed: Sequence[Any]) -> Report:
     numbers += link._replace(slowest=0)
     is_valid = all(0 <= number < math.inf for number in numbers)
     is_valid &= 0 < step.fraction <= 1 and 0 < report.contention <= 1
+    is_valid &= {link.asked_bits, link.reachable_bits} <= {0, *WIDTHS}
     if not (is_valid and type(link.slowest) is int and type(report.host) is int):
         raise ValueError
     return report

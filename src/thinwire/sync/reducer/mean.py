@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import torch
 from isal.isal_zlib import crc32
-from torch import Tensor
+from torch import Tensor, nn
 
 from thinwire import kernels
 from thinwire.base import host
@@ -23,10 +23,13 @@ from thinwire.base.flat import common_device
 from thinwire.base.private_apis.torch import copy_each, versions_of
 from thinwire.base.streams import SideStream
 from thinwire.errors import ConfigError
-from thinwire.kernels.gradient_format import BLOCK
+from thinwire.kernels.gradient_format import BLOCK, blocks_of, sections_of
+from thinwire.sync.gradients.bucket import BucketCodec, DenseBucket, LowRankBucket
 from thinwire.sync.gradients.codec import GradientCodec
+from thinwire.sync.gradients.layout import BucketLayout, Budget, buffer_order, deal_tiles, shapes_of
 from thinwire.sync.gradients.padded import PaddedGradients
-from thinwire.sync.reducer.bodies import Body, DeviceBody, sections_of
+from thinwire.sync.gradients.widths import is_low_rank
+from thinwire.sync.reducer.bodies import Body, DeviceBody
 from thinwire.sync.reducer.buckets import MAX_BUCKET, MIN_BUCKET, buckets_of, pieces_of, shards_of
 from thinwire.sync.reducer.checksums import checksum_of_tensors
 
@@ -62,9 +65,11 @@ class GradientMean:
         optimizer: the number of their optimizer.
         least, most: the fewest and the most elements of a bucket.
         on_host: whether the buffers must stay off the tensors' GPU.
+        modules: hold the tensors, and show which of them are embedding tables.
 
     Attributes:
         layout: see `GradientInfo`.
+        shapes: the tensors as matrices.
         flat: (entries,) float32; after `apply`, the mean.
         buckets: the indices of each bucket's tensors. A very large tensor is in several buckets.
         entries: the number of elements of each bucket.
@@ -79,20 +84,26 @@ class GradientMean:
         least: int = MIN_BUCKET,
         most: int = MAX_BUCKET,
         on_host: bool = False,
+        modules: Iterable[nn.Module] = (),
     ) -> None:
         self.params = list(params)
         sizes = [p.numel() for p in params]
-        self.layout = crc32(repr((optimizer, sizes)).encode())
+        self.shapes = shapes_of(params, modules)
+        self.layout = crc32(repr((optimizer, [*map(tuple, self.shapes)])).encode())
         # Where a device has no kernels, only the gradient should travel, and not the codec's state.
         self._device = host.CPU if on_host else kernels.usable(common_device(params[:1]))
-        self._padded = PaddedGradients([p.shape for p in params], self._device)
+        groups = buckets_of(sizes, least, most)
+        order = [index for tensors in groups for index in buffer_order(self.shapes, tensors)]
+        self._padded = PaddedGradients([p.shape for p in params], self._device, order)
         self.flat = self._padded.vector
         self.codec = self._padded.codec
         self._buckets: list[_Bucket] = []
-        for tensors in buckets_of(sizes, least, most):
+        for tensors in groups:
             whole = self._padded.span(tensors)
             filled = [index for index in tensors if sizes[index]]
-            spans = pieces_of(whole, most) if len(filled) == 1 else [whole]
+            spans = [whole]
+            if len(filled) == 1:
+                spans = pieces_of(whole, most, self.shapes[filled[0]].alignment)
             piece_of = filled[0] if len(spans) > 1 else None
             self._buckets += [
                 _Bucket(tensors, span, self.flat[span], self.codec.part(span), piece_of)
@@ -104,23 +115,80 @@ class GradientMean:
         self._changes = [0] * len(self.buckets)
         self._early_passes = 0
         self._side = SideStream(self._device)
-        self._shards: dict[tuple[int, ...], list[dict[int, range]]] = {}
+        self._steps = 0
+        # These three are for the latest width. Low-rank codecs also serve only one step.
+        self._codecs: dict[float, list[BucketCodec]] = {}
+        self._layouts: dict[float, list[BucketLayout]] = {}
+        self._shards: dict[tuple[float, ...], list[dict[int, range]]] = {}
 
     def gradients(self, bucket: int) -> list[Tensor | None]:
         """Returns the `grad` of each tensor in a bucket."""
         tensors = self.buckets[bucket]
         return [p.grad for p in self.params[tensors.start : tensors.stop]]
 
-    def blocks(self, bucket: int) -> int:
-        """Returns the number of blocks in a bucket."""
-        return self.entries[bucket] // BLOCK
+    def sizes(self) -> list[Tensor]:
+        """Returns views of each tensor's part of the codec's sizes."""
+        return [each.sizes for each in self._padded.feedback()]
 
-    def shards(self, owners: Sequence[int]) -> list[dict[int, range]]:
-        """Returns, for each bucket, the blocks that each of these owners sums."""
-        key = tuple(owners)
-        if key not in self._shards:
-            self._shards = {key: [shards_of(entries, owners) for entries in self.entries]}
-        return self._shards[key]
+    def load_sizes(self, sizes: Sequence[Tensor] | Tensor) -> None:
+        """Copies what `sizes` has returned, unless that belongs to other tensors.
+
+        Earlier releases have stored one vector, in which each tensor begins a new block.
+        """
+        lengths = [p.numel() for p in self.params]
+        if isinstance(sizes, Tensor):
+            padded = [BLOCK * blocks_of(length) for length in lengths]
+            parts = torch.split(sizes, padded) if sizes.shape == (sum(padded),) else ()
+            sizes = [part[:length] for part, length in zip(parts, lengths, strict=False)]
+        if [len(each) for each in sizes] == lengths:
+            for own, given in zip(self.sizes(), sizes, strict=True):
+                own.copy_(given)
+
+    def codecs(self, bits: float) -> list[BucketCodec]:
+        """Returns the codec of each bucket for the present step."""
+        if bits in self._codecs:
+            return self._codecs[bits]
+        codecs: list[BucketCodec]
+        if is_low_rank(bits):
+            buckets = zip(self._buckets, self._low_rank_layouts(bits), strict=True)
+            codecs = [LowRankBucket(b.u, b.codec, layout, self._steps) for b, layout in buckets]
+        else:
+            codecs = [DenseBucket(each.u, each.codec, int(bits)) for each in self._buckets]
+        self._codecs = {bits: codecs}
+        return codecs
+
+    def step_ends(self, bits: float) -> None:
+        """Notes that all buckets have been applied at this width."""
+        self._steps += 1
+        if is_low_rank(bits):
+            self._codecs = {}
+
+    def shards(self, owners: Sequence[int], bits: float) -> list[dict[int, range]]:
+        """Returns, for each bucket, the blocks of its body that each of these owners sums."""
+        key = (bits, *owners)
+        if key in self._shards:
+            return self._shards[key]
+        if is_low_rank(bits):
+            loads = dict.fromkeys(owners, 0)
+            shards = [deal_tiles(layout, loads) for layout in self._low_rank_layouts(bits)]
+        else:
+            shards = [shards_of(entries, owners) for entries in self.entries]
+        self._shards = {key: shards}
+        return shards
+
+    def _low_rank_layouts(self, bits: float) -> list[BucketLayout]:
+        if bits not in self._layouts:
+            budget = Budget.of(self.shapes, bits)
+            self._layouts = {bits: [self._layout_of(bucket, budget) for bucket in self._buckets]}
+        return self._layouts[bits]
+
+    def _layout_of(self, bucket: _Bucket, budget: Budget) -> BucketLayout:
+        if bucket.piece_of is None:
+            order = buffer_order(self.shapes, bucket.tensors)
+            return BucketLayout.of([self.shapes[index] for index in order], budget)
+        start = self._padded.span(bucket.tensors).start
+        entries = range(bucket.span.start - start, bucket.span.stop - start)
+        return BucketLayout.of_piece(self.shapes[bucket.piece_of], entries, budget)
 
     def versions(self, bucket: int) -> object:
         """Returns a value that changes whenever a bucket's gradients do."""
@@ -143,10 +211,10 @@ class GradientMean:
         """Returns whether a bucket is worth sending during the backward pass."""
         return self._changes[bucket] < MAX_CHANGES
 
-    def encode(self, bucket: int, bits: int, factor: float | DeviceNumber) -> DeviceBody:
+    def encode(self, bucket: int, bits: float, factor: float | DeviceNumber) -> DeviceBody:
         """Returns the body of u = factor * gradients + residual, and keeps u in `flat`."""
         self._side.join()  # An attempt that was given up may still be summing.
-        tensors, span, u, codec, piece_of = self._buckets[bucket]
+        tensors, span, u, _, piece_of = self._buckets[bucket]
         with torch.no_grad():
             if piece_of is None:
                 self._padded.read(self.gradients(bucket), tensors.start)
@@ -155,11 +223,11 @@ class GradientMean:
         if isinstance(factor, DeviceNumber) and factor.tensor.device == u.device:
             u.mul_(factor.tensor)
             factor = 1.0
-        body = codec.encode_marked(u, bits, _in_float32(float(factor)))
-        return DeviceBody(body, bits, self._side)
+        codec = self.codecs(bits)[bucket]
+        return DeviceBody(codec.encode(_in_float32(float(factor))), codec.bits, self._side)
 
     def sum_shard(
-        self, bucket: int, blocks: range, others: Iterable[Body], bits: int, counts: bool
+        self, bucket: int, blocks: range, others: Iterable[Body], bits: float, counts: bool
     ) -> tuple[DeviceBody, Body | None]:
         """Adds up a shard, and keeps the sum in the place of u.
 
@@ -169,18 +237,18 @@ class GradientMean:
         Returns:
             The body of the sum, and its copy on the host if that is complete already.
         """
-        codec, u = self._shard(bucket, blocks)
+        shard = self.codecs(bits)[bucket].shard(blocks)
         # On the script's stream, the sum would wait for the rest of the backward pass.
         with self._side() if counts else nullcontext():
             bodies = [each.to(self._device) for each in others]
             if not counts:
                 self._side.join()
-                u.copy_(codec.residual)
-            total = DeviceBody(codec.encode_sum(u, bodies, bits), bits, self._side)
+                shard.load_residual()
+            total = DeviceBody(shard.encode_sum(bodies), shard.bits, self._side)
             return total, total.on_host()
 
     def apply(
-        self, bucket: int, bodies: Sequence[Body | DeviceBody], bits: int, factor: float
+        self, bucket: int, bodies: Sequence[Body | DeviceBody], bits: float, factor: float
     ) -> None:
         """Writes factor * the sum of some bodies into `flat`, and updates the codec's state.
 
@@ -194,8 +262,7 @@ class GradientMean:
                 tensors.append(body.tensor)
             else:
                 tensors.append(body.to(self._device))
-        _, _, u, codec, _ = self._buckets[bucket]
-        codec.apply(u, tensors, bits, own, _in_float32(factor))
+        self.codecs(bits)[bucket].apply(tensors, own, _in_float32(factor))
 
     def apply_sum(
         self,
@@ -203,7 +270,7 @@ class GradientMean:
         total: Body,
         own: DeviceBody | None,
         owned: range,
-        bits: int,
+        bits: float,
         factor: float,
     ) -> None:
         """Writes factor * the owners' sums into `flat`, and keeps this machine's rounding errors.
@@ -217,15 +284,14 @@ class GradientMean:
             factor: 1 over the sum of all divisors.
         """
         sums = total.to(self._device)
-        own_sum = sections_of(sums, owned, bits)
-        _, _, u, codec, _ = self._buckets[bucket]
+        codec = self.codecs(bits)[bucket]
+        own_sum = sections_of(sums, codec.bits, owned)
         if own is not None:
-            copy_each(sections_of(own.tensor, owned, bits), own_sum)
-            codec.keep_error(u, own.tensor, bits)
+            copy_each(sections_of(own.tensor, codec.bits, owned), own_sum)
+            codec.keep_error(own.tensor)
         elif owned:
-            shard_codec, shard = self._shard(bucket, owned)
-            shard_codec.keep_error(shard, torch.cat(own_sum), bits)
-        codec.apply(u, [sums], bits, None, _in_float32(factor))
+            codec.shard(owned).keep_error(torch.cat(own_sum))
+        codec.apply([sums], None, _in_float32(factor))
 
     def skip(self) -> None:
         """Makes the mean NaN, after an overflow on any machine. No residual changes."""
@@ -239,11 +305,6 @@ class GradientMean:
         with torch.no_grad():
             prepare_gradients(self.params, missing)
             self._padded.write([p.grad for p in self.params])
-
-    def _shard(self, bucket: int, blocks: range) -> tuple[GradientCodec, Tensor]:
-        start = self._buckets[bucket].span.start
-        entries = slice(start + BLOCK * blocks.start, start + BLOCK * blocks.stop)
-        return self.codec.part(entries), self.flat[entries]
 
 
 def _in_float32(factor: float) -> float:

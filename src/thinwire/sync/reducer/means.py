@@ -11,7 +11,7 @@ from torch import Tensor
 from thinwire.sync.reducer.mean import GradientMean
 
 SIZES = "sizes/"
-"""In a stored state, this prefix and a mean's number name the `sizes` of that mean's codec."""
+"""In a stored state, this prefix and a mean's number name that mean's `GradientMean.sizes`."""
 NewMean = Callable[[Sequence[Tensor], int, bool], GradientMean]
 """Makes a mean; see `MeanPlacement.new_mean` for the arguments."""
 
@@ -27,7 +27,7 @@ class Means:
         self.by_number: dict[int, GradientMean] = {}
         self._new_mean = new_mean
         # They came with a state, and wait for their mean to be made.
-        self._received_sizes: dict[str, Tensor] = {}
+        self._received_sizes: dict[str, Sequence[Tensor] | Tensor] = {}
 
     def is_current(self, number: int, params: Sequence[Tensor]) -> bool:
         """Returns whether the mean with this number exists, and has exactly these tensors."""
@@ -42,13 +42,13 @@ class Means:
             self.release(number)  # The new buffers may need its memory.
             mean = self.by_number[number] = self._new_mean(params, number, has_stepped)
             sizes = self._received_sizes.pop(f"{SIZES}{number}", None)
-            if sizes is not None and sizes.shape == mean.flat.shape:
-                mean.codec.sizes.copy_(sizes)
+            if sizes is not None:
+                mean.load_sizes(sizes)
         return self.by_number[number]
 
-    def entries(self) -> dict[str, Tensor]:
+    def entries(self) -> dict[str, Sequence[Tensor] | Tensor]:
         """Returns the entries of a state that let a newcomer decode the same gradients."""
-        own = {f"{SIZES}{number}": mean.codec.sizes for number, mean in self.by_number.items()}
+        own = {f"{SIZES}{number}": mean.sizes() for number, mean in self.by_number.items()}
         return dict(sorted((self._received_sizes | own).items()))
 
     def load(self, entries: Mapping[str, Any]) -> None:

@@ -1,5 +1,6 @@
 """One attempt to reduce a gradient among some members. It touches no socket and no clock.
 
+To *round* means to encode at the chosen width: element by element, or as low-rank factors.
 Two members swap their rounded gradients. From three on, each *owner* sums one shard of each bucket:
 
     u      = factor * gradient + residual      on each member
@@ -30,6 +31,7 @@ from typing import NamedTuple, Protocol
 from thinwire.base.device_number import DeviceNumber
 from thinwire.base.host import ALL_PINNED, Bytes
 from thinwire.errors import FrameError
+from thinwire.sync.gradients.widths import code_bits
 from thinwire.sync.reducer.bodies import Body, DeviceBody
 from thinwire.sync.reducer.frames import Frames, StepFrame, read_frame
 from thinwire.sync.reducer.mean import GradientMean
@@ -133,7 +135,7 @@ class Reduction:
 
     Args:
         mean: has the gradients, and gets their mean.
-        bits: the number of bits per element.
+        bits: the gradient's width.
         roles: the members, and the owners of shards.
         mail: carries the messages.
         pause: is called between two polls of a busy device.
@@ -142,7 +144,7 @@ class Reduction:
     def __init__(
         self,
         mean: GradientMean,
-        bits: int,
+        bits: float,
         roles: Roles,
         mail: Mail,
         pause: Callable[[], None] = lambda: None,
@@ -150,11 +152,12 @@ class Reduction:
         self._pause = pause
         self.mean = mean
         self._bits = bits
+        self._code_bits = code_bits(bits)
         self._machine, self._members, self._owners = roles
         self._everyone = frozenset(roles.members)
         self._mail = mail
         self._layout = mean.layout
-        self._shards = mean.shards(roles.owners)
+        self._shards = mean.shards(roles.owners, bits)
         self._sent: dict[int, _Sent] = {}
         # The buckets that still wait for a device or for messages, in the order of their encoding.
         self._pending: dict[int, _Sent] = {}
@@ -267,6 +270,9 @@ class Reduction:
     def _gradient_versions(self, bucket: int) -> object:
         return self.mean, self.mean.versions(bucket)
 
+    def _blocks(self, bucket: int) -> int:
+        return self.mean.codecs(self._bits)[bucket].blocks
+
     def _scatter(self, bucket: int, sent: _Sent) -> None:
         body = None
         if sent.body is not None:
@@ -300,10 +306,10 @@ class Reduction:
             sent.shard_sum, body = self._sum(bucket, received)
             self._send_sum(sent, body)
             return missing
-        blocks = self.mean.blocks(bucket)
+        blocks = self._blocks(bucket)
         for machine, data in received.items():
             if machine != self._machine and data:
-                sent.swapped[machine] = Body.unpacked(data, blocks, self._bits)
+                sent.swapped[machine] = Body.unpacked(data, blocks, self._code_bits)
         sent.stage = _Stage.COMPLETE
         return missing
 
@@ -322,7 +328,7 @@ class Reduction:
         sums = self._mail.received(Kind.SUM, self._layout, sent.number)
         if missing := shards.keys() - sums.keys():
             return missing
-        sent.total = Body.empty(self.mean.blocks(bucket), self._bits)
+        sent.total = Body.empty(self._blocks(bucket), self._code_bits)
         for owner, blocks in shards.items():
             if sums[owner]:
                 sent.total.unpack(blocks, sums[owner])
@@ -340,7 +346,7 @@ class Reduction:
         highest = max(Coverage.PART, *(data[-1] for data in received.values()))
         counted = [m for m in self._members if received[m][-1] == highest]
         others = (received[m][:-1] for m in counted if m != self._machine)
-        bodies = (Body.unpacked(data, len(blocks), self._bits) for data in others)
+        bodies = (Body.unpacked(data, len(blocks), self._code_bits) for data in others)
         return self.mean.sum_shard(bucket, blocks, bodies, self._bits, self._machine in counted)
 
     def _apply(self, frames: Frames) -> Frames:
@@ -354,6 +360,7 @@ class Reduction:
         every = {bucket: self._bodies_of(sent, counted) for bucket, sent in self._sent.items()}
         for bucket, bodies in every.items():
             self.mean.apply(bucket, bodies, self._bits, factor)
+        self.mean.step_ends(self._bits)
         return frames
 
     def _bodies_of(self, sent: _Sent, counted: Sequence[int]) -> list[Body | DeviceBody]:
@@ -378,4 +385,5 @@ class Reduction:
             own = sent.body if counts else None
             assert sent.total is not None
             self.mean.apply_sum(bucket, sent.total, own, owned, self._bits, factor)
+        self.mean.step_ends(self._bits)
         return frames

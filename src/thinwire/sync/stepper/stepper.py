@@ -85,7 +85,7 @@ class LoggedStep(NamedTuple):
 
     optimizer: int
     machines: int = 1
-    gradient_bits: int | None = None
+    gradient_bits: float | None = None
     skipped: bool = False
 
 
@@ -320,7 +320,7 @@ class Stepper:
         state.mean = gradient.mean
         mean = self._means.of(gradient.mean, gradient.params, gradient.has_stepped)
         bits = self.manager.bits
-        self._summary.exchange_begins(bits)
+        self._summary.exchange_begins(self.manager.chosen_bits)
         info = GradientInfo(
             layout=mean.layout,
             divisor=gradient.divisor,

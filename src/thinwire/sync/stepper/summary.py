@@ -13,6 +13,7 @@ from thinwire.coordination.plans.speed_up import Clock, SpeedUp
 from thinwire.coordination.plans.streak import MIN_SPEEDUP
 from thinwire.coordination.plans.timer import StepTimes
 from thinwire.sync.costs.choice import LOCAL, MIN_GAIN, StepCosts
+from thinwire.sync.gradients.widths import LOW_RANK_COST, format_width, is_low_rank
 from thinwire.sync.membership.review import FIRST_SOLO_STEP
 from thinwire.sync.reducer.frames import Frames, Reports
 
@@ -41,7 +42,7 @@ class StepSummary:
         self._times = times
         self._advice = advice
         self._speed_up = SpeedUp()
-        self._bits = 0
+        self._bits = 0.0
         self._steps = 0
         self._steps_at_review = 0
         self._contention = 1.0
@@ -53,20 +54,24 @@ class StepSummary:
         self._place: object = None
         self._stepped: set[int] = set()
         # The plan and the bits of the last review, and the step from which they have held.
-        self._steady = (-1, 0)
+        self._steady = (-1, 0.0)
         self._steady_since = 0
         self._slow_reviews = 0
         self._has_forecast = False
         self._has_warned_of_data = False
 
-    def exchange_begins(self, bits: int) -> None:
+    def exchange_begins(self, bits: float) -> None:
         """Logs the kind of steps at the first exchange, and any later change of the bits."""
         if bits == self._bits:
             return
+        is_first_low_rank = is_low_rank(bits) and not (self._bits and is_low_rank(self._bits))
+        cost = f". {LOW_RANK_COST}" if is_first_low_rank else ""
         if self._bits:
-            LOG.info("the gradients now have %d bits, to suit the measured link", bits)
+            LOG.info(
+                "the gradients now have %s, to suit the measured link%s", format_width(bits), cost
+            )
         else:
-            LOG.info("the machines take synchronous steps with %d-bit gradients", bits)
+            LOG.info("the machines take synchronous steps with %g-bit gradients%s", bits, cost)
         self._bits = bits
 
     def add_first_step(self, seconds: float, alone: float) -> None:

@@ -213,7 +213,7 @@ class ScriptReplica:
         optimizers = (each.optimizer() for each in self.trained.values())
         states = [o.state.get(p, {}) for o in optimizers if o is not None for p in params_of(o)]
         weights = [p for each in self.trained.values() for p in self._weights(each).values()]
-        sizes = self.means.entries().values()
+        sizes = tensors_in(self.means.entries())
         return checksum_of_tensors([*weights, *tensors_in(states), *sizes])
 
     def mismatch(self, signature: Mapping[str, str], machine: int) -> str:

@@ -66,7 +66,7 @@ from thinwire.script.join_mode.watch.advice import SEED_HINT
 from thinwire.sync.common.memory import MeanPlacement
 from thinwire.sync.common.options import MachineOptions
 from thinwire.sync.costs.admission import Outlook
-from thinwire.sync.costs.choice import StepCosts, expected_overlap
+from thinwire.sync.costs.choice import StepCosts, expected_overlap, factoring_seconds
 from thinwire.sync.group.notes import Notes
 from thinwire.sync.manager import is_wanted
 from thinwire.sync.membership.candidate import CatchUp
@@ -175,7 +175,9 @@ class SyncSession:
         optimizer: Optimizer,
         why_local: str = "",
     ) -> None:
-        self._placement = MeanPlacement(setting("outer_on"))
+        self._placement = MeanPlacement(
+            setting("outer_on"), lambda number: self.replica.trained[number].models
+        )
         self._means = Means(self._placement.new_mean)
         self.replica = ScriptReplica(data, self._means)
         self.replica.step_costs = self._costs
@@ -230,6 +232,7 @@ class SyncSession:
             replica=self.replica,
             local_steps="forbidden" if asked_for() == "gradients" else "allowed",
             keeps_machines=machine.keeps_machines,
+            min_bits=machine.min_bits,
         )
         options = StepperOptions(
             device=self._device,
@@ -608,7 +611,7 @@ class SyncSession:
             gradient = gradient._replace(data=self._checksum_of_data())
         if not self._means.is_current(trained.number, gradient.params):
             self.replica.note_trained(trained)
-        bits = stepper.manager.bits
+        bits = stepper.manager.chosen_bits
         reduced = stepper.all_reduce(gradient)
         if reduced is None:
             return None
@@ -629,7 +632,7 @@ class SyncSession:
             missed=frames.missed_steps().get(self._data.machine, 0),
         )
 
-    def _log_differences(self, bits: int) -> None:
+    def _log_differences(self, bits: float) -> None:
         causes = bits, self._data.splitter.cuts_batch_norm
         if causes == self._differences:
             return
@@ -721,7 +724,9 @@ class SyncSession:
         cut = self._data.dealer.cut
         passes = max(1.0, cut.items / machines) if cut.unit == "micro-batch" else 1.0
         overlap = expected_overlap(seconds / passes if self._size == 1 else 0.0, entries)
-        return StepCosts(seconds, Wait(), entries, round_seconds(entries, self._device), overlap)
+        of_round = round_seconds(entries, self._device)
+        factoring = factoring_seconds(entries, self._device)
+        return StepCosts(seconds, Wait(), entries, of_round, overlap, factoring)
 
     # Between two steps.
 

@@ -16,6 +16,7 @@ from thinwire.local_steps.worker.held import params_of
 from thinwire.local_steps.worker.site import is_sharded
 from thinwire.script.backward_steps import BackwardSteps
 from thinwire.script.manual_steps import ManualSteps
+from thinwire.sync.gradients.widths import format_width
 from thinwire.trainers.site_join import OPEN_BLOCKS
 from thinwire.transport.listener.address import SCHEME
 
@@ -86,11 +87,11 @@ def _trained(params: Sequence[Tensor]) -> list[Tensor]:
     return [p for p in params if p.requires_grad]
 
 
-def differences_to_one_machine(bits: int, has_batch_norm: bool) -> str:
+def differences_to_one_machine(bits: float, has_batch_norm: bool) -> str:
     """Returns what the log says of the model of synchronous steps."""
     rounding = "the rounding of the gradients"
     if bits <= COARSE_BITS:
-        rounding = f"gradients of only {bits} bits, which can move its weights far"
+        rounding = f"gradients of only {format_width(bits)}, which can move its weights far"
     differences = [rounding, "any random numbers in a step, as for dropout"]
     if has_batch_norm:
         differences.append("BatchNorm, which normalizes each part of a batch by itself")

@@ -1,0 +1,320 @@
+"""Decides from the tensors' shapes how each of them is sent at a low-rank width.
+
+    a vector, or one of the smallest tensors    is rounded element by element, in 4 bits
+    a matrix, or a convolution's weight         is cut into tiles, each sent as two factors
+    a large embedding table                     sends the rows that have changed most
+
+All machines derive the same layout, so a body carries no description of itself. In a bucket's
+buffer the rounded tensors come first, and equal tiles follow each other. So a stack of tiles is one
+view, and one batched product serves all its layers.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
+from typing import NamedTuple
+
+from torch import Tensor, nn
+
+from thinwire.kernels.gradient_format import BLOCK, SCALE_BYTES, blocks_of
+from thinwire.sync.gradients.widths import DENSE_WIDTHS, FACTOR_BITS, LOW_RANK_WIDTHS
+
+NUMBER_BITS = FACTOR_BITS + 8 * SCALE_BYTES / BLOCK
+"""The bits that each number of a body takes on the link, with its share of the scales."""
+DENSE_SHARE = 0.25
+"""The smallest tensors, such as a new classifier, are rounded for up to this share of the bits."""
+MAX_EXCESS = 1.5
+"""A model reaches a width if its bodies are at most so many times as large as that allows."""
+MIN_SIDE = 4
+"""A thinner matrix is rounded, since even one pair of factors would take over a bit per element."""
+MAX_ALIGNED_ROWS = 1 << 23
+"""A matrix is rounded unless whole rows fill whole blocks after at most so many elements."""
+TILE_ROWS = 1024
+TILE_ENTRIES = 1 << 21
+"""A tile has at most so many rows, or more if it has at most so many elements. That bounds its
+rank, and thereby the arithmetic for each element."""
+MIN_TABLE_ROWS = 2100
+"""A smaller embedding is treated as a matrix. It may hold positions, which a step uses all of."""
+
+
+class TensorShape(NamedTuple):
+    """A tensor, viewed as a matrix.
+
+    Args:
+        rows, columns: the sides of that matrix.
+        is_table: whether it is an embedding of which a step uses few rows.
+    """
+
+    rows: int
+    columns: int
+    is_table: bool = False
+
+    @staticmethod
+    def of(shape: Sequence[int], is_table: bool = False) -> TensorShape:
+        """Returns the squarest matrix that a tensor's axes can be merged into.
+
+        Example:
+            >>> TensorShape.of((256, 64, 3, 3))[:2], TensorShape.of((8, 512, 2048))[:2]
+            ((256, 576), (4096, 2048))
+        """
+        splits = [(math.prod(shape[:at]), math.prod(shape[at:])) for at in range(len(shape) + 1)]
+        rows, columns = max(splits, key=min)
+        return TensorShape(rows, columns, is_table and rows >= MIN_TABLE_ROWS)
+
+    @property
+    def entries(self) -> int:
+        """The number of its elements."""
+        return self.rows * self.columns
+
+    @property
+    def is_matrix(self) -> bool:
+        """Whether it can be sent in fewer bits than by rounding each element."""
+        is_wide_enough = min(self.rows, self.columns) >= MIN_SIDE
+        return is_wide_enough and math.lcm(self.columns, BLOCK) <= MAX_ALIGNED_ROWS
+
+    @property
+    def alignment(self) -> int:
+        """The tensor can be divided among buckets at each multiple of so many elements."""
+        return math.lcm(self.columns, BLOCK) if self.is_matrix else BLOCK
+
+
+def shapes_of(params: Iterable[Tensor], modules: Iterable[nn.Module] = ()) -> list[TensorShape]:
+    """Returns the shapes of some parameters; `modules` tell which of them are embedding tables."""
+    layers = {layer for module in modules for layer in module.modules()}
+    tables = set()
+    others = set()
+    for layer in layers:
+        is_embedding = isinstance(layer, nn.Embedding | nn.EmbeddingBag)
+        (tables if is_embedding else others).update(map(id, layer.parameters(recurse=False)))
+    # A table that is tied to an output layer has a gradient in every row.
+    untied = tables - others
+    return [TensorShape.of(p.shape, id(p) in untied) for p in params]
+
+
+def buffer_order(shapes: Sequence[TensorShape], tensors: Iterable[int]) -> list[int]:
+    """Returns the indices of a bucket's tensors in the order of its buffer, for all widths."""
+    return sorted(tensors, key=lambda n: (shapes[n].is_matrix, shapes[n].entries, shapes[n]))
+
+
+class Budget(NamedTuple):
+    """How a model spends the bits of a width.
+
+    Args:
+        max_dense: matrices with up to so many elements are rounded element by element.
+        bits: the bits for each element of the other matrices.
+    """
+
+    max_dense: int
+    bits: float
+
+    @staticmethod
+    def of(shapes: Sequence[TensorShape], bits: float) -> Budget:
+        """Returns the budget of a model with these tensors, for a low-rank width."""
+        total = sum(each.entries for each in shapes)
+        dense = sum(each.entries for each in shapes if not each.is_matrix)
+        max_dense = 0
+        counts = Counter(each.entries for each in shapes if each.is_matrix)
+        for entries, count in sorted(counts.items()):
+            if NUMBER_BITS * (dense + count * entries) > DENSE_SHARE * bits * total:
+                break
+            dense += count * entries
+            max_dense = entries
+        # A model with many vectors exceeds the width, and does not starve its matrices.
+        for_matrices = max(bits * total - NUMBER_BITS * dense, (1 - DENSE_SHARE) * bits * total)
+        return Budget(max_dense, min(1.0, for_matrices / max(1, total - dense)))
+
+    def is_dense(self, shape: TensorShape) -> bool:
+        """Returns whether a tensor is rounded element by element."""
+        return not shape.is_matrix or shape.entries <= self.max_dense
+
+    def kept(self, tile: TensorShape) -> int:
+        """Returns the rank of a tile's factors, or the number of rows that a table sends."""
+        numbers = self.bits * tile.entries / NUMBER_BITS
+        if tile.is_table:
+            # Each row also has a number that marks it. Very short rows exceed the width for that.
+            return max(1, round(max(numbers - tile.rows, numbers / 2) / tile.columns))
+        sides = tile.rows + tile.columns
+        lower = max(1, int(numbers / sides))
+        # The factors fill whole blocks, which matters for a small tile.
+        ranks = lower + 1, lower
+        return min(ranks, key=lambda rank: abs(BLOCK * blocks_of(rank * sides) - numbers))
+
+
+class Stack(NamedTuple):
+    """Equal tiles at equal distances in a bucket's buffer.
+
+    Args:
+        start: the offset of the first tile.
+        tiles: their number.
+        stride: the distance from one tile to the next.
+        shape: the shape of each tile.
+        kept: see `Budget.kept`.
+    """
+
+    start: int
+    tiles: int
+    stride: int
+    shape: TensorShape
+    kept: int
+
+    @property
+    def tile_numbers(self) -> int:
+        """How many numbers each tile sends."""
+        rows, columns, is_table = self.shape
+        return rows + self.kept * columns if is_table else self.kept * (rows + columns)
+
+    @property
+    def tile_blocks(self) -> int:
+        """The blocks of a body that each tile takes."""
+        return blocks_of(self.tile_numbers)
+
+    @property
+    def blocks(self) -> int:
+        """The blocks of a body that all tiles take."""
+        return self.tiles * self.tile_blocks
+
+    def view(self, vector: Tensor) -> Tensor:
+        """Returns (tiles, rows, columns): the tiles within a vector of the bucket's length."""
+        rows, columns, _ = self.shape
+        sizes = self.tiles, rows, columns
+        strides = self.stride, columns, 1
+        return vector.as_strided(sizes, strides, int(vector.storage_offset()) + self.start)
+
+
+class BucketLayout(NamedTuple):
+    """What a bucket's body holds: the blocks of its rounded tensors, and then those of its stacks.
+
+    Args:
+        dense: the blocks of the buffer that are rounded element by element.
+        stacks: the tiles of all other tensors.
+    """
+
+    dense: range
+    stacks: tuple[Stack, ...]
+
+    @staticmethod
+    def of(shapes: Sequence[TensorShape], budget: Budget) -> BucketLayout:
+        """Returns the layout of some tensors that are in `buffer_order`."""
+        dense_blocks = sum(blocks_of(each.entries) for each in shapes if budget.is_dense(each))
+        stacks: list[Stack] = []
+        start = BLOCK * dense_blocks
+        for shape in (each for each in shapes if not budget.is_dense(each)):
+            _add_matrix(stacks, start, shape, budget)
+            start += BLOCK * blocks_of(shape.entries)
+        return BucketLayout(range(dense_blocks), tuple(stacks))
+
+    @staticmethod
+    def of_piece(shape: TensorShape, entries: range, budget: Budget) -> BucketLayout:
+        """Returns the layout of a bucket that holds only these elements of one large tensor."""
+        if budget.is_dense(shape):
+            return BucketLayout(range(blocks_of(len(entries))), ())
+        rows = (min(entries.stop, shape.entries) - entries.start) // shape.columns
+        stacks: list[Stack] = []
+        _add_matrix(stacks, 0, shape._replace(rows=rows), budget)
+        return BucketLayout(range(0), tuple(stacks))
+
+    @property
+    def blocks(self) -> int:
+        """The number of blocks in a body."""
+        return len(self.dense) + sum(stack.blocks for stack in self.stacks)
+
+    def nearest_cut(self, block: float) -> int:
+        """Returns the block nearest to this one at which a body can be divided between owners."""
+        if block <= len(self.dense):
+            return max(0, round(block))
+        for first, stack in self._with_first_blocks():
+            if block <= first + stack.blocks:
+                return first + stack.tile_blocks * round((block - first) / stack.tile_blocks)
+        return self.blocks
+
+    def next_cut(self, cut: int) -> int:
+        """Returns the cut that follows another one, or the end of the body."""
+        if cut < len(self.dense):
+            return cut + 1
+        for first, stack in self._with_first_blocks():
+            if cut < first + stack.blocks:
+                return cut + stack.tile_blocks
+        return self.blocks
+
+    def shard(self, blocks: range) -> BucketLayout:
+        """Returns the layout of the part of a body between two cuts."""
+        stacks = []
+        for first, stack in self._with_first_blocks():
+            begin = max(0, blocks.start - first) // stack.tile_blocks
+            end = min(stack.blocks, blocks.stop - first) // stack.tile_blocks
+            if begin < end:
+                start = stack.start + begin * stack.stride
+                stacks.append(stack._replace(start=start, tiles=end - begin))
+        return BucketLayout(self.dense[blocks.start : blocks.stop], tuple(stacks))
+
+    def _with_first_blocks(self) -> Iterator[tuple[int, Stack]]:
+        firsts = accumulate((stack.blocks for stack in self.stacks), initial=len(self.dense))
+        return zip(firsts, self.stacks, strict=False)
+
+
+def _add_matrix(stacks: list[Stack], start: int, shape: TensorShape, budget: Budget) -> None:
+    """Adds a matrix's tiles to the last stack while they fit it, and else to new stacks."""
+    # A table stays whole, since the rows in use are not spread evenly over it.
+    max_rows = shape.rows if shape.is_table else max(TILE_ROWS, TILE_ENTRIES // shape.columns)
+    tile_rows = _rows_of_tile(shape.rows, max_rows)
+    for row in range(0, shape.rows, tile_rows):
+        tile = shape._replace(rows=min(tile_rows, shape.rows - row))
+        offset = start + row * shape.columns
+        last = stacks[-1] if stacks and stacks[-1].shape == tile and not tile.is_table else None
+        if last is not None and last.tiles == 1:
+            stacks[-1] = last._replace(tiles=2, stride=offset - last.start)
+        elif last is not None and offset == last.start + last.tiles * last.stride:
+            stacks[-1] = last._replace(tiles=last.tiles + 1)
+        else:
+            stacks.append(Stack(offset, 1, tile.entries, tile, budget.kept(tile)))
+
+
+def _rows_of_tile(rows: int, max_rows: int) -> int:
+    """Returns a divisor of `rows` if one is near `max_rows`, so that all tiles are equal."""
+    fewest = -(-rows // max_rows)
+    tiles = next((count for count in range(fewest, 2 * fewest) if rows % count == 0), fewest)
+    return -(-rows // tiles)
+
+
+def deal_tiles(layout: BucketLayout, loads: dict[int, int]) -> dict[int, range]:
+    """Returns the blocks of a body that each owner sums. No tile has two owners.
+
+    Args:
+        layout: the bucket's layout.
+        loads: the blocks that each owner has in earlier buckets; this bucket's are added.
+    """
+    shards = {}
+    owners = sorted(loads, key=lambda owner: (loads[owner], owner))
+    start = 0
+    for place, owner in enumerate(owners):
+        waiting = owners[place:]
+        even_load = (sum(loads[each] for each in waiting) + layout.blocks - start) / len(waiting)
+        stop = layout.nearest_cut(start + even_load - loads[owner])
+        # The owner with the least load takes a tile even if that exceeds an even load.
+        stop = max(stop, layout.next_cut(start))
+        if stop > start:
+            shards[owner] = range(start, stop)
+            loads[owner] += stop - start
+        start = stop
+    return shards
+
+
+def fewest_bits(shapes: Sequence[TensorShape]) -> float:
+    """Returns the narrowest width that a model reaches. Vectors and thin matrices limit that.
+
+    Example:
+        >>> fewest_bits([TensorShape(512, 512)]), fewest_bits([TensorShape(1, 512)])
+        (0.25, 2)
+    """
+    reached = (bits for bits in LOW_RANK_WIDTHS if planned_bits(shapes, bits) <= MAX_EXCESS * bits)
+    return min(reached, default=min(DENSE_WIDTHS))
+
+
+def planned_bits(shapes: Sequence[TensorShape], bits: float) -> float:
+    """Returns the bits for each element that a model really takes at a low-rank width, at most."""
+    ordered = [shapes[index] for index in buffer_order(shapes, range(len(shapes)))]
+    blocks = BucketLayout.of(ordered, Budget.of(shapes, bits)).blocks
+    return NUMBER_BITS * blocks / max(1, sum(blocks_of(each.entries) for each in shapes))

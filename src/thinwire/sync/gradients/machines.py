@@ -1,0 +1,77 @@
+"""Finds out which ranks of a process group share a machine, and therefore share its link."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import platform
+from collections.abc import Sequence
+from typing import NamedTuple
+from weakref import WeakKeyDictionary
+
+import torch.distributed as dist
+
+from thinwire.base.platforms import linux
+from thinwire.base.private_apis.torch import make_group
+
+
+class RankGroups(NamedTuple):
+    """The process groups in which one rank averages its gradients.
+
+    Args:
+        local: the ranks of its machine, which add their gradients exactly on the first of them.
+            None if each rank sends its own compressed gradient.
+        senders: the ranks that exchange compressed gradients; None if this rank is not among them.
+    """
+
+    local: dist.ProcessGroup | None
+    senders: dist.ProcessGroup | None
+
+
+_GROUPS: WeakKeyDictionary[dist.ProcessGroup, RankGroups] = WeakKeyDictionary()
+"""Each communicator takes GPU memory, so all hooks on one process group share theirs."""
+
+
+def machine_id() -> int:
+    """Returns a number that is equal for the ranks of one machine, and fits into an int64."""
+    # Cloned machines may share a host name, and containers on one host share the boot id.
+    identity = platform.node(), linux.boot_id(), os.environ.get("GROUP_RANK")
+    return int.from_bytes(hashlib.sha256(repr(identity).encode()).digest()[:7], "little")
+
+
+def first_ranks(machine_ids: Sequence[int]) -> list[int]:
+    """Returns the ranks that send compressed gradients, given the `machine_id` of each rank.
+
+    If all ranks share one machine, then all send: there the link between its devices is the limit.
+
+    Example:
+        >>> first_ranks([7, 7, 9, 9, 9]), first_ranks([7, 7])
+        ([0, 2], [0, 1])
+    """
+    firsts = sorted(map(machine_ids.index, set(machine_ids)))
+    return firsts if len(firsts) > 1 else [*range(len(machine_ids))]
+
+
+def rank_groups(group: dist.ProcessGroup, machine_ids: Sequence[int], token: int) -> RankGroups:
+    """Returns this rank's groups. All ranks must call this together.
+
+    Args:
+        group: all ranks.
+        machine_ids: the `machine_id` of each rank.
+        token: a number that is the same on all ranks, and that no earlier call has had.
+    """
+    firsts = first_ranks(machine_ids)
+    if len(firsts) == len(machine_ids):
+        return RankGroups(None, group)
+    if group not in _GROUPS:
+        rank = dist.get_rank(group)
+        neighbours = [other for other, each in enumerate(machine_ids) if each == machine_ids[rank]]
+
+        def subgroup(ranks: Sequence[int], name: str) -> dist.ProcessGroup:
+            global_ranks = [dist.get_global_rank(group, each) for each in ranks]
+            made: dist.ProcessGroup = make_group(global_ranks, f"thinwire-{token:x}-{name}", group)
+            return made
+
+        local = subgroup(neighbours, f"machine-{neighbours[0]}") if len(neighbours) > 1 else None
+        _GROUPS[group] = RankGroups(local, subgroup(firsts, "senders") if rank in firsts else None)
+    return _GROUPS[group]

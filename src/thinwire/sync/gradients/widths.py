@@ -1,0 +1,75 @@
+"""The widths of a gradient: how many bits of the link each of its elements may take."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from thinwire.base.arguments import brief
+from thinwire.errors import ConfigError
+from thinwire.kernels import gradient_format as form
+
+DENSE_WIDTHS = form.BITS
+"""At these widths each element is rounded by itself. The scales add a quarter of a bit."""
+LOW_RANK_WIDTHS = (1, 0.5, 0.25)
+"""At these widths matrices are sent as low-rank factors. The scales are included."""
+WIDTHS = (*DENSE_WIDTHS, *LOW_RANK_WIDTHS)
+"""All widths, in descending order."""
+FACTOR_BITS = 4
+"""The bits of each number in a low-rank body."""
+DENSE_STEPS = 4
+"""So many first steps take `FACTOR_BITS` instead of a low-rank width. They show the sizes of the
+rows and columns, and give Adam its first moments."""
+LOW_RANK_COST = (
+    "Matrices are sent as low-rank factors, which can raise the final loss by a few percent, and "
+    "by more in precise regression. To rule that out, give --min-bits 2, or min_bits=2 to connect()"
+)
+"""What the log and `thinwire plan` say of a low-rank width."""
+
+
+def is_low_rank(bits: float) -> bool:
+    """Returns whether matrices are sent as low-rank factors at a width."""
+    return bits < min(DENSE_WIDTHS)
+
+
+def code_bits(bits: float) -> int:
+    """Returns the bits of each number in a body of a width."""
+    return FACTOR_BITS if is_low_rank(bits) else int(bits)
+
+
+def width_of_step(bits: float, step: int) -> float:
+    """Returns the width of the step with this index, in a training whose chosen width is `bits`."""
+    return FACTOR_BITS if step < DENSE_STEPS and is_low_rank(bits) else bits
+
+
+@lru_cache(256)
+def gradient_bytes(entries: int, bits: float) -> int:
+    """Returns the bytes of a gradient's bodies; for a low-rank width, the budget for them.
+
+    Example:
+        >>> gradient_bytes(1280, 4), gradient_bytes(1280, 0.5)
+        (680, 80)
+    """
+    if is_low_rank(bits):
+        return max(1, round(entries * bits / 8))
+    return form.body_bytes(entries, int(bits))
+
+
+def checked_width(name: str, bits: object) -> float:
+    """Returns the member of `WIDTHS` that equals `bits`, the argument with this name.
+
+    Raises:
+        ConfigError: there is none.
+    """
+    if isinstance(bits, int | float) and not isinstance(bits, bool) and bits in WIDTHS:
+        return WIDTHS[WIDTHS.index(bits)]
+    raise ConfigError(f"{name} is {brief(bits)}; choose one of {', '.join(map(str, WIDTHS))}")
+
+
+def format_width(bits: float) -> str:
+    """Returns a width with its unit.
+
+    Example:
+        >>> format_width(4), format_width(1), format_width(0.5)
+        ('4 bits', '1 bit', '0.5 bits')
+    """
+    return f"{bits:g} bit{'' if bits == 1 else 's'}"

@@ -1,0 +1,301 @@
+"""Below two bits, all members get one mean, lose nothing, and send what the width allows."""
+
+import math
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from torch import nn
+
+from tests.sync.in_memory import Exchange
+from thinwire import kernels
+from thinwire.cli.join.options import MIN_BITS
+from thinwire.errors import FrameError
+from thinwire.kernels.gradient_format import BLOCK, MOST_SCALE, blocks_of, sections_of
+from thinwire.sync.gradients.layout import (
+    BucketLayout,
+    Budget,
+    TensorShape,
+    buffer_order,
+    deal_tiles,
+    planned_bits,
+    shapes_of,
+)
+from thinwire.sync.gradients.widths import LOW_RANK_WIDTHS, WIDTHS
+from thinwire.sync.reducer.frames import GradientInfo
+from thinwire.sync.reducer.mean import GradientMean
+from thinwire.sync.reducer.overlap import BackwardOverlap
+from thinwire.sync.reducer.reduction import Contribution
+from thinwire.transport.peers.messages import Kind
+
+GROUPS = pytest.mark.parametrize(("N", "owners"), [(2, ()), (3, (1,)), (4, (0, 1, 2, 3))], ids=str)
+
+
+def layers() -> nn.ModuleList:
+    """Has a table, a convolution, equal and odd matrices, vectors, and an unused layer."""
+    linear = [nn.Linear(65, 70), nn.Linear(65, 70), nn.Linear(70, 2), nn.Linear(90, 40)]
+    return nn.ModuleList([nn.Embedding(2200, 24), nn.Conv2d(16, 48, 3), *linear])
+
+
+def new_means(N: int, **options) -> list[GradientMean]:
+    models = [layers() for _ in range(N)]
+    return [GradientMean(list(m.parameters()), modules=[m], **options) for m in models]
+
+
+def draw_gradients(mean: GradientMean, draw: torch.Generator) -> torch.Tensor:
+    table, *others, unused_weight, unused_bias = mean.params
+    unused_weight.grad = unused_bias.grad = None
+    is_used = torch.rand(len(table), 1, generator=draw) < 0.05
+    table.grad = torch.randn(table.shape, generator=draw) * is_used
+    for p in others:
+        p.grad = torch.randn(p.shape, generator=draw)
+    return gradients_of(mean)
+
+
+def gradients_of(mean: GradientMean) -> torch.Tensor:
+    return torch.cat([(p * 0 if p.grad is None else p.grad).detach().ravel() for p in mean.params])
+
+
+def residual_of(mean: GradientMean) -> torch.Tensor:
+    return torch.cat([each.residual for each in mean._padded.feedback()])
+
+
+def state_of(means) -> torch.Tensor:
+    return torch.cat([t for mean in means for t in (mean.codec.residual, mean.codec.sizes)])
+
+
+def step(means, bits, owners, draw) -> None:
+    for mean in means:
+        draw_gradients(mean, draw)
+    Exchange(means, bits, owners).run()
+
+
+def test_the_command_accepts_every_width() -> None:
+    assert MIN_BITS == WIDTHS
+
+
+@GROUPS
+@pytest.mark.parametrize("most", [1 << 20, 20_000])
+def test_the_residuals_hold_all_errors_while_widths_and_shares_change(N, owners, most) -> None:
+    draw = torch.Generator().manual_seed(0)
+    means = new_means(N, least=4000, most=most)
+    lacking = 0
+    for number, bits in enumerate([0.5, 0.5, 4, 1, 0.25, 0.25, 2, 0.5]):
+        divisors = [float(machine != number % 5) * (1 + machine) for machine in range(N)]
+        for mean, divisor in zip(means, divisors, strict=True):
+            lacking += divisor * draw_gradients(mean, draw)
+        Exchange(means, bits, owners).run([GradientInfo(divisor=n) for n in divisors])
+        lacking -= sum(divisors) * gradients_of(means[0])
+        assert all(each.flat.equal(means[0].flat) for each in means)
+        assert all(each.codec.sizes.equal(means[0].codec.sizes) for each in means)
+        assert means[0].params[-1].grad is None
+    assert lacking.abs().max() > 1
+    torch.testing.assert_close(sum(map(residual_of, means)), lacking, atol=2e-3, rtol=0)
+
+
+@GROUPS
+def test_a_gradient_of_low_rank_arrives_at_once(N, owners) -> None:
+    draw = torch.Generator().manual_seed(0)
+    left = torch.randn(300, 3, generator=draw)
+    means = [GradientMean([torch.zeros(300, 200)]) for _ in range(N)]
+    for mean in means:
+        mean.params[0].grad = left @ torch.randn(3, 200, generator=draw)
+    exact = sum(mean.params[0].grad for mean in means) / N
+    Exchange(means, 0.5, owners).run()
+    assert (means[0].params[0].grad - exact).norm() < 0.3 * exact.norm()
+
+
+@pytest.mark.parametrize("size", [1e-15, 1.0, 1e20])
+def test_the_residual_of_noise_stays_bounded_at_any_magnitude(size) -> None:
+    draw = torch.Generator().manual_seed(0)
+    means = [GradientMean([torch.zeros(64, 64)]) for _ in range(2)]
+    for _ in range(80):
+        for mean in means:
+            mean.params[0].grad = size * torch.randn(64, 64, generator=draw)
+        Exchange(means, 1).run()
+    assert 0.5 < (means[0].codec.residual / size).std() < 3
+
+
+def test_a_table_sends_its_used_rows_and_then_next_to_nothing() -> None:
+    tables = [nn.Embedding(8000, 128) for _ in range(2)]
+    means = [GradientMean([table.weight], modules=[table]) for table in tables]
+    sent = []
+    for number in range(8):
+        for machine, table in enumerate(tables):
+            table.weight.grad = torch.zeros(8000, 128)
+            table.weight.grad[machine * 100 : machine * 100 + 300] = float(number == 0)
+        exchange = Exchange(means, 0.5)
+        exchange.run()
+        sent.append(exchange.sent[0])
+        if number == 0:
+            assert tables[0].weight.grad[[0, 200, 399, 400], 0].tolist() == pytest.approx(
+                [0.5, 1, 0.5, 0], abs=0.1
+            )
+    assert sent[0] > 300 * 64 > 2 * sent[-1]
+
+
+def test_only_a_large_table_that_is_not_tied_sends_rows() -> None:
+    tied, head = nn.Embedding(3000, 8), nn.Linear(8, 3000, bias=False)
+    head.weight = tied.weight
+    model = nn.ModuleList([nn.Embedding(3000, 8), nn.Embedding(512, 8), tied, head])
+    assert [each.is_table for each in shapes_of(model.parameters(), [model])] == [1, 0, 0]
+
+
+@pytest.mark.parametrize("bits", LOW_RANK_WIDTHS)
+@pytest.mark.parametrize("N", [2, 8])
+def test_the_busiest_link_carries_the_width(N, bits) -> None:
+    shapes = [(256, 256)] * 12 + [(256,)] * 12 + [(512, 256)] * 4
+    means = [GradientMean([torch.zeros(shape) for shape in shapes]) for _ in range(N)]
+    for p in (p for mean in means for p in mean.params):
+        p.grad = torch.randn(p.shape, generator=torch.Generator().manual_seed(0))
+    exchange = Exchange(means, bits, range(N) if N > 2 else ())
+    exchange.run()
+    sent_bits = 8 * max(exchange.sent.values()) / len(means[0].flat)
+    assert 0.9 < sent_bits / (bits * 2 * (N - 1) / N) < 1.25
+
+
+def test_large_models_keep_their_width_and_a_bounded_rank() -> None:
+    layer = [(4096, 4096)] * 4 + [(11008, 4096)] * 2 + [(4096, 11008), (4096,)]
+    shapes = [TensorShape.of(each) for each in [(32001, 4096), *layer * 32]]
+    for bits in LOW_RANK_WIDTHS:
+        assert planned_bits(shapes, bits) == pytest.approx(bits, rel=0.02)
+    ordered = [shapes[index] for index in buffer_order(shapes, range(len(shapes)))]
+    stacks = BucketLayout.of(ordered, Budget.of(shapes, 1)).stacks
+    assert len(stacks) < 8
+    assert max(stack.kept for stack in stacks) <= 256
+
+
+@given(
+    st.lists(st.tuples(st.integers(0, 2600), st.integers(1, 1500), st.booleans()), max_size=6),
+    st.sampled_from(LOW_RANK_WIDTHS),
+    st.integers(1, 5),
+)
+def test_the_shards_of_any_model_cover_each_element_once(sides, bits, owners) -> None:
+    shapes = [TensorShape.of(each[:2], each[2]) for each in sides * 2]
+    ordered = [shapes[index] for index in buffer_order(shapes, range(len(shapes)))]
+    budget = Budget.of(shapes, bits)
+    layout = BucketLayout.of(ordered, budget)
+    spans = []
+    for blocks in deal_tiles(layout, dict.fromkeys(range(owners), 0)).values():
+        shard = layout.shard(blocks)
+        assert shard.blocks == len(blocks)
+        spans.append((BLOCK * shard.dense.start, BLOCK * len(shard.dense)))
+        for stack in shard.stacks:
+            starts = (stack.start + tile * stack.stride for tile in range(stack.tiles))
+            spans += [(start, stack.shape.entries) for start in starts]
+    end = 0
+    for start, length in sorted(span for span in spans if span[1]):
+        assert 0 <= start - end < BLOCK
+        end = start + length
+    assert blocks_of(end) == sum(blocks_of(each.entries) for each in shapes)
+
+
+@GROUPS
+@pytest.mark.parametrize("tensor", [0, 1, 2, 3])
+@pytest.mark.parametrize("value", [math.inf, math.nan])
+def test_an_overflow_skips_the_step_and_changes_no_state(N, owners, tensor, value) -> None:
+    draw = torch.Generator().manual_seed(0)
+    means = new_means(N)
+    step(means, 0.5, owners, draw)
+    before = state_of(means)
+    for mean in means:
+        draw_gradients(mean, draw)
+    means[0].params[tensor].grad.view(-1)[-1] = value
+    assert Exchange(means, 0.5, owners).run().overflows
+    assert all(mean.params[3].grad.isnan().all() for mean in means)
+    assert state_of(means).equal(before)
+    # A member without a share has only the NaNs of that step in its buffer.
+    for mean in means:
+        draw_gradients(mean, draw)
+    Exchange(means, 0.5, owners).run([GradientInfo(divisor=float(m > 0)) for m in range(N)])
+    assert all(each.codec.sizes.equal(means[0].codec.sizes) for each in means)
+    assert means[0].flat.isfinite().all()
+
+
+@pytest.mark.parametrize(
+    ("owners", "kind"), [((), Kind.SHARD), ((0,), Kind.SHARD), ((0, 1, 2), Kind.SUM)]
+)
+@pytest.mark.parametrize(
+    "damage", [lambda d: d[:-1], lambda d: d + b"x", lambda d: d[:-4] + b"\xff" * 3 + d[-1:]]
+)
+def test_a_damaged_body_is_refused_and_changes_nothing(owners, kind, damage) -> None:
+    means = new_means(3)
+    for mean in means:
+        draw_gradients(mean, torch.Generator().manual_seed(0))
+    exchange = Exchange(means, 0.5, owners)
+    exchange.on_link = lambda its, data: damage(bytes(data)) if its == kind else data
+    with pytest.raises(FrameError, match="damaged"):
+        exchange.run()
+    assert not state_of(means).any()
+
+
+def test_any_body_with_valid_scales_decodes_to_finite_numbers() -> None:
+    (mean,) = new_means(1)
+    mean.codec.sizes.fill_(1)
+    (codec,) = mean.codecs(1)
+    body = torch.randint(256, (68 * codec.blocks,), generator=torch.Generator().manual_seed(0))
+    body = body.byte()
+    sections_of(body, 4)[1].view(torch.int16).fill_(MOST_SCALE)
+    codec.apply([body, body], None, 0.5)
+    assert mean.flat.isfinite().all()
+
+
+@pytest.mark.parametrize("other", ["reference kernels", "autocast", "medium", "float64 products"])
+def test_a_body_decodes_to_the_same_bits_however_products_are_computed(other, monkeypatch) -> None:
+    draw = torch.Generator().manual_seed(0)
+    means = new_means(2)
+    step(means, 1, (), draw)
+    for mean in means:
+        draw_gradients(mean, draw)
+    bodies = [mean.encode(0, 1, 1.0).tensor for mean in means]
+    means[0].codecs(1)[0].apply(bodies, None, 1 / 3)
+    if other == "float64 products":
+        monkeypatch.setattr(torch, "bmm", lambda a, b, out: out.copy_(a.double() @ b.double()))
+    torch.set_float32_matmul_precision("medium" if other == "medium" else "highest")
+    try:
+        with (
+            kernels.use("reference" if other == "reference kernels" else "cpu"),
+            torch.autocast("cpu", enabled=other == "autocast"),
+        ):
+            means[1].codecs(1)[0].apply(bodies, None, 1 / 3)
+    finally:
+        torch.set_float32_matmul_precision("highest")
+    assert means[0].flat.view(torch.int32).equal(means[1].flat.view(torch.int32))
+    assert means[0].codec.sizes.equal(means[1].codec.sizes)
+
+
+@pytest.mark.parametrize("owners", [(), (0, 1, 2)], ids=str)
+def test_buckets_that_are_sent_during_the_pass_change_no_bit(owners) -> None:
+    def reduced(overlaps):
+        torch.manual_seed(0)
+        models = [nn.Sequential(*(nn.Linear(64, 64) for _ in "abcd")) for _ in "abc"]
+        means = [GradientMean(list(model.parameters()), least=4160) for model in models]
+        exchange = Exchange(means, 0.5, owners)
+        for model, reduction in zip(models, exchange.reductions, strict=True):
+            if overlaps:
+                BackwardOverlap().pass_begins(reduction, Contribution(1.0))
+            model(torch.randn(30, 64)).square().sum().backward()
+        assert any(exchange.held.values()) == overlaps
+        models[1][2].weight.grad.data.mul_(2)
+        exchange.run()
+        return state_of(means)
+
+    assert reduced(True).equal(reduced(False))
+
+
+def test_no_global_generator_is_used() -> None:
+    means = new_means(2)
+    before = torch.get_rng_state()
+    step(means, 0.5, (), torch.Generator().manual_seed(0))
+    assert torch.get_rng_state().equal(before)
+
+
+def test_stored_sizes_load_also_as_one_vector_in_the_order_of_the_parameters() -> None:
+    trained, listed, joined = new_means(3)
+    step([trained, *new_means(1)], 4, (), torch.Generator().manual_seed(0))
+    listed.load_sizes(trained.sizes())
+    padded = [nn.functional.pad(each, (0, -len(each) % BLOCK)) for each in trained.sizes()]
+    joined.load_sizes(torch.cat(padded))
+    assert trained.codec.sizes.equal(listed.codec.sizes)
+    assert trained.codec.sizes.equal(joined.codec.sizes)
