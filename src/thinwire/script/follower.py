@@ -219,16 +219,12 @@ class ScriptFollower:
         """Begins the step of an optimizer that is known to have no rounds; returns if it is one."""
         if self.ignores_steps or self._shared or os.getpid() != self._pid:
             return False
-        synchronous = self.synchronous.get(optimizer)
-        deferred = None if synchronous is not None else self.deferred.get(optimizer)
-        if synchronous is None and deferred is None:
-            return False
         forget_exit()
         with OWN_TIME:
-            self._follow_plain(optimizer, synchronous, deferred)
-            if self.rounds:  # It has just turned to local steps.
+            is_plain = self._follow_plain(optimizer)
+            if is_plain and self.rounds:  # It has just turned to local steps.
                 self._let_rounds_resume(optimizer)
-        return True
+        return is_plain
 
     def _recover(self, optimizer: Optimizer) -> None:
         """Gives rounds to an optimizer whose steps no others count, against the first guess."""
@@ -290,23 +286,26 @@ class ScriptFollower:
             shared.follow_members()
             optimizer = shared
         is_new = rounds_of(optimizer) is None and not self._without_rounds.is_decided(optimizer)
-        synchronous = self.synchronous.get(optimizer)
-        deferred = self.deferred.get(optimizer)
-        if synchronous is not None or deferred is not None:
-            self._follow_plain(optimizer, synchronous, deferred)
-        elif is_new and (optimizer in LOADED_STATES or not only_makes_state(optimizer)):
+        is_plain = self._follow_plain(optimizer)
+        if (
+            is_new
+            and not is_plain
+            and (optimizer in LOADED_STATES or not only_makes_state(optimizer))
+        ):
             self._first_step(optimizer)
         self._let_rounds_resume(optimizer)
 
-    def _follow_plain(
-        self, optimizer: Optimizer, synchronous: Synchronous | None, deferred: Deferred | None
-    ) -> None:
-        if only_makes_state(optimizer):
-            return
-        if synchronous is not None:
-            synchronous.step_begins(optimizer)
-        elif deferred is not None and deferred.needs_rounds(optimizer):
+    def _follow_plain(self, optimizer: Optimizer) -> bool:
+        """Begins the step of a synchronous or deferred optimizer; returns False for any other."""
+        if (synchronous := self.synchronous.get(optimizer)) is not None:
+            if not only_makes_state(optimizer):
+                synchronous.step_begins(optimizer)
+            return True
+        if (deferred := self.deferred.get(optimizer)) is None:
+            return False
+        if not only_makes_state(optimizer) and deferred.needs_rounds(optimizer):
             self.turn_to_rounds(optimizer)
+        return True
 
     def _let_rounds_resume(self, optimizer: Optimizer) -> None:
         while isinstance(rounds := rounds_of(optimizer), ScriptRounds):
