@@ -12,16 +12,15 @@ from thinwire.coordination.machine.ending import refuse_after_end
 from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.membership.peers import Peers, optimizer_folder, partners, training_alone
 from thinwire.coordination.membership.rendezvous import START_TIMEOUT
-from thinwire.coordination.membership.waits import FIRST_REMINDER
+from thinwire.coordination.membership.standby import POLL_INTERVAL, stand_by
+from thinwire.coordination.membership.waits import FIRST_REMINDER, OFFLINE_AFTER
 from thinwire.coordination.store.calls import Pause, StoreCoroutine, now
-from thinwire.errors import ConfigError
 
 ASSUMED_LINK = 50e6 / 8
 """Bytes a second, before any link is measured."""
 MIN_WAIT = 5.0
 """Seconds by which machines that were started together may differ, with their heartbeats."""
-POLL_INTERVAL = 0.25
-LONG_POLL_INTERVAL = 2.0
+NO_MODEL_YET = "it has not shared its model yet. If that takes more than one step, its log says why"
 
 
 @dataclass(frozen=True)
@@ -88,21 +87,17 @@ class Arrival:
         return sorted([self.identity.machine, *at_same_step])
 
     def await_models(self) -> StoreCoroutine[None]:
-        """Waits until the machines that train alone have stored their models."""
-        began = yield from now()
-        has_logged = False
-        while alone := training_alone(peers := self.channel.view().peers, self.folder):
+        """Stands by until the machines that train alone have stored their models."""
+
+        def without_stored_model(peers: Peers) -> StoreCoroutine[set[int]]:
+            alone = training_alone(peers, self.folder)
             held = {optimizer_folder(each) for machine in alone for each in peers[machine].holds}
             # One that has just created the run waits for this machine's probe of the link.
-            if (yield from self.has_run()) and self.folder not in held:
-                return
-            waited = (yield Pause(LONG_POLL_INTERVAL if has_logged else POLL_INTERVAL)) - began
-            if waited > 4 * FIRST_REMINDER and not has_logged:
-                has_logged = True
-                LOG.info(
-                    "this machine stands by until machine %d shares its model. If that takes more "
-                    "than one step, the log of that machine says why", min(alone),
-                )  # fmt: skip
+            if alone and (yield from self.has_run()) and self.folder not in held:
+                return set()
+            return alone
+
+        return stand_by(self.channel, without_stored_model, NO_MODEL_YET, 4 * FIRST_REMINDER)
 
     def _wait(
         self, awaited: Callable[[Peers], list[int]], timeout: float, why: str
@@ -118,35 +113,22 @@ class Arrival:
                 LOG.info("waiting up to %.0f s for machine %d, which %s", timeout, machines[0], why)
 
 
-def stand_by(machine: int, channel: Channel, why: str, timeout: float) -> StoreCoroutine[None]:
-    """Waits while an earlier machine trains a script whose model no other machine can get.
+def await_earlier_machines(machine: int, channel: Channel, why: str) -> StoreCoroutine[None]:
+    """Stands by while an earlier machine trains a script whose model no other machine can get.
 
     Args:
-        machine: this one's number.
-        channel: to the launcher.
+        machine: this machine's number.
+        channel: the channel to the launcher.
         why: the reason for the log.
-        timeout: the seconds without the store after which the others count as gone.
 
     Raises:
         ConfigError: another machine has finished the training.
     """
-    connected_at = yield from now()
-    has_logged = False
-    while True:
-        view = channel.view()
-        if finishers := [m for m, peer in view.peers.items() if peer.state == "finished"]:
-            raise ConfigError(
-                f"machine {finishers[0]} has finished the training, so this one ends without a "
-                "model. Take the one that the script has saved there"
-            )
-        active = (m for m, peer in view.peers.items() if peer.state in (*RUNNING, "stopping"))
-        if min(active, default=machine) >= machine:
-            return
-        if not has_logged:
-            has_logged = True
-            LOG.info("this machine stands by, and trains if the first one is gone: %s", why)
-        time = yield Pause(LONG_POLL_INTERVAL)
-        if view.is_connected:
-            connected_at = time
-        elif time - connected_at > timeout:
-            return
+
+    def earlier(peers: Peers) -> StoreCoroutine[list[int]]:
+        yield from ()
+        active = [m for m, peer in peers.items() if peer.state in (*RUNNING, "stopping")]
+        return [m for m in active if m < machine]
+
+    yield from stand_by(channel, earlier, why, offline_after=OFFLINE_AFTER)
+    refuse_after_end(channel.view().peers, reports_steps=False)

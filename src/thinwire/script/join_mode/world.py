@@ -17,8 +17,7 @@ from thinwire.base.ending import ending_error, has_failed
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning, warn, warn_once
-from thinwire.coordination.membership.arrival import stand_by
-from thinwire.coordination.membership.waits import OFFLINE_AFTER
+from thinwire.coordination.membership.arrival import await_earlier_machines
 from thinwire.errors import ConfigError, ThinwireError
 from thinwire.local_steps.optimizer import LocalSGD
 from thinwire.local_steps.worker.held import params_of
@@ -288,7 +287,7 @@ class JoinedWorld(World):
         if not data.is_elastic or (data.machine and channel is None):
             raise ConfigError(why)
         if data.machine and channel is not None and not self._is_unshared:
-            waiting = partial(stand_by, data.machine, channel, why, OFFLINE_AFTER)
+            waiting = partial(await_earlier_machines, data.machine, channel, why)
             of_first_rank(lambda: training_driver().drive(waiting()), *own_ranks())
         self._is_unshared = True
         data.splitter.trains_alone()

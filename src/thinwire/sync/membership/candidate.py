@@ -1,7 +1,7 @@
 """A machine without a group: it trains on if it has the best bid, and else asks to be admitted.
 
 One that is too slow for a share stands by, with its state. It asks again from time to time, and
-takes over if the others are gone.
+takes over if the others are gone. It must keep bidding meanwhile, so it waits in `find_group`.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.coordination.machine.channel import RUNNING
 from thinwire.coordination.machine.ending import refuse_after_end
+from thinwire.coordination.membership.standby import log_standby
 from thinwire.coordination.store.calls import Create, Names, Pause, Remove, StoreCoroutine, now
 from thinwire.coordination.store.layout import SETTINGS
 from thinwire.errors import ConfigError
@@ -151,8 +152,8 @@ class Candidate:
             if self._channel.view().stop:
                 self._channel.halt()
             if is_outbid and not (retry.stands_by_for or member.can_share):
-                LOG.info("this machine stands by, and takes over if the one that trains is gone")
-                yield from self.stand_by({*bids}, math.inf)
+                log_standby(bids.keys() - {member.machine}, "the script's steps cannot be split")
+                yield from self.schedule_retry({*bids}, math.inf)
             elif is_outbid and not retry.stands_by_for and want not in (yield Names(WANTS)):
                 want = yield from self._ask()
             elif member.fallback is None:
@@ -161,8 +162,13 @@ class Candidate:
             return None
         return (yield from self._resume(is_new))
 
-    def stand_by(self, others: set[int], cost: float = 0.0) -> StoreCoroutine[None]:
-        """Leaves the training to others for a while; a further try costs them so many seconds."""
+    def schedule_retry(self, others: set[int], cost: float = 0.0) -> StoreCoroutine[None]:
+        """Sets the time at which this machine asks to be admitted again.
+
+        Args:
+            others: the machines that train meanwhile. It asks sooner if one of them is gone.
+            cost: the seconds for which a further try holds them up.
+        """
         self.freshness = Freshness.OUTDATED
         self._needs_probe = True
         self.retry.stands_by_for = others
@@ -251,7 +257,7 @@ class Candidate:
         if offer.why_later:
             admission.log_slow_link(member.machine, offer.why_later, self.retry.slow_probes)
         if offer.why_later or self._falls_behind(offer):
-            yield from self.stand_by({offer.leader})
+            yield from self.schedule_retry({offer.leader})
             return None
         if offer.view:  # Before the download, since the members are calling.
             yield from member.enter(View(*offer.view))
@@ -284,7 +290,7 @@ class Candidate:
         why = offer.why_refused
         if self._member.has_trained and not self._has_own_model:
             log_warning("refused", "this machine stands by, and asks again later, since %s", why)
-            yield from self.stand_by({offer.leader})
+            yield from self.schedule_retry({offer.leader})
             return
         yield from self._member.bidder.withdraw()
         if not self._member.has_trained:

@@ -87,7 +87,7 @@ class Verdicts:
         staying = headers.keys() - too_slow - broken.keys()
         if member.machine in too_slow:
             cost = self._reviewer.cost_of_retry(frames.reports, measurements.workload())
-            yield from self._candidate.stand_by(staying, cost)
+            yield from self._candidate.schedule_retry(staying, cost)
         elif member.machine in staying:
             member.expected = set(broken)
         else:
