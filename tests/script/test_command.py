@@ -66,6 +66,14 @@ def test_a_process_that_does_not_train_imports_nothing(tmp_path: Path) -> None:
     assert {*under.split()} ^ {*alone.split()} == {"thinwire_startup"}
 
 
+def test_a_script_may_import_a_private_module_before_torch() -> None:
+    done = python(
+        "import thinwire.transport.peers.dialer, thinwire.local_steps.optimizer, sys\n"
+        "print('thinwire.script.libraries.torch' in sys.modules)"
+    )
+    assert (done.stdout.strip(), done.returncode) == ("True", 0), done.stderr
+
+
 def test_a_scripts_own_logging_hides_no_line() -> None:
     code = "import logging; logging.basicConfig(); from thinwire.base import log; log.show_log()"
     assert python(f"{code}; log.LOG.info('saved')").stderr == "INFO:thinwire:saved\n"

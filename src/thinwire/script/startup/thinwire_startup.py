@@ -29,12 +29,21 @@ if TYPE_CHECKING:
 
 
 class AfterImport:
-    """A meta path finder that patches each module in `AWAITED` right after it is imported."""
+    """A meta path finder that patches each module in `AWAITED` right after it is imported.
+
+    The patches import much of thinwire. If a script imports one of its private modules before
+    torch, that module is only half executed when torch has loaded, so the patches wait for it.
+    """
+
+    # The outermost module of thinwire that is executing, if it began before torch was imported.
+    _executing = ""
+    _unpatched: "list[tuple[str, Any]]" = []  # noqa: RUF012
 
     @classmethod
     def find_spec(cls, name: str, path: "Any" = None, target: "Any" = None) -> "Any":
-        """Returns the usual spec of an awaited module with a wrapped loader, or else None."""
-        if name not in AWAITED:
+        """Returns the usual spec of a followed module with a wrapped loader, or else None."""
+        precedes_torch = name.startswith("thinwire.") and "torch" not in sys.modules
+        if not (name in AWAITED or (precedes_torch and not cls._executing)):
             return None
         others = (f for f in sys.meta_path if f is not cls and hasattr(f, "find_spec"))
         spec: Any = next(filter(None, (f.find_spec(name, path, target) for f in others)), None)
@@ -42,12 +51,29 @@ class AfterImport:
             original_exec = spec.loader.exec_module
 
             def exec_module(module: "Any") -> None:
-                original_exec(module)
                 if module.__name__ == name:  # A loader may serve several modules.
-                    _patch_imported(name, module)
+                    cls._execute(name, module, original_exec)
+                else:
+                    original_exec(module)
 
             spec.loader.exec_module = exec_module
         return spec
+
+    @classmethod
+    def _execute(cls, name: str, module: "Any", original_exec: "Any") -> None:
+        if name in AWAITED:
+            original_exec(module)
+            cls._unpatched.append((name, module))
+        else:
+            cls._executing = name
+            try:
+                original_exec(module)
+            finally:
+                cls._executing = ""
+        # A public module, such as `thinwire.huggingface`, must find torch patched.
+        is_private = cls._executing.count(".") > 1
+        while cls._unpatched and not is_private:
+            _patch_imported(*cls._unpatched.pop(0))
 
 
 def _patch_imported(name: str, module: "Any") -> None:

@@ -14,8 +14,6 @@ import time
 from functools import partial
 from unittest.mock import patch
 
-import torch  # noqa: F401  First, since `thinwire run` imports its own modules when torch has loaded.
-
 from thinwire.base.traffic import Traffic
 from thinwire.cli.demos.demo.paced_link import PacedLink, sleep_until
 from thinwire.transport.peers.dialer import Dialer
