@@ -3,6 +3,7 @@
     python synchronous_script.py STYLE OUT [STEPS]
 
 It pauses in each step while a file `held` exists, and MEET=2 lets two copies begin together.
+While a file `parts_are_slow` exists, a part of a batch takes longer than a whole one.
 """
 
 import os
@@ -45,6 +46,8 @@ def loader(batch=24, **more):
 def loss_of(module, batch):
     print(f"computed {len(batch[0])}", flush=True)
     samples = len(batch[0])
+    if Path("parts_are_slow").exists():
+        time.sleep(0.1 if samples == 24 else 0.15)
     time.sleep(0.2 * min(1, samples / 12) if Path("held").exists() else 0.0005 * samples)
     return cross_entropy(module(batch[0]), batch[1])
 

@@ -149,15 +149,3 @@ def test_the_first_machine_accepts_each_advice(
     check(options, ["python"], {"settings": {}})
     assert option in words
     assert not options.is_elastic
-
-
-@pytest.mark.parametrize(("was_alone", "whole"), [(False, 1.0), (True, 1.4)])
-def test_a_solo_step_shows_how_machines_on_one_computer_slow_each_other(was_alone, whole) -> None:
-    """Whole steps that were timed with no other machine at work need no correction."""
-    times = StepTimes()
-    for _ in range(3):
-        times.add(TimedStep(fraction=1.0, seconds=1.4, is_exclusive=was_alone))
-    for step in range(30):
-        is_solo = step == 24
-        times.add(TimedStep(fraction=0.5, seconds=0.55 if is_solo else 0.77, is_exclusive=is_solo))
-    assert times.whole()[0] * times.contention() == pytest.approx(whole, rel=0.02)

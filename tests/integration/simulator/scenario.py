@@ -115,6 +115,7 @@ class Scenario:
             sharded, and the script takes as many epochs as equal machines need for `steps`.
         is_elastic: whether they are started without numbers.
         sync: as `--sync`; with "auto", a script ends when the run has chosen local steps.
+        may_drop: whether a run with local steps has chosen them itself, and so may drop machines.
         swaps_notes: whether scripts with synchronous steps ask each other for numbers amid some.
         free_bytes: on the listener's disk; None for plenty.
         seed: of the random numbers that processes draw.
@@ -139,6 +140,7 @@ class Scenario:
     epoch: int = 0
     is_elastic: bool = False
     sync: Literal["updates", "gradients", "auto"] = "updates"
+    may_drop: bool = False
     swaps_notes: bool = False
     free_bytes: float | None = None
     seed: int = 0

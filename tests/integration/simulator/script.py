@@ -262,6 +262,7 @@ class Script:
         )
         protocol = self.protocol = JoinProtocol(self._identity, Phase(), environment, self._plans())
         protocol.skip_first_checksum()
+        protocol.may_drop = lambda: self._scenario.may_drop
         protocol.metadata = RoundMetadata(script=ScriptProgress(self.step + 1))
         protocol.origin = self._origin if self._loaded or self._is_alone else None
         if self.windows is not None:
@@ -372,7 +373,7 @@ class Script:
         self.protocol.metadata = metadata
         self._step_of_last_round = self.step
         self.attempts.append(Attempt(self.step))
-        if self._machine.hardware.coding_seconds:
+        if self._machine.hardware.coding_seconds and not self.protocol.is_alone():
             round = self.optimizer.runner.on_way[-1]
             with round.took.running(), round.coding.running():
                 self.process.sleep(self._machine.hardware.coding_seconds)

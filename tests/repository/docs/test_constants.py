@@ -16,8 +16,8 @@ from thinwire.algorithm.default_method import (
     non_iid,
     orthogonalize,
 )
-from thinwire.coordination.plans import planner, ratio, streak
-from thinwire.sync.costs import admission, choice, link, slowdown
+from thinwire.coordination.plans import planner, ratio, slowdown, streak
+from thinwire.sync.costs import choice, link
 from thinwire.sync.group import quorum
 from thinwire.sync.membership import review, verdict
 from thinwire.sync.reducer import buckets, skips
@@ -70,8 +70,8 @@ QUOTED = {
         f"every {review.MAX_INTERVAL} steps or {review.INTERVAL_SECONDS:g} seconds",
         f"every review for {slowdown.MIN_SECONDS:g} seconds",
         f"over {100 * (slowdown.MIN_SLOWDOWN - 1):g}% slower",
-        f"asks again after {admission.FIRST_RETRY:g} seconds",
-        f"over {100 * admission.RETRY_SHARE:g}% of the others' time",
+        f"asks again after {slowdown.FIRST_RETRY:g} seconds",
+        f"over {100 * slowdown.RETRY_SHARE:g}% of the others' time",
         f"causes {skips.MAX_OWN_OVERFLOWS} such skips",
         f"the others wait {quorum.RECONNECT_SECONDS:g} seconds",
         f"every {repair.CHECK_INTERVAL} steps",

@@ -7,9 +7,10 @@ import pytest
 from thinwire.algorithm.routes import MeasuredLink
 from thinwire.algorithm.step_report import StepReport
 from thinwire.algorithm.waits import Wait
+from thinwire.coordination.plans.slowdown import MIN_SECONDS, Slowdown
 from thinwire.sync.costs.choice import MIN_STEPS, Choice, StepCosts
 from thinwire.sync.costs.link import KEPT_TIMES, LinkTimer
-from thinwire.sync.costs.slowdown import MIN_SECONDS, Slowdown, fastest_subset
+from thinwire.sync.costs.slowdown import fastest_subset, slowdown_after
 from thinwire.sync.reducer.frames import Report
 from thinwire.transport.peers.messages import Kind, Message, Tag
 
@@ -24,7 +25,7 @@ def reports_of(period, *wholes, **more):
 def after(*reviews):
     slowdown = Slowdown()
     for reports in reviews:
-        slowdown = slowdown.after(reports, steps=MIN_SECONDS / 4)
+        slowdown = slowdown_after(slowdown, reports, steps=MIN_SECONDS / 4)
     return slowdown
 
 
@@ -36,8 +37,8 @@ def test_only_a_lasting_slowdown_is_proven() -> None:
 
 
 def test_machines_on_one_computer_are_compared_with_one_that_has_it_alone() -> None:
-    assert after(*[reports_of(1.1, 2, 2, contention=0.5, solo_steps=3)] * 4).is_proven
-    assert not after(*[reports_of(1.1, 2, 2, contention=0.5, solo_steps=1)] * 4).is_proven
+    assert after(*[reports_of(1.1, 2, 2, host=7, contention=0.5, solo_steps=3)] * 4).is_proven
+    assert not after(*[reports_of(1.1, 2, 2, host=7, contention=0.5, solo_steps=1)] * 4).is_proven
     assert not after(*[reports_of(1.1, 2, 2)] * 4).is_proven
 
 

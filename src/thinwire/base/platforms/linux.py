@@ -27,6 +27,15 @@ def processor() -> str:
     return ""
 
 
+def is_bare_metal() -> bool:
+    """Returns whether the processor says that no hypervisor runs this system; only x86 does."""
+    with suppress(OSError), open("/proc/cpuinfo", encoding="utf-8", errors="replace") as lines:
+        for line in lines:
+            if line.startswith("flags"):
+                return "hypervisor" not in line.split()
+    return False
+
+
 def boot_id() -> str:
     """Returns a text that is new each time that a machine starts."""
     with suppress(OSError):

@@ -18,6 +18,11 @@ def excused(peers: Peers, is_early: bool) -> set[int]:
     return {m for m, peer in peers.items() if peer.state not in unexplained or peer.idle_at}
 
 
+def at_work(peers: Peers) -> set[int]:
+    """Returns the machines whose scripts train, and do not hang."""
+    return {m for m, peer in peers.items() if peer.state == "training" and not peer.is_hung}
+
+
 def longest_scripts(peers: Peers) -> set[int]:
     """Returns the machines whose scripts are not known to end before another's."""
     most = max((peer.steps for peer in peers.values()), default=0)

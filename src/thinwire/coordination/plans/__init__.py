@@ -18,6 +18,7 @@ on its shard of the data, and rounds count the steps of the fastest machine.
     shares.py     the shares of a split step that fit some speeds
     ratio.py      the same for whole steps
     streak.py     when the evidence for other shares is enough
+    slowdown.py   when a run that is slower than one machine drops machines, and tries them again
     deal.py       which items of a step a share stands for
     shards.py     which batches of an epoch it stands for
     dealer.py     one machine's side: its part of each step, and how far it has read

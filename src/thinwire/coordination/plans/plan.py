@@ -95,6 +95,10 @@ class Plan(NamedTuple):
         plan = Plan.equal(self.unit, [machine], len(self.shares))
         return plan._replace(how="alone", number=self.number + 1)
 
+    def open_to_dropped(self) -> Plan:
+        """Returns this `FEWER` plan, changed so that the dropped machines count as newcomers."""
+        return self._replace(members=tuple(self.takers), how="")
+
 
 def stored_plans(plans: Sequence[Plan]) -> list[Any]:
     """Returns plans as plain data, for `plans_in`."""

@@ -82,7 +82,7 @@ class StepTimes:
         # The seconds of the first parts after `alone` was timed, over their fraction.
         self._first_rate = 0.0
         self._was_alone_exclusive = False
-        self._solo_ratios: deque[float] = deque(maxlen=KEPT_SOLO_STEPS)
+        self._solo_steps: deque[_SoloTime] = deque(maxlen=KEPT_SOLO_STEPS)
 
     def forget(self) -> None:
         """Discards the times of all steps so far."""
@@ -101,7 +101,7 @@ class StepTimes:
         elif has_new_plan:
             self.alone = self._alone_now()
             self._first_rate = 0.0
-            self._solo_ratios.clear()
+            self._solo_steps.clear()
             self.steps.clear()
         usual = self._usual * step.fraction
         is_long = step.seconds > PAUSE_FACTOR * usual and not step.is_beside_round
@@ -114,7 +114,9 @@ class StepTimes:
         count = len(self.steps)
         is_solo = step.is_exclusive and step.fraction < 1 and not is_pause
         if is_solo and count >= MIN_STEPS_OF_MEAN and not self.steps[-1].is_exclusive:
-            self._solo_ratios.append((step.seconds - step.own) / step.fraction / self._rate())
+            rate = _rate_of(step)
+            quickest = min(_rate_of(each) for each in self.steps if not each.is_exclusive)
+            self._solo_steps.append(_SoloTime(rate / self._rate(), rate < quickest))
         self.steps.append(step)
         self._summary = None
         self._stale_seconds += step.seconds
@@ -142,14 +144,23 @@ class StepTimes:
     @property
     def solo_steps(self) -> int:
         """The number of steps on which `contention` rests."""
-        return len(self._solo_ratios)
+        return len(self._solo_steps)
 
     def contention(self) -> float:
-        """Returns the factor by which `whole` shrinks if this computer runs no other machine."""
-        is_timed_alone = self.alone and self._was_alone_exclusive
-        if not self._solo_ratios or (is_timed_alone and not self.steps[-1].in_micro_batches):
-            return 1.0
-        return min(1.0, median(self._solo_ratios))
+        """Returns the factor by which a step shrinks if this computer runs no other machine."""
+        ratios = [each.ratio for each in self._solo_steps]
+        return min(1.0, median(ratios)) if ratios else 1.0
+
+    @property
+    def is_contention_clear(self) -> bool:
+        """Whether most solo steps were quicker than all the steps that preceded them."""
+        return 2 * sum(each.is_quickest for each in self._solo_steps) > len(self._solo_steps)
+
+    @property
+    def was_timed_alone(self) -> bool:
+        """Whether `whole` rests on steps without other machines, so `contention` does not apply."""
+        is_timed_alone = bool(self.alone) and self._was_alone_exclusive
+        return is_timed_alone and not self.steps[-1].in_micro_batches
 
     def seconds_alone(self) -> float:
         """Returns the script's seconds for its last whole steps; 0 if it has had too few."""
@@ -186,6 +197,18 @@ class StepTimes:
             quick = rates[len(rates) // 4] * fraction, fraction
             self._summary = _Summary(quick, _mean_of(_typical(self.steps)))
         return self._summary
+
+
+class _SoloTime(NamedTuple):
+    """A solo step's time over that of a usual step, and whether no other step was as quick."""
+
+    ratio: float
+    is_quickest: bool
+
+
+def _rate_of(step: TimedStep) -> float:
+    """Returns the script's seconds in a step, over the fraction that it has computed."""
+    return (step.seconds - step.own) / step.fraction
 
 
 class _Summary(NamedTuple):

@@ -29,11 +29,13 @@ class Sender(NamedTuple):
         incarnation: names this start of the machine, as its heartbeat does.
         stop: whether `thinwire stop` was called, which makes this round the last.
         dropped: the step of a model that it has trained alone, and has just given up.
+        may_drop: whether its release and its options let a slow run drop machines.
     """
 
     incarnation: int = 0
     stop: bool = False
     dropped: int = 0
+    may_drop: bool = False
 
 
 class UpdateInfo(NamedTuple):

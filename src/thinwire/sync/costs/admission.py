@@ -17,11 +17,6 @@ MIN_SLOW_PROBES = 3
 """So many probes of a newcomer in a row, which span 90 seconds, tell a slow link from a spell."""
 FIRST_STEP_ERROR = 2.0
 """A machine may be so many times as fast as its first step suggests."""
-FIRST_RETRY = 30.0
-MAX_RETRY = 3600.0
-"""A machine that stands by asks again after so many seconds, and doubles that up to the second."""
-RETRY_SHARE = 0.05
-"""Its tries may hold up the others for this share of their time."""
 MIN_PROGRESS = 0.25
 """A newcomer gains on the run if one pass through its missed steps closes this share of the gap."""
 WEIGHT_BYTES = 4
@@ -94,16 +89,6 @@ def needs_a_pause(gap: int, gap_before: float, optimizers: int) -> bool:
         (True, False, False)
     """
     return (1 - MIN_PROGRESS) * gap_before < gap <= 2 * MAX_READ_AHEAD * optimizers
-
-
-def seconds_to_retry(tries: int, cost: float = 0.0) -> float:
-    """Returns how long a machine stands by after so many tries, each of which costs these seconds.
-
-    Example:
-        >>> seconds_to_retry(1), seconds_to_retry(3), seconds_to_retry(1, cost=10)
-        (30.0, 120.0, 200.0)
-    """
-    return max(min(FIRST_RETRY * 2.0 ** min(tries - 1, 16), MAX_RETRY), cost / RETRY_SHARE)
 
 
 def log_slow_link(machine: int, why: str, slow_probes: int = MIN_SLOW_PROBES) -> None:

@@ -20,6 +20,7 @@ from thinwire.base.warning import log_warning
 from thinwire.coordination.machine.channel import RUNNING
 from thinwire.coordination.machine.ending import refuse_after_end
 from thinwire.coordination.membership.standby import log_standby
+from thinwire.coordination.plans.slowdown import seconds_to_retry
 from thinwire.coordination.store.calls import Create, Names, Pause, Remove, StoreCoroutine, now
 from thinwire.coordination.store.layout import SETTINGS
 from thinwire.errors import ConfigError
@@ -152,7 +153,7 @@ class Candidate:
             if self._channel.view().stop:
                 self._channel.halt()
             if is_outbid and not (retry.stands_by_for or member.can_share):
-                log_standby(bids.keys() - {member.machine}, "the script's steps cannot be split")
+                log_standby(bids, "the script's steps cannot be split")
                 yield from self.schedule_retry({*bids}, math.inf)
             elif is_outbid and not retry.stands_by_for and want not in (yield Names(WANTS)):
                 want = yield from self._ask()
@@ -173,7 +174,7 @@ class Candidate:
         self._needs_probe = True
         self.retry.stands_by_for = others
         self.retry.tries += 1
-        self.retry.at = (yield from now()) + admission.seconds_to_retry(self.retry.tries, cost)
+        self.retry.at = (yield from now()) + seconds_to_retry(self.retry.tries, cost)
 
     def listener_is_lost(self) -> None:
         """Lets it train on with the weights that it has."""
@@ -296,7 +297,7 @@ class Candidate:
         if not self._member.has_trained:
             raise ConfigError(f"this machine cannot join the run, since {why}")
         self.retry.tries += 1
-        seconds = admission.seconds_to_retry(self.retry.tries)
+        seconds = seconds_to_retry(self.retry.tries)
         self.retry.at = (yield from now()) + seconds
         self.retry.trains_meanwhile = True
         log_warning(

@@ -158,8 +158,7 @@ class Member:
         *earlier, plan = self.assignment.plans
         if plan.how == FEWER:
             # Machines that were dropped for synchronous steps come to the rounds as newcomers.
-            plan = plan._replace(members=tuple(plan.takers), how="")
-            self.assignment = self.assignment._replace(plans=(*earlier, plan))
+            self.assignment = self.assignment._replace(plans=(*earlier, plan.open_to_dropped()))
 
     @property
     def shares_steps(self) -> bool:

@@ -8,18 +8,19 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from itertools import pairwise
 from statistics import median
 from typing import NamedTuple
 
-from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.plan import FEWER, KEPT_PLANS
 from thinwire.coordination.plans.planner import Assignment, Review, only_among, replan
 from thinwire.coordination.plans.ratio import Workload
+from thinwire.coordination.plans.slowdown import Slowdown, who_trains
 from thinwire.sync.costs import admission
 from thinwire.sync.costs.choice import MIN_STEPS, why_local
-from thinwire.sync.costs.slowdown import Slowdown, fastest_subset
+from thinwire.sync.costs.contention import SOLO_STEP_GROWTH, SoloStep, first_solo_step, solo_step_of
+from thinwire.sync.costs.slowdown import fastest_subset, slowdown_after
 from thinwire.sync.group.group import Exchanged, StepGroup
 from thinwire.sync.membership.member import Member
 from thinwire.sync.reducer.frames import Frames, Report, Reports
@@ -33,11 +34,6 @@ KEPT_PERIODS = 48
 """The duration of a step is the median over so many recent exchanges."""
 MIN_PERIODS = 3
 """With fewer steps than this, that duration is unknown."""
-FIRST_SOLO_STEP = 24
-SOLO_STEP_GROWTH = 3
-"""Machines on one computer take turns in this step, and then in steps whose numbers grow so."""
-SOLO_TIMEOUT_STEPS = 3
-"""A machine waits for its turn for at most the time of so many steps."""
 
 
 class Measurements(NamedTuple):
@@ -50,20 +46,6 @@ class Measurements(NamedTuple):
 
     report: Callable[[], Report]
     workload: Callable[[], Workload]
-
-
-class SoloStep(NamedTuple):
-    """A step in which the machines on one computer take turns, to time each other's influence.
-
-    Args:
-        after: the machine for whose gradient this one waits before it computes; None for the first.
-        is_exclusive: whether no other machine on this computer computes meanwhile.
-        timeout: the longest wait, in seconds.
-    """
-
-    after: int | None
-    is_exclusive: bool
-    timeout: float
 
 
 class Reviewer:
@@ -87,7 +69,7 @@ class Reviewer:
         self._has_warned = False
         self._slowest = -1
         self._first_index = 0
-        self._next_solo_step = FIRST_SOLO_STEP
+        self._next_solo_step = 0
 
     def is_due(self, group: StepGroup) -> bool:
         """Returns whether this member's frame for the next exchange must carry a report."""
@@ -162,7 +144,7 @@ class Reviewer:
             self._membership = membership
             self._last = index - 1
             self._first_index = index
-            self._next_solo_step = FIRST_SOLO_STEP
+            self._next_solo_step = 0
             self._slowdown = Slowdown()
             self._slowest = -1
             self._exchange_ends.clear()
@@ -215,21 +197,20 @@ class Reviewer:
             return assignment
         if not all(each.has_share for each in reports.values()):  # As in a skipped batch.
             return assignment
-        slowdown = self._slowdown = self._slowdown.after(reports, steps)
+        slowdown = self._slowdown = slowdown_after(self._slowdown, reports, steps)
         if not slowdown.is_proven:
             return assignment
-        why = slowdown.describe(reports)
+        step_reports = {machine: each.step for machine, each in reports.items()}
         if any(each.keeps_machines for each in reports.values()):
             if not self._has_warned:
-                log_warning("slow-rounds", "%s. All machines train on, as --sync asks", why)
+                slowdown.warn(step_reports, "All machines train on, as --sync asks")
             self._has_warned = True
             return assignment
         kept = fastest_subset(reports, slowdown, member.choice.bits)
-        step_reports = {machine: each.step for machine, each in reports.items()}
         fewer = only_among(kept, assignment, step_reports, work)
         if fewer is None:
             return assignment
-        log_warning("slow-rounds", "%s. %s", why, _who_trains(kept, reports.keys() - {*kept}))
+        slowdown.warn(step_reports, who_trains(kept, reports))
         # If the link is the cause, the next admission may turn to local steps.
         member.link.has_failed_steps |= member.machine not in kept and member.choice.slow_steps > 0
         member.choice = member.choice.afresh()
@@ -255,37 +236,15 @@ class Reviewer:
         self._next = index + interval * exchanges - 1
         if self._exchange_ends:
             self._overdue_at = self._exchange_ends[-1] + 2 * max(INTERVAL_SECONDS, period)
-        if index - self._first_index >= self._next_solo_step and exchanges == 1:
-            self._next_solo_step = SOLO_STEP_GROWTH * (index - self._first_index)
-            self.solo_step = _solo_step(self._member.machine, reports, SOLO_TIMEOUT_STEPS * period)
+        steps = index - self._first_index
+        if steps >= max(self._next_solo_step, first_solo_step(reports)) and exchanges == 1:
+            self._next_solo_step = SOLO_STEP_GROWTH * steps
+            self.solo_step = solo_step_of(self._member.machine, reports, period)
 
 
 def may_be_local(reports: Reports) -> bool:
     """Returns whether no member has ruled out local steps."""
     return not any(each.link.is_fixed for each in reports.values())
-
-
-def _solo_step(machine: int, reports: Reports, timeout: float) -> SoloStep | None:
-    host = reports[machine].host
-    neighbours = [m for m, each in reports.items() if host and each.host == host]
-    if len(neighbours) < 2:
-        return None
-    if machine == neighbours[0]:
-        return SoloStep(None, True, timeout)
-    return SoloStep(neighbours[0], len(neighbours) == 2, timeout)
-
-
-def _who_trains(kept: Collection[int], dropped: Collection[int]) -> str:
-    training = f"Machines {_listed(kept)} train on"
-    if len(kept) == 1:
-        training = f"Machine {_listed(kept)} trains on alone"
-    if len(dropped) == 1:
-        return f"{training}. Machine {_listed(dropped)} stands by, and is tried again later"
-    return f"{training}. Machines {_listed(dropped)} stand by, and are tried again later"
-
-
-def _listed(machines: Collection[int]) -> str:
-    return ", ".join(map(str, sorted(machines)))
 
 
 def _without_share(assignment: Assignment, frames: Frames, work: Workload) -> set[int]:

@@ -137,11 +137,14 @@ class Report(NamedTuple):
         link: the speed of its links.
         has_share: whether its gradient counts in this exchange.
         period: the seconds from one step to the next, with all waits; 0 if not known yet.
-        contention: the factor by which `step.whole` shrinks if the other machines are idle.
-        host: is equal for machines on one computer; 0 if unknown.
+        contention: the factor by which its step shrinks if the other machines are idle.
+        host: is equal for machines that share a kernel; 0 if unknown.
         keeps_machines: whether `--sync` forbids dropping machines that slow the run down.
         solo_steps: the number of steps by which `contention` is known.
         shared_work: the seconds that one machine would add to a usual step, as for `run.map`.
+        may_be_virtual: whether it may share its computer with machines that have another `host`.
+        is_contention_clear: whether its solo steps stand out from the noise of its other steps.
+        was_timed_alone: whether `step.whole` was timed while no other machine was at work.
     """
 
     step: StepReport = StepReport()
@@ -153,6 +156,9 @@ class Report(NamedTuple):
     keeps_machines: bool = False
     solo_steps: int = 0
     shared_work: float = 0.0
+    may_be_virtual: bool = False
+    is_contention_clear: bool = False
+    was_timed_alone: bool = False
 
 
 Reports = Mapping[int, Report]

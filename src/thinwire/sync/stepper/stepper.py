@@ -228,6 +228,7 @@ class Stepper:
         self._tracker = tracker
         self._options = options
         self._host = crc32(boot_id.encode()) if (boot_id := linux.boot_id()) else 0
+        self._may_be_virtual = not linux.is_bare_metal()
         self._measurements = Measurements(self._report, caller.workload)
         self._summary = StepSummary(times, options.advice)
         self._log = options.log
@@ -397,7 +398,7 @@ class Stepper:
             span=self._summary.span(),
         )
         if len(times.steps) < MIN_STEPS:
-            return Report(step, host=self._host)
+            return Report(step, host=self._host, may_be_virtual=self._may_be_virtual)
         seconds, fraction = times.quick()
         whole, is_measured = times.whole()
         step = step._replace(
@@ -409,6 +410,9 @@ class Stepper:
             host=self._host,
             solo_steps=times.solo_steps,
             shared_work=median(self._shared_work),
+            may_be_virtual=self._may_be_virtual,
+            is_contention_clear=times.is_contention_clear,
+            was_timed_alone=times.was_timed_alone,
         )
 
     def _renew_status(self) -> None:

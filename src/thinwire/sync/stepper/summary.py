@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from statistics import fmean
 from typing import NamedTuple
 
 from thinwire.base.log import LOG
@@ -13,7 +11,7 @@ from thinwire.coordination.plans.speed_up import Clock, SpeedUp
 from thinwire.coordination.plans.streak import MIN_SPEEDUP
 from thinwire.coordination.plans.timer import StepTimes
 from thinwire.sync.costs.choice import LOCAL, MIN_GAIN, StepCosts
-from thinwire.sync.membership.review import FIRST_SOLO_STEP
+from thinwire.sync.costs.contention import FIRST_SOLO_STEP, shares_kernel, whole_steps_alone
 from thinwire.sync.reducer.frames import Frames, Reports
 
 FORECAST_STEPS = 8
@@ -107,17 +105,18 @@ class StepSummary:
         takers = {machine: each for machine, each in reports.items() if each.has_share}
         if not takers:
             return
-        contention = fmean([each.contention for each in takers.values()])
+        whole = whole_steps_alone(reports)
+        alone = {m: each.step._replace(whole=whole[m]) for m, each in reports.items()}
+        timed = [m for m, each in alone.items() if each.is_measured and each.whole]
+        contention = self._contention
+        if timed:  # Only the fastest machine is the baseline, so only its correction counts.
+            contention = min(whole[m] for m in timed) / min(reports[m].step.whole for m in timed)
         if plan == self._steady[0]:  # The machines have slowed each other before it was measured.
             self._speed_up.correct(contention / self._contention)
         self._contention = contention
         if (plan, self._bits) != self._steady:
             self._steady = plan, self._bits
             self._steady_since = self._steps
-        alone = {
-            machine: each.step._replace(whole=each.step.whole * each.contention)
-            for machine, each in reports.items()
-        }
         self._speed_up.take_reports(alone, weight=max(1, self._steps - self._steps_at_review))
         self._steps_at_review = self._steps
         if measured := [alone[machine] for machine in takers if alone[machine].is_measured]:
@@ -132,8 +131,7 @@ class StepSummary:
     def _forecast(self, takers: Reports) -> None:
         period = max(each.period for each in takers.values())
         steps = self._steps - self._steady_since
-        hosts = Counter(each.host for each in takers.values() if each.host)
-        shares_host = max(hosts.values(), default=1) > 1
+        shares_host = shares_kernel(takers)
         awaits_solo_step = shares_host and self._contention == 1 and steps < 2 * FIRST_SOLO_STEP
         if not period or steps < FORECAST_STEPS or awaits_solo_step:
             return

@@ -60,6 +60,22 @@ class ModelContest:
                     _log_kept_model(kept, each.sender.dropped)
                 self._has_logged_own = False
 
+    def publish(self, state: RunState) -> StoreCoroutine[RoundManifest | None]:
+        """Replaces the run's model by the one that this machine has trained while others stood by.
+
+        Returns:
+            The new manifest; None if another machine has taken over, and has a model as advanced.
+        """
+        own = state.most_advanced
+        assert own is not None
+        while True:
+            last = yield from self._run.model.downloader.last_manifest()
+            theirs = most_advanced_of(last)
+            if theirs is not None and theirs.step >= own.step:
+                return None
+            if manifest := (yield from self._run.replace_model(state, own, last)):
+                return manifest
+
     # A machine that joins.
 
     def replace_if_ahead(

@@ -8,9 +8,10 @@ from thinwire.base.schedules import H_at
 from thinwire.coordination.plans.dealer import Dealer
 from thinwire.coordination.plans.log import log_stragglers
 from thinwire.coordination.plans.plan import Plan
-from thinwire.coordination.plans.planner import Assignment, Reports, replan
+from thinwire.coordination.plans.planner import Assignment, replan
 from thinwire.coordination.plans.ratio import Workload
 from thinwire.local_steps.join_protocol.rounds.protocol import JoinProtocol
+from thinwire.local_steps.join_protocol.state.run_state import Metadata
 from thinwire.local_steps.runtime.runner import RoundRunner
 
 
@@ -52,13 +53,19 @@ class Planning:
         if self.leads:
             self._dealer.leader = None
 
-    def _assign(self, reports: Reports) -> Assignment:
-        before = self._protocol.state.assignment
+    def _assign(self, metadata: Metadata) -> Assignment:
+        protocol = self._protocol
+        before = protocol.state.assignment
+        reports = {machine: each.report for machine, each in metadata.items()}
         if not self.leads:
             before = before._replace(plans=tuple(self._dealer.plans))
             reports = {machine: each._replace(unread=()) for machine, each in reports.items()}
         worker = self._runner.worker
-        return replan(before, reports, self._work(), H_at(worker.settings.H, worker.round))
+        work = self._work()
+        assignment = replan(before, reports, work, H_at(worker.settings.H, worker.round))
+        if not self.leads:
+            return assignment
+        return protocol.slow_rounds.revised(assignment, metadata, work, protocol.system.monotonic())
 
     def unread_slot(self, slots_per_step: int) -> tuple[int, ...]:
         """Returns the `unread` of split steps, for the round that has just begun."""

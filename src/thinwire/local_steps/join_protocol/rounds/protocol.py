@@ -10,7 +10,9 @@ local_steps/store_rounds/rounds.py, and add:
 - the stages of H="auto" (stages.py) and the planner's result (planning.py), in each manifest;
 - waits that no timeout ends while bytes are moving (waits.py);
 - storing the run again if a new listener has replaced the one that had it (stored_run.py);
-- leaving the store, after which the machine trains alone, and later joins again (contest.py).
+- leaving the store, after which the machine trains alone, and later joins again (contest.py);
+- dropping machines while the run is slower than one machine (slowdown.py). They stand by. If one
+  machine is left, it posts no updates, and stores its whole model for the next try or at its end.
 
 The class touches no clock, socket or file. It is given an `Environment` with the store, the
 clock, the disk and the launcher. So tests/integration/simulator runs it unchanged, in virtual time.
@@ -18,6 +20,7 @@ clock, the disk and the launcher. So tests/integration/simulator runs it unchang
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -30,9 +33,13 @@ from thinwire.base.warning import log_warning
 from thinwire.coordination.machine.channel import HALTED, RUNNING
 from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.machine.transfers import TransferMeter
+from thinwire.coordination.membership.arrival import ASSUMED_LINK
+from thinwire.coordination.membership.peers import Peers, at_work, catching_up
+from thinwire.coordination.membership.standby import stand_by
 from thinwire.coordination.membership.waits import OFFLINE_AFTER, TransferWaits
-from thinwire.coordination.plans.plan import Plan, stored_plans
-from thinwire.coordination.plans.planner import Assignment, Reports
+from thinwire.coordination.plans.plan import FEWER, Plan, stored_plans
+from thinwire.coordination.plans.planner import Assignment
+from thinwire.coordination.plans.speed_up import Clock
 from thinwire.coordination.state.phases import Phase
 from thinwire.coordination.store.calls import (
     MAX_POLL,
@@ -68,6 +75,7 @@ from thinwire.local_steps.join_protocol.rounds.opening import (
     probe_links,
     seed_timeout,
 )
+from thinwire.local_steps.join_protocol.rounds.slowdown import SlowRounds
 from thinwire.local_steps.join_protocol.rounds.stages import next_stages, read_all_stages
 from thinwire.local_steps.join_protocol.rounds.stored_run import StoredRun
 from thinwire.local_steps.join_protocol.rounds.updates import UpdateTransfers
@@ -134,7 +142,9 @@ class JoinProtocol(StoreRounds):
         origin: that of the checkpoint which its script has loaded; see `OriginCheck`. It is ""
             if the checkpoint names none, and None without a checkpoint.
         membership: what it knows of the other machines.
-        assign: returns the assignment for a round's manifest, given the machines' reports.
+        assign: returns the assignment for a round's manifest, given the machines' metadata.
+        may_drop: returns whether the script's side lets a slow run drop machines.
+        slow_rounds: finds out when that is due.
         may_pause: whether the script's side can end these rounds amid its training, and join again.
         driver: makes its calls to the store.
         transfers, uploads: follow the transfers for which its rounds wait, and the others.
@@ -174,12 +184,19 @@ class JoinProtocol(StoreRounds):
         self.membership = MachineMembership(
             identity, environment.channel, phase.folder, self.state.assignment
         )
-        self.assign: Callable[[Reports], Assignment] = lambda reports: self.state.assignment
+        self.assign: Callable[[Metadata], Assignment] = lambda metadata: self.state.assignment
+        self.may_drop: Callable[[], bool] = lambda: False
+        self.slow_rounds = SlowRounds()
         self.may_pause = True
         self.on_metadata: list[Callable[[Metadata], None]] = []
         self.on_round_end: list[Callable[[], object]] = []
         self._environment = environment
         self._room = Room()
+        self._round_began = Clock()
+        self._outages_before_round = 0
+        # While it `keeps_updates`: the incarnations of the machines that stand by.
+        self._standing_by: set[tuple[int, int]] = set()
+        self._has_published = False
         self._total_with_others: int | None = None
         self._waits = TransferWaits(self.name, self.system)
         self._mesh = UpdateMesh(self.membership, driver, environment.network)
@@ -338,15 +355,18 @@ class JoinProtocol(StoreRounds):
         if membership.channel is not None and membership.channel.has(HALTED):
             self._site.give_up_round()
         else:
-            sender = Sender(membership.identity.incarnation, membership.view.stop)
+            incarnation = membership.identity.incarnation
+            # The last machine stores its model at its end, when other ranks may have exited.
+            may_drop = round.worker.site.size == 1 and self.may_drop()
+            sender = Sender(incarnation, membership.view.stop, may_drop=may_drop)
             self.metadata = self.metadata._replace(sender=sender)
             yield from self._begin_round(round)
-            if not state.is_alone and self._store_is_needless():
-                self._leave_store()
-            if not state.is_alone:
-                yield from self._run_in_store(round)
-            if state.is_alone:
-                self._keep_own_steps(round)
+            paused = self._pacer.baseline.paused
+            self._round_began = Clock(self.metadata.script.step, self.system.monotonic(), paused)
+            if state.keeps_updates or self._begins_to_keep_updates():
+                yield from self._run_for_all(round)
+            else:
+                yield from self._run_in_store_or_alone(round)
             state.repeats_round = False
             state.was_idle = self.metadata.update.is_idle
             self._look_for_next_phase()
@@ -358,9 +378,19 @@ class JoinProtocol(StoreRounds):
         for call in self.on_round_end:
             call()
 
-    def _run_in_store(self, round: Round) -> StoreCoroutine[None]:
+    def _run_in_store_or_alone(self, round: Round) -> StoreCoroutine[None]:
+        state = self.state
+        if not state.is_alone and self._store_is_needless():
+            self._leave_store()
+        if not state.is_alone:
+            yield from self._unless_cut_off(self._run_until_counted(round))
+        if state.is_alone:
+            self._keep_own_steps(round)
+
+    def _unless_cut_off(self, coroutine: StoreCoroutine[None]) -> StoreCoroutine[None]:
+        """Runs a coroutine, and leaves the store if that is gone, or has lost the model."""
         try:
-            yield from self._run_until_counted(round)
+            yield from coroutine
         except (Offline, ModelLost) as error:
             if not self.membership.takes_over:
                 raise
@@ -375,7 +405,7 @@ class JoinProtocol(StoreRounds):
             )  # fmt: skip
 
     def is_alone(self) -> bool:
-        return self.state.is_alone
+        return self.state.is_alone or self.state.keeps_updates
 
     def _store_is_needless(self) -> bool:
         """Returns whether so many rounds were its own that a newcomer would replay none."""
@@ -413,7 +443,7 @@ class JoinProtocol(StoreRounds):
         membership = self.membership
         number = worker.round
         before = self._manifests.last
-        outages = self.driver.outages
+        outages = self._outages_before_round = self.driver.outages
         self._updates.round_begins()
         counts = False
         while not counts:
@@ -425,6 +455,8 @@ class JoinProtocol(StoreRounds):
                     is_usual = self.rank in membership.not_awaited or self.metadata.update.is_idle
                     replay = self._catch_up if is_usual else self._replay_missed
                     yield from replay(round, has_lost_objects)
+                    if membership.is_dropped and (yield from self._stand_by(round)):
+                        continue
                 if has_lost_objects and not self._incarnation.restores_lost_store():
                     yield from self._model.provider.store_if_missing(worker, self._manifests.last)
                 if self.state.has_ended:
@@ -479,6 +511,75 @@ class JoinProtocol(StoreRounds):
         sender = self.metadata.sender._replace(dropped=self._contest.dropped_step)
         metadata = self.metadata._replace(sender=sender, update=update)
         return metadata.seal(self.fingerprint, round.worker.round, self.rank)
+
+    # A run that is faster with fewer machines.
+
+    def _stand_by(self, round: Round) -> StoreCoroutine[bool]:
+        """Waits until the run tries this machine again, or the training machines have left.
+
+        It replays no round meanwhile, since the others would have to leave room on its link.
+
+        Returns:
+            Whether the run has had further rounds.
+        """
+        channel = self.membership.channel
+        downloader = self._model.downloader
+        takers = self.membership.takers
+
+        def training(peers: Peers) -> StoreCoroutine[set[int]]:
+            if channel is not None and channel.view().stop:
+                channel.halt()
+            last = yield from downloader.last_manifest()
+            if last is None or last.of is None:
+                return set()  # A new listener has lost the run.
+            plan = self.state.assignment.with_stored(last.shares, None).newest
+            left = (yield from read_membership(last.of[1] + 1, last)).left
+            return (takers & at_work(peers)) - left if plan.how == FEWER else set()
+
+        if channel is not None:
+            round.mark_disturbed()
+            yield from stand_by(channel, training, "the run is faster without this machine")
+        last = yield from downloader.last_manifest()
+        return last is not None and last.of is not None and last.of[1] >= round.worker.round
+
+    def _begins_to_keep_updates(self) -> bool:
+        """Returns whether this machine has no reason to compress or post its updates any more."""
+        if not self.membership.trains_for_all:
+            return False
+        self._standing_by = self.membership.incarnations
+        self.state.keeps_updates = not self._model_is_due()
+        return self.state.keeps_updates
+
+    def _model_is_due(self) -> bool:
+        """Returns whether the store needs the model of a machine that trains for all."""
+        view = self.membership.view
+        others = self.membership.incarnations
+        is_retry = bool(others) and self.system.monotonic() >= self.slow_rounds.retry_at
+        is_asked = view.stop or view.wants_model or bool(others - self._standing_by)
+        return view.is_connected and (is_retry or is_asked or not self.may_drop())
+
+    def _run_for_all(self, round: Round) -> StoreCoroutine[None]:
+        """Ends a round with this machine's own steps, while all other machines stand by."""
+        self._keep_own_steps(round)
+        for call in self.on_metadata:
+            call({self.rank: self.metadata})
+        if self._model_is_due():
+            yield from self._publish()
+        self._steps_began = self.system.monotonic()
+
+    def _publish(self) -> StoreCoroutine[None]:
+        """Makes this machine's model the run's, so that the machines that stand by return."""
+
+        def publishing() -> StoreCoroutine[None]:
+            manifest = yield from self._contest.publish(self.state)
+            if manifest is None:
+                self._leave_store()  # It joins the run again, and gets the other machine's model.
+                return
+            self._follow(manifest)
+            self._has_published = True
+
+        yield from unless_stopped(self._unless_cut_off(publishing()))
+        self.state.keeps_updates = False
 
     # Transfers.
 
@@ -565,7 +666,7 @@ class JoinProtocol(StoreRounds):
             return manifest
         manifest = with_most_advanced(manifest, metadata, last)
         running = self.membership.still_running(metadata)
-        shares, planner = self.assign({m: each.report for m, each in running.items()}).to_json()
+        shares, planner = self.assign(running).to_json()
         manifest = replace(manifest, shares=shares, planner=planner)
         H = self._site.H
         if not isinstance(H, Stages):
@@ -615,6 +716,16 @@ class JoinProtocol(StoreRounds):
         for call in self.on_metadata:
             call(metadata)
         self._contest.take_round(manifest, metadata)
+        had_outage = self.driver.outages > self._outages_before_round
+        is_disturbed = had_outage or bool(catching_up(self.membership.peers))
+        plan = self.state.assignment.newest
+        self.slow_rounds.take_round(plan, metadata, self._round_began, is_disturbed)
+        following = self.state.assignment.with_stored(manifest.shares, None).newest
+        if following.how == FEWER and following.number > plan.number:
+            nbytes = self._model.nbytes
+            probed = self.state.probed
+            transfer = nbytes / ASSUMED_LINK if probed is None else probed.of(nbytes)
+            self.slow_rounds.machines_are_dropped(following, self.system.monotonic(), transfer)
         self.membership.log_changes(round, manifest, self._manifests.last)
 
     def _workers_after(self, manifest: RoundManifest) -> int:
@@ -678,7 +789,7 @@ class JoinProtocol(StoreRounds):
 
         No round may be on its way.
         """
-        if self.lacks_first_model and not self.state.is_alone:
+        if self.lacks_first_model and not self.is_alone():
             self.drive(unless_stopped(self._store_first_model()))
 
     def _store_first_model(self) -> StoreCoroutine[None]:
@@ -734,6 +845,10 @@ class JoinProtocol(StoreRounds):
             self._model.provider.stop()
 
     def leaving(self, worker: Worker) -> StoreCoroutine[None]:
+        if self.state.keeps_updates:
+            yield from self._publish()
+        if self._has_published:  # The machines that have stood by have no other way to the model.
+            self._model.provider.uploader.wait(math.inf if self.membership.incarnations else 0.0)
         # Its other ranks may have ended, so only a machine without any can store its model now.
         if self._incarnation.restores_lost_store() and worker.site.size == 1:
             with suppress(ConfigError, StoreLost):

@@ -8,7 +8,7 @@ and whoever reads it asks for a checkpoint.
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from thinwire.base.backoff import doubling
 from thinwire.base.schedules import Stages
@@ -158,6 +158,11 @@ class StoredRun:
                 raise ConfigError(f"{self.config.place}: lists/{round} is damaged")
             if stored.digest != manifest.digest:
                 return None
+        if state.keeps_updates and worker.round > round + 1:
+            # It has counted rounds meanwhile, and the numbers in its logs must not go back.
+            round = worker.round - 1
+            manifest = replace(manifest, of=[self.config.run, round], base=round + 1)
+            yield Create(f"lists/{round}", manifest.to_bytes())
         self.site.renumber(round + 1)
         self.manifests.last = manifest
         yield RoundMembership.of([], None).mark(round + 1, own.rank, "here")

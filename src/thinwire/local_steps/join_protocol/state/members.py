@@ -13,10 +13,12 @@ from thinwire.coordination.machine.channel import RUNNING, Channel, ClusterView,
 from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.membership.peers import (
     Peers,
+    at_work,
     excused,
     longest_scripts,
     partners,
 )
+from thinwire.coordination.plans.plan import FEWER
 from thinwire.coordination.plans.planner import Assignment
 from thinwire.coordination.store.layout import DEFAULT_WAIT, RoundManifest
 from thinwire.local_steps.join_protocol.state.run_state import (
@@ -149,6 +151,23 @@ class MachineMembership:
         return self.takes_over and not self.assignment.newest.shares[self._machine]
 
     @property
+    def is_dropped(self) -> bool:
+        """Whether the run is faster without this machine, and has had its last samples."""
+        is_fewer = self.assignment.newest.how == FEWER
+        return is_fewer and self.lacks_share and self._machine in self.not_awaited
+
+    @property
+    def trains_for_all(self) -> bool:
+        """Whether the run has dropped all other machines, and has had their last samples."""
+        plan = self.assignment.newest
+        return plan.how == FEWER and plan.takers == [*self.assignment.awaited] == [self._machine]
+
+    @property
+    def incarnations(self) -> set[tuple[int, int]]:
+        """The number and the incarnation of each other machine that runs."""
+        return {(m, peer.incarnation) for m, peer in self.peers.items() if peer.state in RUNNING}
+
+    @property
     def is_excluded(self) -> bool:
         """Whether the speed that the user has set leaves this machine no batch of its own."""
         return not (self.takes_over or self.assignment.newest.shares[self._machine])
@@ -190,8 +209,7 @@ class MachineMembership:
         self.waited = waited
         peers = self.peers
         if self.lacks_share:  # A round without them would have no samples.
-            at_work = {m for m, p in peers.items() if p.state == "training" and not p.is_hung}
-            return ({*self.assignment.awaited} & at_work) - members.left
+            return ({*self.assignment.awaited} & at_work(peers)) - members.left
         # Machines that evaluate at the same step need not take equally long for it.
         is_long = waited > max(PAUSE_TIMEOUT, took / 4)
         return (

@@ -61,6 +61,7 @@ class RunState:
         first_step: the steps that the model had before the first round, if one machine can finish.
         base: see `RoundManifest`.
         is_alone: whether this machine has trained without the store, or is about to.
+        keeps_updates: whether all other machines stand by, so that its rounds post nothing.
         was_cut_off: whether a failure has made it leave the store.
         missed_until: the step of the last round that has run without this machine.
         was_idle: whether its last update has had no weight.
@@ -87,6 +88,7 @@ class RunState:
     first_step: int = 0
     base: int = 0
     is_alone: bool = False
+    keeps_updates: bool = False
     was_cut_off: bool = False
     missed_until: int = 0
     was_idle: bool = False

@@ -172,6 +172,7 @@ class SplitSteps:
         """Returns this machine's times, if alone it would take so many steps for each of these."""
         steps = self._times.steps
         self._extend_span()
+        self._baseline.paused = self._times.paused
         data = self._data
         # Any other machine has not taken the run's steps.
         keeps_pace = self._rounds.runner.pacer.speed == 1 and data.fractions[data.machine]
@@ -226,7 +227,6 @@ class SplitSteps:
         is_steady = not plan.number or new_steps > KEPT_STEPS / 2
         is_settled = assignment.review.is_balanced and is_steady and len(plan.members) > 1
         baseline.whole_seconds = speed_up.whole if is_settled or not data.splits_steps else 0.0
-        baseline.paused = times.paused
         if not self._splitter.plain_steps:  # Steps alone say nothing of what a newcomer adds.
             baseline.elapsed = Elapsed(self._steps, REAL.monotonic() - self._began_at, times.paused)
         if (summary := self._rounds.worker.summary) is not None:

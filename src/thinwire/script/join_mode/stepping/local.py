@@ -11,6 +11,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from thinwire.base.command import command_options
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
@@ -201,6 +202,7 @@ class LocalStepping(Stepping):
         shapes = self._data.shapes()  # It waits for all, or a quick machine would train alone.
         protocol = protocol_for(phase, self._data.plans)
         protocol.may_pause = may_pause and _can_pause(optimizer) and self._reporter is not None
+        protocol.may_drop = self._may_drop_machines
         rank, size = own_ranks()
         counted = shapes[protocol.rank].ranks
         if counted != size and rank == 0:
@@ -221,7 +223,6 @@ class LocalStepping(Stepping):
         earlier = (r for r in follower.rounds if _keeper(r).phase.optimizer < phase.optimizer)
         has_buffers = not any(m in old.models for old in earlier for m in models)
         site = dist.group.WORLD if size > 1 else None
-        name = store_key(len(self._roster.numbers))
         guard = next((w.peers.guard for w in follower.wrapped_of(optimizer)), None)
         if self._reporter is not None:
             self._reporter.joins(protocol, script_steps, is_first=rank == 0)
@@ -238,7 +239,7 @@ class LocalStepping(Stepping):
                 checks = post_checks(board, phase.optimizer, optimizer, models, resumes)
         rounds = follower.start_rounds(
             _part_of(models, optimizer, has_buffers),
-            Peers(site, name, guard),
+            Peers(site, store_key(len(self._roster.numbers)), guard),
             partial(StateInStore, protocol, script_steps, self._data, self._roster.sample_counts),
             group=protocol,
             site=site,
@@ -261,6 +262,11 @@ class LocalStepping(Stepping):
         rounds.on_training_pass.append(lambda _: self._activity.resume_per_machine_rng())
         rounds.on_detach.callback(self._rounds_ended, rounds)
         return rounds
+
+    def _may_drop_machines(self) -> bool:
+        # A machine stands by in one optimizer's round, so another one's rounds would wait for it.
+        optimizers = len(self._follower.rounds) + len(self._follower.plain)
+        return optimizers < 2 and not command_options()["join"].get("sync")
 
     def _stepped(self, rounds: ScriptRounds) -> None:
         self._roster.stepped()
