@@ -15,8 +15,9 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from thinwire.coordination.machine.channel import RUNNING, Channel
-from thinwire.coordination.membership.arrival import MIN_WAIT, POLL_INTERVAL
+from thinwire.coordination.membership.arrival import MIN_WAIT
 from thinwire.coordination.membership.rendezvous import START_TIMEOUT
+from thinwire.coordination.membership.standby import POLL_INTERVAL
 from thinwire.coordination.store.calls import (
     Get,
     Names,
