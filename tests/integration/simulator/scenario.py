@@ -116,6 +116,7 @@ class Scenario:
         is_elastic: whether they are started without numbers.
         sync: as `--sync`; with "auto", a script ends when the run has chosen local steps.
         min_bits: as `--min-bits`; 0 without that option.
+        may_drop: whether a run with local steps has chosen them itself, and so may drop machines.
         swaps_notes: whether scripts with synchronous steps ask each other for numbers amid some.
         free_bytes: on the listener's disk; None for plenty.
         seed: of the random numbers that processes draw.
@@ -141,6 +142,7 @@ class Scenario:
     is_elastic: bool = False
     sync: Literal["updates", "gradients", "auto"] = "updates"
     min_bits: float = 0.0
+    may_drop: bool = False
     swaps_notes: bool = False
     free_bytes: float | None = None
     seed: int = 0
