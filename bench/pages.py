@@ -55,6 +55,7 @@ def main() -> None:
     headline_picture.draw(stored.rows_of("synchronous"), stored.FOLDER / "headline.png")
     synchronous_page.draw(stored.rows_of("synchronous"), stored.FOLDER / "synchronous.png")
     lan_page.draw(stored.rows_of("lan"), stored.FOLDER / "lan.png")
+    gradients_page.draw(stored.rows_of("gradients"), stored.FOLDER / "gradients.png")
     papers_pictures.draw(stored.rows_of("papers"), stored.FOLDER)
 
 

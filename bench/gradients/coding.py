@@ -13,18 +13,23 @@ from itertools import product
 from statistics import median
 
 import torch
+from torch import nn
 
 from bench import stored
 from bench.gradients.gradients_page import NAME
+from tests.sync.in_memory import Exchange
 from thinwire.kernels import cpu
 from thinwire.sync.gradients.codec import BITS
 from thinwire.sync.gradients.padded import PaddedGradients
+from thinwire.sync.gradients.widths import LOW_RANK_WIDTHS
+from thinwire.sync.reducer.mean import GradientMean
 
 COMMAND = "python -m bench.gradients.coding"
 TENSORS = 448
 LENGTHS = (5_376, 57_088)
 """The entries of a tensor: all together have those of a small LoRA, and of ResNet-50."""
 REPEATS = 21
+FACTORING_REPEATS = 7
 
 
 def measure(length: int, bits: int) -> dict[str, float]:
@@ -61,12 +66,35 @@ def measure(length: int, bits: int) -> dict[str, float]:
     return {name: round(median(each), 3) for name, each in times.items()}
 
 
+def measure_factoring(bits: float) -> dict[str, float]:
+    """Returns the milliseconds and the bytes of one machine's exchange, for MiniLM's shapes."""
+    means = []
+    for _ in range(2):
+        block = [(384, 384)] * 4 + [(384, 1536), (1536, 384)]
+        layers = [nn.Linear(*shape) for shape in block * 6]
+        model = nn.ModuleList([nn.Embedding(30_522, 384), nn.Embedding(512, 384), *layers])
+        means.append(GradientMean(list(model.parameters()), modules=[model]))
+    times = []
+    for _ in range(FACTORING_REPEATS):
+        for mean in means:
+            for p in mean.params:
+                p.grad = torch.randn_like(p)
+            mean.params[0].grad[150:] = 0
+        exchange = Exchange(means, bits)
+        began = time.thread_time()
+        exchange.run()
+        times.append(1e3 * (time.thread_time() - began) / len(means))
+    return {"step": round(median(times), 1), "bytes": exchange.sent[0]}
+
+
 def main() -> None:
     torch.set_num_threads(1)
     cpu.warm()
     for length, bits in product(LENGTHS, BITS):
         key = {"kind": "coding", "entries": TENSORS * length, "bits": bits}
         stored.store(NAME, COMMAND, key, measure(length, bits))
+    for bits in (4, *LOW_RANK_WIDTHS):
+        stored.store(NAME, COMMAND, {"kind": "factoring", "bits": bits}, measure_factoring(bits))
     print("`python -m bench.pages` writes the page")
 
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import product
+from pathlib import Path
 from statistics import fmean, median
 
 from bench.peers.peers_page import PARAMETERS, STEPS
 from bench.stored import Row, find, source, table
 from bench.suite.fine_tunings_page import JOBS
+from thinwire.sync.gradients.widths import format_width
 
 NAME = "gradients"
 EXACT = 32
@@ -17,23 +19,36 @@ MACHINES = 2
 RATE = 100e6
 FLOAT16_HOOK = "torch's float16 hook"
 GRADIENT_HOOK = "gradient hook"
+TOP_K = "top-k"
+FURTHER_JOBS = {"distilbert": "DistilBERT on half of Banking77", "siren": "SIREN, a regression"}
+"""These had no part in the design of the codec, or are known to lose."""
+LABELS = {job: label.removesuffix(r"\*") for job, label in JOBS.items()} | FURTHER_JOBS
 
 LINK = f"""\
 Two ranks train [the peers' GPT](peers.md) of {PARAMETERS:,} parameters with AdamW, in {STEPS}
 steps. Each is a network namespace with one CPU thread, and their link has {RATE / 1e6:g} Mbit/s
 and no added delay. All methods have DDP's learning rate, and one bucket. A cell has the median of
 three seeds, with the lowest and the highest. The loss is in bits a byte of held-out text, and MB is
-what an interface counted in its busier direction."""
+what an interface counted in its busier direction, with all headers. *Top-k* is the first paper's
+operator on the gradients: it sends that share of the entries in two bits, with error feedback."""
+PICTURE = f"![The loss against the bits on the link, for the hook, PowerSGD and top-k]({NAME}.png)"
 QUALITY = """\
 Workers in one process train [these recipes](fine_tunings.md), and share each batch equally. They
 average their gradients before clipping, exactly or through the codec, with the same batches and
 random numbers. Eight workers round twice: each its gradient, and each owner its sum.
-A cell has the mean of the seeds, with the lowest and the highest."""
+A cell has the mean of the seeds, with the lowest and the highest. *Sent* counts the bits per
+parameter that the workers have really sent, with the first four steps at 4 bits.
+
+The codec's options were chosen on the GPT from scratch, and its method on most of the other jobs.
+DistilBERT had no part in either."""
 CODING = """\
 One thread works on normal numbers, and each figure is the median of its processor time in 21 calls.
 A *copy* is the time of `Tensor.copy_` for the same vector; the processor's cache holds the shorter
 one. `apply` adds two bodies. A *whole step* also copies the gradients of 448 tensors in and out,
 and checks the other worker's body."""
+FACTORING = """\
+One thread takes one machine's part in an exchange between two, for the 22.7 M parameters of MiniLM.
+Half of those are an embedding table, of which the step has used 150 rows."""
 
 
 def spread(middle: float, values: Sequence[float], form: str) -> str:
@@ -42,35 +57,47 @@ def spread(middle: float, values: Sequence[float], form: str) -> str:
     return f"{middle:{form}} ({min(values):{form}} to {max(values):{form}})"
 
 
+def _bits_on_link(rows: Sequence[Row]) -> float:
+    return 8 * median(row["bytes"] for row in rows) / STEPS / PARAMETERS
+
+
 def _link_table(rows: Sequence[Row]) -> str:
     lines = []
     for method, size in {(row["method"], row["size"]) for row in rows}:
         own = find(rows, method=method, size=size)
         seconds, losses, sent = ([row[key] for row in own] for key in ("seconds", "loss", "bytes"))
-        names = {GRADIENT_HOOK: f"**{method}, {size} bits**", "PowerSGD": f"{method}, rank {size}"}
+        names = {
+            GRADIENT_HOOK: f"**{method}, {format_width(size)}**",
+            "PowerSGD": f"{method}, rank {size}",
+            TOP_K: f"{method}, {size:.1%}",
+        }
         cells = [
             names.get(method, method),
             spread(median(seconds), seconds, ".1f"),
             spread(median(losses), losses, ".3f"),
             f"{median(sent) / 1e6:.0f}",
+            f"{_bits_on_link(own):.2f}",
         ]
         lines.append((median(seconds), cells))
-    return table(("method", "seconds", "loss", "MB"), [cells for _, cells in sorted(lines)])
+    head = "method", "seconds", "loss", "MB", "bits per parameter"
+    return f"{table(head, [cells for _, cells in sorted(lines)])}\n\n{PICTURE}"
 
 
-def _quality_line(rows: Sequence[Row], job: str, bits: int) -> list[str]:
+def _quality_line(rows: Sequence[Row], job: str, bits: float) -> list[str]:
     coded = find(rows, job=job, bits=bits)
     exact = [find(rows, job=job, bits=EXACT, seed=row["seed"])[0] for row in coded]
     pairs = list(zip(coded, exact, strict=True))
     losses = [row["loss"] for row in exact]
     ratios = [a["loss"] / b["loss"] for a, b in pairs]
+    sent = [row["sent_bits"] for row in coded if "sent_bits" in row]
     points = [a["accuracy"] - b["accuracy"] for a, b in pairs if "accuracy" in a]
     return [
-        JOBS[job].removesuffix(r"\*"),
+        LABELS[job],
         str(coded[0]["workers"]),
         str(bits),
+        f"{fmean(sent):.2f}" if sent else "",
         str(len(pairs)),
-        spread(fmean(losses), losses, ".3f"),
+        spread(fmean(losses), losses, ".3f" if min(losses) > 0.1 else ".2e"),
         spread(fmean(ratios), ratios, ".3f"),
         spread(fmean(points), points, "+.1f") if points else "",
     ]
@@ -81,11 +108,11 @@ def _quality_table(rows: Sequence[Row]) -> str:
     groups = [find(rows, workers=N) for N in sorted({row["workers"] for row in rows})]
     lines = [
         _quality_line(own, job, bits)
-        for own, job, bits in product(groups, JOBS, widths)
+        for own, job, bits in product(groups, LABELS, widths)
         if find(own, job=job, bits=bits)
     ]
-    head = "job", "workers", "bits", "seeds", "exact loss", "loss over exact", "accuracy, in points"
-    return table(head, lines)
+    head = "job", "workers", "bits", "sent", "seeds", "exact loss", "loss over exact"
+    return table((*head, "accuracy, in points"), lines)
 
 
 def _coding_table(rows: Sequence[Row]) -> str:
@@ -99,6 +126,14 @@ def _coding_table(rows: Sequence[Row]) -> str:
     return table((*head, "whole step, ms"), lines)
 
 
+def _factoring_table(rows: Sequence[Row]) -> str:
+    lines = [
+        [str(row["bits"]), f"{row['step']:.0f}", f"{row['bytes'] / 1e6:.2f}"]
+        for row in sorted(rows, key=lambda row: -row["bits"])
+    ]
+    return table(("bits", "whole step, ms", "MB"), lines)
+
+
 def page(rows: Sequence[Row]) -> list[str]:
     """Returns the paragraphs and tables of the page."""
     parts = ["# Compressed gradients in every step"]
@@ -106,7 +141,37 @@ def page(rows: Sequence[Row]) -> list[str]:
         ("link", "The DDP hook beside torch's", LINK, _link_table),
         ("quality", "Fine-tunings beside exact gradients", QUALITY, _quality_table),
         ("coding", "The time of the codec", CODING, _coding_table),
+        ("factoring", "The time of low-rank factors", FACTORING, _factoring_table),
     ):
         if own := find(rows, kind=kind):
             parts += [f"## {title}", about, tabulate(own), source(own)]
     return parts
+
+
+def draw(rows: Sequence[Row], file: Path) -> None:
+    """Draws the loss against the bits on the link, with the range of the seeds."""
+    from matplotlib.figure import Figure
+
+    rows = find(rows, kind="link")
+    figure = Figure(figsize=(8, 4.6), dpi=110, layout="constrained")
+    axes = figure.subplots()
+    exact = median(row["loss"] for row in find(rows, method="DDP"))
+    axes.axhline(exact, linestyle=":", color="#909090", label="DDP, 32 bits")
+    for method, label, color in (
+        (GRADIENT_HOOK, "thinwire's hook", "#0072b2"),
+        ("PowerSGD", "torch's PowerSGD hook", "#d55e00"),
+        (TOP_K, "top-k in two bits", "#009e73"),
+    ):
+        sizes = sorted({row["size"] for row in find(rows, method=method)})
+        runs = [find(rows, method=method, size=size) for size in sizes]
+        bits = [_bits_on_link(each) for each in runs]
+        losses = [[row["loss"] for row in each] for each in runs]
+        axes.plot(bits, [*map(median, losses)], "o-", color=color, label=label)
+        axes.vlines(bits, [*map(min, losses)], [*map(max, losses)], color=color, alpha=0.4)
+    axes.set(xscale="log", xlabel="bits per parameter and step on the link", ylabel="held-out loss")
+    axes.set_xticks([0.5, 1, 2, 4], ["0.5", "1", "2", "4"])
+    axes.minorticks_off()
+    axes.legend(frameon=False)
+    axes.spines[["top", "right"]].set_visible(False)
+    figure.suptitle("A small GPT from scratch on two ranks: loss against bits", weight="bold")
+    figure.savefig(file, metadata={"Software": None})

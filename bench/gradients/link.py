@@ -1,4 +1,4 @@
-"""The gradient hook beside plain DDP, torch's float16 hook and PowerSGD, at 100 Mbit/s.
+"""The gradient hook beside plain DDP, torch's float16 hook, PowerSGD and top-k, at 100 Mbit/s.
 
     sudo python -m bench.gradients.link      # run nothing beside it
 
@@ -17,7 +17,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 from bench import stored
-from bench.gradients.gradients_page import FLOAT16_HOOK, GRADIENT_HOOK, MACHINES, NAME, RATE
+from bench.gradients.gradients_page import FLOAT16_HOOK, GRADIENT_HOOK, MACHINES, NAME, RATE, TOP_K
 from bench.netlab import jobs
 from bench.netlab.lab import Lab
 from bench.peers.contest import train
@@ -29,10 +29,10 @@ from thinwire.cli.signals import run_program
 COMMAND = "python -m bench.gradients.link"
 LR = FIRST_RATES["AdamW"]
 SETTINGS = (
-    Setting(GRADIENT_HOOK, LR, 4),
-    Setting(GRADIENT_HOOK, LR, 2),
+    *(Setting(GRADIENT_HOOK, LR, bits) for bits in (4, 2, 1, 0.5, 0.25)),
     Setting(FLOAT16_HOOK, LR),
-    Setting("PowerSGD", LR, POWER_SGD_RANK),
+    *(Setting("PowerSGD", LR, rank) for rank in (POWER_SGD_RANK, 2, 1)),
+    *(Setting(TOP_K, LR, density) for density in (0.15, 0.06, 0.025)),
     Setting("DDP", LR),
 )
 
@@ -57,7 +57,7 @@ def start_ranks() -> None:
     jobs.compile_kernels()
     with Lab(MACHINES, RATE) as lab:
         lab.job(["-m", __spec__.name, *sys.argv[1:]], QUIET, torchrun=False)
-    print("`python -m bench.pages` writes the page")
+    print("`python -m bench.pages` writes the page, and its picture")
 
 
 def main() -> int:

@@ -8,7 +8,7 @@ The models come from Hugging Face's hub. Runs that are stored already are left o
 from __future__ import annotations
 
 import argparse
-from functools import cache
+from functools import cache, partial
 from itertools import product
 from pathlib import Path
 
@@ -16,11 +16,11 @@ import torch
 from torch import Tensor, nn
 
 from bench import stored
-from bench.gradients.gradients_page import EXACT, MACHINES, NAME
+from bench.gradients import further_jobs
+from bench.gradients.gradients_page import EXACT, LABELS, MACHINES, NAME
 from bench.suite import run
 from bench.suite.fine_tuning_jobs import Recipe, recipes, trained
 from bench.suite.fine_tunings import WARM_UP, batches_of
-from bench.suite.fine_tunings_page import JOBS
 from tests.sync.in_memory import Exchange
 from thinwire.sync.gradients.widths import WIDTHS, checked_width, width_of_step
 from thinwire.sync.reducer.frames import GradientInfo
@@ -107,11 +107,15 @@ def main() -> None:
     p = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     p.add_argument("--text", type=Path, default=Path("text"), help="see suite/fine_tuning_jobs.py")
     p.add_argument("--cifar", type=Path, default=Path("cifar10"), help="see recipes/cifar10")
-    p.add_argument("--jobs", nargs="*", choices=JOBS, default=JOBS)
+    p.add_argument("--jobs", nargs="*", choices=LABELS, default=LABELS)
     p.add_argument("--bits", nargs="*", type=float, choices=WIDTHS, default=[4, 1, 0.5])
     p.add_argument("--workers", nargs="*", type=int, choices=(2, 4, 8), default=[MACHINES])
     asked = run.begin_measuring(p)
-    known = {name: cache(make) for name, make in recipes(asked.text, asked.cifar).items()}
+    makers = recipes(asked.text, asked.cifar) | {
+        "distilbert": partial(further_jobs.distilbert, asked.text),
+        "siren": further_jobs.siren,
+    }
+    known = {name: cache(make) for name, make in makers.items()}
     widths = [checked_width("--bits", bits) for bits in asked.bits]
     for seed, N, job, bits in product(asked.seeds, asked.workers, asked.jobs, (EXACT, *widths)):
         key = {"kind": "quality", "job": job, "workers": N, "bits": bits, "seed": seed}

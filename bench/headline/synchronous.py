@@ -3,6 +3,7 @@
     sudo python -m bench.headline.synchronous lora --seeds 0 1 2
     sudo python -m bench.headline.synchronous banking --data BANKING77
     sudo python -m bench.headline.synchronous evaluations --data BANKING77
+    sudo python -m bench.headline.synchronous slow_link --data BANKING77
 
 BANKING77 holds that dataset's train.csv and test.csv. Run nothing beside this. Needs root on Linux.
 """
@@ -16,14 +17,28 @@ from pathlib import Path
 from bench import stored
 from bench.headline.headline_page import ALONE, DDP, THINWIRE
 from bench.headline.run import measure, script_of
-from bench.headline.synchronous_page import FAST_DDP, FAST_LINK, HALVES, LINKS, METHODS, NAME
+from bench.headline.synchronous_page import (
+    FAST_DDP,
+    FAST_LINK,
+    HALVES,
+    LINKS,
+    METHODS,
+    NAME,
+    SLOW_LINK,
+    SLOW_RATE,
+)
 from bench.netlab import jobs
 from thinwire.cli.signals import run_program
 
 FOR_DDP = {"lora": ["--accumulation=1", "--ddp"], "banking": ["--batch=16"]}
 """With these, two ranks together have one machine's step."""
 HALF_OF_LORA = ["--accumulation=1", "--samples=96"]
-OF_JOB = {"lora": ["--each-step"], "banking": [], "evaluations": ["--eval-steps=50"]}
+OF_JOB = {
+    "lora": ["--each-step"],
+    "banking": [],
+    "evaluations": ["--eval-steps=50"],
+    "slow_link": [],
+}
 
 
 def measure_one(method: str, script: list[str], job: str) -> stored.Row:
@@ -33,6 +48,8 @@ def measure_one(method: str, script: list[str], job: str) -> stored.Row:
         return measure(HALVES, [*script, *HALF_OF_LORA], None, "split")
     if method == FAST_DDP:
         return measure(DDP, [*script, *FOR_DDP[job]], None, "split", *LINKS[FAST_LINK])
+    if method in SLOW_LINK:
+        return measure(THINWIRE, script, None, "split", SLOW_RATE, 0.0, SLOW_LINK[method])
     return measure(THINWIRE, script, None, "split", *LINKS[method])
 
 

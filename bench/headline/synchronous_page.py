@@ -16,10 +16,17 @@ FAST_DDP = "DDP, 1 Gbit/s"
 HALVES = "two unconnected halves"
 LINKS = {FAST_LINK: (1e9, 0.0), "two machines, 50 Mbit/s and 50 ms": (RATE, TRIP)}
 """The rate and the round trip of each."""
+SLOW_RATE = 20e6
+SLOW_LINK = {
+    "two machines, 20 Mbit/s": ["--sync", "gradients"],
+    "the same with `--min-bits 0.25`": ["--sync", "gradients", "--min-bits", "0.25"],
+}
+"""The options of each run on that link."""
 METHODS = {
     "lora": (ALONE, *LINKS, FAST_DDP, HALVES),
     "banking": (ALONE, FAST_LINK, FAST_DDP),
     "evaluations": (ALONE, FAST_LINK),
+    "slow_link": (ALONE, *SLOW_LINK),
 }
 ABOUT = """\
 The machines have the README's commands, with default settings. They are timed and counted as in
@@ -32,6 +39,8 @@ steps of 32 samples. This table is the only comparison of that job with DDP. It 
 and an older commit than the other tables."""
 EVALUATIONS = """\
 The same job evaluates 3,080 samples after every 50 steps, and the machines share that work."""
+ON_SLOW_LINK = """\
+The same job without evaluations has `--sync gradients`, and sends low-rank factors."""
 NOTES = """\
 On both links the run chose gradients of 4 bits. A step's loss on two machines is the mean of what
 they have logged. The two unconnected halves show the limit of this host. Its cores are shared, and
@@ -128,6 +137,9 @@ def page(rows: Sequence[Row]) -> list[str]:
         EVALUATIONS,
         _table_of_times(find(rows, job="evaluations")),
         *_table(rows, "evaluations", "accuracy"),
+        "## MiniLM on a slow link",
+        ON_SLOW_LINK,
+        *_table(rows, "slow_link", "accuracy"),
         "## Drift by rounding",
         DRIFT,
         *_table_of_drift(find(rows, job="drift")),

@@ -29,7 +29,9 @@ MIN_DDP_STEPS = 4
 def scaled(job: Job, gigabits: int, machines: int, way: str) -> Scaled:
     pace = job.pace * machines / CORES
     rate = 1e9 * gigabits * paced_script.PARAMETERS / job.parameters / pace
-    step = paced_script.Step(job.seconds * pace, job.tensors, job.passes, FIXED, job.has_trainer)
+    scale = pace * job.parameters / paced_script.PARAMETERS
+    seconds = job.seconds * pace
+    step = paced_script.Step(seconds, job.tensors, job.passes, FIXED, job.has_trainer, scale)
     seconds_of_ddp = max(step.seconds, 32 * paced_script.PARAMETERS / rate)
     steps_of_ddp = max(MIN_DDP_STEPS, round(DDP_SECONDS / seconds_of_ddp))
     return Scaled(step, steps_of_ddp if way == "ddp" else job.steps, rate)

@@ -14,6 +14,9 @@ FIXED = 0.2
 """The share of a pass's time that does not shrink with its samples."""
 GIGABITS = (1, 10)
 MACHINES = (2, 4)
+GPU_FLOPS = 5e12
+TILE_SIDE = 1024
+"""Low-rank factors are charged at this rate, for square tiles of this size."""
 CORES = 2
 """More machines than this get longer steps and slower links, as if each had a core."""
 
@@ -54,9 +57,12 @@ step as the real one. We assume that {FIXED:.0%} of a pass's time does not shrin
 
 Each method's own time on the host counts in full. Four machines share two cores, so their steps are
 twice as long and their links half as fast, as if each had a core. QLoRA's steps are shortened to a
-quarter, so host time counts fourfold there. The model has only half a million parameters, so it
-does not show the time that a GPU needs to compress a large gradient. These runs last about a
-minute, and a run waits ten before it turns from synchronous steps that do not pay to local ones.
+quarter, so host time counts fourfold there. These runs last about a minute, and a run waits ten
+before it turns from synchronous steps that do not pay to local ones.
+
+The model has only half a million parameters. Below 2 bits it therefore also sleeps for the real
+job's matrix products, at {GPU_FLOPS / 1e12:g} TFLOP/s and for tiles of {TILE_SIDE} x {TILE_SIDE}.
+It does not show a GPU's time for rounding each element, or for a round of local steps.
 
 thinwire has default settings. QLoRA's trainer accumulates micro-batches, and each machine takes
 whole ones. YOLO's loop accumulates by hand, so both methods cut each of its batches, as Ultralytics

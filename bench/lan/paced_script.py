@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import math
 import os
 import time
 from collections.abc import Iterator
@@ -30,6 +31,7 @@ class Step(NamedTuple):
         passes: whose gradients it accumulates.
         fixed: the share of a pass's time that does not shrink with its samples.
         has_trainer: whether Accelerate accumulates; else the loop itself does.
+        scale: each parameter costs the time of so many on a GPU; see gpu_time.py.
     """
 
     seconds: float
@@ -37,17 +39,22 @@ class Step(NamedTuple):
     passes: int = 1
     fixed: float = 0.0
     has_trainer: bool = False
+    scale: float = 0.0
 
 
 class Layer(nn.ParameterList):
-    """A linear layer whose weight consists of several tensors."""
+    """A linear layer whose weight consists of several tensors, each a roughly square block."""
 
     def __init__(self, tensors: int) -> None:
         weight = nn.Linear(WIDTH, WIDTH, bias=False).weight.detach()
-        super().__init__(part.clone() for part in weight.tensor_split(tensors))
+        panels = 2 ** round(math.log2(tensors) / 2)
+        stacked = torch.cat(weight.chunk(panels, 1))
+        super().__init__(part.clone() for part in stacked.tensor_split(tensors))
 
     def weight(self) -> Tensor:
-        return torch.cat(list(self.parameters())) if len(self) > 1 else self[0]
+        if len(self) == 1:
+            return self[0]
+        return torch.cat(torch.cat(list(self.parameters())).split(WIDTH), 1)
 
 
 class PacedModel(nn.ModuleList):
@@ -58,7 +65,7 @@ class PacedModel(nn.ModuleList):
         self.step = step
 
     def forward(self, x: Tensor) -> Tensor:
-        seconds, _, passes, fixed, _ = self.step
+        seconds, _, passes, fixed, *_ = self.step
         share = fixed + (1 - fixed) * len(x) * passes / BATCH
         third = seconds / passes * share / 3 if self.training else 0.0
         time.sleep(third)
@@ -131,6 +138,10 @@ def steps_of_rank(ddp: nn.Module, rows: Tensor, step: Step) -> Iterator[None]:
 
 def train(way: str, steps: int, step: Step, seed: int) -> dict[str, float]:
     """Returns the seconds and the bytes of a step in the second half, and the fall of the loss."""
+    if step.scale and "THINWIRE_MACHINE" in os.environ:
+        from bench.lan import gpu_time
+
+        gpu_time.charge(step.scale)
     torch.manual_seed(seed)
     model = PacedModel(step)
     rows = torch.randn(BATCH * steps, WIDTH)

@@ -105,10 +105,10 @@ def speedups_in(log: str) -> list[float]:
     return [float(each) for each in re.findall(r"and was ([\d.]+) times as fast", log)]
 
 
-def bits_in(log: str) -> list[int]:
+def bits_in(log: str) -> list[float]:
     """Returns the bits that synchronous steps have had; none after only local steps."""
-    found = re.findall(r"(?:synchronous steps with|gradients now have) (\d+).bit", log)
-    return sorted({*map(int, found)})
+    found = re.findall(r"(?:synchronous steps with|gradients now have) ([\d.]+).bit", log)
+    return sorted({float(each) if "." in each else int(each) for each in found})
 
 
 def compile_kernels() -> None:

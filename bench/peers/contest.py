@@ -10,13 +10,13 @@ import torch
 import torch.distributed as dist
 
 from bench import stored
-from bench.gradients.gradients_page import FLOAT16_HOOK, GRADIENT_HOOK
+from bench.gradients.gradients_page import FLOAT16_HOOK, GRADIENT_HOOK, TOP_K
 from bench.netlab.lab import own_counters
 from bench.peers.contestants import METHODS, Setting
 from bench.peers.peers_page import ALONE, DILOCO
 from bench.suite.suite_tasks import Task
 
-EQUAL_REPLICAS = ("DDP", "PowerSGD", FLOAT16_HOOK, GRADIENT_HOOK, DILOCO)
+EQUAL_REPLICAS = ("DDP", "PowerSGD", FLOAT16_HOOK, GRADIENT_HOOK, TOP_K, DILOCO)
 """The peers whose ranks must end with one model."""
 
 

@@ -16,7 +16,8 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 from torch.optim import Optimizer
 
 import thinwire as tw
-from bench.gradients.gradients_page import FLOAT16_HOOK, GRADIENT_HOOK
+from bench.gradients.gradients_page import FLOAT16_HOOK, GRADIENT_HOOK, TOP_K
+from bench.gradients.top_k import TopKState, top_k_hook
 from bench.peers.peers_page import ALONE, DILOCO, OUTER, STREAMING
 
 Trained = Iterator[tuple[nn.Module, Optimizer]]
@@ -29,19 +30,19 @@ class Setting(NamedTuple):
     Args:
         method: a key of `METHODS`.
         lr: the peak learning rate.
-        size: H, PowerSGD's rank or the gradient hook's bits; 0 if the method has none.
+        size: H, PowerSGD's rank, top-k's density or the hook's bits; 0 if the method has none.
         outer: the place of DiLoCo's outer step in `OUTER`.
     """
 
     method: str
     lr: float
-    size: int = 0
+    size: float = 0
     outer: int = 0
 
     @property
     def H(self) -> int:
         """The steps of a round, of which a run takes a whole number."""
-        return 1 if self.method in ("PowerSGD", GRADIENT_HOOK) else self.size or 1
+        return 1 if self.method in ("PowerSGD", GRADIENT_HOOK, TOP_K) else int(self.size) or 1
 
 
 def _wrapped(model: nn.Module) -> nn.parallel.DistributedDataParallel:
@@ -75,6 +76,12 @@ def float16_hook(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Tr
 def gradient_hook(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
     wrapped = _wrapped(model)
     wrapped.register_comm_hook(tw.GradientHookState(wrapped, bits=setting.size), tw.gradient_hook)
+    yield wrapped, optimizer
+
+
+def top_k(model: nn.Module, optimizer: Optimizer, setting: Setting) -> Trained:
+    wrapped = _wrapped(model)
+    wrapped.register_comm_hook(TopKState(setting.size), top_k_hook)
     yield wrapped, optimizer
 
 
@@ -161,6 +168,7 @@ METHODS: dict[str, Callable[[nn.Module, Optimizer, Setting], Trained]] = {
     "PowerSGD": power_sgd,
     FLOAT16_HOOK: float16_hook,
     GRADIENT_HOOK: gradient_hook,
+    TOP_K: top_k,
     DILOCO: diloco,
     STREAMING: streaming_diloco,
     "thinwire": thinwire,

@@ -149,18 +149,24 @@ def _step(X: Tensor, a: float, b: float, c: float) -> Tensor:
     return X.mul_(diagonal.add_(host.float_(a))[:, None]).add_(mixed)
 
 
-def rounded_for_exact_products(X: Tensor, along: int) -> Tensor:
-    """Rounds X so that sums of up to `TERMS` products along an axis are exact on every device."""
-    numbers, units = _whole(X, along)
-    return numbers.mul_(units)
+def round_for_exact_products(X: Tensor, along: int) -> None:
+    """Rounds X in place, so that sums of up to `TERMS` products along an axis are exact."""
+    inverse, units = _units(X, along)
+    X.mul_(inverse).round_().mul_(units)
 
 
 def _whole(X: Tensor, along: int) -> tuple[Tensor, Tensor]:
     """Returns whole numbers up to 128, and a power of two for each row (1) or column (0)."""
+    inverse, units = _units(X, along)
+    return torch.mul(X, inverse).round_(), units
+
+
+def _units(X: Tensor, along: int) -> tuple[Tensor, Tensor]:
+    """Returns the reciprocals of those powers of two, and the powers."""
     largest = torch.maximum(X.amax(along, keepdim=True), X.amin(along, keepdim=True).neg_())
     bits = largest.clamp_(min=TINY).view(torch.int32) & EXPONENT
     inverse = (2 * ONE - bits).view(torch.float32)
-    return torch.mul(X, inverse.mul_(64)).round_(), bits.view(torch.float32).mul_(1 / 64)
+    return inverse.mul_(64), bits.view(torch.float32).mul_(1 / 64)
 
 
 def _product(left: tuple[Tensor, Tensor], right: tuple[Tensor, Tensor]) -> Tensor:

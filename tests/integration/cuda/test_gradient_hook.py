@@ -10,6 +10,8 @@ import pytest
 from tests.integration.cuda.host import CARDS, Host, torchrun
 from tests.sync.gradients import hook_program
 
+SCRIPTS = Path(__file__).with_name("scripts")
+
 
 @pytest.mark.exhaustive
 @pytest.mark.parametrize("ranks", [2, 3])
@@ -21,12 +23,24 @@ def test_every_case_of_the_hook_passes_on_nccl(host: Host, ranks: int) -> None:
 
 @pytest.mark.skipif(CARDS == "real", reason="only the mock counts")
 @pytest.mark.parametrize("ranks", [pytest.param(2, marks=pytest.mark.exhaustive), 3])
-def test_a_step_of_the_hook_neither_copies_to_the_host_nor_waits(host: Host, ranks: int) -> None:
-    script = Path(__file__).with_name("scripts") / "with_hook.py"
-    host.finish(host.start([*torchrun(ranks), script, host.folder], *host.cards(ranks)))
+@pytest.mark.parametrize("bits", [4, 1])
+def test_a_step_of_the_hook_neither_copies_to_the_host_nor_waits(host: Host, ranks, bits) -> None:
+    command = [*torchrun(ranks), SCRIPTS / "with_hook.py", host.folder, f"--bits={bits}"]
+    host.finish(host.start(command, *host.cards(ranks)))
     first, second = (json.loads((host.folder / f"end-{n}.json").read_text()) for n in (0, 1))
     assert first["weights"] == second["weights"]
     assert first["losses"][-1] < first["losses"][0] / 2
     assert first["encodings"] > 0
     assert first["copied"] == [0, 0]
     assert first["synchronizations"] == 0
+
+
+@pytest.mark.skipif(CARDS == "real", reason="only the mock counts")
+def test_low_rank_factors_need_no_wait_no_more_memory_and_no_launch_per_layer(host: Host) -> None:
+    command = [*torchrun(1), SCRIPTS / "low_rank_costs.py", host.folder]
+    host.finish(host.start(command, *host.cards(1)))
+    found = json.loads((host.folder / "end-0.json").read_text())
+    shallow, deep, dense = (found[name] for name in ("shallow", "deep", "dense"))
+    assert deep["launches"] == shallow["launches"]
+    assert deep["synchronizations"] == 0
+    assert deep["peak_bytes"] <= dense["peak_bytes"]

@@ -309,6 +309,30 @@ def a_low_rank_run_survives_an_overflow_and_resumes_bit_for_bit(device) -> None:
     assert torch.equal(resumed.train(range(7, 10)), job.train(range(7, 10)))
 
 
+class Alternating(nn.ModuleList):
+    def forward(self, x: Tensor, step: int) -> Tensor:
+        return self[step % 2](x).tanh().sum()
+
+
+@case
+def an_unused_parameter_keeps_its_residual(device) -> None:
+    torch.manual_seed(0)
+    model = Alternating(nn.Linear(64, 64, bias=False) for _ in "ab").to(device)
+    ddp = DistributedDataParallel(model, find_unused_parameters=True)
+    state = tw.GradientHookState(ddp, bits=0.5)
+    ddp.register_comm_hook(state, tw.gradient_hook)
+    residuals = []
+    for step in range(6):
+        model.zero_grad()
+        x = torch.randn(64, 64, generator=torch.Generator().manual_seed(step + dist.get_rank()))
+        ddp(x.to(device), step).backward()
+        own = state.state_dict()["tensors"]["0.weight"]["residual"]
+        residuals.append(of_all_ranks(own, device).sum(0))
+    assert model[0].weight.grad is None
+    assert residuals[4].std() > 1
+    torch.testing.assert_close(residuals[5], residuals[4], atol=1e-3, rtol=0)
+
+
 @case
 def the_ranks_of_a_machine_send_one_gradient(device) -> None:
     with first_rank_on_its_own_machine():
@@ -316,6 +340,8 @@ def the_ranks_of_a_machine_send_one_gradient(device) -> None:
             job = Job(device, bits, wide=True)
             check_nothing_is_lost(job, device, steps=6)
             assert bool(job.held("residual").any()) == (dist.get_rank() < 2)
+            sizes = of_all_ranks(job.held("sizes"), device)
+            assert (sizes == sizes[0]).all()
         job = Job(device, scaler=torch.amp.GradScaler(device.type, init_scale=1024))
         before = job.train(range(2))
         factor = torch.inf if dist.get_rank() == dist.get_world_size() - 1 else 1

@@ -10,7 +10,7 @@ from torch import nn
 
 from tests.sync.in_memory import Exchange
 from thinwire import kernels
-from thinwire.cli.join.options import MIN_BITS
+from thinwire.cli.join import options
 from thinwire.errors import FrameError
 from thinwire.kernels.gradient_format import BLOCK, MOST_SCALE, blocks_of, sections_of
 from thinwire.sync.gradients.layout import (
@@ -72,7 +72,7 @@ def step(means, bits, owners, draw) -> None:
 
 
 def test_the_command_accepts_every_width() -> None:
-    assert MIN_BITS == WIDTHS
+    assert options.WIDTHS == WIDTHS
 
 
 @GROUPS
@@ -135,6 +135,36 @@ def test_a_table_sends_its_used_rows_and_then_next_to_nothing() -> None:
     assert sent[0] > 300 * 64 > 2 * sent[-1]
 
 
+@pytest.mark.parametrize("size", [1e-6, 1e6])
+def test_the_last_rows_of_equal_tables_arrive_at_their_places(size) -> None:
+    models = [nn.ModuleList(nn.Embedding(2200, 32) for _ in "ab") for _ in "ab"]
+    means = [GradientMean(list(m.parameters()), least=1 << 20, modules=[m]) for m in models]
+    exact = torch.zeros(2, 2200, 32)
+    exact[0, [0, 2199]] = exact[1, [5, 2198]] = size
+    for mean in means:
+        for p, gradient in zip(mean.params, exact, strict=True):
+            p.grad = gradient.clone()
+    Exchange(means, 1).run()
+    found = torch.stack([p.grad for p in means[0].params])
+    torch.testing.assert_close(found, exact, rtol=0.1, atol=0)
+
+
+@GROUPS
+def test_a_tensor_that_no_member_uses_in_a_step_keeps_its_residual(N, owners) -> None:
+    draw = torch.Generator().manual_seed(0)
+    means = new_means(N)
+    step(means, 0.5, owners, draw)
+    before = sum(mean._padded.feedback()[3].residual for mean in means)
+    for mean in means:
+        draw_gradients(mean, draw)
+        mean.params[3].grad = None
+    Exchange(means, 0.5, owners).run()
+    assert means[0].params[3].grad is None
+    assert before.std() > 1
+    after = sum(mean._padded.feedback()[3].residual for mean in means)
+    torch.testing.assert_close(after, before, atol=1e-4, rtol=0)
+
+
 def test_only_a_large_table_that_is_not_tied_sends_rows() -> None:
     tied, head = nn.Embedding(3000, 8), nn.Linear(8, 3000, bias=False)
     head.weight = tied.weight
@@ -188,7 +218,7 @@ def test_the_shards_of_any_model_cover_each_element_once(sides, bits, owners) ->
     for start, length in sorted(span for span in spans if span[1]):
         assert 0 <= start - end < BLOCK
         end = start + length
-    assert blocks_of(end) == sum(blocks_of(each.entries) for each in shapes)
+    assert blocks_of(end) == max(1, sum(blocks_of(each.entries) for each in shapes))
 
 
 @GROUPS

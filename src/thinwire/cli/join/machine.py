@@ -156,7 +156,8 @@ class RealHost:
         if options.numbering == "user":
             return checksum(self.words, seed)
         pairs = zip(self._shared[::2], self._shared[1::2], strict=True)
-        method = [f"{option} {value}" for option, value in pairs if option != "--key"]
+        # A run continues with another key, or with another minimum of bits.
+        method = [f"{name} {value}" for name, value in pairs if name not in ("--key", "--min-bits")]
         data = f"{options.numbering} {options.machines} {options.batch} {options.own_data}"
         return checksum_of_experiment(self.words, [*method, data], seed)
 

@@ -23,8 +23,8 @@ from thinwire.cli.place import may_be_host, place_of
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import SCHEME, Address
 
-MIN_BITS = (16, 8, 4, 2, 1, 0.5, 0.25)
-"""The widths of sync/gradients/widths.py, which would import torch."""
+WIDTHS = (16, 8, 4, 2, 1, 0.5, 0.25)
+"""The values of `--min-bits`. Importing them from sync/gradients would import torch."""
 MAX_ELASTIC_MACHINES = 16
 """A run without `--machine` or `--machines` admits so many at a time."""
 _NUM_MACHINES_OPTION = re.compile(
@@ -242,10 +242,13 @@ def check(joining: JoinOptions, command: list[str], options: Mapping[str, Any]) 
         )
 
 
-def _check_min_bits(joining: JoinOptions, options: Mapping[str, Any]) -> None:
-    if joining.min_bits not in MIN_BITS:
-        choices = ", ".join(map(str, MIN_BITS))
-        raise ConfigError(f"--min-bits {joining.min_bits:g}: give one of {choices}")
+def check_min_bits(bits: float) -> None:
+    """Raises a ConfigError unless this is a valid value of `--min-bits`."""
+    if bits not in WIDTHS:
+        raise ConfigError(f"--min-bits {bits:g}: give one of {', '.join(map(str, WIDTHS))}")
+
+
+def _require_synchronous_steps(joining: JoinOptions, options: Mapping[str, Any]) -> None:
     asks_for_local_steps = joining.sync == "updates" or options["preset"] or options["arguments"]
     if asks_for_local_steps or joining.batch == "keep" or not joining.by_port:
         raise ConfigError(
@@ -258,7 +261,8 @@ def _check_sync(joining: JoinOptions, options: Mapping[str, Any]) -> None:
     if joining.sync not in (None, "gradients", "updates"):
         raise ConfigError(f"--sync {brief(joining.sync)}: give --sync gradients, or --sync updates")
     if joining.min_bits is not None:
-        _check_min_bits(joining, options)
+        check_min_bits(joining.min_bits)
+        _require_synchronous_steps(joining, options)
     if joining.sync != "gradients":
         return
     if not joining.by_port:

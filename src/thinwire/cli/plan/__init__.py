@@ -139,6 +139,10 @@ def plan(
     json: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Also write the plan as JSON.")
     ] = None,
+    min_bits: Annotated[
+        float | None,
+        typer.Option(metavar="BITS", help="Plan for `thinwire run` with this --min-bits."),
+    ] = None,
 ) -> None:
     """Estimate the speedup and the traffic of a run before you start it.
 
@@ -153,6 +157,8 @@ def plan(
     """
     check_writable(json)
     through = None if join is None else meeting_place(join, measure, cores)
+    if min_bits is not None:
+        _check_min_bits(min_bits, through)
     if cores is not None and not coding:
         raise ConfigError(
             f"--cores {cores} makes workers wait for each other's compression, which --no-coding "
@@ -189,7 +195,7 @@ def plan(
     if through is None:
         report(job, each, json, how_coded(coding, measure))
     else:
-        report_joined(job, through, each, json, coding)
+        report_joined(job, through, each, json, coding, min_bits)
 
 
 def meeting_place(join: str, measure: bool, cores: int | None) -> RouteKind:
@@ -206,19 +212,32 @@ def meeting_place(join: str, measure: bool, cores: int | None) -> RouteKind:
     raise ConfigError(f"--join {brief(join)}: write --join listener, or --join bucket")
 
 
+def _check_min_bits(bits: float, through: RouteKind | None) -> None:
+    from thinwire.cli.join.options import check_min_bits
+
+    check_min_bits(bits)
+    if through != "listener":
+        raise ConfigError("--min-bits is for synchronous steps, so add --join listener")
+
+
 def report_joined(
-    job: Job, through: RouteKind, each: tuple[float, ...], json: Path | None, coding: bool
+    job: Job,
+    through: RouteKind,
+    each: tuple[float, ...],
+    json: Path | None,
+    coding: bool,
+    min_bits: float | None = None,
 ) -> None:
     """Prints the plan of a job in join mode; the arguments are like those of `report`."""
     from thinwire.cli.plan.joined import joined_plan, show_joined
 
-    joined, whole = joined_plan(job, through, each)
+    joined, whole = joined_plan(job, through, each, min_bits)
     if json is not None:
         write_json(json, {**document("plan", None, []), "job": facts(job), "join": asdict(joined)})
     how = "left out, as suits a GPU"
     if coding:
         how = "measured on this machine's CPU; for GPUs, give --no-coding"
-    show_joined(joined, whole, job, how, each)
+    show_joined(joined, whole, job, how, each, min_bits)
 
 
 def how_coded(coding: bool, measure: bool) -> str:

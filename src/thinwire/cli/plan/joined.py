@@ -30,6 +30,7 @@ from thinwire.local_steps.runtime.pacer import round_seconds
 from thinwire.local_steps.simulate.plan import DEFAULT, Job, cost, options
 from thinwire.local_steps.simulate.plan_auto import joined_forecast, link_to_store
 from thinwire.sync.costs.choice import (
+    DEFAULT_MIN_BITS,
     LOCAL,
     StepCosts,
     best_bits,
@@ -117,7 +118,7 @@ class JoinedPlan:
 
 
 def joined_plan(
-    job: Job, through: RouteKind, speeds: tuple[float, ...] = ()
+    job: Job, through: RouteKind, speeds: tuple[float, ...] = (), min_bits: float | None = None
 ) -> tuple[JoinedPlan, Forecast]:
     """Returns the plan of a job, and the forecast behind it.
 
@@ -125,6 +126,7 @@ def joined_plan(
         job: its steps are those of the fastest machine.
         through: where the machines meet.
         speeds: that the machines have in turn; `job.step` is then a step at speed 1.
+        min_bits: the option of `thinwire run` with this name.
     """
     job, machines = _on_fastest(job, speeds)
     default = next(option for option in options() if option.name == DEFAULT)
@@ -152,7 +154,7 @@ def joined_plan(
         store_bytes=_store_bytes(model, route.N * whole.update_bytes, whole.rounds),
     )
     if through == "listener":
-        costs = _step_costs(job)
+        costs = _step_costs(job, min_bits)
         plan = replace(
             plan,
             sync="updates" if best_bits(costs) == LOCAL else "gradients",
@@ -167,14 +169,16 @@ def _on_fastest(job: Job, speeds: tuple[float, ...]) -> tuple[Job, float]:
     return replace(job, step=job.step / max(each)), sum(each) / max(each)
 
 
-def _step_costs(job: Job) -> StepCosts:
+def _step_costs(job: Job, min_bits: float | None) -> StepCosts:
     """Returns what a run through a listener would base its choice on, with one pass a step."""
     wait = expected_wait(link_to_store(job), job.workers)
     entries = BLOCK * blocks_of(job.params)
     device = torch.device("cpu" if job.coding else "cuda")
     overlap = expected_overlap(job.step, entries)
     factoring = factoring_seconds(entries, device)
-    return StepCosts(job.step, wait, entries, round_seconds(entries, device), overlap, factoring)
+    of_round = round_seconds(entries, device)
+    min_bits = min_bits or DEFAULT_MIN_BITS
+    return StepCosts(job.step, wait, entries, of_round, overlap, factoring, min_bits)
 
 
 def _synchronous_plan(job: Job, costs: StepCosts, machines: float) -> SynchronousPlan:
@@ -225,7 +229,12 @@ def _store_bytes(model: int, updates: int, rounds: int) -> int:
 
 
 def show_joined(
-    plan: JoinedPlan, whole: Forecast, job: Job, coding: str, speeds: tuple[float, ...]
+    plan: JoinedPlan,
+    whole: Forecast,
+    job: Job,
+    coding: str,
+    speeds: tuple[float, ...],
+    min_bits: float | None = None,
 ) -> None:
     """Prints a plan, and the commands that start its run; `coding` says how that was timed."""
     title = (
@@ -245,7 +254,7 @@ def show_joined(
             "gradients": ("Synchronous steps", _synchronous_rows(plan.synchronous, job, length)),
             "updates": ("Local steps", local),
         }
-        echo(textwrap.fill(_choice_in_words(plan, job, speeds), WIDTH))
+        echo(textwrap.fill(_choice_in_words(plan, job, speeds, min_bits), WIDTH))
         for sync in sorted(ways, key=lambda each: each != plan.sync):
             name, rows = ways[sync]
             echo(f"\n{name} (--sync {sync}):")
@@ -253,7 +262,8 @@ def show_joined(
     echo("\nPut this before the command that works on each machine alone:\n")
     if plan.through == "listener":
         # Numbered machines would shard their data, and so never take synchronous steps.
-        echo(f"    thinwire run --listen 7077 --machines {job.workers}")
+        minimum = f" --min-bits {min_bits:g}" if min_bits else ""
+        echo(f"    thinwire run --listen 7077 --machines {job.workers}{minimum}")
         joins = command_line(["thinwire", "run"], variables={VARIABLE: "..."})
         echo(f"    {joins}    # with the invitation of the first")
     else:
@@ -268,14 +278,16 @@ def _show_rows(rows: dict[str, str]) -> None:
         echo(textwrap.fill(text, WIDTH, initial_indent=f"{name:13}", subsequent_indent=" " * 13))
 
 
-def _choice_in_words(plan: JoinedPlan, job: Job, speeds: tuple[float, ...]) -> str:
+def _choice_in_words(
+    plan: JoinedPlan, job: Job, speeds: tuple[float, ...], min_bits: float | None
+) -> str:
     if plan.sync == "gradients":
         return (
             "The run would take synchronous steps. That needs a script whose steps can be split; "
             "any other takes local steps."
         )
     fastest, _ = _on_fastest(job, speeds)
-    return f"The run would take local steps, since {why_local(_step_costs(fastest))}."
+    return f"The run would take local steps, since {why_local(_step_costs(fastest, min_bits))}."
 
 
 def _synchronous_rows(plan: SynchronousPlan, job: Job, length: str) -> dict[str, str]:

@@ -68,9 +68,10 @@ class DenseBucket:
 
 
 class LowRankBucket:
-    """Sends a bucket's matrices as low-rank factors, in one step. It has `DenseBucket`'s methods.
+    """Sends a bucket's matrices as low-rank factors. It has the methods of `DenseBucket`.
 
-    It keeps no state besides the codec's, so a training may change its width in any step.
+    An instance serves one step. It keeps no state besides the codec's, so a training may change its
+    width in any step.
 
     Args:
         u, codec: as for `DenseBucket`.
@@ -186,14 +187,15 @@ class LowRankBucket:
         apply = kernels.active(self.u.device).apply_gradients
         for body, row in zip(bodies, numbers, strict=True):
             own = torch.cat(sections_of(body, FACTOR_BITS, blocks))
-            apply((row, row, self._zeros()), [own], FACTOR_BITS, -1, 1.0, self.codec.never)
+            zeros = self._zeros()  # The call overwrites them.
+            apply((row, zeros, zeros), [own], FACTOR_BITS, -1, 1.0, self.codec.never)
         stacks = zip(self._tiles, self._by_stack(numbers), strict=True)
         return [(tiles, tiles.decode(own)) for tiles, own in stacks]
 
     def _by_stack(self, numbers: Tensor) -> list[Tensor]:
         """Returns each stack's view (tiles, machines, tile_numbers) of (machines, all numbers)."""
         stacks = self._layout.stacks
-        parts = numbers.split([BLOCK * stack.blocks for stack in stacks], 1)
+        parts = torch.split(numbers, [BLOCK * stack.blocks for stack in stacks], 1)
         return [
             part.view(len(numbers), stack.tiles, -1).transpose(0, 1)[:, :, : stack.tile_numbers]
             for part, stack in zip(parts, stacks, strict=True)

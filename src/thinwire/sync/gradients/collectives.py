@@ -1,4 +1,4 @@
-"""Reduces one bucket among the ranks of a process group, without leaving its device.
+"""Reduces one bucket among the ranks that send for their machines, without leaving its device.
 
 The equations are those of sync/reducer/reduction.py. Two ranks swap their bodies. From three on, a
 reduce-scatter and an all-gather follow each other, and each rank sends 2 (N - 1) / N bodies.
@@ -161,7 +161,7 @@ class TileReduction:
         owned = self._shards[self._rank]
         total = self._body[:0]
         if owned:
-            bodies = self._received.split(self._own_bytes)
+            bodies = torch.split(self._received, self._own_bytes)
             others = [body for rank, body in enumerate(bodies) if rank != self._rank]
             total = self._bucket.shard(owned).encode_sum(others)
             bits = self._bucket.bits
@@ -172,7 +172,7 @@ class TileReduction:
         self._work.wait()
         self._sums = torch.empty_like(self._body)
         sections = self._sections(self._sums)
-        copy_each(sections, self._received.split([len(each) for each in sections]))
+        copy_each(sections, torch.split(self._received, [len(each) for each in sections]))
         return [has_overflow(self._sums, self._bucket.blocks)]
 
     def apply(self, factor: float, skip: Tensor) -> None:

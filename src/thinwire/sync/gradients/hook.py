@@ -30,7 +30,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from thinwire.base import host
 from thinwire.base.arguments import whole
-from thinwire.base.private_apis.torch import is_compiled_whole
+from thinwire.base.private_apis.torch import ignored_by_ddp, is_compiled_whole
 from thinwire.base.streams import SideStream
 from thinwire.errors import ConfigError
 from thinwire.kernels.gradient_format import blocks_of
@@ -44,12 +44,11 @@ from thinwire.sync.gradients.collectives import (
     TileReduction,
 )
 from thinwire.sync.gradients.layout import BucketLayout, Budget, buffer_order, deal_tiles, shapes_of
-from thinwire.sync.gradients.machines import RankGroups, first_ranks, machine_id, rank_groups
+from thinwire.sync.gradients.machines import RankGroups, machine_id, rank_groups
 from thinwire.sync.gradients.padded import PaddedGradients, TensorFeedback
 from thinwire.sync.gradients.widths import (
     WIDTHS,
     checked_width,
-    code_bits,
     is_low_rank,
     width_of_step,
 )
@@ -87,6 +86,7 @@ class _SentBucket:
         buffer, gradients: DDP's buffer, and the views of it.
         result: the future that DDP waits for.
         reduction: None until it is encoded, and on a rank that does not send.
+        norms: the norm of each gradient, if unused parameters must be found.
     """
 
     bucket: _Bucket
@@ -94,6 +94,7 @@ class _SentBucket:
     gradients: list[Tensor]
     result: Future[Tensor]
     reduction: BucketReduction | None = None
+    norms: Tensor | None = None
 
 
 class _RankInfo(NamedTuple):
@@ -139,6 +140,7 @@ class GradientHookState:
     ) -> None:
         self._bits = checked_width("GradientHookState: bits", bits)
         _check_arguments(model, process_group, scaler)
+        self._may_have_unused = bool(getattr(model, "find_unused_parameters", False))
         if isinstance(model, DistributedDataParallel):
             process_group = model.process_group
             model = model.module
@@ -151,8 +153,10 @@ class GradientHookState:
         self._buckets: dict[int, _Bucket] = {}
         shapes = shapes_of(self._params.values(), [model])
         self._shapes = dict(zip(self._params, shapes, strict=True))
-        trained = [self._shapes[name] for name, p in self._params.items() if p.requires_grad]
-        self._budget = Budget.of(trained, min(1, self._bits))
+        ignored = ignored_by_ddp(model)
+        trained = (name for name, param in self._params.items() if param.requires_grad)
+        reduced = [self._shapes[name] for name in trained if name not in ignored]
+        self._budget = Budget.of(reduced, min(1, self._bits))
         self._steps = 0
         # These two are known from the first step on.
         self._groups = RankGroups(None, None)
@@ -161,7 +165,7 @@ class GradientHookState:
         self._sent: list[_SentBucket] = []
         self._stages: list[Iterator[None]] = []
         self._owner_loads: dict[int, int] = {}
-        self._loss_scale = 1.0
+        self._loss_scale: Tensor | None = None
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a copy of this rank's state on the CPU, which loads with `weights_only=True`."""
@@ -244,8 +248,9 @@ class GradientHookState:
             self._meet_ranks(device)
         if self._groups.senders is not None:
             self._owner_loads = dict.fromkeys(range(self._groups.senders.size()), 0)
-        if self._scaler is not None:
-            self._loss_scale = self._scaler.get_scale()
+        if self._scaler is not None and self._scaler.is_enabled():
+            # Unlike `get_scale`, this does not wait for the device.
+            self._loss_scale = self._scaler.scale(torch.ones(1, dtype=torch.float32, device=device))
 
     def _advance_buckets(self) -> None:
         """Runs the next stage of each bucket, the newest first, since its stage needs no wait."""
@@ -255,49 +260,72 @@ class GradientHookState:
     def _stages_of(self, sent: _SentBucket) -> Iterator[None]:
         """Sends a bucket, and yields wherever its next stage would wait for other ranks."""
         local, senders = self._groups
-        factor = 1 / self._loss_scale
+        padded = sent.bucket.padded
+        if self._loss_scale is not None:
+            padded.vector.div_(self._loss_scale)
+        if self._may_have_unused and is_low_rank(self._bits):
+            sent.norms = padded.norms()
         if local is not None:
-            u = sent.bucket.padded.vector
-            if factor != 1:
-                u.mul_(factor)
-                factor = 1.0
-            work = dist.reduce(u, dist.get_global_rank(local, 0), group=local, async_op=True)
+            first = dist.get_global_rank(local, 0)
+            work = dist.reduce(padded.vector, first, group=local, async_op=True)
             yield
             work.wait()
+        elif senders is not None and senders.size() < dist.get_world_size(self._group):
+            yield  # A machine with one rank must begin its collectives when the others do.
         if senders is not None:
-            sent.reduction = self._encode(sent.bucket, factor, senders)
+            sent.reduction = self._encode(sent.bucket, senders)
             yield
             sent.reduction.sum_shard()
 
-    def _encode(
-        self, bucket: _Bucket, factor: float, senders: dist.ProcessGroup
-    ) -> BucketReduction:
+    def _encode(self, bucket: _Bucket, senders: dist.ProcessGroup) -> BucketReduction:
         u, codec = bucket.padded.vector, bucket.padded.codec
         bits = width_of_step(self._bits, self._steps)
-        if is_low_rank(bits) and bucket.layout.blocks:
+        if is_low_rank(bits):
             factored = LowRankBucket(u, codec, bucket.layout, self._steps)
             if bucket.owners is None:
-                return Swap(factored, factored.encode(factor), senders)
+                return Swap(factored, factored.encode(1.0), senders)
             shards = deal_tiles(bucket.layout, self._owner_loads)
-            return TileReduction(factored, factored.encode(factor), senders, shards)
-        dense = DenseBucket(u, codec, code_bits(bits))
+            return TileReduction(factored, factored.encode(1.0), senders, shards)
+        dense = DenseBucket(u, codec, int(bits))
         if bucket.owners is None:
-            return Swap(dense, dense.encode(factor), senders)
-        return BlockReduction(dense, dense.encode(factor), senders, bucket.owners)
+            return Swap(dense, dense.encode(1.0), senders)
+        return BlockReduction(dense, dense.encode(1.0), senders, bucket.owners)
 
     def _average(self) -> None:
         """Completes all buckets, and leaves their means in their float32 buffers."""
         while self._stages:
             self._advance_buckets()
+        local, senders = self._groups
         reductions = [sent.reduction for sent in self._sent if sent.reduction is not None]
-        if reductions:
+        if senders is not None:
             skip = torch.stack([mark for each in reductions for mark in each.wait()]).any()
             for reduction in reductions:
                 reduction.apply(1 / dist.get_world_size(self._group), skip)
-        if (local := self._groups.local) is not None:
-            first = dist.get_global_rank(local, 0)
-            for sent in self._sent:
-                dist.broadcast(sent.bucket.padded.vector, first, local)
+        if local is not None:
+            self._share_means(local)
+        if self._sent[0].norms is not None:
+            self._keep_unused_residuals()
+
+    def _share_means(self, local: dist.ProcessGroup) -> None:
+        """Gives all ranks of a machine the means of its first."""
+        for sent in self._sent:
+            padded = sent.bucket.padded
+            dist.broadcast(padded.vector, dist.get_global_rank(local, 0), local)
+            if sent.reduction is None:
+                # Its sizes stay equal to the senders', so that its state loads on any rank.
+                padded.codec.apply_decoded(padded.vector, 1.0, skip=padded.vector[:1].isnan())
+
+    def _keep_unused_residuals(self) -> None:
+        """DDP discards the mean of an unused parameter, which consists of earlier gradients."""
+        norms = torch.cat([sent.norms for sent in self._sent if sent.norms is not None])
+        dist.all_reduce(norms, group=self._group)
+        is_skipped = self._sent[0].bucket.padded.vector[0].isnan()
+        is_unused = iter(norms.eq(0) & ~is_skipped)
+        senders = self._groups.senders
+        weight = 0.0 if senders is None else dist.get_world_size(self._group) / senders.size()
+        for sent in self._sent:
+            for index in range(len(sent.gradients)):
+                sent.bucket.padded.return_to_residual(index, weight, next(is_unused))
 
     def _finish_step(self) -> None:
         self._side.join()
@@ -306,7 +334,7 @@ class GradientHookState:
         self._sent = []
         for sent in buckets:
             padded = sent.bucket.padded
-            if self._loss_scale != 1:
+            if self._loss_scale is not None:
                 # Not a part of the factor: the sizes must agree even if the ranks' scalers do not.
                 padded.vector.mul_(self._loss_scale)
             padded.write(sent.gradients)
@@ -440,12 +468,9 @@ def _check_ranks(ranks: Sequence[_RankInfo]) -> None:
     bits = [WIDTHS[each.width] for each in ranks]
     if len(set(bits)) > 1:
         raise ConfigError(f"gradient_hook: the ranks have the bits {bits}; give all the same")
-    first = ranks[0]
-    senders = first_ranks([each.machine for each in ranks])
-    for rank, each in enumerate(ranks):
-        # Only the ranks that send keep their sizes up to date.
-        has_other_sizes = rank in senders and each.checksum != first.checksum
-        if has_other_sizes or (each.steps, each.tensors) != (first.steps, first.tensors):
+    states = [(each.steps, each.tensors, each.checksum) for each in ranks]
+    for rank, state in enumerate(states):
+        if state != states[0]:
             raise ConfigError(
                 f"gradient_hook: rank {rank} has loaded another state than rank 0; load the "
                 "state of the same step on all ranks, or on none"

@@ -84,8 +84,8 @@ class TensorShape(NamedTuple):
 def shapes_of(params: Iterable[Tensor], modules: Iterable[nn.Module] = ()) -> list[TensorShape]:
     """Returns the shapes of some parameters; `modules` tell which of them are embedding tables."""
     layers = {layer for module in modules for layer in module.modules()}
-    tables = set()
-    others = set()
+    tables: set[int] = set()
+    others: set[int] = set()
     for layer in layers:
         is_embedding = isinstance(layer, nn.Embedding | nn.EmbeddingBag)
         (tables if is_embedding else others).update(map(id, layer.parameters(recurse=False)))
@@ -164,7 +164,9 @@ class Stack(NamedTuple):
     def tile_numbers(self) -> int:
         """How many numbers each tile sends."""
         rows, columns, is_table = self.shape
-        return rows + self.kept * columns if is_table else self.kept * (rows + columns)
+        if is_table:  # The marks have blocks of their own, or a large row would round them to 0.
+            return BLOCK * blocks_of(rows) + self.kept * columns
+        return self.kept * (rows + columns)
 
     @property
     def tile_blocks(self) -> int:
@@ -204,7 +206,8 @@ class BucketLayout(NamedTuple):
         for shape in (each for each in shapes if not budget.is_dense(each)):
             _add_matrix(stacks, start, shape, budget)
             start += BLOCK * blocks_of(shape.entries)
-        return BucketLayout(range(dense_blocks), tuple(stacks))
+        # The buffer of tensors that are all empty has one block.
+        return BucketLayout(range(dense_blocks if start else 1), tuple(stacks))
 
     @staticmethod
     def of_piece(shape: TensorShape, entries: range, budget: Budget) -> BucketLayout:
@@ -257,13 +260,13 @@ class BucketLayout(NamedTuple):
 
 def _add_matrix(stacks: list[Stack], start: int, shape: TensorShape, budget: Budget) -> None:
     """Adds a matrix's tiles to the last stack while they fit it, and else to new stacks."""
-    # A table stays whole, since the rows in use are not spread evenly over it.
+    # A table is not cut further than into buckets, since its rows are not used evenly.
     max_rows = shape.rows if shape.is_table else max(TILE_ROWS, TILE_ENTRIES // shape.columns)
     tile_rows = _rows_of_tile(shape.rows, max_rows)
     for row in range(0, shape.rows, tile_rows):
         tile = shape._replace(rows=min(tile_rows, shape.rows - row))
         offset = start + row * shape.columns
-        last = stacks[-1] if stacks and stacks[-1].shape == tile and not tile.is_table else None
+        last = stacks[-1] if stacks and stacks[-1].shape == tile else None
         if last is not None and last.tiles == 1:
             stacks[-1] = last._replace(tiles=2, stride=offset - last.start)
         elif last is not None and offset == last.start + last.tiles * last.stride:

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from thinwire.base import host
-from thinwire.base.private_apis.torch import copy_each, zero_each
+from thinwire.base.private_apis.torch import copy_each, norm_each, zero_each
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.sync.gradients.codec import GradientCodec
 
@@ -60,6 +60,25 @@ class PaddedGradients:
         """Returns views of each tensor's state."""
         codec = self.codec
         return [TensorFeedback(codec.residual[span], codec.sizes[span]) for span in self._spans]
+
+    def return_to_residual(self, index: int, weight: float, where: Tensor | None = None) -> None:
+        """Moves a tensor's mean, which no optimizer will get, back into its residual.
+
+        Args:
+            index: the tensor's index.
+            weight: this member's part of the sum, as a multiple of the mean.
+            where: one bool on the device; if it is not set, nothing changes.
+        """
+        span = self._spans[index]
+        mean = self.vector[span]
+        returned = mean if where is None else mean.where(where, 0)
+        self.codec.residual[span].add_(returned, alpha=weight)
+        if where is not None:
+            mean.masked_fill_(where, 0)
+
+    def norms(self) -> Tensor:
+        """Returns the norm of each tensor in the vector."""
+        return norm_each(self._views)
 
     def span(self, tensors: range) -> slice:
         """Returns the entries of some tensors that are adjacent, with the zeros after each."""

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.linalg import cholesky_ex, solve_triangular, vector_norm
 
-from thinwire.kernels.polar import rounded_for_exact_products
+from thinwire.kernels.polar import round_for_exact_products
 from thinwire.sync.gradients.layout import Stack
 
 POWER_ITERATIONS = 2
@@ -28,7 +28,7 @@ TINY = 1e-30
 MAX_FACTOR = 2.0**50
 """No valid factor is larger. The factors of a damaged body are clamped, and so stay finite."""
 MIN_ROW_CHANGE = 0.25
-"""A table's row is sent only if its norm exceeds this share of the norm of its sizes."""
+"""A table's row is sent only if its norm in u is at least so many times the norm of its sizes."""
 
 
 class FactoredTiles:
@@ -68,7 +68,7 @@ class FactoredTiles:
     def encode(self, u: Tensor, numbers: Tensor, random: torch.Generator) -> None:
         """Writes the factors of the tiles in a bucket's `u` into (tiles, tile_numbers)."""
         matrices = self.stack.view(u)
-        row_scales, column_scales = self._scales.split(self._sides, 2)
+        row_scales, column_scales = torch.split(self._scales, self._sides, 2)
         shape = self.stack.kept, self.stack.shape.columns
         Q = torch.randn(shape, generator=random, dtype=torch.float32, device=u.device)
         for _ in range(POWER_ITERATIONS + (self.stack.kept <= MAX_CHEAP_RANK)):
@@ -88,56 +88,63 @@ class FactoredTiles:
         The factors are rounded together, so that the sum of all their products is exact.
         """
         tiles, machines, _ = numbers.shape
-        factors = numbers.reshape(tiles, machines * self.stack.kept, -1) * self._scales
-        factors = rounded_for_exact_products(factors.clamp_(-MAX_FACTOR, MAX_FACTOR), along=1)
-        return factors.view(tiles, machines, self.stack.kept, -1)
+        factors = numbers.new_empty(tiles, machines, self.stack.kept, sum(self._sides))
+        torch.mul(numbers.view(factors.shape), self._scales[:, None], out=factors)
+        round_for_exact_products(factors.clamp_(-MAX_FACTOR, MAX_FACTOR).flatten(1, 2), along=1)
+        return factors
 
     def add(self, decoded: Tensor, u: Tensor, sign: int) -> None:
         """Adds the decoded matrices of some machines to `u`, or subtracts them."""
-        P, Q = decoded.flatten(1, 2).split(self._sides, 2)
+        P, Q = torch.split(decoded.flatten(1, 2), self._sides, 2)
         self.stack.view(u).baddbmm_(P.mT, Q, alpha=sign)
 
     def write(self, decoded: Tensor, u: Tensor) -> None:
         """Overwrites the tiles in `u` with the sum of those matrices."""
-        P, Q = decoded.flatten(1, 2).split(self._sides, 2)
+        P, Q = torch.split(decoded.flatten(1, 2), self._sides, 2)
         torch.bmm(P.mT, Q, out=self.stack.view(u))
 
 
 class TableRows:
-    """Sends the rows of one embedding table that are largest relative to their recent sizes.
+    """Sends the rows of each embedding table that are largest relative to their recent sizes.
 
-    Its numbers are a mark for each row, followed by the marked rows in order. A marked row that is
-    not worth sending consists of zeros, which the link leaves out. See `FactoredTiles` for the
-    arguments and the methods.
+    A table's numbers are a mark for each row, followed by the marked rows in order. A marked row
+    that is not worth sending consists of zeros, which the link leaves out. See `FactoredTiles` for
+    the arguments and the methods.
     """
 
     def __init__(self, stack: Stack, sizes: Tensor) -> None:
         self.stack = stack
-        self._sizes = stack.view(sizes)[0]
-        self._sections = [stack.shape.rows, stack.kept * stack.shape.columns]
+        self._sizes = stack.view(sizes)
+        self._tables = torch.arange(stack.tiles, device=sizes.device)[:, None]
 
     def encode(self, u: Tensor, numbers: Tensor, random: torch.Generator) -> None:
-        table = self.stack.view(u)[0]
-        marks, rows = numbers[0].split(self._sections)
-        changes = vector_norm(table, dim=1).div_(vector_norm(self._sizes, dim=1).add_(TINY))
+        tables = self.stack.view(u)
+        marks, rows = self._marks_and_rows(numbers)
+        changes = vector_norm(tables, dim=2).div_(vector_norm(self._sizes, dim=2).add_(TINY))
         # A NaN counts as the largest change, so an overflow is always sent.
         indices = changes.topk(self.stack.kept, sorted=False).indices.sort().values
-        marks.index_fill_(0, indices, 1.0)
-        rows = torch.index_select(table, 0, indices, out=rows.view(len(indices), -1))
-        rows.masked_fill_(changes.index_select(0, indices)[:, None] < MIN_ROW_CHANGE, 0.0)
+        marks.scatter_(1, indices, 1.0)
+        rows.copy_(tables[self._tables, indices])
+        rows.masked_fill_(changes.gather(1, indices)[:, :, None] < MIN_ROW_CHANGE, 0.0)
 
     def decode(self, numbers: Tensor) -> Tensor:
         return numbers
 
     def add(self, decoded: Tensor, u: Tensor, sign: int) -> None:
-        for numbers in decoded[0]:
-            marks, rows = numbers.split(self._sections)
-            indices = marks.eq(0).byte().argsort(stable=True)[: self.stack.kept]
-            self.stack.view(u)[0].index_add_(0, indices, rows.view(len(indices), -1), alpha=sign)
+        tables = self.stack.view(u)
+        for numbers in decoded.unbind(1):
+            marks, rows = self._marks_and_rows(numbers)
+            indices = marks.eq(0).byte().argsort(stable=True)[:, : self.stack.kept]
+            tables[self._tables, indices] = tables[self._tables, indices].add_(rows, alpha=sign)
 
     def write(self, decoded: Tensor, u: Tensor) -> None:
         self.stack.view(u).zero_()
         self.add(decoded, u, 1)
+
+    def _marks_and_rows(self, numbers: Tensor) -> tuple[Tensor, Tensor]:
+        stack = self.stack
+        rows = numbers[:, -stack.kept * stack.shape.columns :]
+        return numbers[:, : stack.shape.rows], rows.view(stack.tiles, stack.kept, -1)
 
 
 def _largest(vectors: Tensor) -> Tensor:

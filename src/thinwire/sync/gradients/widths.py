@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from thinwire.base.arguments import brief
+from thinwire.base.text import brief
 from thinwire.errors import ConfigError
 from thinwire.kernels import gradient_format as form
 

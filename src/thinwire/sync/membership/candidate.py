@@ -241,6 +241,7 @@ class Candidate:
             first_step=replica.outlook().first_step,
             slow_probes=self.retry.slow_probes,
             has_local_steps=self._setup.local_steps != "impossible",
+            min_bits=self._setup.min_bits,
         )
         name = f"{want.machine}.{self._setup.driver.system.random_bytes(4).hex()}"
         yield Create(f"{WANTS}/{name}", json.dumps(want).encode())

@@ -149,7 +149,8 @@ class Leader:
         links = [MeasuredLink(*want.link) for want in wants] + [self._member.link.probed]
         slowest = MeasuredLink(*map(max, zip(*links, strict=True)))
         costs = self._replica.costs(machines)
-        min_bits = self._setup.min_bits or DEFAULT_MIN_BITS
+        asked_bits = [self._setup.min_bits, *(want.min_bits for want in wants)]
+        min_bits = max(asked_bits) or DEFAULT_MIN_BITS
         return costs._replace(link=expected_wait(slowest, machines), min_bits=min_bits)
 
     def _why_not_local(self, why: str) -> StoreCoroutine[str]:

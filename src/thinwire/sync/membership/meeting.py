@@ -135,6 +135,7 @@ class Want(NamedTuple):
         first_step: see `Outlook`.
         slow_probes: how often in a row it has had to stand by for its link.
         has_local_steps: False for a program that calls `thinwire.connect`.
+        min_bits: see `Setup`.
     """
 
     machine: int
@@ -148,6 +149,7 @@ class Want(NamedTuple):
     first_step: float = 0.0
     slow_probes: int = 0
     has_local_steps: bool = True
+    min_bits: float = 0.0
 
 
 class Offer(NamedTuple):

@@ -157,7 +157,12 @@ class Reviewer:
         """Returns the members that must stand by for their slow links."""
         member = self._member
         seconds = [each.step.seconds for each in reports.values() if each.has_share]
-        if member.choice is None or len(seconds) < 2 or not all(seconds):
+        if member.choice is None:
+            return set()
+        if len(seconds) < 2 or not all(seconds):
+            # A newcomer's minimum holds before any step is timed.
+            asked_bits = (each.link.asked_bits for each in reports.values())
+            member.choice = member.choice._replace(bits=max(member.choice.bits, *asked_bits))
             return set()
         costs = member.costs = admission.costs_in(reports)
         elapsed = steps * costs.seconds(member.choice.bits)

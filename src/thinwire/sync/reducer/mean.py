@@ -157,11 +157,20 @@ class GradientMean:
         self._codecs = {bits: codecs}
         return codecs
 
-    def step_ends(self, bits: float) -> None:
-        """Notes that all buckets have been applied at this width."""
+    def step_ends(self, bits: float, unused: Iterable[int], weight: float) -> None:
+        """Notes that all buckets have been applied.
+
+        Args:
+            bits: their width.
+            unused: the indices of the tensors for which no member has had a gradient.
+            weight: the sum of all divisors, over the number of members.
+        """
         self._steps += 1
         if is_low_rank(bits):
             self._codecs = {}
+            # At these widths a residual may hold most of a tensor's earlier gradients.
+            for index in unused:
+                self._padded.return_to_residual(index, weight)
 
     def shards(self, owners: Sequence[int], bits: float) -> list[dict[int, range]]:
         """Returns, for each bucket, the blocks of its body that each of these owners sums."""

@@ -360,7 +360,7 @@ class Reduction:
         every = {bucket: self._bodies_of(sent, counted) for bucket, sent in self._sent.items()}
         for bucket, bodies in every.items():
             self.mean.apply(bucket, bodies, self._bits, factor)
-        self.mean.step_ends(self._bits)
+        self.mean.step_ends(self._bits, frames.missing(), 1 / (factor * len(frames)))
         return frames
 
     def _bodies_of(self, sent: _Sent, counted: Sequence[int]) -> list[Body | DeviceBody]:
@@ -385,5 +385,5 @@ class Reduction:
             own = sent.body if counts else None
             assert sent.total is not None
             self.mean.apply_sum(bucket, sent.total, own, owned, self._bits, factor)
-        self.mean.step_ends(self._bits)
+        self.mean.step_ends(self._bits, frames.missing(), 1 / (factor * len(frames)))
         return frames

@@ -9,12 +9,14 @@ from common import BATCH, LOCAL_RANK, RANK, STEPS, Net, digest, parser, report, 
 import thinwire as tw
 from tests.integration.cuda import mock
 
-asked = parser().parse_args()
+arguments = parser()
+arguments.add_argument("--bits", type=float, default=4)
+asked = arguments.parse_args()
 torch.cuda.set_device(LOCAL_RANK)
 dist.init_process_group("nccl")
 model = Net().cuda()
 ddp = torch.nn.parallel.DistributedDataParallel(model, bucket_cap_mb=0.01)
-ddp.register_comm_hook(tw.GradientHookState(ddp), tw.gradient_hook)
+ddp.register_comm_hook(tw.GradientHookState(ddp, bits=asked.bits), tw.gradient_hook)
 optimizer = torch.optim.AdamW(model.parameters(), 0.01)
 losses = []
 for batch in texts(STEPS * BATCH, RANK).cuda().split(BATCH):

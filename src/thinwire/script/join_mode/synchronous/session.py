@@ -213,7 +213,7 @@ class SyncSession:
         # What the dealer, the splitter and the log have last been given.
         self._plans: tuple[Plan, ...] = ()
         self._plans_of_dealer: list[Plan] = []
-        self._differences: tuple[int, bool] | None = None
+        self._differences: tuple[float, bool] | None = None
         self._differences_text = ""
         self._whole_steps = 0
         self._whole_since = 0.0
