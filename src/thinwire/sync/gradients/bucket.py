@@ -168,9 +168,7 @@ class LowRankBucket:
         with self._in_float32():
             for tiles, own in zip(self._tiles, self._by_stack(numbers[None]), strict=True):
                 tiles.encode(self.u, own[:, 0], random)
-        zeros = self._zeros()
-        encode = kernels.active(self.u.device).encode_gradient
-        body = encode(numbers, zeros, zeros, FACTOR_BITS, 1.0)
+        body = self._quantize(numbers)
         if dense_body is None:
             return body
         dense_codes, dense_scales = sections_of(dense_body, FACTOR_BITS)
@@ -184,13 +182,20 @@ class LowRankBucket:
         blocks = range(self._dense.blocks, self.blocks)
         numbers = host.empty(len(bodies) * BLOCK * len(blocks), device=self.u.device)
         numbers = numbers.view(len(bodies), -1)
-        apply = kernels.active(self.u.device).apply_gradients
         for body, row in zip(bodies, numbers, strict=True):
-            own = torch.cat(sections_of(body, FACTOR_BITS, blocks))
-            zeros = self._zeros()  # The call overwrites them.
-            apply((row, zeros, zeros), [own], FACTOR_BITS, -1, 1.0, self.codec.never)
+            self._dequantize(torch.cat(sections_of(body, FACTOR_BITS, blocks)), row)
         stacks = zip(self._tiles, self._by_stack(numbers), strict=True)
         return [(tiles, tiles.decode(own)) for tiles, own in stacks]
+
+    def _quantize(self, numbers: Tensor) -> Tensor:
+        zeros = self._zeros()
+        encode = kernels.active(self.u.device).encode_gradient
+        return encode(numbers, zeros, zeros, FACTOR_BITS, 1.0)
+
+    def _dequantize(self, body: Tensor, numbers: Tensor) -> None:
+        zeros = self._zeros()  # The call overwrites them.
+        apply = kernels.active(self.u.device).apply_gradients
+        apply((numbers, zeros, zeros), [body], FACTOR_BITS, -1, 1.0, self.codec.never)
 
     def _by_stack(self, numbers: Tensor) -> list[Tensor]:
         """Returns each stack's view (tiles, machines, tile_numbers) of (machines, all numbers)."""

@@ -43,12 +43,17 @@ def test_a_part_runs_and_finds_nothing_wrong_here(name: str) -> None:
 @pytest.mark.exhaustive
 def test_parts_of_two_ranks_end_in_equal_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(os.environ, "TRITON_INTERPRET", "1")
+    rounds_of_rows = {
+        "mixed": [None] * 2,
+        "overlap": [None] * 2,
+        "full_card": [None] * 3,  # Rank 0 reports its memory, and each rank its end.
+        "rounds": ["0", "1", "settled"],
+    }
     for part in PARTS:
-        if part.name in ("mixed", "overlap", "full_card", "rounds"):
+        if part.name in rounds_of_rows:
             found = gpu.run(part, SMALL, 400)
             assert found["ok"], found
-            rounds = [row.get("round") for row in found["rows"]]
-            assert rounds == ([None] * 2 if part.name != "rounds" else ["0", "1", "settled"])
+            assert [row.get("round") for row in found["rows"]] == rounds_of_rows[part.name]
 
 
 def hangs(rank: int, N: int, args: dict[str, Any], say: Any) -> None:

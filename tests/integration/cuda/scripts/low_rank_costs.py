@@ -1,6 +1,8 @@
-"""Counts what an exchange between two members asks of a card, for models of two depths."""
+"""Counts what an exchange with a member on the host asks of a card, for models of two depths."""
 
 from __future__ import annotations
+
+import gc
 
 import torch
 from common import parser, report
@@ -13,22 +15,33 @@ from thinwire.sync.reducer.mean import GradientMean
 
 def costs(layers: int, bits: float) -> dict[str, int]:
     means = []
-    for _ in range(2):
+    for device in ("cuda", "cpu"):
         blocks = (nn.Sequential(nn.Linear(128, 256), nn.Linear(256, 128)) for _ in range(layers))
-        model = nn.ModuleList([nn.Embedding(2176, 16), *blocks]).cuda()
+        model = nn.ModuleList([nn.Embedding(2176, 16), *blocks]).to(device)
         for p in model.parameters():
             p.grad = torch.randn_like(p)
         means.append(GradientMean(list(model.parameters()), modules=[model]))
     Exchange(means, bits).run()
+    gc.collect()
     torch.cuda.reset_peak_memory_stats()
+    held = torch.cuda.memory_allocated()
     launches, synchronizations = mock.launches.total(), mock.synchronizations()
     Exchange(means, bits).run()
-    return {
+    found = {
         "launches": mock.launches.total() - launches,
         "synchronizations": mock.synchronizations() - synchronizations,
-        "peak_bytes": torch.cuda.max_memory_allocated() - torch.cuda.memory_allocated(),
+        "peak_bytes": torch.cuda.max_memory_allocated() - held,
     }
+    assert means[0].codec.sizes.cpu().equal(means[1].codec.sizes)
+    return found
 
 
 asked = parser().parse_args()
-report(asked.out, 0, shallow=costs(24, 1), deep=costs(48, 1), dense=costs(48, 4))
+report(
+    asked.out,
+    0,
+    shallow=costs(24, 0.5),
+    deep=costs(48, 0.5),
+    dense=costs(48, 4),
+    one_bit=costs(48, 1),
+)
