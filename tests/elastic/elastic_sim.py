@@ -362,6 +362,8 @@ class Group:
 class Share:
     """An outer step along a share of the direction; the test's own."""
 
+    shapes = False
+
     def __init__(self, outer: Any, share: float) -> None:
         self.outer, self.share = outer, share
 

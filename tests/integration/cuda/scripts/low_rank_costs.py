@@ -37,11 +37,4 @@ def costs(layers: int, bits: float) -> dict[str, int]:
 
 
 asked = parser().parse_args()
-report(
-    asked.out,
-    0,
-    shallow=costs(24, 0.5),
-    deep=costs(48, 0.5),
-    dense=costs(48, 4),
-    one_bit=costs(48, 1),
-)
+report(asked.out, 0, shallow=costs(24, 0.5), deep=costs(48, 0.5), dense=costs(48, 4))
