@@ -1,4 +1,4 @@
-"""Two more recipes for the gradient codec: a wide model, and a regression that needs precision."""
+"""Further recipes for the gradient codec: a wide model, and two jobs that lose below 2 bits."""
 
 from __future__ import annotations
 
@@ -66,3 +66,24 @@ def siren() -> Recipe:
         return {"loss": torch.tensor(jobs.score(model, data))}
 
     return Recipe(job_models.siren, optimizer, range(samples), 64, 8, loss, score, clip=None)
+
+
+def thin() -> Recipe:
+    """Two layers with a side of 8 learn by SGD with momentum, at a rate near its limit."""
+    samples = 4000
+    x = torch.randn(samples + 1000, 8, generator=torch.Generator().manual_seed(0))
+    y = x.roll(1, 1).sin()
+
+    def model() -> nn.Module:
+        return job_models.perceptron(8, 256, 8, activation=nn.Tanh)
+
+    def optimizer(model: nn.Module) -> torch.optim.Optimizer:
+        return torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+
+    def loss(model: nn.Module, at: Sequence[int]) -> Tensor:
+        return model(x[at], y[at])
+
+    def score(model: nn.Module) -> Scores:
+        return {"loss": model(x[samples:], y[samples:])}
+
+    return Recipe(model, optimizer, range(samples), 24, 1, loss, score, clip=None)

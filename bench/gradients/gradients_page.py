@@ -20,7 +20,11 @@ RATE = 100e6
 FLOAT16_HOOK = "torch's float16 hook"
 GRADIENT_HOOK = "gradient hook"
 TOP_K = "top-k"
-FURTHER_JOBS = {"distilbert": "DistilBERT on half of Banking77", "siren": "SIREN, a regression"}
+FURTHER_JOBS = {
+    "distilbert": "DistilBERT on half of Banking77",
+    "siren": "SIREN, a regression",
+    "thin": "two thin layers, SGD at a high rate",
+}
 """These had no part in the design of the codec, or are known to lose."""
 LABELS = {job: label.removesuffix(r"\*") for job, label in JOBS.items()} | FURTHER_JOBS
 

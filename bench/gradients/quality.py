@@ -114,6 +114,7 @@ def main() -> None:
     makers = recipes(asked.text, asked.cifar) | {
         "distilbert": partial(further_jobs.distilbert, asked.text),
         "siren": further_jobs.siren,
+        "thin": further_jobs.thin,
     }
     known = {name: cache(make) for name, make in makers.items()}
     widths = [checked_width("--bits", bits) for bits in asked.bits]

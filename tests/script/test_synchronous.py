@@ -117,6 +117,17 @@ def test_buckets_are_sent_during_the_backward_pass(run) -> None:
     assert run.distance(0, 1) < 0.02
 
 
+def test_a_slow_link_gets_low_rank_gradients_down_to_the_highest_minimum(run) -> None:
+    run.style = "wide"
+    run.steps = 16
+    options = "--sync gradients --speed 1 --max-bandwidth 4mbit --min-bits"
+    _, logs = run.together(f"{options} 0.25", f"{options} 1")
+    assert all(re.search(r"(with 1-bit gradients|now have 1 bit,).* low-rank", log) for log in logs)
+    assert not any(re.search(r"0\.2?5.bit", log) for log in logs), logs
+    assert warnings_in(logs) == set(), logs
+    assert 0 < run.distance(0, 1) < 0.3
+
+
 def test_unequal_shares_are_weighted_and_a_drift_is_repaired(run) -> None:
     run.style = "drifts"
     outputs, logs = run.together("--sync gradients --speed 3", "--speed 1")

@@ -400,7 +400,10 @@ def test_the_store_of_a_long_run_stays_bounded_and_slow_machines_add_less(tmp_pa
         ("1gbit", "gradients", 4),
         ("150mbit", "gradients", 4),
         ("50mbit", "gradients", 2),
-        ("20mbit", "updates", 2),
+        ("20mbit", "gradients", 1),
+        ("10mbit", "gradients", 0.5),
+        ("3mbit", "updates", 0.5),
+        ("20mbit --min-bits 2", "updates", 2),
     ],
 )
 def test_a_plan_through_a_listener_says_which_steps_the_run_would_take(

@@ -18,6 +18,7 @@ from thinwire.algorithm.default_method import (
 )
 from thinwire.coordination.plans import planner, ratio, slowdown, streak
 from thinwire.sync.costs import choice, link
+from thinwire.sync.gradients import layout, tiles, widths
 from thinwire.sync.group import quorum
 from thinwire.sync.membership import review, verdict
 from thinwire.sync.reducer import buckets, skips
@@ -55,6 +56,15 @@ QUOTED = {
         f" {100 * (1 - ratio.EQUAL_IF_ESTIMATED):g}% in an estimate",
         f" {100 * (1 - ratio.EQUAL_IF_MEASURED):g}% in a measurement",
         f"or {1000 * ratio.NOISE_SECONDS:g} ms per step",
+    ],
+    "concepts/low-rank-gradients": [
+        f"down to {choice.DEFAULT_MIN_BITS} bits",
+        f"with {widths.FACTOR_BITS} bits per number",
+        f"at least {layout.MIN_TABLE_ROWS:,} rows",
+        f"a side below {layout.MIN_SIDE} |",
+        f"about {layout.TILE_ROWS:,} rows",
+        f"a rank of up to {tiles.MAX_CHEAP_RANK}",
+        f"The first {widths.DENSE_STEPS} steps",
     ],
     "concepts/synchronous-steps": [
         f"over {100 * (choice.MIN_GAIN - 1):g}% longer than a local step",

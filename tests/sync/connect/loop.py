@@ -4,6 +4,7 @@
 
 Its twelfth step waits until so many machines are there as TEST_AWAITS says, or a file "go" is.
 With TEST_DIES, the process is killed in that step of its own, amid its share.
+With TEST_SLOW_LINK, a group begins with the fewest bits that it may take.
 """
 
 import os
@@ -17,6 +18,7 @@ from thinwire.algorithm.waits import Wait
 from thinwire.sync.connect.replica import LoopReplica
 from thinwire.sync.connect.session import Session
 from thinwire.sync.costs.choice import StepCosts
+from thinwire.sync.membership import leader
 
 
 def install(awaits: int = 0, dies: int = 0) -> None:
@@ -49,5 +51,7 @@ def install(awaits: int = 0, dies: int = 0) -> None:
 
 if __name__ == "__main__":
     install(int(os.environ.get("TEST_AWAITS", "0")), int(os.environ.get("TEST_DIES", "0")))
+    if "TEST_SLOW_LINK" in os.environ:
+        leader.best_bits = lambda costs, may_be_local: costs.min_bits
     sys.argv = sys.argv[1:]
     runpy.run_path(sys.argv[0], run_name="__main__")

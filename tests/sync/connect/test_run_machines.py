@@ -22,15 +22,17 @@ import os, sys, torch, thinwire as tw
 from torch import nn
 
 torch.manual_seed(0)
-x = torch.randn(200, 8)
+features = int(os.environ.get("FEATURES", 8))
+x = torch.randn(200, features)
 data = torch.utils.data.TensorDataset(x, x.roll(1, 1).sin(), (x[:, 0] > -0.5).long())
 loader = torch.utils.data.DataLoader(data, 24, shuffle=True)
 width = int(os.environ.get("WIDTH", 32))
-model = nn.Sequential(nn.Linear(8, width), nn.Tanh(), nn.Linear(width, 8))
+model = nn.Sequential(nn.Linear(features, width), nn.Tanh(), nn.Linear(width, features))
 optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
 scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.8)
 scaler = torch.amp.GradScaler("cpu", enabled="SCALED" in os.environ)
-with tw.connect(model, optimizer, scheduler, scaler, listen=os.environ.get("LISTEN")) as run:
+options = {"listen": os.environ.get("LISTEN"), "min_bits": 1}
+with tw.connect(model, optimizer, scheduler, scaler, **options) as run:
     for epoch in run.epochs(6):
         print("epoch", epoch)
         for x, y, mask in run.batches(loader):
@@ -137,6 +139,19 @@ def test_a_loader_and_a_weight_give_the_same_under_thinwire_run(machines) -> Non
     assert {machine for _, machine in first["who"]} == {0, 1}
     assert "epoch 0" not in machines.log("second")
     assert "]\n" not in machines.log("first") + machines.log("second")
+
+
+def test_low_rank_gradients_outlast_a_join_a_death_and_a_loss_scale(machines) -> None:
+    shared = {"FEATURES": 64, "WIDTH": 256, "TEST_SLOW_LINK": 1}
+    machines.start("alone", machines.loader, **shared)
+    machines.start("first", machines.loader, LISTEN=machines.address, TEST_AWAITS=3, **shared)
+    machines.join("second", machines.loader, SCALED=1, **shared)
+    machines.join("killed", machines.loader, TEST_DIES=25, **shared)
+    alone, first, second = map(machines.saved, ("alone", "first", "second"))
+    assert "with 1-bit gradients" in machines.log("first")
+    assert apart(first["model"], second["model"]) == 0
+    assert first["loss"] == pytest.approx(alone["loss"], rel=0.05)
+    assert "machines-differ" not in machines.log("first")
 
 
 def test_another_model_is_refused_and_the_first_computes_the_plain_bits(machines) -> None:

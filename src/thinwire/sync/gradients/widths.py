@@ -21,7 +21,8 @@ DENSE_STEPS = 4
 rows and columns, and give Adam its first moments."""
 LOW_RANK_COST = (
     "Matrices are sent as low-rank factors, which can raise the final loss by a few percent, and "
-    "by more in precise regression. To rule that out, give --min-bits 2, or min_bits=2 to connect()"
+    "by far more in precise regression or with SGD at a high learning rate. A minimum of 2 bits "
+    "(--min-bits 2) rules that out"
 )
 """What the log and `thinwire plan` say of a low-rank width."""
 
