@@ -74,6 +74,18 @@ def test_a_script_may_import_a_private_module_before_torch() -> None:
     assert (done.stdout.strip(), done.returncode) == ("True", 0), done.stderr
 
 
+def test_torch_is_patched_after_a_private_module_has_failed(tmp_path: Path) -> None:
+    (tmp_path / "broken.py").write_text("import torch\nraise ImportError('broken')\n")
+    done = python(
+        "import sys, thinwire.base\n"
+        f"thinwire.base.__path__.append({str(tmp_path)!r})\n"
+        "try: import thinwire.base.broken\n"
+        "except ImportError as error: print(error)\n"
+        "print('thinwire.script.libraries.torch' in sys.modules)"
+    )
+    assert (done.stdout.split(), done.returncode) == (["broken", "True"], 0), done.stderr
+
+
 def test_a_scripts_own_logging_hides_no_line() -> None:
     code = "import logging; logging.basicConfig(); from thinwire.base import log; log.show_log()"
     assert python(f"{code}; log.LOG.info('saved')").stderr == "INFO:thinwire:saved\n"

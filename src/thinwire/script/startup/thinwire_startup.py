@@ -64,12 +64,18 @@ class AfterImport:
         if name in AWAITED:
             original_exec(module)
             cls._unpatched.append((name, module))
-        else:
-            cls._executing = name
-            try:
-                original_exec(module)
-            finally:
-                cls._executing = ""
+            cls._patch_unless_deferred()
+            return
+        cls._executing = name
+        try:
+            original_exec(module)
+        finally:
+            # The script may catch the module's error, and torch is not imported a second time.
+            cls._executing = ""
+            cls._patch_unless_deferred()
+
+    @classmethod
+    def _patch_unless_deferred(cls) -> None:
         # A public module, such as `thinwire.huggingface`, must find torch patched.
         is_private = cls._executing.count(".") > 1
         while cls._unpatched and not is_private:
