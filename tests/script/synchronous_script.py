@@ -31,6 +31,8 @@ if style == "wide":  # Its gradient has two buckets.
     send = Reduction.send_bucket
     Reduction.send_bucket = lambda *a, **k: print("early:", in_backward()) or send(*a, **k)
 model = nn.Sequential(nn.Linear(16, 32), middle, nn.Tanh(), nn.Linear(32, 4))
+if style == "sparse":  # An embedding with sparse gradients makes the run choose local steps.
+    model[0].table = nn.Embedding(2, 2, sparse=True).requires_grad_(False)
 first = {name: each.clone() for name, each in model.state_dict().items()}
 
 

@@ -345,12 +345,14 @@ def test_a_choice_that_cannot_work_is_refused_at_once(machines, options, says) -
 
 @pytest.mark.exhaustive
 def test_local_steps_that_are_slower_than_one_machine_drop_a_machine(run) -> None:
-    run.steps = 330
+    run.style = "sparse"
+    run.steps = 400
     Path("parts_are_slow").touch()
-    outputs, logs = run.together("--H 8", "--H 8")
+    outputs, logs = run.together()
+    assert "missing-checkpoint" not in warnings_in(logs), logs
     assert all("Machine 0 trains on alone" in " ".join(log.split()) for log in logs), logs
     assert "this machine stands by" in logs[1]
-    assert "1 times the 7,920 of the loader" in " ".join(logs[0].split()), logs
+    assert "1 times the 9,600 of the loader" in " ".join(logs[0].split()), logs
     assert samples_in(outputs[0]) > 1.1 * 12 * run.steps
     first, second = (flat(torch.load(f"machine-{number}.pt")["last"]) for number in (0, 1))
     assert first.equal(second)

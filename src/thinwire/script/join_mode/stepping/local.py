@@ -11,7 +11,6 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from thinwire.base.command import command_options
 from thinwire.base.heap import Wrapper
 from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
@@ -49,6 +48,7 @@ from thinwire.script.join_mode.synchronous.support import (
     has_listener,
     log_local_steps,
     refuse_if_asked,
+    why_command_is_local,
 )
 from thinwire.script.join_mode.watch.activity import SavedPosition
 from thinwire.script.join_mode.watch.train_mode import TrainModeWatch
@@ -266,7 +266,7 @@ class LocalStepping(Stepping):
     def _may_drop_machines(self) -> bool:
         # A machine stands by in one optimizer's round, so another one's rounds would wait for it.
         optimizers = len(self._follower.rounds) + len(self._follower.plain)
-        return optimizers < 2 and not command_options()["join"].get("sync")
+        return optimizers < 2 and not why_command_is_local()
 
     def _stepped(self, rounds: ScriptRounds) -> None:
         self._roster.stepped()
