@@ -1,19 +1,29 @@
 """A run with local steps that is slower than one machine drops machines, and tries them again."""
 
+import re
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from dataclasses import replace
 
 import pytest
 
+from tests.integration.simulator import script
 from tests.integration.simulator.cluster import Cluster, play
 from tests.integration.simulator.invariants import check
 from tests.integration.simulator.scenario import Fault, Hardware, Scenario
 from tests.integration.simulator.test_split_windows import assert_each_sample_is_taken_once, said
+from thinwire.cli.join.model_request import request_own_models
+from thinwire.cli.join.registry import Registry
 from thinwire.coordination.plans import slowdown
 from thinwire.coordination.plans.plan import FEWER
+from thinwire.local_steps.join_protocol.rounds.environment import Environment
 
 pytestmark = pytest.mark.slow
 SLOW_CODING = Hardware(200, 1.0, coding_seconds=7.0)
 """Eight halves of a step and a round take 11 s, and eight whole steps 8 s."""
+SLOW_LINK = replace(SLOW_CODING, mbit=1.5)
+"""The model takes more than 40 s."""
+LIMIT = 5000
 
 
 def run_of(*machines: Hardware, steps: int, may_drop: bool = True, **more) -> Cluster:
@@ -30,6 +40,47 @@ def seconds_of(cluster: Cluster, machine: int = 0) -> float:
 def assert_one_model(cluster: Cluster) -> None:
     saved = [machine.scripts[-1].saved["trained"] for machine in cluster.machines]
     assert all(each.equal(cluster.export()["trained"]) for each in saved)
+
+
+@contextmanager
+def run_until_unpublished(hardware: Hardware, steps: int = 400, **more) -> Iterator[Cluster]:
+    """Yields a run in which machine 0 has taken 40 steps since the other machine was dropped."""
+    scenario = Scenario(2e6, (hardware, hardware), steps, window=6, H=8, may_drop=True, **more)
+    with closing(Cluster(scenario)) as cluster:
+        run_until(cluster, lambda: said(cluster, "stands by while machine 0 trains"))
+        cluster.run(cluster.scheduler.now + 40)
+        assert trainer_of(cluster).protocol.state.unpublished_step > stored_step(cluster) + 24
+        yield cluster
+
+
+def run_until(cluster: Cluster, is_reached) -> None:
+    for second in range(int(cluster.scheduler.now) + 1, LIMIT):
+        cluster.run(second)
+        if is_reached():
+            return
+    raise AssertionError(str(cluster.timeline))
+
+
+def trainer_of(cluster: Cluster) -> script.Script:
+    return cluster.machines[0].scripts[-1]
+
+
+def stored_step(cluster: Cluster) -> int:
+    """Returns the steps in the run's last manifest."""
+    return cluster.decided[max(cluster.decided)][-1].manifest.front[1]
+
+
+def has_stored_model(cluster: Cluster) -> bool:
+    """Returns whether the store has a checkpoint of the model that was published last."""
+    base = cluster.decided[max(cluster.decided)][-1].manifest.base
+    return bool(base) and any(int(name) >= base for name in cluster.store.names("state"))
+
+
+def registry_of(cluster: Cluster, process=None) -> Registry:
+    store = cluster.store
+    registry = Registry(store) if process is None else Registry(store, None, process)
+    registry.seed = registry.find()
+    return registry
 
 
 def test_one_machine_trains_on_at_its_own_speed_and_the_other_is_tried_again() -> None:
@@ -57,6 +108,85 @@ def test_a_run_with_sync_updates_only_warns() -> None:
     cluster = run_of(SLOW_CODING, SLOW_CODING, steps=120, may_drop=False)
     assert said(cluster, "All machines train on") == 2
     assert len(cluster.machines[0].scripts[-1].windows.plans) == 1 + cluster.scenario.is_elastic
+
+
+def test_a_run_without_heartbeats_only_warns(monkeypatch) -> None:
+    monkeypatch.setattr(script, "Environment", lambda **k: Environment(**k | {"channel": None}))
+    cluster = run_of(SLOW_CODING, SLOW_CODING, steps=120, is_elastic=False)
+    assert said(cluster, "All machines train on") == 2
+    assert_each_sample_is_taken_once(cluster)
+
+
+@pytest.mark.parametrize(("hardware", "listener"), [(SLOW_CODING, 0), (SLOW_LINK, None)])
+def test_an_export_gets_the_model_of_the_machine_that_trains(hardware, listener) -> None:
+    with run_until_unpublished(hardware, listener=listener) as cluster:
+        step = trainer_of(cluster).step
+        process = cluster.machines[1].new_process("export")
+
+        def export() -> None:
+            request_own_models(registry_of(cluster, process))
+            process.kill()
+
+        process.start_thread(export, "main")
+        run_until(cluster, lambda: not process.is_alive)
+        assert stored_step(cluster) >= step
+        assert has_stored_model(cluster), str(cluster.timeline)
+
+
+@pytest.mark.parametrize("listener", [1, None])
+def test_the_trained_model_crosses_a_slow_link_at_the_end(listener) -> None:
+    cluster = run_of(SLOW_LINK, SLOW_LINK, steps=160, listener=listener, is_elastic=False)
+    assert said(cluster, "stands by while machine 0 trains") == 1
+    assert has_stored_model(cluster), str(cluster.timeline)
+    assert_each_sample_is_taken_once(cluster)
+    assert_one_model(cluster)
+
+
+@pytest.mark.parametrize(("hardware", "listener"), [(SLOW_CODING, 0), (SLOW_LINK, 1)])
+def test_a_stop_during_an_evaluation_keeps_the_steps_since_the_drop(hardware, listener) -> None:
+    with run_until_unpublished(hardware, listener=listener, handles_sigterm=False) as cluster:
+        cluster.machines[0]._strike(Fault("hang", 0, step=0, seconds=120))
+        cluster.run(cluster.scheduler.now + 60)
+        step = trainer_of(cluster).step
+        registry_of(cluster).ask_to_stop()
+        cluster.run(LIMIT)
+        assert cluster.is_done
+        assert stored_step(cluster) >= step, str(cluster.timeline)
+        assert has_stored_model(cluster), str(cluster.timeline)
+
+
+@pytest.mark.parametrize(
+    ("hardware", "listener"), [(SLOW_CODING, 0), (SLOW_LINK, 1), (SLOW_LINK, None)]
+)
+def test_a_script_that_exits_after_a_signal_publishes_its_model(hardware, listener) -> None:
+    with run_until_unpublished(hardware, steps=200, listener=listener) as cluster:
+        trainer = trainer_of(cluster)
+        cluster.machines[0]._strike(Fault("SIGTERM", 0, step=0, seconds=30))
+        run_until(cluster, lambda: trainer.exited_at)
+        assert stored_step(cluster) == trainer.step, str(cluster.timeline)
+        assert has_stored_model(cluster), str(cluster.timeline)
+        cluster.run(LIMIT)
+    check(cluster)
+    assert "missing-checkpoint" not in cluster.timeline.warnings(), str(cluster.timeline)
+    assert_one_model(cluster)
+
+
+@pytest.mark.parametrize("listener", [0, 1])
+def test_a_takeover_names_the_steps_that_are_lost(listener) -> None:
+    with run_until_unpublished(SLOW_CODING, steps=160, listener=listener) as cluster:
+        lost = trainer_of(cluster).step - stored_step(cluster)
+        cluster.machines[0]._strike(Fault("departure", 0, step=0))
+        cluster.run(LIMIT)
+    (repeated,) = re.findall(r"repeats (\d+) steps", str(cluster.timeline))
+    assert lost - 16 <= int(repeated) <= lost  # A heartbeat names the last round's step.
+    assert cluster.machines[1].scripts[-1].saved
+
+
+def test_a_machine_whose_model_is_not_kept_at_its_end_warns() -> None:
+    with run_until_unpublished(SLOW_CODING, steps=160, listener=None) as cluster:
+        cluster.machines[0].arm(Fault("pause", 0, step=154, seconds=600))
+        cluster.run(LIMIT)
+    assert "different-weights" in cluster.timeline.warnings("machine 0"), str(cluster.timeline)
 
 
 def test_a_run_that_gains_keeps_its_machines() -> None:

@@ -49,7 +49,7 @@ class Heartbeat:
         waiting: the share of the time in which it has recently waited for rounds.
         waited: the seconds for which it has waited for rounds since this start.
         first_step, holds, has_rounds, idle_at, listens, is_transferring: see `Peer`.
-        transfer, upload, H, left_out, trains, alone, behind: see `Status`.
+        transfer, upload, H, left_out, trains, alone, unpublished_step, behind: see `Status`.
         shares: if steps are split, the last changes of its fraction of a step, each with its step.
         since_step, since_round: the seconds since its script's last step and round; -1 for none.
         is_hung: see `HangWatch`.
@@ -92,6 +92,7 @@ class Heartbeat:
     received: int = 0
     trains: list[str] = field(default_factory=list)
     alone: list[str] = field(default_factory=list)
+    unpublished_step: int = 0
     shares: list[list[float]] = field(default_factory=list)
     behind: int = 0
     exchange: list[Any] = field(default_factory=list)
@@ -117,7 +118,8 @@ class Heartbeat:
         """What the other machines must learn at once when it changes."""
         script = (self.first_step, self.holds, self.has_rounds, self.idle_at, self.is_hung)
         link = (self.is_transferring, self.transfer[:3], bool(self.upload))
-        return self.state, self.reason, script, link, self.trains, self.alone, self.may_replace
+        models = (self.trains, self.alone, bool(self.unpublished_step))
+        return self.state, self.reason, script, link, models, self.may_replace
 
     def to_bytes(self) -> bytes:
         """Returns what `read` takes."""

@@ -115,6 +115,7 @@ class Meter:
             holds=status.holds,
             trains=status.trains,
             alone=status.alone,
+            unpublished_step=status.unpublished_step,
             shares=shares,
             has_rounds=status.rounds > 0,
             idle_at=status.step if is_idle else 0,

@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 from thinwire.base.log import LOG, show_log
 from thinwire.base.store import Store
+from thinwire.base.warning import log_warning
 from thinwire.cli.join import registry as timing
 from thinwire.cli.join.heartbeat import Heartbeat
 from thinwire.cli.join.registry import HEARTBEATS, STATES, WANTED, Registry
@@ -23,7 +24,7 @@ LINE_INTERVAL = 30.0
 def request_own_models(registry: Registry) -> None:
     """Returns once the machines without rounds have stored their model.
 
-    Those train alone, or take synchronous steps.
+    Those train alone, train while the other machines stand by, or take synchronous steps.
 
     Raises:
         ConfigError: the most advanced one has ended while it was alone.
@@ -33,7 +34,8 @@ def request_own_models(registry: Registry) -> None:
         return {n for n in registry.call(lambda: registry.store.names(STATES)) if "-" not in n}
 
     def lacks_rounds(heartbeat: Heartbeat) -> bool:
-        return bool(heartbeat.trains) and (bool(heartbeat.alone) or not heartbeat.holds)
+        has_own_model = bool(heartbeat.alone or heartbeat.unpublished_step)
+        return bool(heartbeat.trains) and (has_own_model or not heartbeat.holds)
 
     before = states()
 
@@ -58,7 +60,15 @@ def request_own_models(registry: Registry) -> None:
             return
     heartbeats = registry.heartbeats()
     front = max(heartbeats, key=lambda machine: heartbeats[machine].step, default=None)
-    if front is None or "" not in heartbeats[front].alone:
+    if front is None:
+        return
+    if heartbeats[front].unpublished_step and heartbeats[front].state != "training":
+        log_warning(
+            "missing-checkpoint",
+            "machine %d has not stored its model of step %d, so this command writes an earlier one",
+            front, heartbeats[front].unpublished_step,
+        )  # fmt: skip
+    if "" not in heartbeats[front].alone:
         return
     # A script may take a few steps between `thinwire stop` and its end.
     stored = max((int(name.partition(".")[0]) for name in states()), default=-1)

@@ -86,7 +86,8 @@ class Shutdown:
         # A script that is in no round now has nothing that a last one would wait for.
         has_model = status.holds or (status.trains and status.taken)
         # Without rounds, only its next step stores what it has trained.
-        is_idle = own.idle_at > 0 and status.rounds > 1
+        # While the other machines stand by, only its next round does.
+        is_idle = own.idle_at > 0 and status.rounds > 1 and not status.unpublished_step
         has_round = bool(has_model) and not (is_halted or is_idle)
         is_stepping = self._steps_seen < status.taken <= self._steps_at_request + MAX_STEPS_TO_ROUND
         self._steps_seen = status.taken

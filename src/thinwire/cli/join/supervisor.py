@@ -335,6 +335,7 @@ class Supervisor:
                 trains=tuple(heartbeat.trains),
                 alone=tuple(heartbeat.alone),
                 is_hung=heartbeat.is_hung,
+                unpublished_step=heartbeat.unpublished_step,
             )
         is_wanted = WANTED in registry.names
         view = ClusterView(peers, registry.stop, self._store_was_lost, wants_model=is_wanted)

@@ -138,7 +138,7 @@ class Peer(NamedTuple):
         is_transferring: whether a call of its rounds has been moving bytes for a while.
         transfer: the progress of that, if it is known.
         uploads: whether it stores the model in the background.
-        trains, alone: see `Status`.
+        trains, alone, unpublished_step: see `Status`.
         is_hung: whether its script has made no progress for minutes.
     """
 
@@ -157,6 +157,7 @@ class Peer(NamedTuple):
     trains: tuple[str, ...] = ()
     alone: tuple[str, ...] = ()
     is_hung: bool = False
+    unpublished_step: int = 0
 
 
 class ClusterView(NamedTuple):
@@ -167,7 +168,7 @@ class ClusterView(NamedTuple):
         stop: whether `thinwire stop` was called.
         store_was_lost: whether the store has lost the run, and has its name again.
         is_connected: False while the store does not answer, and the rest is out of date.
-        wants_model: whether `thinwire export` waits for a machine that trains alone.
+        wants_model: whether `thinwire export` waits for a model that the store lacks.
     """
 
     peers: dict[int, Peer]
@@ -204,6 +205,8 @@ class Status:
         left_out: the share of the data so far that machines which were away have not trained on.
         trains: if steps are split, the folder of each optimizer that trains or is about to.
         alone: those of them whose newest model is on this machine only.
+        unpublished_step: while the run has dropped all other machines and the store lacks this
+            machine's model, the steps in that model; else 0.
         share: the fraction of each step that it computes; -1 unless steps are split.
         behind: the steps by which the run is ahead of it.
         exchange: an `ExchangeStatus`; empty unless it takes synchronous steps with others.
@@ -232,6 +235,7 @@ class Status:
     left_out: float = 0.0
     trains: list[str] = field(default_factory=list)
     alone: list[str] = field(default_factory=list)
+    unpublished_step: int = 0
     share: float = -1.0
     behind: int = 0
     exchange: Sequence[float] = ()

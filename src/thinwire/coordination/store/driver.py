@@ -80,17 +80,18 @@ def followed_steps(N: int) -> Follow:
 class _StopDeadline:
     """The time at which one coroutine must end, once its machine was told to stop."""
 
-    def __init__(self, launcher: Signals, system: System) -> None:
+    def __init__(self, launcher: Signals, system: System, grace: Callable[[], float]) -> None:
         self._launcher = launcher
         self._system = system
-        self._deadline = math.inf
+        self._grace = grace
+        self._stopping_since = math.inf
 
     def seconds_left(self) -> float:
         """Returns infinity while the machine has not been told to stop."""
         now = self._system.monotonic()
         if self._launcher.is_stopping():
-            self._deadline = min(self._deadline, now + STOP_GRACE)
-        return self._deadline - now
+            self._stopping_since = min(self._stopping_since, now)
+        return self._stopping_since + self._grace() - now
 
     def wait(self, event: Event | None, timeout: float, unless: Callable[[], bool]) -> bool:
         """Like `System.wait`, but ends at the deadline."""
@@ -117,6 +118,7 @@ class Driver:
         has_joined: whether the worker has joined. Until then a refused call is not retried.
         offline_after: the seconds of failures after which a call ends with `Offline`.
         is_offline: whether every call does so at once.
+        stop_grace: the seconds that a coroutine may still take once its machine was told to stop.
         failed: whether the last call has ended with an error.
         outages: how often the store has answered again after it had failed.
         on_transfer: is told when a call begins that may move many bytes, and when it ends or fails.
@@ -131,6 +133,7 @@ class Driver:
         self.has_joined = False
         self.offline_after = math.inf
         self.is_offline = False
+        self.stop_grace = STOP_GRACE
         self.failed = False
         self.outages = 0
         self.on_transfer: Callable[[bool], None] = lambda is_moving: None
@@ -153,7 +156,7 @@ class Driver:
             raise Stopped("Python is shutting down")
         answer_to: Callable[[StoreOp], Any] = self._answer
         if self._launcher is not None:
-            deadline = _StopDeadline(self._launcher, self.system)
+            deadline = _StopDeadline(self._launcher, self.system, lambda: self.stop_grace)
             answer_to = partial(self._answer_unless_stopped, self._launcher, deadline)
         try:
             request = next(coroutine)

@@ -78,20 +78,26 @@ class ModelProvider:
         yield from self._store_frozen_if_missing(worker)
         return copy
 
-    def store_again(self, worker: Worker, last: RoundManifest | None) -> StoreCoroutine[ModelCopy]:
-        """Begins to store the model in a store that has lost the run; returns the copy."""
+    def store_again(
+        self, worker: Worker, last: RoundManifest | None, is_only_copy: bool = False
+    ) -> StoreCoroutine[ModelCopy]:
+        """Begins to store the model in a store whose rounds do not lead to it; returns the copy.
+
+        If it `is_only_copy`, all of the model is stored, however long that takes.
+        """
         # The rounds that lead on from any earlier checkpoint are lost.
         self.uploader.drop_unrequested()
-        copy = yield from self._store_checkpoint(worker, last)
+        copy = yield from self._store_checkpoint(worker, last, is_only_copy)
         yield from self._store_frozen_if_missing(worker)
         return copy
 
     def _store_checkpoint(
-        self, worker: Worker, last: RoundManifest | None
+        self, worker: Worker, last: RoundManifest | None, is_only_copy: bool = False
     ) -> StoreCoroutine[ModelCopy]:
         yield from self._checkpoints.store_beside(worker)
         copy = self._copy(worker, last)
-        self.uploader.add(Upload(copy, is_justified=self._is_local))
+        is_justified = self._is_local or is_only_copy
+        self.uploader.add(Upload(copy, is_justified, is_only_copy=is_only_copy))
         return copy
 
     def _store_frozen_if_missing(self, worker: Worker) -> StoreCoroutine[None]:

@@ -44,6 +44,8 @@ QUICK_SECONDS = 20.0
 """An upload that nobody needs yet continues only if all of it takes no longer."""
 MIN_MEASURED_SECONDS = 2.0
 """The speed of uploads counts as known after so many seconds of them."""
+STOP_UPLOAD_TIMEOUT = 300.0
+"""Seconds for which a machine that stops waits for the upload of a model that only it has."""
 MAX_FAILURES = 30
 """After so many failures in a row, which take ten minutes, an upload is given up."""
 
@@ -68,6 +70,7 @@ class Upload:
         is_dropped: whether a newer one replaces it.
         is_base: whether only the tensors that a request names are stored.
         is_whole: False if it lacks frozen tensors, which are offloaded here or have another dtype.
+        is_only_copy: whether no other machine has the model, so that the upload outlasts a stop.
         stored: the names of the objects that it has created.
     """
 
@@ -77,6 +80,7 @@ class Upload:
     is_dropped: bool = False
     is_base: bool = False
     is_whole: bool = True
+    is_only_copy: bool = False
     stored: list[str] = field(default_factory=list)
 
     @property
@@ -191,7 +195,7 @@ class Uploader:
         try:
             self._system.start_thread(self._work, "thinwire-upload")
         except RuntimeError:  # Python is shutting down.
-            self._only_quick = True
+            self._only_quick |= not upload.is_only_copy
             self._work()
 
     def attach(self, request: Request) -> bool:
@@ -269,7 +273,10 @@ class Uploader:
         while not self._is_stopped:
             before = self._meter.current
             try:
-                self._connect().drive(self._store(upload))
+                driver = self._connect()
+                if upload.is_only_copy:
+                    driver.stop_grace = STOP_UPLOAD_TIMEOUT
+                driver.drive(self._store(upload))
                 return
             except Stopped:
                 return

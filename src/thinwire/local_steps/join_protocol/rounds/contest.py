@@ -71,7 +71,14 @@ class ModelContest:
         while True:
             last = yield from self._run.model.downloader.last_manifest()
             theirs = most_advanced_of(last)
-            if theirs is not None and theirs.step >= own.step:
+            # An earlier try of this machine may have broken off after its manifest.
+            if theirs is not None and theirs.step >= own.step and theirs.rank != self._machine:
+                log_warning(
+                    "different-weights",
+                    "machine %d has taken over, and the run keeps its model of step %d. This "
+                    "machine's model of step %d differs from that. If this script ends here, get "
+                    "the run's model with `thinwire export`", theirs.rank, theirs.step, own.step,
+                )  # fmt: skip
                 return None
             if manifest := (yield from self._run.replace_model(state, own, last)):
                 return manifest

@@ -11,8 +11,7 @@ local_steps/store_rounds/rounds.py, and add:
 - waits that no timeout ends while bytes are moving (waits.py);
 - storing the run again if a new listener has replaced the one that had it (stored_run.py);
 - leaving the store, after which the machine trains alone, and later joins again (contest.py);
-- dropping machines while the run is slower than one machine (slowdown.py). They stand by. If one
-  machine is left, it posts no updates, and stores its whole model for the next try or at its end.
+- dropping machines while the run is slower than one machine (slowdown.py, dropped.py).
 
 The class touches no clock, socket or file. It is given an `Environment` with the store, the
 clock, the disk and the launcher. So tests/integration/simulator runs it unchanged, in virtual time.
@@ -20,7 +19,6 @@ clock, the disk and the launcher. So tests/integration/simulator runs it unchang
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -34,8 +32,7 @@ from thinwire.coordination.machine.channel import HALTED, RUNNING
 from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.machine.transfers import TransferMeter
 from thinwire.coordination.membership.arrival import ASSUMED_LINK
-from thinwire.coordination.membership.peers import Peers, at_work, catching_up
-from thinwire.coordination.membership.standby import stand_by
+from thinwire.coordination.membership.peers import catching_up
 from thinwire.coordination.membership.waits import OFFLINE_AFTER, TransferWaits
 from thinwire.coordination.plans.plan import FEWER, Plan, stored_plans
 from thinwire.coordination.plans.planner import Assignment
@@ -62,7 +59,9 @@ from thinwire.local_steps.join_protocol.model.provider import CHECKPOINT_INTERVA
 from thinwire.local_steps.join_protocol.model.requests import withdraw
 from thinwire.local_steps.join_protocol.model.room import Room
 from thinwire.local_steps.join_protocol.model.sync import ModelSync
+from thinwire.local_steps.join_protocol.model.upload import STOP_UPLOAD_TIMEOUT
 from thinwire.local_steps.join_protocol.rounds.contest import ModelContest
+from thinwire.local_steps.join_protocol.rounds.dropped import LoneTrainer, Standby
 from thinwire.local_steps.join_protocol.rounds.environment import Environment, MachineIncarnation
 from thinwire.local_steps.join_protocol.rounds.links import (
     agree_on_stages,
@@ -119,8 +118,6 @@ WAIT_WITHOUT_SHARE = 1800.0
 UNMEASURED_ROUNDS = 3
 UNMEASURED_SLOWDOWN = 3
 """The first rounds, before a plan fits the speeds, wait for a machine that is so much slower."""
-STOP_UPLOAD_TIMEOUT = 300.0
-"""Seconds for which the last round before a stop waits for a model that only this machine has."""
 MEETS_AGAIN = "If it meets the run again, the more advanced model is kept"
 STAYS_ALONE = "To meet the run again, start its command again once the store is back"
 
@@ -194,9 +191,6 @@ class JoinProtocol(StoreRounds):
         self._room = Room()
         self._round_began = Clock()
         self._outages_before_round = 0
-        # While it `keeps_updates`: the incarnations of the machines that stand by.
-        self._standing_by: set[tuple[int, int]] = set()
-        self._has_published = False
         self._total_with_others: int | None = None
         self._waits = TransferWaits(self.name, self.system)
         self._mesh = UpdateMesh(self.membership, driver, environment.network)
@@ -205,6 +199,7 @@ class JoinProtocol(StoreRounds):
         self._model: ModelSync
         self._stored: StoredRun
         self._contest: ModelContest
+        self._lone_trainer: LoneTrainer
         self._pacer: Pacer
 
     def __repr__(self) -> str:
@@ -305,6 +300,8 @@ class JoinProtocol(StoreRounds):
             self.system,
         )  # fmt: skip
         self._contest = ModelContest(self._stored)
+        uploader = model.provider.uploader
+        self._lone_trainer = LoneTrainer(membership, self._contest, uploader, self.driver)
         return bool(other_frozen)
 
     def _get_model(self, opened: OpenedRun, may_defer: bool = True) -> StoreCoroutine[None]:
@@ -356,14 +353,14 @@ class JoinProtocol(StoreRounds):
             self._site.give_up_round()
         else:
             incarnation = membership.identity.incarnation
-            # The last machine stores its model at its end, when other ranks may have exited.
-            may_drop = round.worker.site.size == 1 and self.may_drop()
+            may_drop = self._may_drop_machines()
             sender = Sender(incarnation, membership.view.stop, may_drop=may_drop)
             self.metadata = self.metadata._replace(sender=sender)
             yield from self._begin_round(round)
             paused = self._pacer.baseline.paused
             self._round_began = Clock(self.metadata.script.step, self.system.monotonic(), paused)
-            if state.keeps_updates or self._begins_to_keep_updates():
+            self._lone_trainer.begin_if_due(state, self.slow_rounds.retry_at, may_drop)
+            if state.trains_unpublished:
                 yield from self._run_for_all(round)
             else:
                 yield from self._run_in_store_or_alone(round)
@@ -405,7 +402,8 @@ class JoinProtocol(StoreRounds):
             )  # fmt: skip
 
     def is_alone(self) -> bool:
-        return self.state.is_alone or self.state.keeps_updates
+        """Returns whether this machine has left the store, or all other machines stand by."""
+        return self.state.is_alone or self.state.trains_unpublished
 
     def _store_is_needless(self) -> bool:
         """Returns whether so many rounds were its own that a newcomer would replay none."""
@@ -514,72 +512,47 @@ class JoinProtocol(StoreRounds):
 
     # A run that is faster with fewer machines.
 
+    def _may_drop_machines(self) -> bool:
+        # Only the launcher's heartbeats tell a dropped machine that another one still trains.
+        has_heartbeats = self.membership.channel is not None
+        # The last machine publishes its model at its end, when other ranks may have exited.
+        has_one_rank = self._site.worker.site.size == 1
+        return has_heartbeats and has_one_rank and self.may_drop()
+
     def _stand_by(self, round: Round) -> StoreCoroutine[bool]:
-        """Waits until the run tries this machine again, or the training machines have left.
-
-        It replays no round meanwhile, since the others would have to leave room on its link.
-
-        Returns:
-            Whether the run has had further rounds.
-        """
+        """Waits while this machine is dropped; returns whether the run has had further rounds."""
         channel = self.membership.channel
-        downloader = self._model.downloader
-        takers = self.membership.takers
-
-        def training(peers: Peers) -> StoreCoroutine[set[int]]:
-            if channel is not None and channel.view().stop:
-                channel.halt()
-            last = yield from downloader.last_manifest()
-            if last is None or last.of is None:
-                return set()  # A new listener has lost the run.
-            plan = self.state.assignment.with_stored(last.shares, None).newest
-            left = (yield from read_membership(last.of[1] + 1, last)).left
-            return (takers & at_work(peers)) - left if plan.how == FEWER else set()
-
-        if channel is not None:
-            round.mark_disturbed()
-            yield from stand_by(channel, training, "the run is faster without this machine")
-        last = yield from downloader.last_manifest()
-        return last is not None and last.of is not None and last.of[1] >= round.worker.round
-
-    def _begins_to_keep_updates(self) -> bool:
-        """Returns whether this machine has no reason to compress or post its updates any more."""
-        if not self.membership.trains_for_all:
+        if channel is None:
             return False
-        self._standing_by = self.membership.incarnations
-        self.state.keeps_updates = not self._model_is_due()
-        return self.state.keeps_updates
-
-    def _model_is_due(self) -> bool:
-        """Returns whether the store needs the model of a machine that trains for all."""
-        view = self.membership.view
-        others = self.membership.incarnations
-        is_retry = bool(others) and self.system.monotonic() >= self.slow_rounds.retry_at
-        is_asked = view.stop or view.wants_model or bool(others - self._standing_by)
-        return view.is_connected and (is_retry or is_asked or not self.may_drop())
+        round.mark_disturbed()
+        standby = Standby(self.state, self.membership.takers, channel, self._model.downloader)
+        last = yield from standby.wait()
+        return last is not None and last.of is not None and last.of[1] >= round.worker.round
 
     def _run_for_all(self, round: Round) -> StoreCoroutine[None]:
         """Ends a round with this machine's own steps, while all other machines stand by."""
         self._keep_own_steps(round)
         for call in self.on_metadata:
             call({self.rank: self.metadata})
-        if self._model_is_due():
+        if self._lone_trainer.model_is_due(self.slow_rounds.retry_at, self._may_drop_machines()):
             yield from self._publish()
+            if self.membership.view.stop:  # From now on, the launcher may end an idle script.
+                self._lone_trainer.await_upload_at_stop()
         self._steps_began = self.system.monotonic()
 
     def _publish(self) -> StoreCoroutine[None]:
         """Makes this machine's model the run's, so that the machines that stand by return."""
 
         def publishing() -> StoreCoroutine[None]:
-            manifest = yield from self._contest.publish(self.state)
+            manifest = yield from self._lone_trainer.publish(self.state)
             if manifest is None:
                 self._leave_store()  # It joins the run again, and gets the other machine's model.
-                return
-            self._follow(manifest)
-            self._has_published = True
+            else:
+                self._follow(manifest)
 
-        yield from unless_stopped(self._unless_cut_off(publishing()))
-        self.state.keeps_updates = False
+        with suppress(Stopped):
+            yield from self._unless_cut_off(publishing())
+            self.state.trains_unpublished = False
 
     # Transfers.
 
@@ -826,12 +799,19 @@ class JoinProtocol(StoreRounds):
     # The end.
 
     def leave(self, worker: Worker) -> None:
-        """Tells the others that this script has finished, unless a signal has ended it."""
+        """Tells the others that this script has finished, unless a signal has ended it.
+
+        A model that the store lacks is published in either case.
+        """
         channel = self.membership.channel
         was_signalled = channel is not None and channel.was_signalled()
         # A script that leaves because its store has failed would wait for it once more.
         if not (was_signalled or self.driver.failed):
             super().leave(worker)
+        elif not self.driver.failed and hasattr(self, "_lone_trainer"):
+            if self.state.trains_unpublished:
+                self.drive(self._publish())
+            self._lone_trainer.await_upload_at_stop()
         self.stop_threads()
 
     def release(self) -> None:
@@ -845,10 +825,9 @@ class JoinProtocol(StoreRounds):
             self._model.provider.stop()
 
     def leaving(self, worker: Worker) -> StoreCoroutine[None]:
-        if self.state.keeps_updates:
+        if self.state.trains_unpublished:
             yield from self._publish()
-        if self._has_published:  # The machines that have stood by have no other way to the model.
-            self._model.provider.uploader.wait(math.inf if self.membership.incarnations else 0.0)
+        self._lone_trainer.await_upload_at_end()
         # Its other ranks may have ended, so only a machine without any can store its model now.
         if self._incarnation.restores_lost_store() and worker.site.size == 1:
             with suppress(ConfigError, StoreLost):

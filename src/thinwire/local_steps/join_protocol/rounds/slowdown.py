@@ -28,8 +28,8 @@ MIN_REVIEW_SECONDS = 5.0
 UNTIMED_ROUNDS = 3
 """A trial has about so many rounds that no review covers, in which machines come and go."""
 KEEPS_MACHINES = (
-    "All machines train on, since one has --sync, several ranks or optimizers, or an earlier "
-    "release of thinwire"
+    "All machines train on, since one has --sync updates, --H or another option for local steps, "
+    "several ranks or optimizers, a launcher on another host, or an earlier release of thinwire"
 )
 
 

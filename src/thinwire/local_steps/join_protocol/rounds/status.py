@@ -21,6 +21,7 @@ class RoundStatusTracker(StatusTracker):
 
     def _follow_shares(self, protocol: JoinProtocol) -> None:
         if protocol.membership.takes_over:
+            self.status.unpublished_step = protocol.state.unpublished_step
             self.status.share = protocol.state.assignment.newest.fractions[protocol.rank]
             self.trains(protocol.phase.folder, protocol.state.is_alone)
 
@@ -52,6 +53,7 @@ class RoundStatusTracker(StatusTracker):
         """Records that an optimizer has no rounds any more."""
         folder = protocol.phase.folder
         self.status.holds = [each for each in self.status.holds if each != folder]
+        self.status.unpublished_step = protocol.state.unpublished_step
         self.has_trained(folder)
 
     def _set_upload(self, transfer: Transfer | None) -> None:

@@ -158,7 +158,7 @@ class StoredRun:
                 raise ConfigError(f"{self.config.place}: lists/{round} is damaged")
             if stored.digest != manifest.digest:
                 return None
-        if state.keeps_updates and worker.round > round + 1:
+        if state.trains_unpublished and worker.round > round + 1:
             # It has counted rounds meanwhile, and the numbers in its logs must not go back.
             round = worker.round - 1
             manifest = replace(manifest, of=[self.config.run, round], base=round + 1)
@@ -166,6 +166,7 @@ class StoredRun:
         self.site.renumber(round + 1)
         self.manifests.last = manifest
         yield RoundMembership.of([], None).mark(round + 1, own.rank, "here")
-        copy = yield from self.model.provider.store_again(worker, manifest)
-        self.model.provider.renew_cache(worker, manifest, copy)
+        provider = self.model.provider
+        copy = yield from provider.store_again(worker, manifest, state.trains_unpublished)
+        provider.renew_cache(worker, manifest, copy)
         return manifest

@@ -61,7 +61,8 @@ class RunState:
         first_step: the steps that the model had before the first round, if one machine can finish.
         base: see `RoundManifest`.
         is_alone: whether this machine has trained without the store, or is about to.
-        keeps_updates: whether all other machines stand by, so that its rounds post nothing.
+        trains_unpublished: whether all other machines stand by, so that its rounds post nothing,
+            and the store lacks its model.
         was_cut_off: whether a failure has made it leave the store.
         missed_until: the step of the last round that has run without this machine.
         was_idle: whether its last update has had no weight.
@@ -88,7 +89,7 @@ class RunState:
     first_step: int = 0
     base: int = 0
     is_alone: bool = False
-    keeps_updates: bool = False
+    trains_unpublished: bool = False
     was_cut_off: bool = False
     missed_until: int = 0
     was_idle: bool = False
@@ -99,6 +100,11 @@ class RunState:
     def step(self) -> int:
         """The steps that are in the global model."""
         return self.first_step if self.most_advanced is None else self.most_advanced.step
+
+    @property
+    def unpublished_step(self) -> int:
+        """The steps in the model of a machine that `trains_unpublished`; else 0."""
+        return self.step if self.trains_unpublished else 0
 
     def to_json(self) -> dict[str, Any]:
         """Returns what `from_json` takes, also after a trip through `json`."""
