@@ -26,7 +26,7 @@ def test_the_other_ranks_get_every_field_of_the_run_state_with_its_type() -> Non
         Assignment(plans, (0,), (0, 3), review),
         "name", True, MostAdvanced(1, 80, [0.1, None]), Wait(0.1, 1e-6), [[3, 8, 4, 0]], 9,
         True, Phase(1, 2, 3, 1, [0]), True, [2], {2: 40}, [1], True, True, "same batches",
-        40, 7, True, True, 32, True, True, True,
+        40, 7, True, True, True, 32, True, True, True,
     )  # fmt: skip
     first = RunState(Assignment.of(plans[:1]))
     assert all(getattr(state, f.name) != getattr(first, f.name) for f in fields(state))
