@@ -167,7 +167,8 @@ def offences(tree: ast.AST, package: str) -> list[str]:
         last = node.func.attr if isinstance(node.func, ast.Attribute) else name
         if name in ("print", "input", "breakpoint"):
             found.append(f"line {node.lineno} calls {name}")
-        if last in ("manual_seed", "seed", "set_rng_state", "default_rng"):
+        is_own_generator = last == "manual_seed" and "torch.Generator(" in ast.unparse(node.func)
+        if last in ("manual_seed", "seed", "set_rng_state", "default_rng") and not is_own_generator:
             found.append(f"line {node.lineno} seeds with {name or last}")
         if name.startswith(("np.random.", "numpy.random.")):
             found.append(f"line {node.lineno} draws with {name}")

@@ -27,7 +27,8 @@ from tests.repository.house.house_source import (
 )
 
 LIVE = (
-    "base.command", "base.network", "base.platforms.keeper", "base.platforms.linux",
+    "base.command", "base.machine_name", "base.network", "base.platforms.keeper",
+    "base.platforms.linux",
     "base.platforms.posix", "base.platforms.posix_tree", "base.platforms.windows",
     "base.platforms.windows_tree", "base.system", "elastic.address", "elastic.quorum", "hub",
     "hub.endpoint", "hub.executor", "hub.group", "hub.server", "hub.service", "kernels.meanwhile",
@@ -343,3 +344,4 @@ def test_an_offence_is_seen(line: str) -> None:
 
 def test_a_draw_from_a_generator_is_no_offence() -> None:
     assert offences(ast.parse("torch.rand(3, generator=g)\nkernels.randk(u)"), "thinwire") == []
+    assert offences(ast.parse("torch.Generator(device).manual_seed(1)"), "thinwire") == []

@@ -8,15 +8,13 @@ from __future__ import annotations
 
 import json
 import os
-import socket
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from hashlib import sha256
 from itertools import count
 from typing import Any
 
-from thinwire.base.platforms import linux
+from thinwire.base.machine_name import machine_name, node_number
 from thinwire.transport.ranks.board import Board
 
 KEY = "thinwire/machines"
@@ -24,8 +22,6 @@ OWN_KEY = "thinwire/machine/{}"
 """Where 0.1.0 writes and reads a rank's machine."""
 PATIENCE = 60.0
 """Seconds to wait for the entry of a rank that has connected; it has posted that before."""
-NODE = ("GROUP_RANK", "NODE_RANK", "SLURM_NODEID")
-"""The variables in which torchrun, Lightning and Slurm number their machines."""
 LOCAL = (
     ("LOCAL_RANK", "LOCAL_WORLD_SIZE"),
     ("OMPI_COMM_WORLD_LOCAL_RANK", "OMPI_COMM_WORLD_LOCAL_SIZE"),
@@ -39,16 +35,8 @@ The number alone does not count: scripts set LOCAL_RANK=0 wherever a rank sees o
 def here(environment: Mapping[str, str] | None = None) -> list[str]:
     """Returns a name of this rank's machine, and the rank's number on it or "", as JSON."""
     given = os.environ if environment is None else environment
-    node = next((given[name] for name in NODE if given.get(name)), "")
     local = next((given[rank] for rank, size in LOCAL if given.get(rank) and given.get(size)), "")
-    # The host counts even beside a launcher's number, which other machines may have inherited.
-    return [sha256(f"{node} {_host()}".encode()).hexdigest()[:16], "" if node else local]
-
-
-def _host() -> str:
-    # Machines made from one image have one name.
-    names = socket.gethostname(), linux.boot_id(), linux.network_namespace()
-    return " ".join(filter(None, names))
+    return [machine_name(given), "" if node_number(given) else local]
 
 
 def numbered(described: Sequence[Sequence[str]]) -> tuple[int, ...]:

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import hashlib
-import os
-import platform
 from collections.abc import Sequence
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
 
-from thinwire.base.platforms import linux
+from thinwire.base.machine_name import machine_name
 from thinwire.base.private_apis.torch import make_group
 
 
@@ -34,9 +31,7 @@ _GROUPS: WeakKeyDictionary[dist.ProcessGroup, RankGroups] = WeakKeyDictionary()
 
 def machine_id() -> int:
     """Returns a number that is equal for the ranks of one machine, and fits into an int64."""
-    # Cloned machines may share a host name, and containers on one host share the boot id.
-    identity = platform.node(), linux.boot_id(), os.environ.get("GROUP_RANK")
-    return int.from_bytes(hashlib.sha256(repr(identity).encode()).digest()[:7], "little")
+    return int(machine_name(), 16) >> 1
 
 
 def first_ranks(machine_ids: Sequence[int]) -> list[int]:
