@@ -2,8 +2,8 @@
 
     tw1-  base32( key 32 | HOST:PORT[,HOST:PORT...] | CRC-32 4 )
 
-It is a secret. So it travels in an environment variable, since process lists show arguments, and
-no error repeats any part of it.
+An invitation is a secret. It is passed in an environment variable, since process lists show
+arguments, and error messages never include any part of it.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ _LIKE_ONE = re.compile(rf"{PREFIX}\w{{40}}")
 
 @dataclass(frozen=True)
 class Invitation:
-    r"""All that a machine needs to join a listener.
+    r"""Everything that a machine needs to join a listener.
 
     Args:
-        address: at which it is most likely reached.
-        secret: its key.
-        alternatives: its other addresses.
+        address: the address at which the listener is most likely reachable.
+        secret: the listener's key.
+        alternatives: the listener's other addresses.
 
     Example:
         >>> text = Invitation(Address("10.0.0.1", 7077), bytes(32)).text
@@ -51,19 +51,19 @@ class Invitation:
 
     @property
     def addresses(self) -> list[Address]:
-        """All of the listener's, the likeliest first."""
+        """All of the listener's addresses, starting with the most likely to be reachable."""
         return [self.address, *self.alternatives]
 
     @property
     def text(self) -> str:
-        """What `read` takes."""
+        """The invitation encoded as a single word, which `read` parses."""
         body = self.secret + ",".join(each.target for each in self.addresses).encode()
         data = body + zlib.crc32(body).to_bytes(CHECKSUM, "little")
         return PREFIX + base64.b32encode(data).decode().rstrip("=").lower()
 
     @staticmethod
     def read(text: str) -> Invitation:
-        """Returns the invitation in a text; raises a ConfigError if it is damaged."""
+        """Parses an invitation; raises a ConfigError if it is damaged."""
         word = _cleaned(text[:MAX_LENGTH])
         letters = word.removeprefix(PREFIX)
         with suppress(ValueError, ConfigError):
@@ -82,7 +82,7 @@ class Invitation:
 
     @contextmanager
     def key_file(self) -> Iterator[Path]:
-        """Keeps its key in a file that only this user can read, during a block."""
+        """Yields a temporary file with the invitation's key, which only this user can read."""
         with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as folder:
             file = Path(folder, "invitation.key")
             make_key_file(file, lambda _: self.secret)
@@ -102,6 +102,6 @@ def take_from_environment() -> Invitation | None:
     """Returns the user's invitation, if any, and hides it from all later child processes."""
     text = os.environ.pop(VARIABLE, None)
     if text is not None and not text.strip():
-        # Else the command would run without a word, and without the other machines.
+        # Otherwise the command would silently run without the other machines.
         raise ConfigError(f"{VARIABLE} is empty: give it the invitation, or unset it")
     return None if text is None else Invitation.read(text)

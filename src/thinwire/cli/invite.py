@@ -1,4 +1,4 @@
-"""`thinwire invite`, and how a listener gets the invitation that its folder holds."""
+"""`thinwire invite`, and the key and addresses that make up a listener's invitation."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def invite(
 
 
 def _run_folder_here() -> Path:
-    """Returns the one listener's folder in the working directory; else raises a ConfigError."""
+    """Returns the only listener folder in the working directory, or raises a ConfigError."""
     found = Path().glob("thinwire-run-*")
     folders = sorted(path for path in found if path.is_dir() and OLD not in path.name)
     if len(folders) != 1:
@@ -81,7 +81,7 @@ def _run_folder_here() -> Path:
 
 
 def invitation_in(folder: Path) -> Invitation:
-    """Returns that of a listener's folder; raises a ConfigError if it has none."""
+    """Returns the invitation in a listener's folder; raises a ConfigError if there is none."""
     try:
         lines = (folder / ADDRESS_FILE).read_text(errors="replace").strip().split("\n")
     except OSError as error:
@@ -94,10 +94,10 @@ def invitation_in(folder: Path) -> Invitation:
 
 
 def key_of_listener(folder: Path, listen: Address, given: Invitation | None) -> Path:
-    """Returns the key file in a listener's folder, after making it if the run is new.
+    """Returns the key file in a listener's folder, and creates the file if the run is new.
 
-    A listener that replaces a lost one is `given` that one's invitation, and takes its key. Any
-    other takes the key that listeners in the working directory have had.
+    A listener that replaces a lost listener receives the old invitation as `given`, and adopts its
+    key. Any other listener reuses the key of earlier listeners in the working directory.
     """
     file = folder / KEY_FILE
     try:
@@ -109,7 +109,7 @@ def key_of_listener(folder: Path, listen: Address, given: Invitation | None) -> 
                 )
             if not folder.exists():
                 folder.mkdir(parents=True)
-                (folder / ".gitignore").write_text("*\n")  # It may lie in the user's repository.
+                (folder / ".gitignore").write_text("*\n")  # The folder may be in a Git repository.
             secret = secret_of_directory() if given is None else given.secret
             make_key_file(file, lambda _: secret)
         remember(read_key_file(file).secret)
@@ -122,7 +122,7 @@ def key_of_listener(folder: Path, listen: Address, given: Invitation | None) -> 
 
 
 def _renew_key(folder: Path) -> None:
-    """Gives a listener's folder a new key. Its run is encrypted with the old one, and is moved."""
+    """Gives a listener's folder a new key, and moves aside the run that uses the old key."""
     from thinwire.cli.join.registry import Registry
 
     old = invitation_in(folder).secret
@@ -156,7 +156,7 @@ def _is_served(folder: Path) -> bool:
 
 
 def show_invitation(folder: Path, options: list[str]) -> None:
-    """Tells the user how others join. Only a terminal gets the secret, and never the logger."""
+    """Tells the user how to add machines. The secret goes only to a terminal, never to the log."""
     invitation = invitation_in(folder)
     prefix = ["thinwire", "run", *options]
     targets = " or ".join(each.target for each in invitation.addresses)

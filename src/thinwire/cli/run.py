@@ -41,9 +41,9 @@ LAUNCHERS = {
         "Use `from thinwire import DistributedDataParallel` in the script",
     ),
 }
-"""Commands whose ranks may not inherit the environment, each with the way out."""
+"""Commands whose ranks may not inherit the environment, each with a suggested workaround."""
 
-# The panels of `--help`. Options without one are those that most runs need, and come first.
+# The panels of `--help`. The options that most runs need have no panel, and come first.
 TRAINING = "Sharing the work (join mode)"
 MACHINE = "This machine (join mode)"
 NETWORK = "Network"
@@ -301,7 +301,7 @@ def run(
 
     typed = [
         ("--key", key),
-        ("--batch", batch if machines is None else None),  # The run tells the others.
+        ("--batch", batch if machines is None else None),  # A fixed run stores this option.
         ("--sync", sync),
         ("--min-bits", None if min_bits is None else f"{min_bits:g}"),
         ("--preset", preset),
@@ -324,7 +324,7 @@ def run(
 
 
 def _bandwidth(text: str) -> float:
-    """Returns the bits a second of `--max-bandwidth`."""
+    """Parses `--max-bandwidth` into bits per second."""
     limit = rate_or_volume(text)
     if limit < MIN_BANDWIDTH:
         raise ConfigError(
@@ -339,7 +339,7 @@ def _warn(name: WarningName, text: str) -> None:
 
 
 def _once(typed: list[tuple[str, Any]]) -> dict[str, Any]:
-    """Returns the values by name; raises a ConfigError if a name has two."""
+    """Returns the options as a dict; raises a ConfigError if a name has conflicting values."""
     given = dict(typed)
     for name, value in typed:
         if value is not given[name] and value != given[name]:
@@ -351,17 +351,17 @@ def _once(typed: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _loses_environment(command: list[str]) -> str | None:
-    """Returns the way out if the command's ranks may not inherit the environment; else None."""
+    """Returns a workaround if the command's ranks may not inherit the environment; else None."""
     name, words = Path(command[0]).name, " ".join(command[1:])
     if re.search(rf"\b({VARIABLE}|PYTHONPATH)\b(?!=)", words):
-        return None  # It passes one of them on.
+        return None  # The command forwards one of these variables.
     if name in ("srun", "sbatch") and re.search(r"--export[= ](?!ALL\b)", words):
         return "Give it --export=ALL"
     return LAUNCHERS.get(name)
 
 
 def _steps(text: str) -> Any:
-    """Returns the value of `--H`.
+    """Parses the value of `--H`.
 
     Example:
         >>> _steps("16"), _steps("auto"), _steps("((0, 8, 0, 0), (3, 8, 8, 10))")[1]
@@ -385,7 +385,7 @@ def _steps(text: str) -> Any:
 
 
 def _named_value(text: str) -> tuple[str, Any]:
-    """Returns name and value of a `--set`.
+    """Parses the argument of `--set` into a name and a value.
 
     Example:
         >>> _named_value("density=0.02"), _named_value("outer-on=cpu")
@@ -415,7 +415,7 @@ def _check_log(file: Path) -> None:
 
 
 def _check(chosen: dict[str, Any]) -> None:
-    """Raises a ConfigError now for what each rank would refuse once the script has loaded."""
+    """Raises a ConfigError early for settings that the ranks would reject after loading."""
     from thinwire.local_steps.resolve import preset_of, resolve
     from thinwire.local_steps.worker.settings import Settings
 
@@ -441,8 +441,8 @@ def _variables(chosen: dict[str, Any]) -> dict[str, str]:
 
 
 def _start(command: list[str], chosen: dict[str, Any]) -> NoReturn:
-    """Replaces this process by the command."""
-    # Python ignores these, and the command would inherit that.
+    """Replaces this process with the command."""
+    # Python ignores these signals, and the command would inherit that.
     for number in signals_named("SIGPIPE", "SIGXFSZ"):
         signal.signal(number, signal.SIG_DFL)
     try:

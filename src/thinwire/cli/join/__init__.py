@@ -1,31 +1,31 @@
-"""`thinwire run --join` and `--listen`: the launcher, which stays beside one machine's command.
+"""`thinwire run --join` and `--listen`: the launcher, which runs beside one machine's command.
 
-These modules decide. They are given a clock and a store, so tests/integration/simulator runs them,
-too:
+These modules make the launcher's decisions. They take the clock and the store as arguments, so
+tests/integration/simulator can run them, too:
 
     launcher.py     admits the machine, runs its command, and chooses the exit code
-    numbering.py    gives a machine its number, if the user has given none
+    numbering.py    assigns a machine its number, unless the user has set it
     experiment.py   decides whether a changed command begins a new experiment
-    supervisor.py   sends this machine's heartbeats, and acts on those of the others
-    shutdown.py     ends the command after `thinwire stop`, or when the run is done without it
-    hangs.py        tells a script that hangs from one that evaluates or waits
+    supervisor.py   sends this machine's heartbeats, and acts on the other machines' heartbeats
+    shutdown.py     ends the command after `thinwire stop`, or when the run has finished without it
+    hangs.py        distinguishes a hung script from a script that is evaluating or waiting
     resize.py       continues a stopped run with another number of machines
     peer_log.py     logs what has happened to the other machines
     port_keeper.py  keeps a listener's port open for as long as other machines need it
-    registry.py     the heartbeats in the run's store
-    heartbeat.py    one heartbeat, and what follows from those of all machines
+    registry.py     reads and writes the heartbeats in the run's store
+    heartbeat.py    the heartbeat format, and conclusions drawn from all machines' heartbeats
     meter.py        turns the script's counters into speed, loss and waiting time
-    host.py         what these modules need of the operating system
+    host.py         the interfaces through which these modules use the operating system
 
-These connect them to the operating system:
+These modules implement the connection to the operating system:
 
-    options.py      reads the command line, and slurm.py a job's variables
-    machine.py      opens store and port, and gives the command its environment
+    options.py      parses the command line; slurm.py reads a job's environment variables
+    machine.py      opens the store and the port, and builds the command's environment
     claims.py       remembers this machine's number on its disk
     child.py        runs the command, as a `ProcessTree` of thinwire/base/platforms/
     sidecar.py      the launcher that `thinwire.connect` starts
     serving.py      opens the port, also in a process that outlives the launcher
-    command.py      compares and hides command lines, which may hold tokens
+    command.py      hashes and redacts command lines, which may contain tokens
     sources.py      finds the files that belong to a command
 
 What happens inside the command's processes is in `thinwire/script/join_mode/`.

@@ -1,4 +1,4 @@
-"""Runs a command as a child, whose signals and exit code are those of this process."""
+"""Runs a command as a child process, forwards signals to it, and returns its exit code."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from thinwire.errors import ConfigError
 
 
 def cannot_run(command: list[str], why: str | None) -> ConfigError:
-    """Returns the error for a command that does not start."""
+    """Returns the error for a command that cannot be started."""
     name, equals, _ = command[0].partition("=")  # The value of a variable may be a token.
     hint = ""
     if equals:
@@ -23,10 +23,10 @@ def cannot_run(command: list[str], why: str | None) -> ConfigError:
 
 
 class Child:
-    """One start of the command. Any thread may signal it.
+    """The child process for one start of the command. Any thread may signal it.
 
     Args:
-        channel: the folder that it shares with this process.
+        channel: the folder that the command shares with this process.
 
     Attributes:
         stopped_by: the last stop signal that this process has received, or 0.
@@ -47,10 +47,10 @@ class Child:
         self._tree.kill()
 
     def run(self, command: list[str], environment: Mapping[str, str]) -> int:
-        """Returns the command's exit code, below zero for a signal.
+        """Runs the command and returns its exit code, which is negative if a signal ended it.
 
         Raises:
-            ConfigError: it cannot be started.
+            ConfigError: the command cannot be started.
         """
         result = self._tree.run(command, environment, self._on_signal)
         if isinstance(result, str):

@@ -1,4 +1,4 @@
-"""Keeps on this machine's disk which numbers it has had in runs that number their machines."""
+"""Records on disk which machine numbers runs have assigned to this machine."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _folder(seed: int) -> Path:
 
 
 def read_claims(seed: int) -> list[Claim]:
-    """Returns the claims that launchers in this directory have had in a run."""
+    """Returns the claims that launchers in the working directory have made in the given run."""
     claims = []
     for file in sorted(_folder(seed).glob("*")):
         with suppress(OSError, ValueError):
@@ -31,14 +31,14 @@ def read_claims(seed: int) -> list[Claim]:
 
 
 def _is_this_host(name: str, hardware: list[str]) -> bool:
-    """Returns whether a claim is of this machine. A clone keeps the name, but not the MACs."""
-    # One in common is enough, since interfaces come and go.
+    """Returns whether this host made a claim. A clone has the same name, but other MACs."""
+    # One matching MAC address is enough, since network interfaces come and go.
     has_same_hardware = not hardware or not hardware_addresses().isdisjoint(hardware)
     return name == socket.gethostname() and has_same_hardware
 
 
 def write_claim(seed: int, claim: Claim) -> None:
-    """Remembers a claim. If that fails, the machine only gets another number next time."""
+    """Saves a claim to disk. If that fails, the machine just gets another number next time."""
     with suppress(OSError):
         _folder(seed).mkdir(parents=True, exist_ok=True)
         lines = [f"{claim.start} {socket.gethostname()}", *sorted(hardware_addresses())]

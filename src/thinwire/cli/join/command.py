@@ -28,9 +28,9 @@ def checksum(command: list[str], seed: int) -> int:
 
 
 def checksum_of_experiment(command: list[str], options: list[str], seed: int) -> int:
-    """Like `checksum`, but also of thinwire's options and of the modules that a script imports.
+    """Like `checksum`, but also hashes thinwire's options and the script's local imports.
 
-    It is above every value of `checksum`, so the two are never mistaken for each other.
+    The result is larger than any value of `checksum`, so the two kinds cannot be confused.
     """
     hasher = hashlib.sha256(repr((seed, command, options)).encode(errors="replace"))
     for source in sources_of(command):
@@ -60,7 +60,7 @@ def redact_secrets(text: str, command: list[str], environment: Mapping[str, str]
     values += [word.partition("=")[2].strip("'\"") for word in words]
     values += [word for word in words if re.search(r"\d", word)]
     variables = [value for name, value in environment.items() if _SECRET_VARIABLE.search(name)]
-    # The longest come first, since a secret may contain a shorter one.
+    # Replace the longest secrets first, since a secret may contain a shorter one.
     for secret in sorted({*command, *values, *variables}, key=len, reverse=True):
         if len(secret) >= MIN_SECRET_LENGTH:
             text = text.replace(secret, HIDDEN)

@@ -1,13 +1,14 @@
 """Decides whether a changed command continues its run, or begins a new experiment.
 
-Only the script's first step shows whether it has loaded a checkpoint. So the script waits there:
+Whether the script has loaded a checkpoint is only known at its first step, so it waits there:
 
-    launcher: marks UNDECIDED                script: marks FIRST_STEP with its count of steps
+    launcher: marks UNDECIDED                script: marks FIRST_STEP with its step count
     the script resumes, or others train  ->  the launcher clears UNDECIDED, and the run continues
-    otherwise                            ->  it kills the script, and the run is moved aside
+    otherwise                            ->  the launcher kills the script, and moves the run aside
 
-The listener decides; without one, the changed machine with the lowest number does. Other scripts
-wait at their first step until it has, and their launchers follow it into the new run.
+The listener decides. Without a listener, the lowest-numbered machine whose command has changed
+decides. The other scripts wait for the decision at their first step, and their launchers follow
+the deciding machine into the new run.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from thinwire.errors import ConfigError
 
 REPLACES = "to begin a new experiment"
 FOLLOWS = "for a new experiment"
-"""The reasons in the last heartbeats of the machine that has decided, and of the others."""
+"""The reasons in the final heartbeats of the deciding machine and of the machines that follow."""
 DECISION_TIMEOUT = 600.0
 """Seconds for which a script waits at its first step for other machines."""
 Verdict = Literal["pending", "continue", "replace", "follow"]
@@ -40,17 +41,17 @@ class NewExperiment(Exception):
 
 
 class ExperimentChoice:
-    """Makes that choice for one start of the command.
+    """Decides between the existing run and a new experiment, for one start of the command.
 
     Args:
-        registry: has admitted this machine.
-        machine: its number.
-        command: has not started yet.
-        has_changed: whether the machine has last trained with another command.
-        may_replace: whether it has, and can also move the run.
+        registry: the registry that has admitted this machine.
+        machine: this machine's number.
+        command: the command, which has not started yet.
+        has_changed: whether the command differs from the one this machine last trained with.
+        may_replace: whether the command has changed and this machine may move the run aside.
 
     Attributes:
-        verdict: "continue" from the start if the user numbers the machines.
+        verdict: the decision so far. It starts as "continue" if the user numbers the machines.
     """
 
     def __init__(
@@ -76,16 +77,16 @@ class ExperimentChoice:
 
     @property
     def may_replace(self) -> bool:
-        """What this machine's heartbeat tells the others."""
+        """Whether this machine may still replace the run. Its heartbeat carries this flag."""
         return self._may_replace and self.verdict != "continue"
 
     @property
     def is_open(self) -> bool:
-        """Whether the run may yet be replaced, so that its old heartbeats mean nothing."""
+        """Whether the run may still be replaced, in which case its old heartbeats are ignored."""
         return self._holds_script
 
     def look(self, status: Status, now: float) -> None:
-        """Acts on the last poll."""
+        """Updates the decision from the script's status and the registry's last poll."""
         if self.verdict != "pending":
             return
         if status.first_step >= 0:
@@ -103,7 +104,7 @@ class ExperimentChoice:
         if self._waits_since is None:
             self._waits_since = now
         replaces = self._may_replace and steps == "0" and not trainers
-        # Such a machine still saves its checkpoint, or has died, or has yet to reconnect.
+        # Such a machine may be saving its checkpoint, may have died, or may be reconnecting.
         is_unclear = any(e.state in ("training", "stopping") for e in self._recent().values())
         if is_awaiting or (replaces and is_unclear):
             if now - self._waits_since < DECISION_TIMEOUT:
@@ -121,7 +122,7 @@ class ExperimentChoice:
         return recent_heartbeats(self._registry, self._machine)
 
     def _heard(self) -> dict[int, Heartbeat]:
-        """Returns those of them that were sent during this start."""
+        """Returns the other machines' recent heartbeats that were sent during this start."""
         seen = self._registry.seen
         return {m: e for m, e in self._recent().items() if seen[m].version != self._versions.get(m)}
 
@@ -169,7 +170,7 @@ def is_deciding(heartbeat: Heartbeat) -> bool:
 
 
 def recent_heartbeats(registry: Registry, without: int | None = None) -> dict[int, Heartbeat]:
-    """Returns those of all machines that are not known to be silent, perhaps but for one."""
+    """Returns the heartbeats of all machines not known to be silent, except machine `without`."""
     return {
         other: seen.heartbeat
         for other, seen in registry.seen.items()
@@ -178,7 +179,7 @@ def recent_heartbeats(registry: Registry, without: int | None = None) -> dict[in
 
 
 def remaining_trainers(registry: Registry) -> list[int]:
-    """Gives all machines a moment to leave the run, and returns those that train it."""
+    """Waits briefly for all machines to leave the run, and returns the ones still training."""
     system = registry.system
     deadline = system.monotonic() + timing.TAKEOVER_TIMEOUT
     while True:
@@ -194,7 +195,7 @@ def remaining_trainers(registry: Registry) -> list[int]:
 
 
 def await_new_run(registry: Registry, is_expected: Callable[[], bool]) -> bool:
-    """Returns whether another run takes the place of this one, while a function expects that."""
+    """Waits for a new run while `is_expected()` is true; returns whether one replaced this run."""
     system = registry.system
     deadline = system.monotonic() + timing.CONNECT_TIMEOUT
     while system.monotonic() < deadline:
@@ -203,11 +204,11 @@ def await_new_run(registry: Registry, is_expected: Callable[[], bool]) -> bool:
             try:
                 seed = registry.stored_seed()
             except ConfigError:
-                return True  # It has another size; the next start says so.
+                return True  # The new run has a different size, which the next start reports.
             if seed not in (None, registry.seed):
                 return True
             registry.poll()
-            # Without this run's name, the heartbeats were gone, too.
+            # Check the seed again: while the run object is missing, so are the heartbeats.
             if not is_expected() and registry.stored_seed() == registry.seed:
                 return False
         system.sleep(timing.HEARTBEAT_INTERVAL / 8)

@@ -1,4 +1,4 @@
-"""The heartbeat that a machine's launcher writes, and what follows from all heartbeats."""
+"""The heartbeat that a machine's launcher writes, and conclusions drawn from all heartbeats."""
 
 from __future__ import annotations
 
@@ -13,47 +13,48 @@ from thinwire.coordination.machine.channel import ExchangeStatus, State, Transfe
 
 LIMIT = 1 << 14
 HISTORY_LIMIT = 1 << 16
-"""The most bytes of a heartbeat, and of a history. Larger ones are not read."""
+"""The maximum sizes in bytes of a heartbeat and of a history. Larger objects are ignored."""
 MAX_REASON = 400
-"""The most characters of a reason."""
+"""The maximum length of a reason, in characters."""
 ENDED: tuple[State, ...] = ("stopped", "failed", "finished")
 BY_REQUEST = "by `thinwire stop`"
-"""The reason of a machine that this command has stopped."""
+"""The reason in the heartbeat of a machine that was stopped by `thinwire stop`."""
 RECENT = 6
 """The number of recent losses, and of shares, in a heartbeat."""
 FAR = 1.3
-"""The factor by which all recent losses must exceed another machine's to count as far from them."""
+"""A machine's recent losses are far from another's if they are all higher by this factor."""
 
 
 @dataclass(frozen=True)
 class Heartbeat:
-    """What a machine is doing.
+    """The status that a launcher publishes for its machine.
 
     Args:
         state: see `State`.
-        reason: why it stops, or has failed.
-        error: the reason of its last failure, also in an earlier start.
-        run: the seed of its run.
-        start: how often it was started.
-        incarnation: a random number that names this start.
-        by_port: whether its command uses a listener.
-        command: 16 bits that depend on the command with which it has last trained; 0 for none.
-        may_replace: whether its command has changed, and may yet begin a new experiment.
-        time: when this was written, by the machine's own clock.
-        step: that of its script.
-        steps: at which the script is expected to end; 0 if that is not known.
-        reached: the highest step of all its incarnations.
+        reason: why the machine is stopping, has stopped or has failed.
+        error: the reason for the machine's last failure, which may be from an earlier start.
+        run: the run's seed.
+        start: how many times the machine has been started.
+        incarnation: a random number that identifies this start.
+        by_port: whether the machine's command reaches the run through a listener.
+        command: a 16-bit checksum of the command that the machine last trained with; 0 for none.
+        may_replace: whether the command has changed, and may still begin a new experiment.
+        time: when this heartbeat was written, by the machine's own clock.
+        step: the script's current step.
+        steps: the step at which the script is expected to end; 0 if unknown.
+        reached: the highest step that any of the machine's incarnations has reached.
         round: the run's round number after this machine's last round.
-        losses: its recent losses, each the mean of some steps, the newest last.
-        speed: steps per second, including the time that it waits.
-        waiting: the share of the time in which it has recently waited for rounds.
-        waited: the seconds for which it has waited for rounds since this start.
+        losses: the recent losses, oldest first. Each is a mean over several steps.
+        speed: steps per second, including the time spent waiting.
+        waiting: the fraction of recent time spent waiting for rounds.
+        waited: the seconds spent waiting for rounds since this start.
         first_step, holds, has_rounds, idle_at, listens, is_transferring: see `Peer`.
         transfer, upload, H, left_out, trains, alone, unpublished_step, behind: see `Status`.
-        shares: if steps are split, the last changes of its fraction of a step, each with its step.
-        since_step, since_round: the seconds since its script's last step and round; -1 for none.
+        shares: if steps are split, the latest changes of the machine's share of a step, as
+            `[step, share]` pairs.
+        since_step, since_round: the seconds since the script's last step and round; -1 for none.
         is_hung: see `HangWatch`.
-        sent, received: the bytes on its link since this start.
+        sent, received: the bytes sent and received over the machine's link since this start.
         exchange: see `Status`.
     """
 
@@ -99,12 +100,12 @@ class Heartbeat:
 
     @property
     def step_of_run(self) -> int:
-        """That of the model on which it trains, which is what users are shown."""
+        """The step count of the model that the machine is training. Users are shown this step."""
         return self.step + self.behind
 
     @property
     def share(self) -> float | None:
-        """Its newest fraction of a step; None unless steps are split."""
+        """The machine's current fraction of a step; None unless steps are split."""
         return self.shares[-1][1] if self.shares else None
 
     @property
@@ -115,22 +116,22 @@ class Heartbeat:
 
     @property
     def urgent(self) -> tuple[object, ...]:
-        """What the other machines must learn at once when it changes."""
+        """The fields whose changes the other machines must learn of immediately."""
         script = (self.first_step, self.holds, self.has_rounds, self.idle_at, self.is_hung)
         link = (self.is_transferring, self.transfer[:3], bool(self.upload))
         models = (self.trains, self.alone, bool(self.unpublished_step))
         return self.state, self.reason, script, link, models, self.may_replace
 
     def to_bytes(self) -> bytes:
-        """Returns what `read` takes."""
+        """Serializes the heartbeat into the format that `read` parses."""
         stored = {_KEYS[n]: value for n, value in vars(self).items() if value != _DEFAULTS[n]}
         return json.dumps(stored, separators=(",", ":")).encode()
 
     @staticmethod
     def read(data: bytes | None) -> Heartbeat | None:
-        """Returns the heartbeat in an object; None if it is damaged or too large.
+        """Parses a stored heartbeat; returns None if it is damaged or too large.
 
-        Its texts are truncated and cannot control a terminal. Fields of later releases are ignored.
+        Strings are truncated, and cannot control a terminal. Fields of later releases are ignored.
         """
         held = _parsed(data, LIMIT)
         if not isinstance(held, dict) or held.get("state", "starting") not in get_args(State):
@@ -147,7 +148,7 @@ class Heartbeat:
             return None
         for name in own.keys() & {"transfer", "upload"}:
             if not _is_transfer(own[name]):
-                del own[name]  # A later release may know other kinds.
+                del own[name]  # A later release may have other kinds of transfers.
         exchange = own.get("exchange", ())
         if len(exchange) != len(ExchangeStatus._fields) or not all(map(_is_number, exchange)):
             own.pop("exchange", None)
@@ -162,7 +163,7 @@ _KEYS = {each.name: each.metadata.get("key", each.name) for each in fields(Heart
 
 
 class Point(NamedTuple):
-    """One point of a machine's history, with fields of its heartbeat; None is not known."""
+    """One point of a machine's history, with fields from its heartbeat. None means unknown."""
 
     time: float
     start: int
@@ -174,7 +175,7 @@ class Point(NamedTuple):
 
 
 def read_history(data: bytes | None) -> list[Point]:
-    """Returns the points in an object; none if it is damaged or too large."""
+    """Parses the points of a stored history; returns [] if it is damaged or too large."""
     rows = _parsed(data, HISTORY_LIMIT)
     if not isinstance(rows, list):
         return []
@@ -185,7 +186,7 @@ def read_history(data: bytes | None) -> list[Point]:
 
 
 class Event(NamedTuple):
-    """What has happened to a machine, such as "has failed". Events are stored among its points."""
+    """An event on a machine, such as "has failed". It is stored with the history's points."""
 
     time: float
     step: int
@@ -193,7 +194,7 @@ class Event(NamedTuple):
 
 
 def read_events(data: bytes | None) -> list[Event]:
-    """Returns the events in a history's object; none if it is damaged or too large."""
+    """Parses the events of a stored history; returns [] if it is damaged or too large."""
     rows = _parsed(data, HISTORY_LIMIT)
     if not isinstance(rows, list):
         return []
@@ -234,11 +235,13 @@ def _is_like(value: object, usual: object) -> bool:
 def finisher(heartbeats: Mapping[int, Heartbeat], has_trained: bool) -> int | None:
     """Returns a machine that has finished the run; None if the run is not done.
 
-    A machine with less data may finish while others go further. Steps may differ by rounding.
+    A machine with less data may finish while others continue, so only a machine that finished near
+    the highest step counts. The tolerance allows for step counts that differ by rounding.
 
     Args:
-        heartbeats: those of all machines.
-        has_trained: whether the store has a model; a launcher may not see its script's steps.
+        heartbeats: the heartbeats of all machines.
+        has_trained: whether the store has a model. This is needed because a launcher may not see
+            its script's steps.
     """
     highest_step = max((heartbeat.reached for heartbeat in heartbeats.values()), default=0)
     for machine, heartbeat in sorted(heartbeats.items()):
@@ -251,16 +254,16 @@ def finisher(heartbeats: Mapping[int, Heartbeat], has_trained: bool) -> int | No
 
 
 def far_from_others(heartbeats: Mapping[int, Heartbeat]) -> list[int]:
-    """Returns the machines whose loss stays far from that of most others.
+    """Returns the machines whose loss stays far from the losses of most other machines.
 
-    Of two machines, that is the one with the higher loss.
+    With only two machines, the machine with the higher loss is the outlier.
     """
     states = {heartbeat.state for heartbeat in heartbeats.values()}
     state = "training" if "training" in states else "finished"
     losses = {
         machine: heartbeat.losses
         for machine, heartbeat in heartbeats.items()
-        # One without a share of the samples has only the losses of an earlier model.
+        # A machine without a share of the samples only has losses from an earlier model.
         if heartbeat.state == state and len(heartbeat.losses) >= RECENT and heartbeat.share != 0
     }
 
@@ -278,7 +281,7 @@ def far_from_others(heartbeats: Mapping[int, Heartbeat]) -> list[int]:
 
 
 def name_far(machine: int, heartbeats: Mapping[int, Heartbeat]) -> str:
-    """Returns the sentence for a machine that `far_from_others` has found."""
+    """Returns the warning text for a machine that `far_from_others` has found."""
     own = heartbeats[machine]
     others = sorted(
         r.losses[-1]

@@ -1,4 +1,4 @@
-"""What the launcher's decisions need of the operating system. A simulator gives its own."""
+"""The launcher's interfaces to the operating system. The simulator implements them, too."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from thinwire.coordination.machine.channel import Channel
 
 
 class Claim(NamedTuple):
-    """A machine's number, how often that was started, and whether this very host has had it."""
+    """A claim to a machine number, with its start count and whether this host made the claim."""
 
     machine: int
     start: int
@@ -20,14 +20,15 @@ class Claim(NamedTuple):
 
 @dataclass(frozen=True)
 class Admission:
-    """What the launcher tells one start of the command.
+    """The information that the launcher passes to one start of the command.
 
     Args:
-        seed: the run's.
-        incarnation: a random number that names this start.
-        has_changed: whether the machine has last trained with another command.
-        machine: its number.
-        machines, numbering, data: the run's, as its first machine has chosen them.
+        seed: the run's seed.
+        incarnation: a random number that identifies this start.
+        has_changed: whether the command differs from the one this machine last trained with.
+        machine: this machine's number.
+        machines, numbering, data: the run's size, numbering scheme and data options, as chosen by
+            its first machine.
     """
 
     seed: int
@@ -44,30 +45,30 @@ class Command(Protocol):
 
     @property
     def channel(self) -> Channel:
-        """What it shares with the launcher."""
+        """The channel between the command and the launcher."""
 
     @property
     def stopped_by(self) -> int:
-        """The last signal to stop that the launcher has got while it ran; else 0."""
+        """The last stop signal that the launcher received while the command ran, or 0."""
 
     def run(self, admission: Admission) -> int:
-        """Returns its exit code, below zero for a signal.
+        """Runs the command and returns its exit code, which is negative if a signal ended it.
 
         Raises:
-            ConfigError: it cannot be started.
+            ConfigError: the command cannot be started.
         """
 
     def signal(self, number: int) -> None:
-        """Passes a signal on."""
+        """Sends a signal to the command."""
 
     def kill(self) -> None:
-        """Ends all its processes at once."""
+        """Kills all of the command's processes at once."""
 
     def training_has_failed(self) -> bool:
-        """Returns whether a process that trained has ended with an error."""
+        """Returns whether a training process has exited with an error."""
 
     def error(self) -> str:
-        """Returns the error with which it has ended, without secrets; "" if it has left none."""
+        """Returns the error that ended the command, with secrets redacted; "" if there is none."""
 
 
 class Host(Protocol):
@@ -78,16 +79,16 @@ class Host(Protocol):
         """Seconds between two reads of the script's status."""
 
     def command_checksum(self, seed: int) -> int:
-        """Returns a number above 0 that changes with the command."""
+        """Returns a positive checksum that changes when the command changes."""
 
     def earlier_checksum(self, seed: int) -> int:
-        """Returns the one that earlier releases have stored for the same command."""
+        """Returns the checksum that earlier releases stored for the same command."""
 
     def claims(self, seed: int) -> list[Claim]:
-        """Returns those that its disk remembers of a run."""
+        """Returns the claims saved on this host's disk for the run with this seed."""
 
     def remember(self, seed: int, claim: Claim) -> None:
-        """Writes a claim to its disk."""
+        """Saves a claim to this host's disk."""
 
     def new_command(self) -> AbstractContextManager[Command]:
         """Prepares a start of the command, and cleans up after it."""
@@ -97,10 +98,10 @@ class Port(Protocol):
     """A listener's open port."""
 
     def has_folder(self) -> bool:
-        """Returns whether the folder that it serves still exists."""
+        """Returns whether the folder that the listener serves still exists."""
 
     def is_claimed(self) -> bool:
-        """Returns False once a new launcher wants the port of a successor."""
+        """Returns whether a successor may keep the port; False once a new launcher wants it."""
 
     def hand_over(self, machines: list[int]) -> None:
-        """Leaves a process behind that serves these machines."""
+        """Starts a successor process that keeps serving these machines."""

@@ -47,14 +47,14 @@ from thinwire.errors import ConfigError
 TIMEOUT_AFTER_SIGNAL = 1.0
 """Seconds for which a machine that was told to stop tries to send its last heartbeat."""
 MAX_FUTILE_STARTS = 5
-"""With `--restart`, so many starts in a row may fail without getting anywhere."""
+"""With `--restart`, the launcher gives up after this many failures in a row without progress."""
 FRUITFUL_SECONDS = 600.0
-"""A start has got somewhere if it has reached a new step, or has trained for so long."""
+"""A start has made progress if it has reached a new step, or has trained for this many seconds."""
 CANNOT_RENAME = "a bucket cannot rename it"
 
 
 class Outcome(NamedTuple):
-    """How one start of the command has ended: the last heartbeat's words, and the exit code."""
+    """How one start of the command ended: the final state and reason, and the exit code."""
 
     state: State
     reason: str
@@ -65,9 +65,9 @@ class Launcher:
     """Runs the command as one machine of a run.
 
     Args:
-        options: the run, and this machine's number.
-        registry: has the run's store, and the clock.
-        host: starts the command.
+        options: the join options, which specify the run and this machine's number.
+        registry: provides the run's store and the clock.
+        host: the host that starts the command.
     """
 
     def __init__(self, options: JoinOptions, registry: Registry, host: Host) -> None:
@@ -81,13 +81,13 @@ class Launcher:
         self._hangs = 0
 
     def check_stored_run(self) -> None:
-        """Refuses or replaces a stored run that this command cannot continue, whatever it loads.
+        """Rejects or replaces a stored run that this command cannot continue from any checkpoint.
 
-        A listener calls it before it opens its port, so that no machine enters such a run.
+        A listener calls this before it opens its port, so that no machine joins such a run.
 
         Raises:
             NewExperiment: the run must be moved aside.
-            ConfigError: it has another key or size, or cannot be moved.
+            ConfigError: the run has a different key or size, or cannot be moved.
         """
         options = self._options
         registry = self._registry
@@ -101,7 +101,7 @@ class Launcher:
             raise
         old = self._stored_run()
         if options.is_sidecar:
-            # Its command cannot start again later, and a cell that runs again should train again.
+            # A sidecar cannot restart its command later, and a rerun notebook cell should retrain.
             changed = (self._has_changed(each, old.seed) for each in self._own_heartbeats(old))
             if old.seed and (any(changed) or old.call(old.finisher) is not None):
                 self._replace_if_unused(old)
@@ -117,7 +117,7 @@ class Launcher:
         return old
 
     def _own_heartbeats(self, run: Registry) -> list[Heartbeat]:
-        """Returns this machine's last ones in a run that it may replace; none in any other."""
+        """Returns this machine's last heartbeats in `run`; [] if it may not replace that run."""
         if run.numbering == "user" or not self._options.may_replace_run:
             return []
         machines = [self._machine]
@@ -132,7 +132,7 @@ class Launcher:
         return last.command != host.earlier_checksum(seed)
 
     def _replace_if_unused(self, run: Registry) -> None:
-        """Raises `NewExperiment`, unless other machines still train a run."""
+        """Raises `NewExperiment`, unless other machines are still training in `run`."""
         if remaining_trainers(run):
             return
         if self._options.is_bucket:
@@ -140,15 +140,15 @@ class Launcher:
         raise NewExperiment(run.seed)
 
     def run(self, port: PortKeeper | None) -> int:
-        """Returns the exit code for a loop around the command.
+        """Runs the command, and returns an exit code that is suitable for a restart loop.
 
-        That is 0 if the run is done or was stopped on request, and never 0 after a signal.
+        The code is 0 if the run is done or was stopped on request, and never 0 after a signal.
 
         Args:
-            port: this machine's, if it is the listener.
+            port: the keeper of this machine's port; None unless this machine is the listener.
 
         Raises:
-            ConfigError: this machine cannot take part; the others notice nothing.
+            ConfigError: this machine cannot take part. The other machines are not affected.
             NewExperiment: the run must be moved aside.
         """
         if port is not None and self._registry.wait_for_restore(self._machine):
@@ -181,7 +181,10 @@ class Launcher:
                 return code
 
     def _restarts_after(self, failure: str) -> bool:
-        """Returns whether the command starts again, after a pause that doubles each time."""
+        """Returns whether to restart the command, and if so, first sleeps with a backoff.
+
+        The pause doubles with each failure in a row.
+        """
         if self._stopped_by or not self._options.restarts:
             return False
         self._futile_starts += 1
@@ -200,7 +203,7 @@ class Launcher:
     # Admission.
 
     def _start(self) -> int | None:
-        """Starts the command once, unless the run needs no more of it.
+        """Starts the command once, unless the run has finished or was stopped.
 
         Returns:
             The exit code; None if the command must start again, in another run or under another
@@ -225,7 +228,7 @@ class Launcher:
         has_changed = self._has_changed(last, seed)
         may_replace = has_changed and self._options.may_replace_run
 
-        # A machine that was away at the end may only mean to resume, which its script will show.
+        # A machine that missed the end of the run may just be resuming. Its script will show that.
         if finisher is not None and (last.state == "finished" or not may_replace):
             if not may_replace and self._awaits_new_run(has_changed and last.state == "finished"):
                 return None
@@ -279,13 +282,13 @@ class Launcher:
             status = command.channel.status() or Status()
         has_trained = status.rounds > 0 or (status.share > 0 and status.taken > 0)
         has_lasted = has_trained and self._system.monotonic() - began > FRUITFUL_SECONDS
-        # A script that fails at the same step again will do so for ever, however long it takes.
+        # A script that fails at the same step twice will keep failing, however long it runs first.
         if supervisor.reached > last.reached or (has_lasted and status.step != last.step):
             self._futile_starts = 0
         return code
 
     def _awaits_new_run(self, has_changed: bool) -> bool:
-        """Returns whether another machine replaces a finished run; waits if one may."""
+        """Waits if another machine may replace the finished run, and returns whether it did."""
         registry = self._registry
 
         def is_expected() -> bool:
@@ -301,7 +304,7 @@ class Launcher:
         return await_new_run(registry, is_expected)
 
     def _admit(self, seed: int) -> int:
-        """Takes this machine's number, and returns how often that has been started."""
+        """Claims this machine's number, and returns how many times that number has been started."""
         options = self._options
         if options.numbering == "user" or options.listen is not None:
             return self._registry.admit(self._machine)
@@ -317,7 +320,7 @@ class Launcher:
         return Intervals(status, timing.HEARTBEAT_INTERVAL / 5, idle=0.0)
 
     def _send_only(self, last: Heartbeat, start: int, state: State, reason: str) -> None:
-        """Sends the one heartbeat of a start whose command does not run."""
+        """Sends the only heartbeat of a start that does not run the command."""
         registry = self._registry
         heartbeat = replace(
             last,
@@ -334,19 +337,22 @@ class Launcher:
         )
 
     def _check_same_route(self) -> None:
-        """Raises a ConfigError if others use the folder without its listener, or the reverse."""
+        """Raises a ConfigError if only some of the machines reach the folder through a listener."""
         registry = self._registry
         by_port = self._options.by_port
         others = [m for m, seen in registry.seen.items() if seen.heartbeat.by_port != by_port]
         if registry.alive(others, timing.TAKEOVER_TIMEOUT):
-            # A listener does not tell its clients what others write into its folder.
+            # A listener does not notify its clients of direct writes to its folder.
             raise ConfigError(
                 f"the other machines use {registry.store} {'without' if by_port else 'through'} "
                 "a listener: give this one the same --join as theirs"
             )
 
     def _continues_stopped_run(self, last: Heartbeat) -> bool:
-        """Returns whether the user has made this start; else a restart loop has made it."""
+        """Returns whether this start continues a stopped run.
+
+        A start by the user continues the run, but a start by a restart loop does not.
+        """
         registry = self._registry
         is_newcomer = (
             registry.is_elastic
@@ -355,7 +361,7 @@ class Launcher:
         )
         if last.reason == BY_REQUEST or is_newcomer or not registry.seen:
             registry.call(registry.continue_run)
-        # The user may be starting all machines again just now.
+        # The user may be restarting all machines right now.
         deadline = self._system.monotonic() + timing.TAKEOVER_TIMEOUT
         while registry.stop and self._system.monotonic() < deadline:
             self._system.sleep(timing.HEARTBEAT_INTERVAL / 4)
@@ -407,7 +413,7 @@ class Launcher:
         return code
 
     def _leave_old_run(self, supervisor: Supervisor, replaces: bool) -> None:
-        """Returns once the command may start again; the choice has killed it."""
+        """Leaves the run after `ExperimentChoice` killed the command; returns when it may rerun."""
         registry = self._registry
         if replaces and self._options.is_bucket:
             supervisor.end("failed", "its command is another experiment", timing.TAKEOVER_TIMEOUT)
@@ -423,7 +429,7 @@ class Launcher:
 
 
 def outcome_of(command: Command, code: int, shutdown: Shutdown) -> Outcome:
-    """Returns what it means that a command has exited with this code."""
+    """Returns the outcome of a command that has exited with this code."""
     channel = command.channel
     if shutdown.reason not in ("", BY_REQUEST):
         return Outcome("finished", shutdown.reason, 0)
@@ -434,7 +440,7 @@ def outcome_of(command: Command, code: int, shutdown: Shutdown) -> Outcome:
         return Outcome("stopped", reason, code or 128 + (command.stopped_by or signal.SIGTERM))
     if -code in STOP_SIGNALS:
         return Outcome("stopped", f"by {signal.Signals(-code).name}", code)
-    # `python train.py | tee log` exits with 0 whatever has become of the script.
+    # `python train.py | tee log` exits with 0 even if the script has failed.
     if code == 0 and not command.training_has_failed():
         return Outcome("finished", "", 0)
     code = code or 1

@@ -46,7 +46,7 @@ from thinwire.transport.listener.address import SCHEME, Address
 
 Variables = Callable[[dict[str, Any]], dict[str, str]]
 ALONE_TIMEOUT = 120.0
-"""Seconds after which a listener that nobody has reached mentions the firewall."""
+"""Seconds after which a listener that no machine has reached logs a hint about firewalls."""
 
 
 def run_machine(
@@ -59,17 +59,17 @@ def run_machine(
     alternatives: Sequence[Address] = (),
     new_host: Callable[..., RealHost] | None = None,
 ) -> int:
-    """Runs the command as one machine of a run, and returns what `Launcher.run` does.
+    """Runs the command as one machine of a run, and returns the exit code from `Launcher.run`.
 
     Args:
-        options: the run, and this machine's number.
-        command: as it works on this machine alone.
+        options: the join options, which specify the run and this machine's number.
+        command: the training command, as it would run on this machine alone.
         key: the run's key file.
         shared: the user's options that the other machines need, too.
         variables: returns the environment variables that carry the option "join" to the command.
-        max_bandwidth: the user's cap on this machine's link, in bits a second.
-        alternatives: further addresses of the listener that this machine joins.
-        new_host: takes the place of `RealHost`.
+        max_bandwidth: the user's limit for this machine's link, in bits per second.
+        alternatives: other addresses of the listener that this machine joins.
+        new_host: a factory to use instead of `RealHost`.
     """
     show_log()
     traffic = Traffic(max_bandwidth)
@@ -80,7 +80,7 @@ def run_machine(
         options = replace(options, where=str(address))
     moved = None
     while True:
-        # A listener reads its own disk.
+        # A listener reads the store from its own disk, which is not network traffic.
         store = open_place(options.where, key=key, traffic=None if options.listen else traffic)
         host = (new_host or RealHost)(options, command, str(store), shared, variables, traffic)
         try:
@@ -106,9 +106,9 @@ def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path 
     server.has_successors = not options.is_sidecar
     with closing(server):
         try:
-            launcher.check_stored_run()  # It refuses a wrong key before the port opens.
+            launcher.check_stored_run()  # This rejects a wrong key before the port opens.
         except NewExperiment:
-            server.open()  # That ends a successor, and fails if another listener has the folder.
+            server.open()  # This ends a successor, and fails if another listener has the folder.
             raise
         port = server.keeper()
         server.open()
@@ -131,7 +131,7 @@ def _begin_experiment(folder: Path, seed: int, key: Path | None, is_sidecar: boo
 
 
 class RealHost:
-    """The `Host` of this process; `place` is the run's store as the log shows it."""
+    """The `Host` for this process. `place` is the name of the run's store in log messages."""
 
     status_interval = 0.1
 
@@ -156,7 +156,7 @@ class RealHost:
         if options.numbering == "user":
             return checksum(self.words, seed)
         pairs = zip(self._shared[::2], self._shared[1::2], strict=True)
-        # A run continues with another key, or with another minimum of bits.
+        # Changing --key or --min-bits does not begin a new experiment.
         method = [f"{name} {value}" for name, value in pairs if name not in ("--key", "--min-bits")]
         data = f"{options.numbering} {options.machines} {options.batch} {options.own_data}"
         return checksum_of_experiment(self.words, [*method, data], seed)
@@ -182,7 +182,7 @@ class RealHost:
         if options.listen is not None:
             host = WILDCARD_HOSTS.get(options.listen.host, options.listen.host)
             where = str(replace(options.listen, host=host))
-        # srun needs its job's variables, and sets those of its tasks itself.
+        # srun needs the job's variables, and sets the variables of its tasks itself.
         is_srun = Path(self.words[0]).name == "srun"
         environment = (
             dict(os.environ) if is_srun else slurm.single_node_environment(os.environ, self.words)
@@ -211,9 +211,9 @@ class RealHost:
             environment["THINWIRE_MACHINES"] = str(options.machines)
         for name, value in native.COMMAND_VARIABLES.items():
             environment.setdefault(name, value)
-        # Else each machine would order a set of strings, such as its classes, in its own way.
+        # Otherwise each machine would order a set of strings, such as class names, differently.
         environment.setdefault("PYTHONHASHSEED", str(admission.seed))
-        # Else torchrun kills its ranks 30 s after a signal, amid their checkpoint.
+        # Otherwise torchrun kills its ranks 30 s after a signal, while they save a checkpoint.
         environment.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", f"{SAVE_TIMEOUT:.0f}")
         group = f"thinwire-{admission.seed:08x}"
         environment.setdefault("WANDB_RUN_GROUP", group)
@@ -222,7 +222,7 @@ class RealHost:
         return environment
 
     def greet(self, admission: Admission) -> None:
-        """Logs which machine this is, and how the others join a listener."""
+        """Logs this machine's number and, on a listener, how other machines can join."""
         options = self._options.as_admitted(admission)
         machine = options.machine
         of_all = "" if options.is_elastic else f" of {options.machines}"
@@ -288,7 +288,7 @@ class _RealCommand:
         try:
             code = self._child.run(self._host.words, environment)
             if self.channel.has(RESTART) and not self.channel.is_stopping():
-                # The heartbeats go on, so the other machines wait as for a slow start.
+                # Heartbeats continue, so to the other machines this looks like a slow start.
                 LOG.info("the command starts again from step 0, to shard its data")
                 self.channel.report(Status())
                 self._child = Child(self.channel)

@@ -17,12 +17,12 @@ from thinwire.coordination.machine.channel import Status
 WINDOW_SECONDS = 60.0
 """Speed and waiting time are averaged over a sliding window of at least this many seconds."""
 WINDOW_ROUNDS = 4
-"""The window also covers at least this many rounds; without any rounds, so many steps."""
+"""The window also covers at least this many rounds, or this many steps if there are no rounds."""
 MIN_IDLE_SECONDS = 5.0
 MIN_IDLE_STEPS = 5
 """A script is idle after a pause longer than both `MIN_IDLE_SECONDS` and this many of its steps."""
 MIN_TRANSFER = 1.0
-"""Seconds from which a transfer is worth a heartbeat."""
+"""The minimum duration in seconds of a transfer that is reported in a heartbeat."""
 MIN_LOSS_SECONDS = 1.0
 MIN_LOSS_STEPS = 5
 """A reported loss is the mean over at least `MIN_LOSS_SECONDS`, and at least this many steps."""
@@ -30,7 +30,7 @@ MAX_HISTORY_POINTS = 300
 """The maximum number of points in a history. Beyond it, they are thinned out evenly."""
 MAX_EVENTS = 30
 MAX_EVENT_TEXT = 100
-"""A history keeps so many of the latest events, each with so many characters."""
+"""The number of recent events that a history keeps, and the maximum length of an event's text."""
 
 
 class _Sample(NamedTuple):
@@ -56,14 +56,14 @@ class Meter:
         self._stepped_at = 0.0
         self._round_at = 0.0
         self._last_active = math.inf
-        # The clock at the last step, without all waits for rounds.
+        # The time of the last step, minus all time spent waiting for rounds.
         self._worked_until = math.inf
         self._step_seconds = math.inf
         # When a loss was last reported, with the script's loss sum and loss count at that time.
         self._last_loss_report = (-math.inf, 0.0, 0)
 
     def update_heartbeat(self, heartbeat: Heartbeat, status: Status, now: float) -> Heartbeat:
-        """Returns the heartbeat, updated with what the script's status shows."""
+        """Returns a copy of the heartbeat, updated from the script's status."""
         if status.taken < self._steps_taken:  # torchrun has restarted the script.
             self._reset()
         waited = status.waited
@@ -75,12 +75,12 @@ class Meter:
             self._round_at = now
         if has_stepped:
             self._stepped_at = now
-            # Counted from the last step: one that ends right after a wait is no quick one.
+            # Measure from the previous step, so that a step right after a wait does not look fast.
             worked_until = now - waited
             seconds = (worked_until - self._worked_until) / (status.taken - self._steps_taken)
             self._worked_until = worked_until
             if seconds > 0:
-                # The estimate rises only slowly, so that a pause does not pass for a slow step.
+                # The estimate rises only slowly, so that a pause is not mistaken for a slow step.
                 self._step_seconds = min(seconds, 1.1 * self._step_seconds)
         # A script that waits for a round is not idle. On a congested link, a whole wait may pass
         # while the launcher sends one heartbeat.
@@ -93,7 +93,7 @@ class Meter:
         has_no_rounds = bool(status.trains) and not status.holds
         is_warm = status.rounds > 1 or (has_no_rounds and status.taken > MIN_IDLE_STEPS)
         is_idle = is_warm and now - self._last_active > idle_timeout
-        is_idle = is_idle and not status.has_open_round  # Its update is on its way.
+        is_idle = is_idle and not status.has_open_round  # The script's update is still in flight.
         speed, waiting = self._update_window(_Sample(now, status.taken, status.rounds, waited))
         reached = status.step if status.taken > 0 else 0
         shares = heartbeat.shares
@@ -172,9 +172,9 @@ class History:
     """A machine's progress over all its incarnations, sampled less often as the run gets longer.
 
     Args:
-        points: the points of its earlier incarnations.
+        points: the points from the machine's earlier incarnations.
         interval: the minimum number of seconds between two points.
-        events: those of its earlier incarnations.
+        events: the events from the machine's earlier incarnations.
     """
 
     def __init__(self, points: list[Point], interval: float, events: Sequence[Event] = ()) -> None:
@@ -187,7 +187,7 @@ class History:
         self._losses: list[float] = []
 
     def add(self, heartbeat: Heartbeat, is_last: bool = False) -> bool:
-        """Takes each heartbeat that is written, and returns whether it has added a point."""
+        """Records a heartbeat that is being sent, and returns whether that added a point."""
         last = self._last
         self._losses.extend(heartbeat.losses[-1:])
         min_interval = self.interval / 4 if is_last else self.interval
@@ -197,7 +197,7 @@ class History:
         waiting = heartbeat.waiting
         if last is not None:
             seconds = heartbeat.time - last.time
-            # An interval of under one step would show either none or a far too quick one.
+            # An interval shorter than one step would give a speed that is zero or far too high.
             if heartbeat.speed * seconds >= 1:
                 # The speed is capped, since a trainer that skips steps would seem very fast.
                 speed = min(max(0, heartbeat.step - last.step) / seconds, 4 * heartbeat.speed)
@@ -221,7 +221,7 @@ class History:
         return True
 
     def _thin_out(self) -> None:
-        """Keeps the newest point of each period, so that many restarts leave older ones alone."""
+        """Keeps the newest point of each period, so that many restarts do not evict old points."""
         times = [point.time for point in self.points]
         began = min(times)
         period = 2 * (max(times) - began) / MAX_HISTORY_POINTS
@@ -235,14 +235,14 @@ class History:
         self.events = [*self.events, event][-MAX_EVENTS:]
 
     def to_bytes(self) -> bytes:
-        """Returns what `read_history` and `read_events` take."""
-        # Earlier releases read no point with a share.
+        """Serializes the history into the format that `read_history` and `read_events` parse."""
+        # Omit a share of None, since earlier releases skip points that have this field.
         points = (point[:-1] if point.share is None else point for point in self.points)
         return json.dumps([*points, *self.events], separators=(",", ":")).encode()
 
 
 def event_between(before: Heartbeat, after: Heartbeat) -> str:
-    """Returns what has happened between two heartbeats of one start; "" for nothing of note."""
+    """Returns the event between two heartbeats of one start; "" if nothing notable happened."""
     if after.state in ENDED and before.state not in ENDED:
         separator = " " if after.state == "stopped" else ": "
         return f"has {after.state}{separator if after.reason else ''}{after.reason}"

@@ -18,16 +18,16 @@ from thinwire.local_steps.join_protocol.model import requests
 from thinwire.local_steps.store_rounds.reader import STORE_TIMEOUT
 
 LINE_INTERVAL = 30.0
-"""Seconds between two lines that show the upload's progress."""
+"""Seconds between two log lines that show the upload's progress."""
 
 
 def request_own_models(registry: Registry) -> None:
-    """Returns once the machines without rounds have stored their model.
+    """Asks the machines that run no rounds to store their model, and waits for them.
 
-    Those train alone, train while the other machines stand by, or take synchronous steps.
+    Such machines train alone, train while the other machines stand by, or take synchronous steps.
 
     Raises:
-        ConfigError: the most advanced one has ended while it was alone.
+        ConfigError: the machine with the highest step has ended while it was training alone.
     """
 
     def states() -> set[str]:
@@ -80,7 +80,10 @@ def request_own_models(registry: Registry) -> None:
 
 
 def request_model(registry: Registry, store: Store) -> None:
-    """Returns once `store`, that of the run's latest phase, has a model, or no machine trains."""
+    """Requests the model, and waits until it is in `store` or no machine is training.
+
+    `store` is the store of the run's latest phase.
+    """
     _request(registry, store, "model", 0, lambda: bool(store.names("state")))
 
 
@@ -115,6 +118,6 @@ def _request(
 
 
 def _training(registry: Registry) -> dict[int, Heartbeat]:
-    """Returns the heartbeats of the machines that train, and have not fallen silent."""
+    """Returns the heartbeats of the machines that are training and have not fallen silent."""
     registry.call(lambda: registry.poll(reads_all=True))
     return {m: each for m, each in registry.heartbeats().items() if each.state == "training"}

@@ -1,8 +1,8 @@
-"""Gives a machine its number, unless the user has.
+"""Assigns a machine its number, unless the user has set it.
 
 Each start creates the object `machines/starts/NUMBER/START`, which only one launcher can do. A
-machine remembers both on its disk, and later asks for the next start of that number. So of two
-copies of a disk, only one gets it.
+machine saves NUMBER and START on its disk, and later claims the next start of that number. So if a
+disk is cloned, only one of the copies gets the number.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from thinwire.errors import ConfigError
 
 
 def take_number(registry: Registry, remembered: Sequence[Claim], first: int) -> Claim:
-    """Returns a number that no running machine has.
+    """Claims a machine number that no running machine has, and returns the claim.
 
     Args:
-        registry: has polled the run.
+        registry: a registry that has already polled the run.
         remembered: the claims on this machine's disk.
-        first: the lowest number; 1 if a listener has the 0.
+        first: the lowest number to assign; 1 if a listener is machine 0.
 
     Raises:
         ConfigError: the run is full.
@@ -31,7 +31,7 @@ def take_number(registry: Registry, remembered: Sequence[Claim], first: int) -> 
         machine = claim.machine
         seen = registry.seen.get(machine)
         has_ended = seen is not None and seen.heartbeat.state in ENDED
-        # The machine from which a disk was cloned may only have lost its link.
+        # If this disk is a clone, the original machine may still be running with its link down.
         is_own = claim.is_of_host or has_ended
         if not (is_own and first <= machine < registry.N):
             continue

@@ -1,4 +1,4 @@
-"""Parses the options of join mode, and rejects what cannot work with them."""
+"""Parses the options of join mode, and rejects incompatible combinations."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from thinwire.transport.listener.address import SCHEME, Address
 WIDTHS = (16, 8, 4, 2, 1, 0.5, 0.25)
 """The values of `--min-bits`. Importing them from sync/gradients would import torch."""
 MAX_ELASTIC_MACHINES = 16
-"""A run without `--machine` or `--machines` admits so many at a time."""
+"""The maximum number of machines at a time in a run without `--machine` or `--machines`."""
 _NUM_MACHINES_OPTION = re.compile(
     r"(?:\b(?:accelerate|trl)\b.* (?=--num.machines)|\b(?:deepspeed|fabric)\b.* (?=--num.nodes)"
     r"| (?=--nnodes))(\S+?[= ](?:\d+:)?(\d{1,9}))"
@@ -47,12 +47,12 @@ class JoinOptions:
         may_be_host: whether the user gave `where` as a bare name, which may be a host name.
         speed: this machine's steps per second, in any unit that all machines share; None if the
             user did not set it.
-        restarts: whether the launcher starts a command again that has failed, or hangs.
+        restarts: whether the launcher restarts a command that fails or hangs.
         batch: "split" if the machines divide each step, or "keep" if they shard the data.
         sync: "gradients" or "updates" if the user has chosen what machines exchange.
         min_bits: the fewest bits per gradient element that the user allows; None if not given.
         numbering: who gives the machines their numbers; see `Numbering`.
-        peer_port: whether its script may open a port for other machines.
+        peer_port: whether this machine's script may open a port for other machines.
         is_sidecar: whether the launcher was started by a program that calls `thinwire.connect`.
     """
 
@@ -77,7 +77,7 @@ class JoinOptions:
         return self.numbering == "elastic"
 
     def as_admitted(self, admission: Admission) -> JoinOptions:
-        """Returns these options with what the run has decided for this machine."""
+        """Returns a copy of these options with the values that the run assigned on admission."""
         options = replace(self, machine=admission.machine)
         if admission.numbering != "fixed":
             return options
@@ -93,7 +93,7 @@ class JoinOptions:
 
     @property
     def is_bucket(self) -> bool:
-        """Whether the run is kept at a URL, and not by a listener."""
+        """Whether the run is kept in an object store, rather than in a folder or by a listener."""
         return "://" in self.where and not self.where.startswith(SCHEME)
 
     @property
@@ -110,7 +110,7 @@ class JoinOptions:
 
 
 def registry_for(options: JoinOptions, store: Store, system: System = REAL) -> Registry:
-    """Returns a reader that expects the run which these options describe."""
+    """Returns a `Registry` that expects the run that these options describe."""
     data = DataOptions()
     if options.numbering == "fixed":
         data = DataOptions(options.batch, options.own_data)
@@ -127,7 +127,7 @@ def parse_join_options(
     has_invitation: bool = False,
     machines: int | None = None,
 ) -> JoinOptions:
-    """Parses the command-line options of these names; raises a ConfigError if they are invalid."""
+    """Parses the command-line options of join mode; raises a ConfigError if they are invalid."""
     if join == "" or (join is None and listen is None):
         raise ConfigError("name the run: give --join FOLDER|URL|HOST:PORT, or --listen PORT")
     if join is not None and join.startswith("memory://"):
@@ -144,7 +144,8 @@ def parse_join_options(
             raise ConfigError(f"--machines {machines}: give the number of machines, such as 2")
         options = parse_join_options(join, listen, f"0/{machines}", own_data, command, has_key)
         return replace(options, batch="keep" if own_data else "split", numbering="fixed")
-    # A job's machines cannot know an invitation, so with one Slurm only provides this machine.
+    # A job's nodes cannot know an invitation in advance, so a run that uses invitations ignores
+    # Slurm's numbering.
     is_by_invitation = has_invitation or (listen is not None and not has_key)
     if machine is None and is_by_invitation and not has_invitation and slurm.has_nodes(os.environ):
         raise ConfigError(

@@ -10,7 +10,7 @@ from thinwire.cli.join.heartbeat import BY_REQUEST, Heartbeat, far_from_others, 
 
 
 class PeerLog:
-    """Logs each event once, on the machine with this number."""
+    """Logs each event of the run's machines once. `machine` is this machine's number."""
 
     def __init__(self, machine: int) -> None:
         self._machine = machine
@@ -34,7 +34,7 @@ class PeerLog:
             elif heartbeat.is_hung:
                 reason = "hangs"
                 event = f"seems to hang {where}"
-            elif heartbeat.error != last_error:  # A loop has restarted it between two polls.
+            elif heartbeat.error != last_error:  # It failed and was restarted between two polls.
                 reason = heartbeat.error
                 event = f"has failed: {reason}"
             else:

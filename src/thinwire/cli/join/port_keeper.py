@@ -1,10 +1,11 @@
 """Decides for how long a listener's port stays open after its own command has ended.
 
 The launcher serves while its command runs, and after a normal end. If the command fails or is
-preempted, the launcher must exit, so that a loop can start it again. Then a successor serves.
+preempted, the launcher must exit, so that a loop can restart it. A successor process then serves
+the port.
 
 The successor also stays for a while to tell absent machines that the run has ended, so that their
-loops end, too. It exits when a new launcher wants its port.
+restart loops end, too. It exits when a new launcher wants the port.
 """
 
 from __future__ import annotations
@@ -25,18 +26,18 @@ from thinwire.coordination.machine.channel import RUNNING, State
 LINGER_TIMEOUT = 600.0
 """Seconds for which a successor waits for absent machines of a run that has ended."""
 DRAIN_SECONDS = 0.8
-"""Seconds for which a port stays open at its end, while the last heartbeats are read."""
+"""Seconds for which a port stays open before closing, so that the last heartbeats can be read."""
 QUIET_WAIT = 3.0
-"""Seconds within which the machines of a run usually end; the log names only a longer wait."""
+"""Seconds within which the machines of a run usually end. Only a longer wait is logged."""
 
 
 class PortKeeper:
     """Finds out which machines need a port, and waits for them.
 
     Args:
-        port: is open.
-        registry: reads the port's folder directly.
-        machine: the listener's number.
+        port: the listener's open port.
+        registry: a registry that reads the listener's folder directly.
+        machine: the listener's machine number.
     """
 
     def __init__(self, port: Port, registry: Registry, machine: int) -> None:
@@ -46,7 +47,7 @@ class PortKeeper:
         self._machine = machine
 
     def serve_after_command(self, has_failed: bool, stopped_by: int) -> None:
-        """Returns when the launcher may exit; `stopped_by` is the signal that it has got."""
+        """Serves the port until the launcher may exit. `stopped_by` is its stop signal, or 0."""
         with suppress(Interrupted, OSError):
             self._find_run()
             had_clients = bool(self._running())
@@ -61,17 +62,17 @@ class PortKeeper:
             if waiting := self._need_successor(has_failed, stopped_by):
                 self._port.hand_over(waiting)
             elif had_clients or self._registry.stop:
-                # `thinwire stop` reads the heartbeats to their end.
+                # Give `thinwire stop` time to read the final heartbeats.
                 self._system.sleep(DRAIN_SECONDS)
 
     def _need_successor(self, has_failed: bool, stopped_by: int) -> list[int]:
         if stopped_by:
-            # After Ctrl-C nothing may stay behind. A machine that is preempted serves while it can.
+            # Ctrl-C must leave no process behind. A preempted machine serves for as long as it can.
             return self._running(RUNNING) if stopped_by == signal.SIGTERM else []
         return self._running() or self._uninformed() or (self._unstarted() if has_failed else [])
 
     def serve_as_successor(self) -> None:
-        """Returns when no machine needs the port any more, or a new launcher wants it."""
+        """Serves the port until no machine needs it any more, or a new launcher wants it."""
         self._find_run()
         began = self._system.monotonic()
         deadline = began + LINGER_TIMEOUT
@@ -90,7 +91,7 @@ class PortKeeper:
         self._serve_while(self._port.is_claimed, DRAIN_SECONDS)
 
     def _find_run(self) -> None:
-        """Reads which run the folder holds; the methods below are about that one."""
+        """Reads the seed of the run in the folder. The methods below refer to that run."""
         self._registry.seed = self._registry.stored_seed() or 0
 
     def _others(self) -> dict[int, Heartbeat]:
@@ -104,7 +105,7 @@ class PortKeeper:
         return [machine for machine, each in self._others().items() if each.state in states]
 
     def _unstarted(self) -> list[int]:
-        """Returns the other machines without a heartbeat, which may be calling just now."""
+        """Returns the other machines without a heartbeat, which may be connecting right now."""
         if self._registry.is_elastic:
             return []
         return sorted({*range(self._registry.N)} - self._others().keys() - {self._machine})
@@ -117,7 +118,7 @@ class PortKeeper:
         return [machine for machine, each in others.items() if _may_return(each)]
 
     def _serve_while(self, is_needed: Callable[[], object], timeout: float = math.inf) -> None:
-        """Returns when a function says no, when the folder is gone, or after the timeout."""
+        """Waits until `is_needed()` is false, the folder is gone, or the timeout expires."""
         deadline = self._system.monotonic() + timeout
         with suppress(OSError):
             while self._port.has_folder() and self._system.monotonic() < deadline and is_needed():
@@ -125,6 +126,6 @@ class PortKeeper:
 
 
 def _may_return(last: Heartbeat) -> bool:
-    # One that has failed before any step, as when it was refused, would only fail again.
+    # A machine that failed before its first step, for example when refused, would only fail again.
     was_refused = last.state == "failed" and not last.reached
     return not (was_refused or last.state == "finished" or last.reason == BY_REQUEST)

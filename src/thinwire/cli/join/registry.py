@@ -1,19 +1,21 @@
 """A run's heartbeats in its store: who may start, who is alive, and whether the run is done.
 
-    machines/run                the number of machines and a random seed, which names the run
-    machines/tried/2            machine 2 has called
+    machines/run                the run object: the number of machines, and a random seed that
+                                identifies the run
+    machines/tried/2            machine 2 has contacted the store
     machines/starts/2/3         machine 2 was admitted for the third time
-    machines/records/2.3.17.1   the 17th heartbeat of that start; its urgent part has changed once
+    machines/records/2.3.17.1   the 17th heartbeat of that start; its urgent fields changed once
     machines/records/stop       `thinwire stop` was called
     machines/records/stop.over  the run has continued since, in a store that deletes nothing; the
                                 next request is then named stop-1
     machines/records/wanted     `thinwire export` waits for a machine that trains alone
-    machines/history/2.3.17     its steps and losses over time
+    machines/history/2.3.17     machine 2's steps and losses over time
 
-No store can replace an object safely, so each heartbeat is a new one, and older ones are removed.
-One listing then shows who is alive and who has something urgent to say. No clocks are compared.
+No store can replace an object safely, so each heartbeat is a new object, and older ones are
+removed. A single listing then shows which machines are alive, and whose urgent fields have changed.
+The machines' clocks are never compared.
 
-Up to format 6 a run has none of these heartbeats, and `machines/ended/2` says that machine 2 has
+A run in format 6 or earlier has no heartbeats. There, `machines/ended/2` means that machine 2 has
 finished.
 """
 
@@ -48,11 +50,11 @@ R = TypeVar("R")
 HEARTBEAT_INTERVAL = 2.0
 """Seconds between two heartbeats of a machine."""
 IDLE_INTERVAL = 5.0
-"""The same for a machine that takes no steps, in a bucket that bills each request."""
+"""Seconds between two heartbeats of an idle machine, in an object store that bills each request."""
 TAKEOVER_TIMEOUT = 8.0
 """Seconds without a new heartbeat after which a machine's number is free."""
 SILENCE_TIMEOUT = 60.0
-"""Seconds without a new heartbeat after which the other machines count it as gone."""
+"""Seconds without a new heartbeat after which the other machines consider a machine gone."""
 CONNECT_TIMEOUT = 300.0
 """Seconds for which a machine waits at its start for a listener, or for machine 0."""
 RESTORE_TIMEOUT = 3.0
@@ -66,39 +68,39 @@ STOP = "stop"
 WANTED = "wanted"
 STARTS = "machines/starts"
 TRAINED = "run.json"
-"""Exists once a machine has begun to train. Repeats `store/layout.py`, which imports torch."""
+"""Exists once training has begun. Duplicated from `store/layout.py`, which imports torch."""
 STATES = "states"
 """Holds the model of a run with synchronous steps; see `sync/state/states.py`."""
 _NAME = re.compile(r"(\d{1,5})\.(\d{1,9})\.(\d{1,12})(?:\.(\d{1,9}))?")
 
 
 Numbering = Literal["user", "fixed", "elastic"]
-"""Who numbers a run's machines: the user, by `--machine`; the run, which has as many as
-`--machines` says; or the run, as they come and go."""
+"""How a run's machines get their numbers. "user": from `--machine`. "fixed": from the run, whose
+size is set by `--machines`. "elastic": from the run, as machines come and go."""
 
 
 class DataOptions(NamedTuple):
-    """What the first machine of a run with `--machines` chooses for all; see `JoinOptions`."""
+    """The data options that the first machine of a fixed run sets for all; see `JoinOptions`."""
 
     batch: str = "split"
     own_data: bool = False
 
 
 class OtherSize(ConfigError):
-    """The run has another number of machines than this one was told."""
+    """The stored run's size, numbering or data options differ from what this machine expects."""
 
 
 class Unreachable(ConfigError):
-    """The store has not answered in time, and may do so later."""
+    """The store did not answer in time, but may answer later."""
 
 
 class Version(NamedTuple):
-    """The numbers in a heartbeat's name, after that of its machine.
+    """The numbers that follow the machine number in a heartbeat's name.
 
     Args:
-        start: how often the machine was started.
-        beat: counts the heartbeats of that start.
-        changes: counts those whose urgent part was new.
+        start: how many times the machine has been started.
+        beat: the number of heartbeats sent during that start.
+        changes: the number of those heartbeats in which an urgent field changed.
     """
 
     start: int
@@ -111,9 +113,10 @@ class Seen:
     """The newest heartbeat of a machine, as one reader has seen it.
 
     Args:
-        heartbeat: its content; step and loss may be older than its name.
-        version: from its name.
-        at: the reader's `watched` when that name was new; None if it was there at the first poll.
+        heartbeat: the heartbeat's content. Its step and loss may be older than `version`.
+        version: the version in the newest heartbeat's name.
+        at: the value of `Registry.watched` when that name first appeared; None if the name was
+            already there at the first poll.
     """
 
     heartbeat: Heartbeat
@@ -122,23 +125,24 @@ class Seen:
 
 
 class Registry:
-    """The heartbeats of a run, for one reader.
+    """Reads and writes a run's heartbeats, and keeps one reader's view of them.
 
     Args:
-        store: where the run is kept.
-        machines: how many it must have; None takes the run's number.
-        system: has the clock.
-        numbering: of its machines; with no `machines`, as the run says. A reader that expects an
-            elastic run also takes a fixed one, whose first machine has chosen that.
-        data: the options of a fixed run that this reader creates.
+        store: the store that holds the run.
+        machines: the number of machines that the run must have; None accepts any number.
+        system: provides the clock.
+        numbering: the expected numbering scheme. If `machines` is None, the stored run's scheme is
+            used. A reader that expects an elastic run also accepts a fixed run, since the run's
+            first machine makes that choice.
+        data: the data options to store if this reader creates a fixed run.
 
     Attributes:
-        seed: the run's, once `open` has returned.
-        seen: by machine.
-        names: those of all heartbeats at the last poll.
+        seed: the run's seed, once `open` has returned.
+        seen: the newest heartbeat of each machine, by machine number.
+        names: the names of all heartbeat objects at the last poll.
         stop: whether `thinwire stop` was called.
         has_other_run: whether the last poll has found a heartbeat of another run.
-        watched: seconds for which it has been polling, without those in which the store was away.
+        watched: the seconds spent polling, excluding the time in which the store was unreachable.
     """
 
     def __init__(
@@ -171,22 +175,23 @@ class Registry:
 
     @property
     def new_run(self) -> str:
-        """The sentence that tells this reader's user how to get a new run."""
-        if self.store.restarts:  # With a folder of its own, this machine would leave the listener.
+        """The hint that tells the user how to start a new run."""
+        if self.store.restarts:  # Naming a folder on a client would only leave the listener.
             return "For a new run, name another folder with --join, beside the listener's --listen"
         return "For a new run, name another folder with --join"
 
     # The run.
 
     def open(self, machine: int, creates: bool | None) -> int:
-        """Returns the run's seed, once the place has a run.
+        """Finds, creates or waits for the run in the store, and returns its seed.
 
         Args:
-            machine: this one.
-            creates: whether it creates the run; None if all may, as far as the store allows.
+            machine: this machine's number.
+            creates: whether this machine creates a missing run. None lets any machine create it,
+                or only machine 0 if the store has no conditional writes.
 
         Raises:
-            ConfigError: the place cannot be reached, or its run has another key or size.
+            ConfigError: the store cannot be reached, or its run has a different key or size.
         """
         store = self.store
         began = self.system.monotonic()
@@ -205,7 +210,7 @@ class Registry:
                 LOG.info("%s has no conditional writes, so this machine waits for machine 0", store)
         elif seed is None and store.restarts:
             self.call(lambda: store.create(f"{TRIED}/{machine}", b""))
-        # If only the heartbeats name the run, its own object is put back.
+        # If only the heartbeats still have the run's seed, this restores the run object.
         is_named = self.call(lambda: "run" in store.names("machines"))
         if not is_named and (creates or seed is not None):
             seed = KEEPS_SCRIPT_RNG | self.system.random_bits(31) if seed is None else seed
@@ -220,7 +225,7 @@ class Registry:
         return seed
 
     def name_run(self, seed: int) -> None:
-        """Stores the run's size and seed, unless the store has them."""
+        """Stores the run's size and seed, unless the store already has a run object."""
         self.store.create(RUN, self._run_object(seed))
 
     def _run_object(self, seed: int) -> bytes:
@@ -232,8 +237,11 @@ class Registry:
         return json.dumps(run).encode()
 
     def wait_for_restore(self, machine: int) -> bool:
-        """Returns whether a client brings a run to an empty listener, which may replace another."""
-        # In an elastic run, a client has time for that while the script loads.
+        """Waits briefly for a client to restore its run to this listener's empty folder.
+
+        The listener may be replacing a lost listener. Returns whether a run was restored.
+        """
+        # In an elastic run, a client has time to restore the run while the script loads.
         if self.is_elastic or self.find() is not None:
             return False
         deadline = self.system.monotonic() + RESTORE_TIMEOUT
@@ -242,7 +250,7 @@ class Registry:
             if self.system.monotonic() > deadline:
                 return False
             if others.issubset(self.call(lambda: self.store.names(TRIED))):
-                return False  # All are starting, so none has a run.
+                return False  # All other machines are starting, so none has a run to restore.
             self.system.sleep(HEARTBEAT_INTERVAL / 20)
         return True
 
@@ -319,7 +327,7 @@ class Registry:
             raise OtherSize(f"the run in {store} has begun with {given}: give that. {self.new_run}")
 
     def _seed_of_heartbeats(self) -> int | None:
-        """Returns the seed that the heartbeats name: in some stores old objects expire."""
+        """Returns the seed in the heartbeats, since the run object expires in some stores."""
         newest = _newest(self.store.names(HEARTBEATS), self.N or MAX_MACHINES)
         for _, name in newest.values():
             heartbeat = Heartbeat.read(self.store.get(f"{HEARTBEATS}/{name}"))
@@ -331,7 +339,10 @@ class Registry:
     # Reading.
 
     def poll(self, reads_all: bool = False) -> None:
-        """Reads the heartbeats whose urgent part has changed; or all, for steps and losses."""
+        """Reads the heartbeats whose urgent fields have changed.
+
+        With `reads_all`, this reads every heartbeat, which also refreshes steps and losses.
+        """
         names = self.store.names(HEARTBEATS)
         now = self.system.monotonic()
         is_first = self._polled_at is None
@@ -360,7 +371,7 @@ class Registry:
         try:
             return self.store.get(name)
         except ConfigError:
-            return None  # Somebody without the key has written it.
+            return None  # The object was written without the run's key.
 
     def silent_for(self, machine: int) -> float:
         """Returns the seconds for which this reader has seen no new heartbeat of a machine."""
@@ -376,9 +387,9 @@ class Registry:
         return found
 
     def alive(self, machines: Iterable[int], seconds: float, every: bool = False) -> list[int]:
-        """Polls for up to so many seconds, and returns those machines that send a heartbeat.
+        """Polls for up to `seconds`, and returns the given machines that send a new heartbeat.
 
-        It returns at the first of them, or with `every` when all have.
+        This returns as soon as one machine sends a heartbeat, or with `every`, once all have.
         """
         machines = list(machines)
         began = self.watched
@@ -393,7 +404,7 @@ class Registry:
             self.call(self.poll)
 
     def some_machine_has_finished(self) -> bool:
-        """Returns whether the last poll has shown one; that need not be the end of the run."""
+        """Returns whether the last poll showed a finished machine. The run may still continue."""
         return any(seen.heartbeat.state == "finished" for seen in self.seen.values())
 
     def finisher(self) -> int | None:
@@ -412,12 +423,12 @@ class Registry:
         return {m: read_history(data) for m, data in self._histories(machines).items()}
 
     def events(self, machines: Iterable[int]) -> dict[int, list[Event]]:
-        """Returns what has happened to each of these machines."""
+        """Returns the events in the history of each of these machines."""
         return {m: read_events(data) for m, data in self._histories(machines).items()}
 
     def _histories(self, machines: Iterable[int]) -> dict[int, bytes | None]:
         found: dict[int, bytes | None] = dict.fromkeys(machines)
-        for _ in range(2):  # Its writer may have replaced one meanwhile.
+        for _ in range(2):  # A history may be replaced between the listing and the read.
             newest = _newest(self.store.names(HISTORY), self.N)
             for machine in found.keys() & newest.keys():
                 found[machine] = found[machine] or self._get(f"{HISTORY}/{newest[machine].name}")
@@ -426,23 +437,23 @@ class Registry:
         return found
 
     def why_writes_fail(self) -> str:
-        """Returns the error with which the store answers a write; "" if it has none."""
+        """Tries a write, and returns the store's error; "" if it succeeds or is not permitted."""
         name = f"{TRIED}/status"
         try:
             self.store.create(name, bytes(1 << 14))
             self.store.remove([name])
         except Exception as error:
-            # Whoever only watches a run need not have the right to write.
+            # A user who only watches a run may not have write permission.
             return "" if lasts(error) else self.store.explain(error)
         return ""
 
     # Writing.
 
     def admit(self, machine: int) -> int:
-        """Takes a machine's number, and returns how often it has been started with this time.
+        """Claims a machine number, and returns its start count, including this start.
 
         Raises:
-            ConfigError: another launcher has it.
+            ConfigError: another launcher is using the number.
         """
         start = 1 + self.last_start(machine)
         if self.alive([machine], TAKEOVER_TIMEOUT) or not self.claim(machine, start):
@@ -453,7 +464,7 @@ class Registry:
         return start
 
     def last_start(self, machine: int) -> int:
-        """Returns how often a machine has been started."""
+        """Returns how many times a machine has been started."""
         names = self.call(lambda: self.store.names(f"{STARTS}/{machine}"))
         self.call(self.poll)
         with_heartbeats = [version.start for version, _ in _of_machine(self.names, machine)]
@@ -461,7 +472,7 @@ class Registry:
 
     def claim(self, machine: int, start: int) -> bool:
         """Returns whether this launcher is the first to ask for this start of a machine."""
-        # Of two that start at once, neither has seen a heartbeat of the other.
+        # Two launchers that start at the same time have not seen each other's heartbeats.
         if not self.call(lambda: self.store.create(f"{STARTS}/{machine}/{start}", b"")):
             return False
         if start > 3:
@@ -475,7 +486,7 @@ class Registry:
         self.store.create(f"{folder}/{name}", data)
         names = self.names if folder == HEARTBEATS else self.store.names(folder)
         older = sorted(each for each in _of_machine(names, machine) if each.version < version)
-        # One stays: a listing may miss both a new name and one that is being removed.
+        # Keep one older object: a listing may miss both a new name and a name being removed.
         with suppress(Exception):
             self.store.remove(f"{folder}/{old.name}" for old in older[:-1])
         return name
@@ -485,11 +496,11 @@ class Registry:
         self.poll()
         if self.stop:
             return
-        self.continue_run()  # A request of another run may have the name.
+        self.continue_run()  # A stop request from another run may occupy the name.
         self.store.create(f"{HEARTBEATS}/{self._stop_name()}", self._stop_request())
 
     def continue_run(self) -> None:
-        """Takes back the request to stop."""
+        """Withdraws the stop request."""
         name = self._stop_name()
         try:
             if name in self.names:
@@ -511,7 +522,7 @@ class Registry:
     # A store that has lost the run.
 
     def back_up(self, backup: dict[str, bytes]) -> None:
-        """Adds the small objects that a new machine needs to find its place in the run."""
+        """Adds to `backup` the small objects that a new machine needs to join the run."""
         store = self.store
         phases = [f"machines/phases/{name}" for name in store.names("machines/phases")]
         folders = ["machines/speeds", "machines/plans", "machines/ranks", *phases]
@@ -522,25 +533,28 @@ class Registry:
         for name in inside:
             if name not in backup and (data := self._get(name)):
                 backup[name] = data
-        # Not from the store, in which a new listener may just have named another run.
+        # Do not read this from the store, where a new listener may just have created another run.
         backup[RUN] = self._run_object(self.seed)
 
     def has_only_its_name(self) -> bool:
-        """Returns whether a machine has named the run again, and what `back_up` takes is lost."""
+        """Returns whether the run object was recreated, but the backed-up objects are missing."""
         names = self.store.names("machines")
         return "run" in names and "ranks" not in names
 
     def restore(self, backup: dict[str, bytes]) -> bool:
-        """Puts this run in the place of none, or of one that has not trained; returns if it has."""
+        """Restores this run from `backup`, and returns whether that was possible.
+
+        The store must hold either no run, or a run that has not trained yet.
+        """
         store = self.store
         for _, name in _newest(store.names(HEARTBEATS), MAX_MACHINES).values():
             other = Heartbeat.read(self._get(f"{HEARTBEATS}/{name}"))
             if other is not None and other.run != self.seed and (other.reached or other.holds):
                 return False
         for machine, seen in self.seen.items():
-            if seen.heartbeat.state == "finished":  # Nobody else will say so again.
+            if seen.heartbeat.state == "finished":  # A finished machine sends no more heartbeats.
                 self.write(HEARTBEATS, machine, seen.version, seen.heartbeat.to_bytes())
-        # The run's name comes last: other launchers start their commands again when they see it.
+        # Write the run object last: other launchers restart their commands when they see it.
         for name in sorted(backup, key=lambda name: name == RUN):
             if self._get(name) != backup[name]:
                 store.remove([name])
@@ -548,7 +562,7 @@ class Registry:
         return True
 
     def call(self, call: Callable[[], R], timeout: float | None = None) -> R:
-        """Calls the store, again if it may only be away; raises a ConfigError if that fails."""
+        """Runs a store call, retrying during outages; raises a ConfigError if it fails for good."""
         store = self.store
         timeout = CONNECT_TIMEOUT if timeout is None else timeout
         began = self.system.monotonic()
@@ -561,7 +575,7 @@ class Registry:
             except ConfigError:
                 raise
             except Exception as error:
-                # The error itself is not passed on: its text may hold a password.
+                # Do not propagate the original error: its text may contain a password.
                 why = store.explain(error)
                 is_refusal = lasts(error)
             if is_refusal or not (store.restarts or self._has_reached_store):

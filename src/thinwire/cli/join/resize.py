@@ -1,7 +1,7 @@
-"""Continues a stopped run with another number of machines, in the same place.
+"""Continues a stopped run with a different number of machines, in the same store.
 
-The model and its rounds stay. What the machines have agreed on for their old number is removed:
-their shapes, speeds and plans. They then meet again, as at the start of a new run.
+The model and its rounds are kept. The shapes, speeds and plans that the machines agreed on for the
+old size are removed. The machines then meet again, as at the start of a new run.
 """
 
 from __future__ import annotations
@@ -18,14 +18,18 @@ OF_ONE_SIZE = ("machines/ranks", "machines/speeds", "machines/probes", "machines
 
 
 def settle_size(registry: Registry, decides: bool) -> None:
-    """Returns once the store has no run, or one with the registry's number of machines.
+    """Resizes the stored run to the registry's number of machines, or waits for that, if needed.
+
+    On return, the store holds either no run or a run of the expected size.
 
     Args:
-        registry: has not opened the run.
-        decides: whether this is the listener, or machine 0 of a run without one.
+        registry: a registry that has not opened the run yet.
+        decides: whether this machine does the resizing. That is the listener, or machine 0 in a run
+            without a listener.
 
     Raises:
-        OtherSize: the run has another number, and is neither stopped nor without any step.
+        OtherSize: the run has a different size and cannot be resized, for example because it has
+            trained and was not stopped.
     """
     try:
         registry.find()
@@ -45,7 +49,7 @@ def _is_at_rest(old: Registry, changes_kind: bool) -> bool:
     old.call(old.poll)
     has_trained = bool({TRAINED, STATES} & {*old.call(lambda: old.store.names(""))})
     if changes_kind and (has_trained or any(each.heartbeat.reached for each in old.seen.values())):
-        return False  # The scripts' checkpoints may count other steps.
+        return False  # The scripts' checkpoints may count steps differently.
     if not old.seen or (has_trained and not old.stop) or old.call(old.finisher) is not None:
         return False
     return not old.alive(old.seen, timing.TAKEOVER_TIMEOUT)
@@ -55,10 +59,11 @@ def _resize(old: Registry, new: Registry) -> None:
     store = new.store
     new.call(lambda: store.remove([*_objects_of_one_size(store), RUN]))
     new.call(lambda: new.name_run(old.seed))
-    # Last, since they have the seed while the run has no name. Their steps count other epochs.
+    # Remove the heartbeats last, since they preserve the seed while the run object is missing.
+    # They cannot stay, because their step counts refer to epochs of a different length.
     new.call(lambda: store.remove(f"{HEARTBEATS}/{name}" for name in sorted(old.names)))
     if old.numbering != new.numbering or old.N == new.N:
-        return  # It has not trained.
+        return  # The run has not trained, so there is nothing to report.
     log_warning(
         "old-run", "the run in %s has had %d machines, and continues with %d",
         store, old.N, new.N, mild=True,

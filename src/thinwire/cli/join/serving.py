@@ -1,7 +1,7 @@
 """Opens a listener's port: in the launcher, or in its successor, which runs this module.
 
-port_keeper.py decides for how long. A successor holds the port while a claim file exists; a new
-launcher removes that file.
+port_keeper.py decides how long the port stays open. A successor holds the port while a claim file
+exists; a new launcher removes that file.
 """
 
 from __future__ import annotations
@@ -30,21 +30,21 @@ if TYPE_CHECKING:
     from thinwire.transport.listener.listener import Listener
 
 HANDOVER_TIMEOUT = 10.0
-"""Seconds in which one listener must have given port and folder to the next."""
+"""Seconds within which a listener must release the port and the folder to the next listener."""
 
 
 class Server:
     """The `Port` of a real listener.
 
     Args:
-        folder: where the run is kept.
-        address: where to listen.
+        folder: the folder that holds the run.
+        address: the address to listen on.
         key: the run's key file.
-        machine: the launcher's.
-        traffic: counts what it exchanges with other machines.
+        machine: the listener's machine number.
+        traffic: counts the bytes that the listener exchanges with other machines.
 
     Attributes:
-        has_successors: False if no process may stay behind.
+        has_successors: whether a successor process may outlive the launcher.
     """
 
     def __init__(
@@ -66,11 +66,11 @@ class Server:
         self._listener: Listener | None = None
 
     def keeper(self) -> PortKeeper:
-        """Returns what decides for how long this port stays open."""
+        """Returns the `PortKeeper` that decides how long this port stays open."""
         return PortKeeper(self, Registry(open_store(self._folder, key=self._key)), self._machine)
 
     def open(self, is_successor: bool = False) -> None:
-        """Opens the port, after an earlier listener has left it.
+        """Opens the port, after waiting for an earlier listener to release it.
 
         Raises:
             ConfigError: the port or the folder is in use.
@@ -113,14 +113,14 @@ class Server:
         with suppress(OSError):
             os.close(os.open(self._claim, os.O_CREAT | os.O_WRONLY | native.NO_FOLLOW, 0o600))
             arguments = (self._folder, self._address.target, self._key, self._machine)
-            # It stays in this process group, and so ends with the job.
+            # The successor stays in this process group, so it ends with the job.
             words = [sys.executable, "-m", __name__, *map(str, arguments)]
             null = subprocess.DEVNULL
             successor = subprocess.Popen(words, stdin=null, stdout=subprocess.PIPE, stderr=null)
             assert successor.stdout is not None
             with successor.stdout as pipe:
                 pipe.readline()
-            successor.returncode = 0  # Else Python warns that nobody waits for it.
+            successor.returncode = 0  # Otherwise Python warns that the process is still running.
             LOG.info(
                 "process %d keeps the port open for machines %s. It ends when they have, or when "
                 "this command is run again", successor.pid, machines,

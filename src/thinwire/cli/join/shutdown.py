@@ -1,4 +1,4 @@
-"""The launcher's two reasons to end its command: `thinwire stop`, and a run that is done."""
+"""Ends the launcher's command after `thinwire stop`, or when the run is done."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ SAVE_TIMEOUT = 300.0
 MAX_STEPS_TO_ROUND = 1024
 """Rounds may be long, so each step restarts `LAST_ROUND_TIMEOUT`, for up to this many steps."""
 CATCH_UP_TIMEOUT = 300.0
-"""A script that is behind a finished run is ended, if it needs more seconds to reach its end."""
+"""A script that lags behind a finished run is ended if it needs more seconds than this to end."""
 MAX_STEPS_AFTER_END = 8
-"""A script that does not show its end is behind if it takes more steps after the run's end."""
+"""A script of unknown length lags behind if it takes more steps than this after the run's end."""
 
 
 class _LastRound(NamedTuple):
-    """When a script was first seen without a new round in a finished run, and its counts then."""
+    """When a script's latest round was first seen after the run's end, and its counters then."""
 
     time: float
     steps_taken: int
@@ -37,7 +37,8 @@ class Shutdown:
     """Decides when one start of the command must end, and ends it.
 
     Attributes:
-        reason: why it has told the command to stop: `BY_REQUEST`, or because the run is done.
+        reason: why the command was told to stop: `BY_REQUEST`, or a text saying that the run is
+            done. It is empty until then.
     """
 
     def __init__(self, registry: Registry, command: Command) -> None:
@@ -55,7 +56,7 @@ class Shutdown:
         self._last_round: _LastRound | None = None
 
     def why_it_stops(self) -> str:
-        """Returns the reason of a machine that was told to stop."""
+        """Returns the heartbeat's reason for a machine that was told to stop."""
         if self.reason or self._channel.has(HALTED):
             return self.reason or BY_REQUEST
         with suppress(ValueError):
@@ -63,7 +64,7 @@ class Shutdown:
         return "by a signal"
 
     def kill_if_overdue(self, now: float) -> None:
-        """Kills a command that has had its time to save."""
+        """Kills the command if it still runs `SAVE_TIMEOUT` seconds after its SIGTERM."""
         if now - self._signalled_at > SAVE_TIMEOUT:
             log_warning(
                 "stopped",
@@ -83,27 +84,27 @@ class Shutdown:
             )
             self._requested_at = now
             self._steps_at_request = status.taken
-        # A script that is in no round now has nothing that a last one would wait for.
+        # A script that has no model in the run yet does not need a last round.
         has_model = status.holds or (status.trains and status.taken)
-        # Without rounds, only its next step stores what it has trained.
-        # While the other machines stand by, only its next round does.
+        # A script without rounds stores its progress only at its next step.
+        # While the other machines stand by, a script stores its progress only in its next round.
         is_idle = own.idle_at > 0 and status.rounds > 1 and not status.unpublished_step
         has_round = bool(has_model) and not (is_halted or is_idle)
         is_stepping = self._steps_seen < status.taken <= self._steps_at_request + MAX_STEPS_TO_ROUND
         self._steps_seen = status.taken
-        # A listener's own calls are quick, so only the others' heartbeats show the transfer.
+        # A listener's own store calls are fast, so only its peers' heartbeats show the transfer.
         peers = self._channel.view().peers.values()
         if is_stepping or own.is_transferring or any(peer.is_transferring for peer in peers):
-            self._requested_at = now  # Its last round is under way.
+            self._requested_at = now  # The last round is under way, so restart the timeout.
         if not has_round or self._run_is_done or now - self._requested_at > LAST_ROUND_TIMEOUT:
             self._end_command(BY_REQUEST)
 
     def end_if_done(self, own: Heartbeat, status: Status, has_read_all: bool, now: float) -> None:
-        """Ends a command that can add nothing to a finished run, and would cost much time."""
+        """Ends a command that can add nothing to a finished run, and would take long to end."""
         registry = self._registry
         if self.reason or not registry.some_machine_has_finished():
             return
-        # To find the finisher costs reads, so it is repeated only when all were read anyway.
+        # Finding the finisher reads all heartbeats, so repeat it only when they were read anyway.
         if self._has_seen_finisher and not has_read_all:
             return
         self._has_seen_finisher = True
@@ -120,7 +121,7 @@ class Shutdown:
             self._end_command(f"machine {finisher} has finished the run")
 
     def _why_futile(self, own: Heartbeat, status: Status, final_step: int, now: float) -> str:
-        """Returns why the script should not reach its end by itself; "" if it should."""
+        """Returns why the script should be ended early; "" if it should run to its end."""
         if self._last_round is None or self._last_round.rounds != status.rounds:
             self._last_round = _LastRound(now, status.taken, status.rounds)
         has_stepped = status.taken > self._last_round.steps_taken + MAX_STEPS_AFTER_END

@@ -1,6 +1,6 @@
 """The launcher of a program that calls `thinwire.connect`: its command is its parent process.
 
-thinwire/sync/connect/sidecar.py starts this module, and describes their messages.
+thinwire/sync/connect/sidecar.py starts this module, and documents the messages between the two.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class _ParentLog(logging.Handler):
 
 
 class _SidecarHost(RealHost):
-    """A `Host` whose command runs already, and cannot be started again."""
+    """A `Host` whose command is already running, and cannot be restarted."""
 
     def __init__(self, invitation: Invitation, started: threading.Event, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -69,7 +69,10 @@ class _SidecarHost(RealHost):
 
 
 class _Parent:
-    """The `Command`. It gets no real signal: its loop ends when it sees the channel's flag."""
+    """The `Command` for the parent process.
+
+    The parent receives no real signals. Its loop ends when it sees the channel's `STOPPING` flag.
+    """
 
     def __init__(self, host: _SidecarHost, channel: FolderChannel) -> None:
         self.channel = channel

@@ -1,4 +1,4 @@
-"""Reads a machine's number from Slurm, and hides any job's other machines from its command."""
+"""Reads a machine's number from Slurm, and hides a job's other machines from the command."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ ONE_NODE = {
     **dict.fromkeys(("WORLD_SIZE", "PET_NNODES"), "1"),
     **dict.fromkeys(("MASTER_ADDR", "PET_MASTER_ADDR"), "127.0.0.1"),
 }
-"""Batch scripts and Kubernetes' operators set these for a whole job; torchrun reads PET_*."""
+"""Batch scripts and Kubernetes operators set these for a whole job; torchrun reads PET_*."""
 LAUNCHERS = re.compile(r"\b(torchrun|torch\.distributed|accelerate|deepspeed|fabric|mpirun)\b")
 MPI_PREFIXES = ("PMI_", "PMIX_")
 """Accelerate and mpi4py would find the other tasks through variables with these prefixes."""
@@ -48,7 +48,7 @@ def machine_of(environment: Mapping[str, str]) -> str | None:
 
 
 def has_nodes(environment: Mapping[str, str]) -> bool:
-    """Returns whether this is a job of several machines."""
+    """Returns whether this process runs in a Slurm job with several nodes."""
     return _first_value(environment, NODE_COUNT_VARIABLES) not in (None, "1")
 
 
@@ -65,8 +65,9 @@ def single_node_environment(
 ) -> dict[str, str]:
     """Returns the environment of a job that has only this machine.
 
-    A command with one rank is the only task of a Slurm job, so Lightning still requeues it before
-    its time limit. One that may launch ranks runs outside of any job, or each would be task 0.
+    A command with one rank appears as the only task of a Slurm job, so Lightning still requeues it
+    before the time limit. A command that may launch ranks appears to run outside of any job, since
+    each of its ranks would otherwise take itself for task 0.
     """
     in_slurm = "SLURM_NODEID" in environment
     sizes = {environment.get(name, "1") for name in ("WORLD_SIZE", "PET_NNODES")}

@@ -1,4 +1,4 @@
-"""Finds the user's files that make up an experiment: those that a command names, and imports."""
+"""Finds the user's files that define an experiment: the command's files and their imports."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ MAX_SOURCES = 500
 _OUTPUT_OPTION = re.compile(
     r"--?(?:\w+[-_])*(?:o|out|output|log|save|results?|metrics|report|dump)(?:[-_](?:file|path|to))?"
 )
-"""A script writes the file after such an option, so its content is no part of the command."""
+"""Matches options that name an output file, whose content is not hashed with the command."""
 
 
 def read_source(file: Path) -> bytes | None:
-    """Returns a file's content; None if it is missing or large."""
+    """Returns a file's content; None if it is missing or larger than `MAX_SOURCE_BYTES`."""
     with suppress(OSError, ValueError):
         if file.is_file() and file.stat().st_size <= MAX_SOURCE_BYTES:
             return file.read_bytes()
@@ -30,8 +30,8 @@ def read_source(file: Path) -> bytes | None:
 
 
 def sources_of(command: list[str]) -> list[bytes]:
-    """Returns the content of the files that a command names, and of the local modules in them."""
-    # A shell's command is one argument, and so is an option with an equals sign.
+    """Returns the contents of the files that a command names, and of their local imports."""
+    # Split the arguments, since a shell's command string or `--option=value` is a single argument.
     words = [word for argument in command for word in re.split(r"[\s=;]+", argument)]
     pending: list[tuple[Path, Path]] = []
     for option, word in [*pairwise(["", *command]), *pairwise(["", *words])]:
@@ -52,10 +52,10 @@ def sources_of(command: list[str]) -> list[bytes]:
 
 
 def _imported(source: bytes, file: Path, root: Path) -> Iterator[Path]:
-    """Yields the files that a module's imports may mean, if `root` is first on Python's path."""
+    """Yields the files that a module's imports may refer to, if `root` is first on `sys.path`."""
     try:
         with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # The script's own start reports them.
+            warnings.simplefilter("ignore")  # Python reports these warnings when the script runs.
             tree = ast.parse(source)
     except (SyntaxError, ValueError, RecursionError, MemoryError):
         return

@@ -1,4 +1,4 @@
-"""The launcher's thread: sends this machine's heartbeats, and acts on those of the others."""
+"""The launcher's thread, which sends this machine's heartbeats and acts on its peers'."""
 
 from __future__ import annotations
 
@@ -39,9 +39,9 @@ from thinwire.errors import ConfigError
 READ_ALL_INTERVAL = 20.0
 """Seconds after which all heartbeats are read again, for their steps and losses."""
 IDLE_REFRESH = 120.0
-"""The same, and the seconds between two histories, while a machine saves requests."""
+"""Seconds between two full reads, and between two history writes, while requests are minimized."""
 STEADY_BEATS = 3
-"""After so many heartbeats in one state, the status is read only twice per heartbeat."""
+"""After this many heartbeats in one state, the status is read only twice per heartbeat."""
 
 
 class Intervals(NamedTuple):
@@ -56,22 +56,23 @@ class Intervals(NamedTuple):
 
 
 class Supervisor:
-    """Runs beside one start of the command.
+    """Sends heartbeats and monitors the run during one start of the command.
 
     Args:
-        registry: has admitted this machine.
-        machine: its number.
-        heartbeat: its first one.
-        command: has not started yet.
-        checksum: of that command.
-        intervals: how often it looks.
-        kills: how often the command was killed for a hang; None if nothing would restart it.
+        registry: the registry that has admitted this machine.
+        machine: this machine's number.
+        heartbeat: the first heartbeat to send.
+        command: the command, which has not started yet.
+        checksum: the command's checksum.
+        intervals: how often to read the script's status and to poll the store.
+        kills: how many times the command was killed for hanging; None if nothing would restart it,
+            in which case a hung command is not killed.
         choice: decides whether the command belongs to this run.
 
     Attributes:
-        shutdown: ends the command when it must.
-        why_restart: why it has killed the command, which must start again at once; else "".
-        hung_for: the seconds without progress after which it has killed the command; else 0.
+        shutdown: ends the command after `thinwire stop`, or when the run is done.
+        why_restart: why the command was killed for an immediate restart; "" if it was not.
+        hung_for: the seconds without progress after which the command was killed; 0 if it was not.
     """
 
     def __init__(
@@ -113,7 +114,7 @@ class Supervisor:
             self._history.add_event(last.heartbeat, "has fallen silent")
         self._final: tuple[State, str] | None = None
 
-        # The last heartbeat that the store has taken.
+        # The last heartbeat that was written to the store.
         self._sent: Heartbeat | None = None
         self._sent_name = ""
         self._version = Version(heartbeat.start, beat=0, changes=0)
@@ -136,7 +137,7 @@ class Supervisor:
         self._thread = self._system.start_thread(self._run, "thinwire-heartbeats")
 
     def end(self, state: State, reason: str, timeout: float) -> bool:
-        """Sends the last heartbeat; returns whether the store has taken it within the timeout."""
+        """Sends the final heartbeat, and returns whether it was stored within the timeout."""
         assert self._thread is not None
         self._final = (state, reason)
         self._wake.set()
@@ -156,7 +157,7 @@ class Supervisor:
             self.shutdown.kill_if_overdue(now)
             if not has_restarted and self._channel.has(RESTART):
                 has_restarted = True
-                self._command.kill()  # Its `run` sees the flag, and starts it again.
+                self._command.kill()  # `Command.run` sees the flag, and restarts the command.
             if self._final is None:
                 self.shutdown.obey_stop(self._heartbeat, self._status, now)
             # The progress of a transfer can wait for the next poll.
@@ -175,7 +176,7 @@ class Supervisor:
 
     @property
     def _sleep_seconds(self) -> float:
-        """The time until the next look: short while this machine's state is changing."""
+        """The time until the next status read. It is short while the machine's state changes."""
         beats = (self._system.monotonic() - self._changed_at) / timing.HEARTBEAT_INTERVAL
         if beats <= 1 or self._heartbeat.state != "training":
             return self._intervals.status
@@ -193,7 +194,7 @@ class Supervisor:
         return self._heartbeat.reached
 
     def _saves_requests(self, now: float) -> bool:
-        """Returns whether requests cost money, and no round of this machine needs fresh news."""
+        """Returns whether to minimize requests: they cost money, and no round needs fresh data."""
         status = self._status
         has_no_rounds = (
             not (status.holds or status.waits_since) and now - self._began > SILENCE_TIMEOUT
@@ -276,7 +277,7 @@ class Supervisor:
             self._history_sent_at = now
             self._stored_events = self._history.events
 
-    # The heartbeats of all.
+    # The heartbeats of all machines.
 
     def _exchange(self, now: float) -> None:
         registry = self._registry
@@ -311,7 +312,7 @@ class Supervisor:
         self.shutdown.end_if_done(self._heartbeat, self._status, reads_all, now)
 
     def _publish_view(self) -> dict[int, Heartbeat]:
-        """Tells the command what the others' heartbeats say, and returns all heartbeats."""
+        """Publishes the other machines' status to the command, and returns all heartbeats."""
         registry = self._registry
         heartbeats = registry.heartbeats()
         peers = {}
@@ -342,7 +343,7 @@ class Supervisor:
         self._channel.publish(view)
         return heartbeats
 
-    # A store that has lost this run, or holds another.
+    # A store that has lost this run, or holds a different run.
 
     def _check_run(self) -> None:
         registry = self._registry
@@ -350,13 +351,13 @@ class Supervisor:
         try:
             stored = registry.stored_seed()
         except ConfigError:
-            stored = -1  # A run of another size.
+            stored = -1  # The store holds a run of a different size.
         if stored == registry.seed:
             if not (self.why_restart or self._final):
-                self._may_write = True  # Another machine may have put back what this one could not.
+                self._may_write = True  # Another machine may have restored the run in the meantime.
             if self._sent_name not in registry.names:
                 self._sent = None
-                # Another machine has been the first to restore it.
+                # Another machine has restored the run first.
                 if has_trained and "run" in registry.store.names("machines"):
                     self._store_was_lost = True
         elif has_trained:
@@ -369,10 +370,10 @@ class Supervisor:
                 "and continues that run. For a new run, stop all machines first"
             )
         else:
-            raise ConnectionError  # Its listener has yet to name a run.
+            raise ConnectionError  # The listener has not created a run yet.
 
     def _check_number(self) -> None:
-        """Gives up this machine's number if the run has given it to another."""
+        """Gives up this machine's number if the run has assigned it to another machine."""
         seen = self._registry.seen.get(self._machine)
         if seen is None or seen.heartbeat.incarnation == self._heartbeat.incarnation:
             return
@@ -388,7 +389,7 @@ class Supervisor:
         self._command.kill()
 
     def _restore_store(self) -> bool:
-        """Names this run in a store that has lost it; the command then stores the model."""
+        """Restores this run in a store that has lost it; the command then stores the model."""
         registry = self._registry
         if not (self._backup and registry.restore(self._backup)):
             return False
