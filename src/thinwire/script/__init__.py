@@ -4,7 +4,7 @@ In DDP mode, rounds replace the all-reduce of the script's DDP wrapper. In join 
 each machine runs the script with its own process group, and the machines exchange gradients or
 updates with each other.
 
-The parts are listed from the top down, and each imports only those below it:
+The parts are listed from the top down, and each part imports only the parts below it:
 
     startup/, prefix.py     detect when a process under `thinwire run` imports a library
     wrapper.py              `tw.DistributedDataParallel`

@@ -1,7 +1,7 @@
 """Lets the optimizers that step inside one backward pass share their rounds.
 
 To save the memory of gradients, torchtune and GaLore give each parameter an optimizer of its own,
-which a hook steps. With rounds for each, a machine would wait for the link once for every tensor.
+which a hook steps. With separate rounds, a machine would wait for the link once per tensor.
 """
 
 from __future__ import annotations
@@ -52,14 +52,15 @@ def stepping_with(first: Optimizer, models: Sequence[nn.Module]) -> list[Optimiz
 
 
 class BackwardSteps(Optimizer):
-    """Stands for several optimizers. Its step lasts from the first of theirs to the pass's end.
+    """A proxy for several optimizers that step inside one backward pass.
 
-    The first of them saves and loads the state of the rounds.
+    The proxy's step lasts from the first step of any member to the end of the backward pass. The
+    first member saves and loads the state of the rounds.
     """
 
     def __init__(self, members: Sequence[Optimizer]) -> None:
         super().__init__([{"params": params_of(each)} for each in members], {})
-        # A closure hides them, since rounds search the attributes of an optimizer for others.
+        # A closure hides the members, since rounds search an optimizer's attributes for optimizers.
         self._members: Callable[[], Sequence[Optimizer]] = lambda: members
         self._has_stale_gradients = False
         self._last_rounds: Callable[[], object] = lambda: None
@@ -70,12 +71,12 @@ class BackwardSteps(Optimizer):
 
     @property
     def is_stepping(self) -> bool:
-        """Whether one of them has stepped in the present backward pass."""
+        """Whether any member has stepped in the current backward pass."""
         rounds = rounds_of(self)
         return rounds is not None and rounds.cycle.is_stepping
 
     def follow_members(self) -> None:
-        """Takes their groups and their state, which a checkpoint may have replaced."""
+        """Copies the members' parameter groups and state, which a checkpoint may have replaced."""
         members = self._members()
         self.param_groups = [group for each in members for group in each.param_groups]
         for each in members:
@@ -104,7 +105,7 @@ class BackwardSteps(Optimizer):
             self._has_stale_gradients = is_first_step and rounds.state_keeper.has_other_weights
             rounds.manual_step_begins()
         if self._has_stale_gradients:
-            # They belong to the weights that the global model has just replaced.
+            # The gradients belong to the weights that the global model has just replaced.
             for p in params_of(member):
                 if p.grad is not None:
                     p.grad.zero_()
@@ -115,13 +116,13 @@ class BackwardSteps(Optimizer):
         if isinstance(rounds, ScriptRounds) and rounds.is_stepping:
             self.follow_members()
             if all(p.grad is None for p in params_of(self)):
-                rounds.worker.inner_watch.count_decay(of_all=True)  # The hooks have freed them.
+                rounds.worker.inner_watch.count_decay(of_all=True)  # Hooks freed the gradients.
             with torch.no_grad():
                 rounds.manual_step_ends()
 
 
 def _behaviour_of(members: Sequence[Optimizer]) -> Behaviour:
-    """Returns what these optimizers do together. Of those that are alike, only one is probed."""
+    """Returns the optimizers' combined behaviour. Only one optimizer of each kind is probed."""
     probed: dict[str, Behaviour] = {}
     decays: set[Kind] = set()
     rounds_decay: set[Kind] = set()

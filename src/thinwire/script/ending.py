@@ -28,7 +28,7 @@ def can_run_final_round(running: Sequence[ScriptRounds], timeout: float) -> bool
     """Returns whether to call `finish()`. All ranks that arrive in time get the same answer.
 
     Args:
-        running: rounds that have the same `peers`.
+        running: the rounds that are about to end. All of them have the same `peers`.
         timeout: seconds to wait for the other ranks.
     """
     failed = has_failed()
@@ -58,8 +58,8 @@ def _wait_for_all(
 ) -> bool:
     """Returns whether all N ranks reach the script's end before the timeout.
 
-    Meanwhile this rank takes part in one round of the others, or in all if `keeps_serving`. Each
-    such round restarts the timeout.
+    Meanwhile this rank takes part in one round of the other ranks, or in all their rounds if
+    `keeps_serving` is true. Each such round restarts the timeout.
     """
     if guard is None:
         return True

@@ -1,7 +1,7 @@
 """Finds a script's optimizers and their models, attaches rounds to each, and ends those rounds.
 
 A script never passes its optimizer to thinwire. So a global optimizer hook waits for the first step
-of each one. Attaching earlier would not work, since the model may still be on the meta device.
+of each optimizer. Attaching earlier would not work: the model may still be on the meta device.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ from thinwire.trainers.site_join import OPEN_BLOCKS
 from thinwire.trainers.stepping import StepCall, is_in_step
 
 PLACE_INTERVAL = 16
-"""Without rounds, only every so many backward passes note their place in the script."""
+"""Without rounds, the script's call stack is recorded only once in this many backward passes."""
 
 
 class World(ABC):
@@ -98,22 +98,22 @@ class World(ABC):
         """Runs once for an optimizer that keeps stepping tensors which no workers share."""
 
     def cannot_share(self, why: str) -> None:
-        """Takes the reason why workers could not train together; returns if one may train alone.
+        """Handles a script that workers cannot train together; returns only if one may train alone.
 
         Raises:
-            ConfigError: with that reason.
+            ConfigError: this worker may not train alone. The message is `why`.
         """
         raise ConfigError(why)
 
     def leave_to_own_rounds(self, reaches_others: bool) -> None:  # noqa: B027
-        """Runs if the script has rounds of its own, which may reach other machines already."""
+        """Runs if the script creates its own rounds, which may already reach other machines."""
 
     def ending(self) -> AbstractContextManager[None]:
         """Returns the context in which the follower ends all rounds."""
         return nullcontext()
 
     def script_has_ended(self) -> None:  # noqa: B027
-        """Runs when the main thread of a script ends whose rounds have used a store."""
+        """Runs when the script's main thread ends, if its training has used a store."""
 
     @abstractmethod
     def before_step(self, rounds: ScriptRounds) -> bool:
@@ -125,15 +125,15 @@ class Deferred(ABC):
 
     @abstractmethod
     def needs_rounds(self, optimizer: Optimizer) -> bool:
-        """Runs before each of its steps; all ranks get the same answer."""
+        """Returns whether rounds must begin. Runs before each step; all ranks get one answer."""
 
     @abstractmethod
     def count_step(self, optimizer: Optimizer) -> None:
-        """Runs after a step that calls no hook."""
+        """Counts a step that calls no optimizer hook, after that step."""
 
     @abstractmethod
     def end(self) -> None:
-        """Runs when its training ends without any rounds."""
+        """Runs when the optimizer's training ends without any rounds."""
 
 
 class Synchronous(ABC):
@@ -141,11 +141,11 @@ class Synchronous(ABC):
 
     @abstractmethod
     def step_begins(self, optimizer: Optimizer) -> None:
-        """Runs before each of its steps."""
+        """Runs before each step of the optimizer."""
 
     @abstractmethod
     def end(self) -> None:
-        """Runs when its training ends."""
+        """Runs when the optimizer's training ends."""
 
 
 class ScriptFollower:
@@ -153,11 +153,11 @@ class ScriptFollower:
 
     Attributes:
         rounds: the rounds that are running, one entry for each optimizer.
-        deferred: the optimizers that will get rounds when another machine comes.
-        synchronous: those that take synchronous steps.
+        deferred: the optimizers that will get rounds when another machine joins.
+        synchronous: the optimizers that take synchronous steps.
         wrapped: the modules that the script has wrapped in DDP.
         evaluation: swaps in the global model while the script evaluates.
-        saves: follows what the script saves.
+        saves: tracks the models that the script saves.
         passes: the number of backward passes so far.
         has_trained: whether any optimizer has had rounds.
         ignores_steps: whether steps only initialize a state, or belong to another follower.
@@ -187,7 +187,7 @@ class ScriptFollower:
         self._finder = ManualStepFinder()
         self._manual: list[ManualSteps] = []
         FETCHES.before_fetch.append(self.end_manual_steps)
-        # What stands for each optimizer that steps inside a backward pass, together with others.
+        # Maps each optimizer that steps inside a backward pass to the proxy it shares with others.
         self._shared: dict[Optimizer, BackwardSteps] = {}
         # These outlive their wrappers, because ranks may drop a wrapper at different times.
         self._first_collectives: WeakKeyDictionary[Any, FirstCollectives] = WeakKeyDictionary()
@@ -197,7 +197,7 @@ class ScriptFollower:
 
     @property
     def plain(self) -> list[Optimizer]:
-        """The optimizers that it follows, and whose steps are the plain script's."""
+        """The tracked optimizers that have no rounds: the deferred and the synchronous ones."""
         return [*self.deferred, *self.synchronous]
 
     def step_is_called(self, optimizer: Optimizer) -> None:
@@ -216,21 +216,21 @@ class ScriptFollower:
             self.step_begins(optimizer)
 
     def _begins_plain_step(self, optimizer: Optimizer) -> bool:
-        """Begins the step of an optimizer that is known to have no rounds; returns if it is one."""
+        """Begins the step of a synchronous or deferred optimizer; returns False for any other."""
         if self.ignores_steps or self._shared or os.getpid() != self._pid:
             return False
         forget_exit()
         with OWN_TIME:
             is_plain = self._follow_plain(optimizer)
-            if is_plain and self.rounds:  # It has just turned to local steps.
+            if is_plain and self.rounds:  # The optimizer has just switched to local steps.
                 self._let_rounds_resume(optimizer)
         return is_plain
 
     def _recover(self, optimizer: Optimizer) -> None:
-        """Gives rounds to an optimizer whose steps no others count, against the first guess."""
+        """Attaches rounds to an optimizer that was wrongly guessed to need none."""
         older = rounds_on(optimizer, self.rounds)
         if any(is_in_step(old.inner) for old in older):
-            return  # It takes many steps in one of the other's, as a proximal method does.
+            return  # It steps many times inside another optimizer's step, as in a proximal method.
         self._attach(optimizer, older)
         if rounds_of(optimizer) is not None:
             log_warning(
@@ -251,11 +251,11 @@ class ScriptFollower:
         self.follow(optimizer)
         if optimizer in self._without_rounds:
             self._finder.other_optimizer_stepped = True
-            # It trains without rounds, and must not save their state.
+            # The optimizer trains without rounds, so it must not save a loaded state of rounds.
             LOADED_STATES.pop(optimizer, None)
 
     def _sharing_rounds_with(self, optimizer: Optimizer) -> BackwardSteps | None:
-        """Returns what stands for an optimizer that steps in a backward pass, as others do."""
+        """Returns the shared proxy if this is one of several optimizers that step in `backward`."""
         if optimizer in self._shared or self.ignores_steps:
             return None if only_makes_state(optimizer) else self._shared.get(optimizer)
         is_known = rounds_of(optimizer) is not None or optimizer in self._without_rounds
@@ -265,7 +265,7 @@ class ScriptFollower:
         if not (in_backward() or STEPS_IN_BACKWARD_KEY in LOADED_STATES.get(optimizer, ())):
             return None
         members = stepping_with(optimizer, self.world.models_of(optimizer))
-        # In the checkpoints of earlier releases, each of them has rounds of its own.
+        # In the checkpoints of earlier releases, each of these optimizers has its own rounds.
         if len(members) < 2 or any(each in LOADED_STATES for each in members[1:]):
             return None
         # The log names an optimizer by its class.
@@ -275,7 +275,7 @@ class ScriptFollower:
         return self._shared[optimizer]
 
     def follow(self, optimizer: Optimizer) -> None:
-        """Gives a new optimizer its kind of steps, and lets running rounds resume."""
+        """Decides which kind of steps a new optimizer takes, and lets running rounds resume."""
         optimizer = innermost(optimizer)
         is_forked_child = os.getpid() != self._pid
         if self.ignores_steps or isinstance(optimizer, LocalSGD):
@@ -320,7 +320,7 @@ class ScriptFollower:
         if optimizer not in LOADED_STATES and not any(
             p.requires_grad or p.grad is not None for p in params
         ):
-            return  # Its layers are frozen, and may train later.
+            return  # The optimizer's layers are frozen, and may train later.
         if any(map(is_in_step, self._plain_on(set(map(id, params))))):
             return
         older = rounds_on(optimizer, self.rounds)
@@ -333,7 +333,7 @@ class ScriptFollower:
                 self._attach(optimizer, older)
 
     def _attach(self, optimizer: Optimizer, older: list[ScriptRounds]) -> None:
-        """Follows an optimizer if it trains a model, and ends those that it replaces."""
+        """Tracks an optimizer if it trains a model, and ends the optimizers that it replaces."""
         self._without_rounds.discard(optimizer)
         models = self.world.models_of(optimizer)
         if not models:
@@ -358,14 +358,14 @@ class ScriptFollower:
         self.world.attach(optimizer, models)
 
     def _replace_plain(self, optimizer: Optimizer) -> None:
-        """Ends the optimizers without rounds whose parameters another one is about to train.
+        """Ends the optimizers without rounds whose parameters `optimizer` is about to train.
 
-        Optimizers that take turns stay side by side. Otherwise each turn would begin a training,
+        Optimizers that take turns are all kept. Otherwise each turn would begin a new training,
         and a machine that joins could never catch up.
         """
         params = set(map(id, params_of(optimizer)))
         older = self._plain_on(params)
-        # One return may be a last phase of training.
+        # An optimizer that comes back only once may just begin a final phase of training.
         if older and self._times_replaced.get(optimizer, 0) > 1:
             why = _take_turns(optimizer, older[0])
             self._taking_turns.update(dict.fromkeys([optimizer, *older], why))
@@ -377,7 +377,7 @@ class ScriptFollower:
         self.end_plain(params)
 
     def defer(self, optimizer: Optimizer, deferred: Deferred) -> None:
-        """Lets an optimizer train without rounds, until `deferred` asks for them."""
+        """Lets an optimizer train without rounds, until `deferred` reports that it needs them."""
         self.deferred[optimizer] = deferred
         self._training_begins(uses_store=True)
 
@@ -399,7 +399,7 @@ class ScriptFollower:
         return [each for each in self.plain if not params.isdisjoint(map(id, params_of(each)))]
 
     def end_plain(self, params: set[int] | None = None) -> None:
-        """Ends the optimizers without rounds that hold a parameter of these ids; by default all."""
+        """Ends all optimizers without rounds, or only those with a parameter id in `params`."""
         for optimizer in self._plain_on(params):
             (self.deferred.pop(optimizer, None) or self.synchronous.pop(optimizer)).end()
             self._manual = [each for each in self._manual if each is not optimizer]
@@ -450,7 +450,7 @@ class ScriptFollower:
         self.passes += 1
         has_plain = bool(self.synchronous or self.deferred)
         with OWN_TIME:
-            # Only rounds need the place. If they begin later, it is that of an earlier pass.
+            # Only rounds need the call stack. If they begin later, they use an earlier pass's.
             if self.rounds or not has_plain or self.passes % PLACE_INTERVAL == 0:
                 self._backward_at = current_place()
             self.world.backward_begins(losses)
@@ -500,7 +500,7 @@ class ScriptFollower:
                 self._manual.remove(manual)
 
     def backward_failed(self) -> None:
-        """Abandons what a backward pass has begun before it raised."""
+        """Abandons the graph and any step that a backward pass began before it raised an error."""
         for rounds in self.rounds:
             self.evaluation.drop_graph(rounds)
             if isinstance(rounds.inner, BackwardSteps) and rounds.is_stepping:
@@ -556,7 +556,7 @@ class ScriptFollower:
         if wrapped.rounds:
             is_training = self.evaluation.trains(wrapped.module)
         else:
-            # Until it has rounds, it is unknown whether this module trains in eval mode.
+            # Until the module has rounds, it is unknown whether it trains in eval mode.
             is_training = torch.is_grad_enabled()
         only_others_have_rounds = bool(self.rounds) and not wrapped.rounds
         if is_training or only_others_have_rounds:
@@ -642,7 +642,7 @@ class ScriptFollower:
             rounds.detach()
 
     def script_ends(self) -> None:
-        """Ends all rounds, when the script can save nothing more."""
+        """Ends all rounds, once the script can no longer save anything."""
         if os.getpid() == self._pid:
             self.end(EXIT_TIMEOUT)
             self.world.script_has_ended()
@@ -676,8 +676,8 @@ class ScriptFollower:
             # Only tell the other ranks not to wait. Completing an overlapped round could block on
             # a rank that is gone.
             can_run_final_round(running, timeout)
-            # Do not leave the run, which other machines would take for a normal end. Keep such
-            # rounds, though: the script may still catch its error, and then leaves at its exit.
+            # Do not leave the run, since other machines would mistake that for a normal end. Keep
+            # such rounds, though: the script may still catch its error, and then leaves at exit.
             self.rounds = [r for r in self.rounds if r not in running or not r.worker.members.fixed]
             return
         self.end_manual_steps()

@@ -1,7 +1,7 @@
 """Prevents deadlocks between rounds and a script's collectives when ranks decide differently.
 
 Under DDP all ranks have the same gradient and the same moving average, so they skip the same steps
-and stop at the same one. With local steps, one rank may skip a step or stop early on its own. It
+and stop at the same step. With local steps, one rank may skip a step or stop early on its own. It
 would then block in a collective, or at the script's end, while the others wait for it in a round.
 
 So a rank that waits for a round posts that to the store, with the number of collectives that it has

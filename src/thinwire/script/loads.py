@@ -1,6 +1,6 @@
 """Holds the rounds' state that a script has loaded into a plain optimizer, which would drop it.
 
-It imports only the standard library, since `thinwire run` uses it in every process.
+This module imports only the standard library, since `thinwire run` uses it in every process.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
 """Estimates a script's total number of steps, from the source code of its training loops.
 
-It understands `for epoch in range(args.epochs)`, a loop over a loader, `while step < steps`, and
-`if step >= steps: break`. It calls none of the script's functions. `thinwire status` shows the
-estimate, and it distinguishes the final evaluation from earlier ones. On a slow link, `H="auto"`
-fits its rounds to it. If the script ends elsewhere, its last steps need a further round.
+The estimator understands `for epoch in range(args.epochs)`, a loop over a loader,
+`while step < steps`, and `if step >= steps: break`. It calls none of the script's functions.
+`thinwire status` shows the estimate, which also distinguishes the final evaluation from earlier
+ones. On a slow link, `H="auto"` fits its rounds to the estimate. If the script ends at a different
+step, its last steps need an extra round.
 
 `counts_epochs` inspects the same loops. Its result decides how a slower machine's progress is
-counted. closing/ asks which loops are running, and whether a step is their last.
+counted. closing/ uses this module to find the running loops, and whether a step is their last.
 """
 
 from __future__ import annotations
@@ -42,14 +43,14 @@ _OPERATORS: dict[type, Any] = {
 ITERATOR_WRAPPERS = ("enumerate", "tqdm", "track")
 """Functions that iterate over their first argument, and yield one item for each of its items."""
 MAX_ESTIMATE_INTERVAL = 1024
-"""The most steps between two estimates. Early ones come sooner: after 2, 4, 8, ... steps."""
+"""The maximum number of steps between two estimates. The first come after 2, 4, 8, ... steps."""
 
 
 class TotalStepsEstimator:
     """Estimates the last step of one training.
 
     Args:
-        batches: returns the remaining and the total batches of the epoch; None if it cannot tell.
+        batches: returns the remaining and the total batches of the epoch; None if they are unknown.
     """
 
     def __init__(self, batches: Callable[[], tuple[int, int] | None]) -> None:
@@ -60,7 +61,7 @@ class TotalStepsEstimator:
         """Resets the estimate, for a further training in the same script."""
         self._calls = 0
         self._estimate = 0
-        # The step at which the remaining iterations were first known, and their number then.
+        # The first step at which the number of remaining iterations was known, and that number.
         self._baseline: tuple[int, int] | None = None
 
     def after_step(self, step: int) -> int:
@@ -123,7 +124,7 @@ class RunningLoop(NamedTuple):
 
 
 def current_place() -> Place:
-    """Returns where the caller is. This is cheap enough for every step."""
+    """Returns the current call stack. This is cheap enough to call in every step."""
     place = []
     frame = inspect.currentframe()
     while frame is not None:
@@ -138,11 +139,11 @@ def loops_at(place: Place) -> list[RunningLoop]:
 
 
 class Progress(NamedTuple):
-    """How far the loops of a training are.
+    """The progress of the loops of one training.
 
     Args:
-        innermost: the remaining and the total iterations of that loop, if it has a counter.
-        left: how often its body will still run; None if a loop has no length.
+        innermost: the remaining and the total iterations of the innermost loop, if it counts them.
+        left: how often the innermost loop's body will still run; None if a loop has no length.
         limits: the steps at which a condition ends a loop.
     """
 
@@ -154,7 +155,10 @@ class Progress(NamedTuple):
 def progress_of(
     frame: FrameType | None, chosen: Container[Loop], step: int, batches: tuple[int, int] | None
 ) -> Progress:
-    """Returns how far the chosen loops around a frame are; `batches` as for `_iterations_left`."""
+    """Returns the progress of the chosen loops around a frame.
+
+    See `_iterations_left` for the meaning of `batches`.
+    """
     loops = [each for each in enclosing_loops(frame) if each[0] in chosen]
     limits = [limit for loop, variables in loops for limit in _step_limits(loop, variables, step)]
     innermost = _range_progress(*loops[0]) if loops else None
@@ -167,7 +171,7 @@ def enclosing_loops(frame: FrameType | None) -> Iterator[tuple[Loop, Mapping[str
         loops = _loops_around(frame.f_code, frame.f_lasti, frame.f_globals.get("__name__"))
         variables = names_of(frame) if loops else {}
         if loops and frame.f_code.co_name in COMPREHENSIONS and frame.f_back is not None:
-            variables = names_of(frame.f_back) | variables  # Its caller evaluates what it reads.
+            variables = names_of(frame.f_back) | variables  # The caller evaluates the iterable.
         for loop in loops:
             yield loop, variables
         frame = frame.f_back
@@ -234,7 +238,7 @@ def _iterations_left(
     if not loops:
         return None
     left = 0
-    inner_iterations = 1  # Those of the innermost loop, for one iteration of the current loop.
+    inner_iterations = 1  # Iterations of the innermost loop per iteration of the current loop.
     for depth, (loop, variables) in enumerate(loops):
         progress = _range_progress(loop, variables)
         if progress is None and depth == 0:
@@ -262,7 +266,7 @@ def _range_progress(loop: Loop, variables: Mapping[str, Any]) -> tuple[int, int]
         if call is not None:
             values = range(*(evaluate(each, variables) for each in call.args))
         else:
-            values = vars(evaluate(loop.iter, variables))["iterable"]  # That of a progress bar.
+            values = vars(evaluate(loop.iter, variables))["iterable"]  # Unwrap a progress bar.
         if type(values) is range:
             return len(values) - 1 - values.index(current), len(values)
     return None
@@ -320,7 +324,7 @@ def _comparisons_in(code: CodeType) -> list[ast.Compare]:
 
 
 def evaluate_int(node: ast.expr, variables: Mapping[str, Any]) -> int | None:
-    """Returns the value of an expression; None if it cannot be evaluated, or is no `int`."""
+    """Returns the value of an expression; None if it cannot be evaluated, or is not an `int`."""
     with suppress(Exception):
         value = evaluate(node, variables)
         if type(value) is int:

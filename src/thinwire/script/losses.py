@@ -16,7 +16,7 @@ from thinwire.local_steps.worker.site import local
 WITHOUT_STREAMS = ("cpu", "mps")
 """The devices that have no stream on which a loss could be copied in the background."""
 MPS_STEPS = 8
-"""The losses of so many steps are read from MPS together, since each read waits for the device."""
+"""The number of steps whose losses are read from MPS together. Each read waits for the device."""
 
 
 class LossSum:
@@ -25,7 +25,7 @@ class LossSum:
     def __init__(self) -> None:
         self._sum = 0.0
         self._steps = 0
-        # This step's loss, as it was given and without a scaler's factor.
+        # This step's loss: as the script passed it, and divided by a `GradScaler`'s scale.
         self._given: Tensor | None = None
         self._unscaled: Tensor | None = None
         # A sum that is still on the GPU, and its number of steps.
@@ -34,7 +34,7 @@ class LossSum:
         self._coming: tuple[Tensor, int, Any] | None = None
 
     def add(self, losses: Any) -> None:
-        """Adds the argument of a backward pass. Only scalars count as losses."""
+        """Adds the losses that were passed to a backward pass. Only scalars count as losses."""
         for loss in losses if isinstance(losses, (list, tuple)) else (losses,):
             if not (isinstance(loss, Tensor) and loss.numel() == 1) or is_capturing():
                 continue

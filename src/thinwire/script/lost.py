@@ -57,7 +57,7 @@ def install_excepthook() -> None:
 def _script_imports_thinwire(trace: TracebackType | None) -> bool:
     """Returns whether one of the script's files in a traceback imports thinwire."""
     if command_options().get("join"):
-        return False  # Its errors come from the command, and not from a call of the script.
+        return False  # In join mode, errors come from the command and not from the script's calls.
     return any(
         _IMPORT.match(line)
         for frame, _ in traceback.walk_tb(trace)

@@ -50,7 +50,7 @@ class ManualStepFinder:
 
     @property
     def is_searching(self) -> bool:
-        """Whether it has seen backward passes, and may still find such weights."""
+        """Whether the finder has seen backward passes, and may still find changing weights."""
         return 0 < self._passes < MAX_PASSES_WITHOUT_STEP
 
     def changing_params(self, losses: Any, optimizers: Sequence[Any]) -> list[Tensor]:
@@ -67,7 +67,7 @@ class ManualStepFinder:
         is_power_of_two = self._passes.bit_count() == 1
         if not is_power_of_two:
             return []
-        # Also leave out those of a trainer's plug-in, or of rounds that the script has created.
+        # Also leave out the parameters of a trainer's plug-in, or of the script's own rounds.
         stepped = {id(p) for each in optimizers for p in params_of(each)} | trained_with_rounds()
         roots = [losses] if torch.is_tensor(losses) else losses
         nodes = [getattr(t, "grad_fn", None) for t in roots]
@@ -83,7 +83,7 @@ class ManualStepFinder:
             # FSDP frees the memory of unsharded weights after a forward pass.
             if type(p) is nn.Parameter and p.data_ptr() and id(p) not in stepped:
                 named.append(("", p))
-        changed = self._writes.found(named)  # It returns all of them if most have changed.
+        changed = self._writes.found(named)  # This returns all parameters if most have changed.
         if named and len(changed) == len(named):
             self._consecutive_changes += 1
         else:
@@ -105,11 +105,11 @@ class ManualSteps(torch.optim.Optimizer):
 
     @property
     def is_in_plain_step(self) -> bool:
-        """Whether it has no rounds yet, and the weights are unchanged since a backward pass."""
+        """Whether a step without rounds has begun, and has not changed the weights yet."""
         return self._end_plain_step is not None
 
     def plain_step_begins(self, on_end: Callable[[Any], None]) -> None:
-        """Begins a step of a machine that is alone; the function gets this optimizer at its end."""
+        """Begins a step on a machine that trains alone, and calls `on_end(self)` when it ends."""
         self._end_plain_step = on_end
         self._writes.note(self._named())
 

@@ -22,7 +22,7 @@ FSDP1_ERROR = (
     "FSDP2: `fully_shard`, or `fsdp_version: 2` in Accelerate and the Trainer"
 )
 _SEARCH: list[list[nn.Module]] = []
-"""What each open `one_search` has found."""
+"""The modules that the heap search has found, for each open `one_search` block."""
 
 
 class LooseParameters(nn.ParameterList):
@@ -30,7 +30,7 @@ class LooseParameters(nn.ParameterList):
 
 
 class FlatWeights(ConfigError):
-    """An optimizer trains a model under FSDP1."""
+    """Raised when an optimizer trains a model under FSDP1."""
 
 
 def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
@@ -104,7 +104,7 @@ def modules_of_script(made_after: object) -> list[nn.Module]:
 
 @contextmanager
 def one_search() -> Iterator[None]:
-    """Lets a block, in which the script makes no module, search the heap only once."""
+    """Caches the heap search for the duration of a block. The block must not create modules."""
     _SEARCH.append([])
     try:
         yield
@@ -113,7 +113,7 @@ def one_search() -> Iterator[None]:
 
 
 def outermost(modules: list[nn.Module]) -> list[nn.Module]:
-    """Returns the modules that are no part of another one."""
+    """Returns the modules that are not a submodule of any other module in the list."""
     child_ids = {id(child) for m in modules for child in own_modules(m).values()}
     return [m for m in modules if id(m) not in child_ids]
 

@@ -14,23 +14,23 @@ from thinwire.algorithm.default_method.loss_rise import LossRise
 from thinwire.base.warning import log_warning
 
 FIRST_STEPS = 4
-"""The first loss is the mean of so many steps."""
+"""The number of steps over which the initial loss is averaged."""
 WINDOW = 32
-"""Each later loss is the mean of so many steps."""
+"""The number of steps over which each later loss is averaged."""
 DEEP_FALL = 100.0
 CROSS_ENTROPY = re.compile(r"NllLoss|LogSoftmax|Cross_?Entropy|Fused(Linear|Loss)", re.IGNORECASE)
-"""Matches autograd's names of these operations, also of kernels that fuse them with a layer."""
+"""Matches autograd's names for cross-entropy operations, including those fused with a layer."""
 MAX_NODES = 32
-"""So many operations before a loss are searched for one."""
+"""The maximum number of autograd nodes that are searched for a cross-entropy, from the loss on."""
 SEARCHED_PASSES = 16
-"""Only the losses of so many first backward passes are searched."""
+"""The number of initial backward passes whose losses are searched for a cross-entropy."""
 
 
 class LossFall:
-    """Follows the training loss until it has fallen by `DEEP_FALL`.
+    """Tracks the training loss, and warns once it has fallen by a factor of `DEEP_FALL`.
 
     Attributes:
-        is_over: whether it has warned, or never will.
+        is_over: whether the warning has been logged or ruled out.
     """
 
     def __init__(self) -> None:
@@ -41,14 +41,14 @@ class LossFall:
         self._passes = 0
 
     def look_at(self, losses: Any) -> None:
-        """Takes the argument of a backward pass, to find out which kind of loss it is."""
+        """Inspects the losses of a backward pass, and rules out the warning for a cross-entropy."""
         self._passes += 1
         if self._first is None and not self.is_over and self._passes <= SEARCHED_PASSES:
             # A classifier's training loss falls that far by memorizing, which needs no precision.
             self.is_over = _is_cross_entropy(losses)
 
     def step_ends(self, total: float, steps: int) -> None:
-        """Warns at most once, given the sum of the losses of so many steps."""
+        """Warns at most once of a deep fall. `total` is the summed loss of all `steps` steps."""
         count = steps - self._steps
         if self.is_over or count < (FIRST_STEPS if self._first is None else WINDOW):
             return
@@ -57,7 +57,7 @@ class LossFall:
         self._steps = steps
         if self._first is None:
             self._first = mean
-        if mean <= 0:  # A loss of either sign is no distance from an optimum.
+        if mean <= 0:  # A loss that can be negative does not measure the distance from an optimum.
             self.is_over = True
         elif DEEP_FALL * mean <= self._first:
             self.is_over = True
@@ -70,7 +70,7 @@ class LossFall:
 
 
 class LossWatch:
-    """Gives each of the two warnings at most once."""
+    """Warns of a deep fall and of a rise in the training loss, at most once each."""
 
     def __init__(self) -> None:
         self._fall = LossFall()
@@ -80,7 +80,7 @@ class LossWatch:
 
     @property
     def is_over(self) -> bool:
-        """Whether it needs no further losses."""
+        """Whether both checks have finished, so that no further losses are needed."""
         return self._fall.is_over and self._rise.is_found
 
     def training_begins(self) -> None:
@@ -89,11 +89,11 @@ class LossWatch:
             self._rise = LossRise(total=self._total, steps=self._steps)
 
     def look_at(self, losses: Any) -> None:
-        """Takes the argument of a backward pass."""
+        """Inspects the losses of a backward pass, to find out which kind of loss they are."""
         self._fall.look_at(losses)
 
     def step_ends(self, total: float, steps: int) -> None:
-        """Takes the sum of the losses of so many steps."""
+        """Runs both checks. `total` is the summed loss of all `steps` steps so far."""
         self._total = total
         self._steps = steps
         self._fall.step_ends(total, steps)

@@ -32,10 +32,10 @@ def in_torch(module: Any) -> None:
 
 
 def in_loader_worker(seed: int | None) -> None:
-    """Prepares a worker that was spawned, and so runs the top level of the script again.
+    """Prepares a loader's worker process that was spawned, and so reruns the script's top level.
 
-    That must not reach the run, so the worker gets only the patch by which it splits a stream. With
-    its parent's seed, the top level draws the same random numbers as there.
+    That code must not contact the run, so the worker gets only the patch that splits a stream. With
+    the parent's seed, the top level draws the same random numbers as it did in the parent.
     """
     from thinwire.base.private_apis.torch import cut_streams
     from thinwire.script.join_mode.watch.generators import seed_all
@@ -47,15 +47,15 @@ def in_loader_worker(seed: int | None) -> None:
 
 
 def in_safetensors(module: Any) -> None:
-    """Lets the follower see the files of safetensors."""
+    """Lets the follower see the models that safetensors saves."""
     from thinwire.script.libraries.torch import watch_saves
 
     watch_saves(module, "save_file", "tensors", "filename")
-    watch_saves(module, "save", "tensors", "filename")  # It returns bytes, and has no file.
+    watch_saves(module, "save", "tensors", "filename")  # `save` returns bytes, and has no file.
 
 
 def in_keras(module: Any) -> None:
-    """Lets the follower see the files of Keras, whose models are torch's with that backend."""
+    """Lets the follower see the models that Keras saves. Its torch backend uses torch modules."""
     if "torch" in sys.modules:
         from thinwire.script.libraries.torch import watch_saves
 

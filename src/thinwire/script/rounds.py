@@ -33,13 +33,15 @@ class StateKeeper(ABC):
         earlier_steps: the number of steps that the run took before these rounds began.
         counts_skips: whether steps that the script skips count as local steps.
         run_has_ended: whether the run's model is final, so that further steps must not change it.
-        passes_step: whether the script only runs through this step, which the run has taken.
-        has_other_weights: whether the global model has replaced different weights of the script.
-        has_closing_rounds: whether a round may run ahead of its time; see closing/.
-        shares_guesses: whether rounds tell all workers if one of them sees no epochs.
-        steps_of_epoch: those of this rank's present epoch; 0 if they are not known.
-        read_after_epoch: the position at the end of the last epoch after which the script has read
-            its model; 0 if there is none.
+        passes_step: whether the current step must have no effect, since the run has already taken
+            it and the script is only catching up.
+        has_other_weights: whether the script's weights differed from the global model that has
+            replaced them.
+        has_closing_rounds: whether a round may run before it is due; see closing/.
+        shares_guesses: whether rounds tell all workers if one worker detects no epochs.
+        steps_of_epoch: the number of steps in this rank's current epoch; 0 if it is unknown.
+        read_after_epoch: the step count at the end of the last epoch after which the script read
+            its model; 0 if there is no such epoch.
     """
 
     earlier_steps = 0
@@ -65,7 +67,7 @@ class StateKeeper(ABC):
         """Runs before each local step."""
 
     def with_own_rates(self, closure: Callable[..., Any]) -> Callable[..., Any]:
-        """Returns a step's closure so that it sees the script's own learning rates."""
+        """Wraps a step's closure so that the closure sees the script's own learning rates."""
         return closure
 
     def count_step(self) -> tuple[int, int]:
@@ -77,7 +79,7 @@ class StateKeeper(ABC):
         return None
 
     def last_step_of_trainer(self) -> int:
-        """Returns the step at which a trainer has said that it ends; 0 if none has."""
+        """Returns the last step that a trainer has announced; 0 if no trainer has announced one."""
         return 0
 
     def has_trainer(self) -> bool:
@@ -89,7 +91,10 @@ class StateKeeper(ABC):
         return True
 
     def steps_of_common_epoch(self, own: int) -> int:
-        """Returns the steps of the epoch that ends now; 0 if it may not end on all machines."""
+        """Returns the length in steps of the epoch that ends now; 0 if it may not end everywhere.
+
+        `own` is the length of the epoch as this rank has counted it.
+        """
         return own
 
     def epoch_ends(self) -> None:  # noqa: B027
@@ -97,7 +102,7 @@ class StateKeeper(ABC):
 
     @abstractmethod
     def step_of_global_model(self) -> int:
-        """Returns the step at which the newest round has begun, as all machines count it."""
+        """Returns the step at which the newest round began, in the count that all machines use."""
 
     @abstractmethod
     def step_ends(self) -> None:
@@ -173,7 +178,7 @@ class ScriptRounds(HookedRounds):
 
     @property
     def has_epochs(self) -> bool:
-        """False if this rank guesses that the script's passes are those over one rollout."""
+        """False if this rank guesses that the script's passes iterate over a single rollout."""
         return not self.evaluation.rollouts.have_trained
 
     @property
@@ -231,7 +236,7 @@ class ScriptRounds(HookedRounds):
             self.revert_to_global_model()
 
     def _expect_end(self) -> None:
-        """Tells the rounds how many steps are left, with the one that they are about to count."""
+        """Tells the runner how many steps are left, including the step it is about to count."""
         steps = self.script_steps
         last = self.state_keeper.last_step_of_trainer() or self._end.after_step(steps)
         self.runner.expect_end(last - steps + 1 if last >= steps else math.inf)

@@ -29,13 +29,13 @@ QUERY_TIMEOUT = 30.0
 
 
 class RankProgress(NamedTuple):
-    """What a rank posts to the store, as a JSON list.
+    """The progress that a rank posts to the store, as a JSON list.
 
     Args:
-        sync_points: the number of sync points that it has reached.
-        passes: its backward passes since the last sync point.
-        collectives: the number of collectives that it has begun.
-        last_query: its `sync_points` and `passes` when it last queried the others.
+        sync_points: the number of sync points that the rank has reached.
+        passes: the number of backward passes since the last sync point.
+        collectives: the number of collectives that the rank has begun.
+        last_query: the values of `sync_points` and `passes` when the rank last queried the others.
     """
 
     sync_points: int
@@ -105,7 +105,7 @@ class SiteSteps:
         while (waited := time.monotonic() - start) < QUERY_TIMEOUT:
             others = self._read()
             if all(each.last_query == self._last_query for each in others):
-                return  # They have queried here, too, although they may have stepped since.
+                return  # The others have queried here, too, though they may have stepped since.
             if any(each.sync_points > self._sync_points for each in others):
                 self._count_idle_steps(runner.until_meeting)
                 return

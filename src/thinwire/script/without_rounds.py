@@ -1,7 +1,8 @@
 """Remembers the optimizers that get no rounds, and checks that their steps are not lost.
 
-That an optimizer needs none is a guess from its first step: another one seems to step it, or to
-step for it. If that is true, some rounds on the same parameters keep counting steps.
+Whether an optimizer needs rounds is guessed at its first step. It gets none if another optimizer
+seems to step it, or to step on its behalf. If that guess is right, other rounds on the same
+parameters keep counting steps.
 """
 
 from __future__ import annotations
@@ -17,9 +18,9 @@ from thinwire.local_steps.worker.held import params_of
 from thinwire.script.rounds import ScriptRounds
 
 CHECK_INTERVAL = 8
-"""The steps of such an optimizer between two checks."""
+"""The number of steps that an optimizer without rounds takes between two checks."""
 LASTING_STEPS = 64
-"""One that takes so many steps while the model trains is a part of the training."""
+"""An optimizer that takes this many steps while the model trains is part of the training."""
 
 
 class Reason(Enum):
@@ -28,12 +29,12 @@ class Reason(Enum):
     DELEGATED = auto()
     """Another optimizer's rounds count its steps."""
     NOT_SHARED = auto()
-    """Its tensors belong to no model that the workers share."""
+    """The optimizer's tensors belong to no model that the workers share."""
 
 
 @dataclass
 class _Entry:
-    """Holds the decision, the optimizer's steps since, and the steps that rounds have counted."""
+    """The decision on one optimizer, its steps since then, and the step counts of the rounds."""
 
     reason: Reason
     groups: int
@@ -52,7 +53,7 @@ def _counted(some: Sequence[ScriptRounds]) -> list[tuple[int, int]]:
 
 
 class WithoutRounds:
-    """A weak set of optimizers."""
+    """A weak set of the optimizers that have no rounds, with the reason for each."""
 
     def __init__(self) -> None:
         self._entries: WeakKeyDictionary[Optimizer, _Entry] = WeakKeyDictionary()
@@ -64,7 +65,7 @@ class WithoutRounds:
         return iter(self._entries)
 
     def add(self, optimizer: Optimizer, reason: Reason, running: Sequence[ScriptRounds]) -> None:
-        """Records the decision, which holds until the optimizer gets another parameter group."""
+        """Records why an optimizer has no rounds. This holds until it gains a parameter group."""
         counted = _counted(rounds_on(optimizer, running) if reason is Reason.DELEGATED else running)
         self._entries[optimizer] = _Entry(reason, len(optimizer.param_groups), counted)
 
@@ -78,7 +79,7 @@ class WithoutRounds:
         return entry is not None and entry.groups == len(optimizer.param_groups)
 
     def loses_steps(self, optimizer: Optimizer, running: Sequence[ScriptRounds]) -> bool:
-        """Counts a step, and returns True if no rounds have counted the optimizer's last ones."""
+        """Counts a step, and returns True if no rounds have counted the optimizer's last steps."""
         entry = self._entries.get(optimizer)
         if entry is None or entry.reason is not Reason.DELEGATED:
             return False
@@ -95,5 +96,5 @@ class WithoutRounds:
         if entry is None or entry.reason is not Reason.NOT_SHARED:
             return False
         entry.steps += 1
-        # The optimizer of an adversarial attack takes all its steps between two of the model's.
+        # The optimizer of an adversarial attack takes all its steps between two steps of the model.
         return entry.steps == LASTING_STEPS and _counted(running) != entry.counted

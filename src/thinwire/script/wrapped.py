@@ -20,9 +20,9 @@ class WrappedModel:
     Attributes:
         wrapper: a weak reference to the wrapper, which the script may drop to train on its own.
         rounds: the rounds of each optimizer that has stepped the module.
-        rounds_history: all rounds that it has had, in the same order on all ranks. So an index
-            into this list identifies an optimizer across ranks.
-        ignored: the ids of its tensors that stay local to this rank.
+        rounds_history: all rounds that the module has had, in the same order on all ranks. So an
+            index into this list identifies an optimizer across ranks.
+        ignored: the ids of the module's tensors that stay local to this rank.
         peers: the ranks of the wrapper.
     """
 

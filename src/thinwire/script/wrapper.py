@@ -70,7 +70,7 @@ class DistributedDataParallel(WithoutReducer, TORCHS):
         world = follower().world
         if not isinstance(world, SharedWorld):
             if not ReplacedModel(self, options).has_others:
-                return  # Join mode follows it like any other module.
+                return  # Join mode tracks this wrapper like any other module.
             world.leave_to_own_rounds(reaches_others=isinstance(options["group"], Group))
             world = shared_world()
         self._wrapped = world.add(self, options, init_sync)
@@ -154,7 +154,7 @@ def _set_attributes(self: Any, module: nn.Module, ddp_args: dict[str, Any]) -> N
         setattr(self, name, ddp_args.get(name, False))
     flags = (ddp_args.get(name) for name in ("forward_sync_buffers", "broadcast_buffers"))
     self.broadcast_buffers = bool(next((flag for flag in flags if flag is not None), True))
-    # Programs set and read both. Only the first has an effect, and only inside a machine.
+    # Programs set and read both flags. Only the first has an effect, and only inside a machine.
     self.require_backward_grad_sync = True
     self.require_forward_param_sync = True
 

@@ -1,4 +1,4 @@
-"""Compares between machines what rounds do not make equal.
+"""Compares across machines the settings and weights that rounds do not synchronize.
 
 board.py     where machines leave short texts for each other
 settings.py  the optimizers' settings, at the first step

@@ -1,8 +1,8 @@
 """Compares the weights that a script keeps outside its trained modules, at the first step.
 
-kohya's adapters patch a base that they do not hold, diffusers keeps its encoders beside the model,
-and a teacher is a module of its own. Nothing tells which of these feed the loss, so a difference
-gets a warning, and nothing is replaced.
+kohya's adapters patch a base model that they do not contain, diffusers keeps its encoders beside
+the model, and a teacher is a separate module. It is unknown which of these affect the loss, so a
+difference only causes a warning, and no weights are replaced.
 """
 
 from __future__ import annotations
@@ -31,22 +31,23 @@ from thinwire.script.loads import MADE_AT
 from thinwire.script.models import modules_of_script, outermost
 
 MAX_TENSORS = 64
-"""So many tensors of each module are compared, chosen by their names."""
+"""The maximum number of tensors that are compared in each module. They are chosen by name."""
 Bases = dict[str, list[str]]
 """The fingerprints under each class and name; a script may have several modules of one class."""
 _COMPARED: WeakValueDictionary[int, nn.Module] = WeakValueDictionary()
-"""The modules of earlier first steps, by their identity. A teacher may have changed since."""
+"""The modules seen at earlier first steps, by id. They are skipped, as a teacher may change."""
 _TRAINED_SHAPES: set[frozenset[str]] = set()
-"""Those of each model that has trained. A module with all of them may be an average of it."""
+"""The parameter shapes of each model that has trained. A module that has all the shapes of one
+model may be a moving average of that model."""
 
 
 def bases_beside(optimizer: Optimizer, models: Sequence[nn.Module], resumes: bool) -> Bases:
     """Returns the fingerprints of the untrained weights that the handshake does not compare.
 
     Args:
-        optimizer: is about to take its first step in this process.
-        models: those that it trains.
-        resumes: whether it has loaded a checkpoint.
+        optimizer: the optimizer that is about to take its first step in this process.
+        models: the modules that the optimizer trains.
+        resumes: whether the optimizer has loaded a checkpoint.
     """
     trained = [p for p in params_of(optimizer) if p.requires_grad]
     shapes = frozenset(map(shape_of, trained))
@@ -81,13 +82,13 @@ def differing(own: Bases, other: Bases) -> list[str]:
     def has_more(first: list[str], second: list[str]) -> bool:
         return not all(any(may_be_same(a, b) for b in second) for a in first)
 
-    # One side alone may have a further module, such as one that is garbage already.
+    # One side may have an extra module, such as one that is not yet garbage collected.
     common = sorted(own.keys() & other.keys())
     return [n for n in common if has_more(own[n], other[n]) and has_more(other[n], own[n])]
 
 
 class BaseCheck(PostedCheck):
-    """Posts what `bases_beside` has found for an optimizer, and warns if another's differ."""
+    """Posts the result of `bases_beside`, and warns if another machine's weights differ."""
 
     def __init__(self, board: Noticeboard, number: int, bases: Bases) -> None:
         super().__init__(board, f"bases-{number}", json.dumps(bases))

@@ -1,4 +1,4 @@
-"""A place where the machines of a run leave short texts for each other, without waiting."""
+"""Lets the machines of a run post short texts for each other, without waiting."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from thinwire.script.in_step import Peers
 
 
 class Noticeboard(ABC):
-    """Holds one text of each member for each topic. If its store fails, texts are missing.
+    """Holds one text per member and topic. If the underlying store fails, texts are just missing.
 
     Attributes:
-        noun: what the log calls a member.
-        member: this one's number.
-        members: how many there are.
-        expects_all_to_save: False if it is usual that only the first one saves.
+        noun: the word for a member in log messages, such as "rank".
+        member: this member's index.
+        members: the number of members.
+        expects_all_to_save: False if usually only the first member saves the model.
     """
 
     noun: str
@@ -26,27 +26,27 @@ class Noticeboard(ABC):
 
     @abstractmethod
     def post(self, topic: str, text: str) -> None:
-        """Leaves this member's text."""
+        """Posts this member's text on a topic."""
 
     @abstractmethod
     def read(self, topic: str) -> dict[int, str]:
-        """Returns the texts of the other members with which this one compares its own."""
+        """Returns the other members' texts on a topic, which this member compares with its own."""
 
     def others(self) -> set[int]:
         """Returns the other members."""
         return set(range(self.members)) - {self.member}
 
     def running(self) -> set[int]:
-        """Returns the other members that are known to run, and so may still post."""
+        """Returns the other members that are known to be running, and so may still post."""
         return set()
 
     def is_stopping(self) -> bool:
-        """Returns whether a signal may be ending this member, which then has no time to lose."""
+        """Returns whether a signal may be ending this member, which then must not wait."""
         return False
 
 
 class PostedCheck(ABC):
-    """Posts a text, and compares it with those of the other members."""
+    """Posts a text, and compares it with the texts of the other members."""
 
     def __init__(self, board: Noticeboard, topic: str, text: str) -> None:
         self._board = board
@@ -55,7 +55,11 @@ class PostedCheck(ABC):
         board.post(topic, text)
 
     def compare(self, *_: object) -> None:
-        """Call it at the first step, and after rounds: a machine may come to its own later."""
+        """Compares this member's text with the texts that the other members have posted.
+
+        Call it at the first step and again after rounds, since another machine may reach its first
+        step later.
+        """
         if not self._looks_left:
             return
         texts = self._board.read(self._topic)
@@ -65,7 +69,7 @@ class PostedCheck(ABC):
 
     @abstractmethod
     def _warn_if_different(self, member: int, text: str) -> bool:
-        """Returns whether it has warned of another member's text."""
+        """Warns if another member's text differs from this member's; returns whether it warned."""
 
 
 class RankBoard(Noticeboard):

@@ -1,6 +1,6 @@
-"""Follows what a script saves, and compares that with the other machines when it ends.
+"""Tracks the models that a script saves, and compares them across machines when the script ends.
 
-It sees each `state_dict()`, and each file of `torch.save`, safetensors, Keras and
+The check sees each `state_dict()`, and each file of `torch.save`, safetensors, Keras and
 `torch.distributed.checkpoint`. Checksums tell which round's model a file holds, even if the script
 has kept a copy of it for many epochs.
 """
@@ -47,12 +47,13 @@ from thinwire.script.rounds import ScriptRounds
 TOPIC = "saved"
 HAS_NAN = "the last model that %s %d has saved holds NaN. Take an earlier checkpoint"
 END_TIMEOUT = 10.0
-"""Seconds for which a machine that has ended waits for the others. The last one compares anyway."""
+"""Seconds that a finished machine waits for the others. The last machine compares in any case."""
 MAX_LABELS = 32
 MAX_KNOWN_MODELS = 256
-"""How many names of files, and how many global models, are remembered."""
+"""The maximum numbers of file names and of global models that are remembered."""
 MAX_EARLY_CHECKS = 4
-"""So many files with other weights than the global model's are compared as they are written."""
+"""The maximum number of files that are compared as soon as they are written. Only files whose
+weights differ from the global model are compared that early."""
 
 
 class _EqualWeights(NamedTuple):
@@ -63,10 +64,10 @@ class _EqualWeights(NamedTuple):
 
 
 class SaveCheck:
-    """The saves of this process.
+    """Records the models that this process saves, and compares them with other machines' saves.
 
     Attributes:
-        board: reaches the other machines; None on a rank that does not speak for its machine.
+        board: the board shared with other machines; None on a rank that does not post its saves.
     """
 
     def __init__(self) -> None:
@@ -74,7 +75,7 @@ class SaveCheck:
         self._models: list[_Followed] = []
         self._equal: list[_EqualWeights] = []
         self._saves: dict[str, Saved] = {}
-        # The shapes of the trained tensors, and the number of entries that each optimizer trains.
+        # The shapes of the trained tensors, and the number of elements that each optimizer trains.
         self._shapes: set[torch.Size] = set()
         self._sizes: set[int] = set()
         # The checksums of the global models that the script may have copied, each with its step.
@@ -90,7 +91,7 @@ class SaveCheck:
         weakref.finalize(self, self.log_last_line)
 
     def follow(self, rounds: ScriptRounds, closer: Closer) -> None:
-        """Follows the saves of what an optimizer trains, also after its rounds have ended."""
+        """Tracks the saves of the model that an optimizer trains, even after its rounds end."""
         params = [p for _, p in rounds.worker.named]
         self._pid = os.getpid()
         self._shapes.update(p.shape for p in params)
@@ -106,22 +107,22 @@ class SaveCheck:
             rounds.remove_at_detach(after_state_dict(model, _AfterStateHook(followed)))
 
     def has_joined_at(self, step: int) -> None:
-        """Notes that the run has had so many steps before this script has trained."""
+        """Records the number of steps that the run had taken before this script began to train."""
         self._joined_at = step
 
     def follow_equal_weights(self, params: Sequence[Tensor], steps: Callable[[], int]) -> None:
-        """Follows the saves of tensors that are the run's model after every step.
+        """Tracks the saves of parameters that equal the global model after every step.
 
         Args:
-            params: an optimizer's.
-            steps: returns how many it has taken.
+            params: the parameters of an optimizer without rounds.
+            steps: returns the number of steps that the optimizer has taken.
         """
         trained = [p for p in params if p.requires_grad and p.numel() > 1]
         self._pid = os.getpid()
         self._equal.append(_EqualWeights([weakref.ref(p) for p in trained], steps))
 
     def _follow_shared(self) -> None:
-        """Takes the present weights of steps without rounds for the global model."""
+        """Records the current weights of optimizers without rounds as the global model."""
         for each in self._equal:
             params = [p for weak in each.params if (p := weak()) is not None]
             if params and not self._models:
@@ -132,19 +133,19 @@ class SaveCheck:
                     self.add_global_model(checksums_of(map(sample_of, params)), each.steps())
 
     def add_global_model(self, checksums: frozenset[int], step: int) -> None:
-        """Remembers the model of the newest round; it has no checksums if it is sharded."""
+        """Remembers the model of the newest round. `checksums` is empty for a sharded model."""
         self._global_step = step
         if checksums:
             self._known.append((checksums, step))
 
     def set_last_step(self, step: int) -> None:
-        """Takes the run's number of steps."""
+        """Records the run's total number of steps."""
         self._last_step = step
 
     def record(
         self, labels: list[str], checksums: frozenset[int], sketch: tuple[float, ...] = ()
     ) -> Saved:
-        """Records a save. Without checksums, it is taken to hold the newest global model."""
+        """Records a save. A save without checksums is assumed to hold the newest global model."""
         saved = Saved(self._global_step, self._global_step, 0, sketch, self._joined_at)
         if checksums:
             steps = (step for known, step in reversed(self._known) if known <= checksums)
@@ -161,7 +162,7 @@ class SaveCheck:
 
     @contextmanager
     def writing(self, value: Any, file: Any, is_distributed: bool = False) -> Iterator[None]:
-        """Surrounds a call that writes `value`, and gives it the global model.
+        """Wraps a call that saves `value`: swaps in the global model, and records the save.
 
         Args:
             value: what the script saves.
@@ -192,7 +193,7 @@ class SaveCheck:
         self._is_writing = False
 
     def _weights_in(self, value: Any) -> list[Tensor]:
-        """Returns the tensors that look like the model's; none unless they are most of a model."""
+        """Returns the tensors with the model's shapes, if they make up most of a model."""
         if isinstance(value, Tensor):
             return list(tensors_in(value)) if value.numel() in self._sizes else []
         weights = [t for t in tensors_in(value) if t.shape in self._shapes and t.numel() > 1]
@@ -210,7 +211,7 @@ class SaveCheck:
             self._check_early(labels[-1] if labels else LAST_FILE, saved)
 
     def _check_early(self, label: str, saved: Saved) -> None:
-        """Compares the first file of a name at once, so that a long run can be corrected."""
+        """Compares the first file with each name at once, so that a long run can be corrected."""
         board = self.board
         is_new = label not in self._checked_early and len(self._checked_early) < MAX_EARLY_CHECKS
         if board is None or not (is_new and board.others()) or board.is_stopping() or has_failed():
@@ -230,7 +231,7 @@ class SaveCheck:
     # The end.
 
     def post(self) -> None:
-        """Tells the other machines what this one has saved."""
+        """Posts this machine's saves for the other machines."""
         board = self.board
         if board is not None and not (board.is_stopping() or has_failed()):
             if not board.expects_all_to_save:
@@ -238,7 +239,7 @@ class SaveCheck:
             board.post(TOPIC, json.dumps(self._saves))
 
     def compare(self) -> None:
-        """Reads what the others have saved, and prepares the log's last line."""
+        """Compares this machine's saves with the others', and prepares the log's last line."""
         board = self.board
         self.board = None
         if board is None or not self._saves or board.is_stopping() or has_failed():
@@ -288,7 +289,7 @@ def _texts_at_end(board: Noticeboard) -> dict[int, str]:
 
 
 class _Followed:
-    """Reports the reads of one optimizer's model."""
+    """Reports to a `SaveCheck` when the script reads the model of one optimizer."""
 
     def __init__(self, check: SaveCheck, rounds: ScriptRounds, closer: Closer) -> None:
         self._check = check
@@ -312,11 +313,11 @@ class _Followed:
         return bool(addresses & addresses_of(p for _, p in self._rounds.worker.named))
 
     def holds_own_weights(self) -> bool:
-        """Returns whether the parameters hold local steps."""
+        """Returns whether the parameters hold this rank's local weights, not the global model."""
         return self._rounds.holds_own_weights()
 
     def remember(self) -> None:
-        """Takes the checksums of the global model, once in a round."""
+        """Records the checksums of the global model, at most once per round."""
         runner = self._rounds.runner
         if runner.begun == self._round or runner.is_exchanging or is_capturing():
             return
@@ -352,7 +353,7 @@ class _Followed:
 
     @contextmanager
     def being_saved(self) -> Iterator[None]:
-        """Surrounds a save of the parameters themselves."""
+        """Swaps in the global model while the script saves the parameters themselves."""
         self._rounds.evaluation.catch_up()
         self._closer.close_if_over()
         with self._closer.global_model():

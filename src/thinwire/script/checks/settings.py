@@ -22,9 +22,9 @@ from thinwire.script.in_step import Peers
 from thinwire.trainers.attach import PluggedIn
 
 NOT_COMPARED = ("params", "param_names", "foreach", "fused", "capturable", "differentiable")
-"""The entries of a parameter group that are no hyperparameters, or may depend on the hardware."""
+"""The keys of a parameter group that are not hyperparameters, or may depend on the hardware."""
 MAX_VALUE = 100
-"""The most characters of a value in the log."""
+"""The maximum number of characters with which a value is logged."""
 _PLUGGED_IN = count()
 
 
@@ -42,7 +42,7 @@ def settings_of(optimizer: Optimizer) -> dict[str, str]:
         for name, value in group.items():
             if name not in NOT_COMPARED and (text := _as_text(value)):
                 values.setdefault(str(name), []).append(text)
-    if "initial_lr" in values:  # The present rate depends on the length of a machine's warm-up.
+    if "initial_lr" in values:  # The current rate depends on the length of a machine's warm-up.
         values["lr"] = values.pop("initial_lr")
     return {name: "/".join(dict.fromkeys(texts)) for name, texts in values.items()}
 
@@ -60,12 +60,12 @@ def _as_text(value: Any) -> str:
 
 
 class SettingsCheck(PostedCheck):
-    """Posts the settings of one optimizer, and warns if another machine's differ.
+    """Posts the settings of one optimizer, and warns if another machine's settings differ.
 
     Args:
-        board: reaches the other machines.
-        number: the optimizer's, which is the same on all of them.
-        settings: its `settings_of`.
+        board: the board that is shared with the other machines.
+        number: the optimizer's index, which is the same on all machines.
+        settings: the optimizer's settings, as returned by `settings_of`.
     """
 
     def __init__(self, board: Noticeboard, number: int, settings: Mapping[str, str]) -> None:

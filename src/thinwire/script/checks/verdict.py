@@ -1,4 +1,4 @@
-"""Says whether the machines have saved the same model. Pure functions."""
+"""Pure functions that decide whether the machines have saved the same model."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ OTHER_WEIGHTS = (
 
 ROUNDING = "That is only the rounding of their optimizers: take any one"
 MAX_ROUNDING = 1e-5
-"""Of the norm."""
+"""The largest distance between two models, relative to their norm, that counts as rounding."""
 CAME_LATE = (
     "Take the file of {noun} {early}: {noun} {late} has joined at step {step:,}, and its script's "
     "best score or average lacks the steps before"
@@ -36,11 +36,12 @@ class Saved(NamedTuple):
     """One model that a script has saved.
 
     Args:
-        step: that of the round whose model it is; `UNKNOWN` for other weights, such as an average.
-        written_at: the step of the last round before it was saved.
-        checksum: of its weights; 0 if they are sharded.
-        sketch: its `sketch_of`; empty if it has none.
-        joined_at: the run's step at which its script has begun to train, if that was late.
+        step: the step of the round that produced the model; `UNKNOWN` for other weights, such as
+            a moving average.
+        written_at: the step of the last round before the model was saved.
+        checksum: the checksum of the weights; 0 if they are sharded.
+        sketch: the result of `sketch_of` for the weights; empty if there is no sketch.
+        joined_at: the run's step at which the script began to train, if it joined late.
     """
 
     step: int
@@ -68,7 +69,7 @@ def labels_of(file: str) -> list[str]:
 
 
 def read_saves(text: str) -> Saves:
-    """Returns the saves in a machine's text; none if it is damaged."""
+    """Parses the saves that a machine has posted. A damaged text gives an empty mapping."""
     try:
         return {label: _saved(*each) for label, each in json.loads(text).items()}
     except (ValueError, TypeError, AttributeError, LookupError, OverflowError):
@@ -89,7 +90,7 @@ def _saved(
 
 
 def _relative_distance(first: Saved, second: Saved) -> float:
-    """Returns the distance of two models over their norm; NaN if their sketches do not tell."""
+    """Estimates the distance of two models relative to the first one's norm; NaN if unknown."""
     norm = math.hypot(*first.sketch)
     if len(first.sketch) != len(second.sketch) or not 0 < norm < math.inf:
         return math.nan
@@ -97,7 +98,7 @@ def _relative_distance(first: Saved, second: Saved) -> float:
 
 
 def _distance(first: Saved, second: Saved) -> str:
-    """Returns a sentence on how much two models differ; "" if their sketches do not tell."""
+    """Returns a sentence on how much two models differ; "" if their sketches cannot show that."""
     percent = float(f"{100 * _relative_distance(first, second):.2g}")
     if math.isnan(percent):
         return ""
@@ -105,7 +106,7 @@ def _distance(first: Saved, second: Saved) -> str:
 
 
 def common_labels(own: Saves, other: Saves) -> list[str]:
-    """Returns what two machines can compare: files of the same name, or else their last saves."""
+    """Returns the labels to compare: the file names on both machines, or else their last save."""
     common = [label for label in own if label in other]
     named = [label for label in common if label not in (LAST_FILE, LAST_READ)]
     return named or [label for label in (LAST_FILE, LAST_READ) if label in common][:1]
@@ -142,14 +143,14 @@ def difference(noun: str, members: tuple[int, int], own: Saves, other: Saves) ->
 
 
 def described(saves: Saves, last_step: int) -> str:
-    """Returns which model a machine has saved last.
+    """Returns a description, for the log, of the last model that a machine has saved.
 
     Example:
         >>> described({LAST_FILE: Saved(96, 96, 1)}, 100)
         'that of step 96 of 100'
     """
     last = saves.get(LAST_FILE) or saves[LAST_READ]
-    last_step = max(last_step, last.step)  # Another optimizer may have taken fewer.
+    last_step = max(last_step, last.step)  # Another optimizer may have taken fewer steps.
     if last.step == UNKNOWN:
         return f"written after step {last.written_at:,} of {last_step:,}"
     return f"that of step {last.step:,} of {last_step:,}"

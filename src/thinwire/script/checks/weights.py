@@ -17,16 +17,17 @@ from thinwire.base import host
 from thinwire.local_steps.worker.site import local
 
 ENTRIES = 1024
-"""A tensor's checksum covers about so many entries, evenly spread. A step changes nearly all."""
+"""The approximate number of evenly spaced elements that a tensor's checksum covers. A sample is
+enough, since a step changes nearly all elements."""
 SKETCH_SIZE = 32
 MAX_DEPTH = 6
 MAX_WIDTH = 100_000
-"""How many levels of an object are searched, and how many entries of each."""
+"""The limits of the search in an object: the number of nesting levels, and of items in each."""
 _OF_OPTIMIZER = re.compile(r"optim|(^|_)opt($|_)|(^|_)grad", re.IGNORECASE)
 
 
 def tensors_in(value: Any, depth: int = 0) -> Iterator[Tensor]:
-    """Yields the floating-point tensors in a value, without those of optimizers.
+    """Yields the floating-point tensors in a value, except for optimizer state.
 
     Each machine has its own optimizer state, so that must not count as a difference.
 
@@ -58,23 +59,23 @@ def _outside_optimizers(entries: Mapping[Any, Any]) -> Iterator[Any]:
 
 
 def is_plain(tensor: Tensor) -> bool:
-    """Returns whether this process has all values of a tensor, in the usual form."""
+    """Returns whether a tensor is an ordinary one, with all its values in this process."""
     return type(tensor) in (Tensor, nn.Parameter) and bool(tensor.data_ptr())
 
 
 def addresses_of(tensors: Iterable[Tensor]) -> set[int]:
-    """Returns where this rank's values of these tensors begin in memory."""
+    """Returns the memory addresses of this rank's local data of these tensors."""
     return {own.data_ptr() for own in map(local, tensors) if is_plain(own)}
 
 
 def sample_of(tensor: Tensor) -> Tensor:
-    """Returns a copy of the entries that a checksum covers."""
-    # An odd stride does not stay in one column.
+    """Returns a copy of the elements that a checksum covers."""
+    # An odd stride avoids sampling only one column.
     return tensor.detach().reshape(-1)[:: tensor.numel() // ENTRIES | 1].clone()
 
 
 def on_host(samples: Iterable[Tensor]) -> list[Tensor]:
-    """Returns samples in float32 on the host; it waits once for each device."""
+    """Returns the samples in float32 on the host, with one synchronization per device."""
     moved = [sample.float() for sample in samples]
     for device in {sample.device for sample in moved} - {host.CPU}:
         numbers = [n for n, sample in enumerate(moved) if sample.device == device]
@@ -91,7 +92,7 @@ def checksums_of(samples: Iterable[Tensor]) -> frozenset[int]:
 
 
 def sketch_of(samples: Sequence[Tensor]) -> tuple[float, ...]:
-    """Returns a count sketch of samples on the host, which roughly keeps norms and distances."""
+    """Returns a count sketch of samples on the host. It roughly preserves norms and distances."""
     if not samples:
         return ()
     values = torch.cat(list(samples)).numpy()

@@ -1,14 +1,15 @@
-"""Outside the loop that takes its steps, a script finds the global model in its parameters.
+"""Makes the parameters hold the global model whenever a script is outside its training loop.
 
-A closing round is a blocking round ahead of its time. After it the parameters are the global model,
-with all steps in it, so it does not matter how the script reads them. One runs:
+A closing round is a blocking round that runs before it is due. Afterwards the parameters hold the
+global model, which includes all steps, so it does not matter how the script reads them. A closing
+round runs:
 
-    with the last step        if the script's loops show which one that is
-    at the first read after   otherwise, as after a `break`
-    with an epoch's last step unless epochs are too short for that; see epochs.py
+    at the last step               if the script's loops show which step is the last
+    at the first read after that   otherwise, as after a `break`
+    at an epoch's last step        unless the epochs are too short; see epochs.py
 
-After an epoch without one, the first access to a parameter swaps in the model of the last round,
-as an evaluation does.
+After an epoch without a closing round, the first access to a parameter swaps in the model of the
+last round, as an evaluation does.
 """
 
 from __future__ import annotations
@@ -45,29 +46,30 @@ from thinwire.trainers.epochs import deserves_round
 from thinwire.trainers.site_join import OPEN_BLOCKS
 
 MAX_ENDS = 4
-"""If training continues after so many last steps, the loops do not show where it ends."""
+"""If training continues after this many presumed last steps, the loops do not show its end."""
 MAX_FAILED_VOTES = 2
-"""After so many, the ranks' epochs evidently differ, and each further vote would be a wait."""
+"""After this many failed votes, the ranks' epochs evidently differ, so voting only adds waits."""
 PASSING_ON = (
     __name__, "thinwire.script.checks.saves", "thinwire.script.libraries.torch",
     "thinwire.base.private_apis.parameters", *DISABLING_COMPILER,
 )  # fmt: skip
-"""Modules that are on the stack only because they pass on a call of the script."""
+"""Modules that are on the stack only because they forward a call from the script."""
 WITHOUT_VALUES = ("zero_grad", "load_state_dict", "requires_grad_")
-"""Methods of a module that go through its parameters without reading them."""
+"""Methods of a module that iterate over its parameters without reading their values."""
 
 
 class Closer:
     """Runs the closing rounds of one optimizer.
 
     Args:
-        rounds: that optimizer's.
-        index: its number among the optimizers of its wrapper.
-        made_at: where the script has created it. Loops around that place are a sweep's.
-        backward_at: returns where the last backward pass has begun.
+        rounds: the optimizer's rounds.
+        index: the optimizer's index among the optimizers of its DDP wrapper.
+        made_at: the call stack at which the script created the optimizer. Loops around that place
+            belong to a sweep, and not to this training.
+        backward_at: returns the call stack at which the last backward pass began.
 
     Attributes:
-        on_global_model: callbacks that run when it has put the global model into the parameters.
+        on_global_model: callbacks that run after the global model was put into the parameters.
     """
 
     def __init__(
@@ -127,13 +129,13 @@ class Closer:
         if self._keeper.is_in_step_at_last_batch(self._epoch.batches_per_step):
             self._close_if_due(must_look, in_step=True)
         self._keeper.steps_of_epoch = self._epoch.steps or self._plan.steps_of_epoch
-        # Compiled code would be compiled again. A trainer reads its model by `state_dict()`.
+        # The watch would make compiled code recompile. A trainer reads its model by `state_dict()`.
         if self._rounds.worker.ahead and not (has_compiled() or self._keeper.has_trainer()):
             self._watch.start()
 
     def _find_loops(self) -> None:
         backward = self._backward_at()
-        # A step without an optimizer is only noticed later, in any place.
+        # A step without an optimizer is only noticed later, at an arbitrary place in the script.
         step = backward if isinstance(self._rounds.inner, ManualSteps) else current_place()
         if (step, backward) != self._places:
             self._places = (step, backward)
@@ -144,7 +146,7 @@ class Closer:
             self._outermost = self._loop_of_training()
 
     def _loop_of_training(self) -> RunningLoop | None:
-        """Returns the loop with whose end the training is over."""
+        """Returns the loop whose end is the end of the training."""
         own = [each for each in self._loops if each.loop not in self._of_sweep]
         # Inside a sweep, a function with a single loop may train just one of several stages.
         is_whole = len(own) > 1 or any(each.code in self._makers for each in own)
@@ -155,7 +157,7 @@ class Closer:
         if not self._epoch.exhausted(count):
             return
         if not self._epoch.reads_ahead:
-            # The script may have given up its last batch after the forward pass.
+            # The script may have abandoned its last batch after the forward pass.
             self._rounds.evaluation.drop_graph(self._rounds)
         if self._is_between_steps():
             self._close_if_due(must_look=False, in_step=False)
@@ -203,7 +205,7 @@ class Closer:
         return False
 
     def _close(self, in_step: bool) -> bool:
-        """Runs a closing round, if one is needed and all ranks agree; returns whether it has."""
+        """Runs a closing round if it is needed and all ranks agree; returns whether one ran."""
         rounds = self._rounds
         keeper = self._keeper
         if keeper.run_has_ended or not keeper.has_closing_rounds or OPEN_BLOCKS or is_capturing():
@@ -223,12 +225,12 @@ class Closer:
     def _must_keep_model(self) -> bool:
         """Returns whether a round would undo what the script has done since its last step."""
         rounds = self._rounds
-        # A mask that follows each step must follow the last round, too.
+        # A mask that the script applies after each step would have to follow the last round, too.
         has_written = rounds.worker.writes.edits.last or rounds.global_model_state.model.written()
         has_resumed = rounds.resumer.must_compare
         return bool(has_written) or has_resumed or rounds.evaluation.has_scored(rounds)
 
-    # Ends that show only when the script reads its model.
+    # Ends that become apparent only when the script reads its model.
 
     @property
     def has_left_training(self) -> bool:
@@ -247,7 +249,7 @@ class Closer:
         return not (rounds.is_stepping or rounds.evaluation.is_in_graph(rounds))
 
     def close_if_over(self) -> bool:
-        """Runs a closing round if the script has left its training; returns whether it has."""
+        """Runs a closing round if the script has left its training; returns whether one ran."""
         rounds = self._rounds
         if not rounds.worker.ahead or self._ends >= MAX_ENDS or not self._is_between_steps():
             return False
@@ -260,7 +262,7 @@ class Closer:
         return has_closed
 
     def _follow_vote(self) -> bool:
-        """Lets a rank that waits after its training take part in the round of one that saves."""
+        """Lets a rank that waits after its training join the round of a rank that is saving."""
         vote = self._vote
         if vote is None or not (self._rounds.worker.ahead and self.has_left_training):
             return False
@@ -281,7 +283,7 @@ class Closer:
         # `state_dict()` returns the global model by itself.
         if self.close_if_over() or "state_dict" in methods:
             return
-        # What a script does after every few steps, such as clipping, is a part of its training.
+        # An access that recurs every few steps, such as clipping, is part of the training.
         is_pause = self.is_after_epoch or self._steps_since_access >= MIN_STEPS_OF_EPOCH
         self._steps_since_access = 0
         if is_pickled or (is_pause and self._may_swap) or self.has_left_training:
@@ -299,7 +301,7 @@ class Closer:
                 call()
 
     def name_short_epochs(self) -> None:
-        """Logs once that the script reads its model after an epoch that no round has ended."""
+        """Logs once that the script reads its model after an epoch without a closing round."""
         rounds = self._rounds
         if self._has_named_short_epochs or not (self.is_after_epoch and rounds.runner.local):
             return
@@ -318,7 +320,7 @@ class Closer:
         has_swapped = self._has_swapped
         self._has_swapped = False
         if has_swapped and self._may_swap and rounds.global_model_state.model.written():
-            # Training continues from what it has written, which lacks the steps since the round.
+            # Training continues from the written weights, which lack the steps since the round.
             self._may_swap = False
             if rounds.worker.members.is_first:
                 LOG.info(
@@ -346,7 +348,7 @@ class _BeforeStateHook(HookOfOneModel[Closer]):
 
 
 def methods_called_by_script() -> set[str] | None:
-    """Returns the running methods of `nn.Module`; None if thinwire or the compiler is at work."""
+    """Returns the `nn.Module` methods on the stack; None if thinwire or the compiler is on it."""
     methods = set()
     frame = inspect.currentframe()
     while frame is not None:
@@ -362,10 +364,10 @@ def methods_called_by_script() -> set[str] | None:
 
 
 def _holders_of(rounds: ScriptRounds) -> list[nn.Module]:
-    """Returns the models, and those of their parts that hold a parameter of these rounds."""
+    """Returns the models, and their submodules that hold a parameter of these rounds."""
     params = [p for _, p in rounds.worker.named]
     if any(map(is_sharded, params)):
-        return []  # FSDP exchanges a module's parameters all the time.
+        return []  # FSDP keeps replacing a module's parameters.
     trained = set(map(id, params))
     parts = (part for model in rounds.models for part in model.modules())
     holders = (part for part in parts if trained & set(map(id, own_parameters(part).values())))

@@ -9,7 +9,8 @@ from threading import current_thread, main_thread
 from typing import Any
 
 MAX_PREFETCHED = 2
-"""A script that has fetched more batches ahead of its first step has skipped them, to resume."""
+"""The most batches that count as prefetched. A script that is further ahead at its first step has
+skipped those batches in order to resume."""
 
 
 @dataclass(eq=False)
@@ -17,9 +18,9 @@ class BatchCount:
     """How far the script has read in one pass over a loader.
 
     Args:
-        total: the batches of the pass; 0 while that is not known.
-        fetched: those that the script has received.
-        is_exhausted: whether it has asked for a batch after the last one.
+        total: the number of batches in the pass; 0 while it is unknown.
+        fetched: the number of batches that the script has received.
+        is_exhausted: whether the script has asked for a batch after the last one.
     """
 
     total: int = 0
@@ -31,9 +32,9 @@ class Fetches:
     """Counts the batches of all loaders in this process.
 
     Attributes:
-        latest: the pass that has yielded the last batch.
+        latest: the pass that has yielded the most recent batch.
         before_fetch: callbacks that run before each batch is loaded.
-        on_exhausted: callbacks that get each pass that has run to its end.
+        on_exhausted: callbacks that are called with each pass that has run to its end.
     """
 
     def __init__(self) -> None:
@@ -61,7 +62,7 @@ class Fetches:
             return batch
         finally:
             self._is_fetching = False
-        # Outside of `except`, where the script would seem to be failing.
+        # The callbacks run outside of `except`, where the script would seem to be failing.
         for callback in tuple(self.on_exhausted):
             callback(count)
         raise StopIteration
@@ -71,12 +72,12 @@ FETCHES = Fetches()
 
 
 class EpochProgress:
-    """Tells how many batches of its epoch one optimizer has trained on.
+    """Tracks how many batches of the current epoch one optimizer has trained on.
 
     That is not the number of fetches: Accelerate, for example, reads one batch ahead.
 
     Attributes:
-        batches_per_step: more than 1 if the script accumulates gradients.
+        batches_per_step: the number of batches in a step; more than 1 with gradient accumulation.
     """
 
     def __init__(self) -> None:
@@ -97,7 +98,7 @@ class EpochProgress:
 
     @property
     def reads_ahead(self) -> bool:
-        """False if the script is known to fetch a batch only when it is done with the last one."""
+        """False if the script is known to fetch a batch only after it has used the previous one."""
         return self._prefetched != 0
 
     @property
@@ -107,11 +108,11 @@ class EpochProgress:
 
     @property
     def steps(self) -> int:
-        """The steps of a whole epoch; 0 if they are not known."""
+        """The number of steps in a full epoch; 0 if it is unknown."""
         return math.ceil(self._count.total / self.batches_per_step) if self._count else 0
 
     def stepped(self, latest: BatchCount | None) -> None:
-        """Counts a step, given the pass that has yielded the last batch."""
+        """Counts a step. `latest` is the pass that has yielded the most recent batch."""
         # A pass that has ended before any step was an evaluation.
         if latest is not None and latest is not self._count and not latest.is_exhausted:
             self._count = latest
@@ -133,13 +134,13 @@ class EpochProgress:
         self._trained = count.fetched - (self._prefetched or 0)
 
     def exhausted(self, count: BatchCount) -> bool:
-        """Takes a pass that has run to its end, and returns whether it is the epoch's."""
+        """Records that a pass has run to its end, and returns whether it is the training epoch."""
         if count is self._count and not self._prefetched:
             self._trained = count.total  # The last batches may be too few for a step.
         return count is self._count
 
     def take_end(self) -> bool:
-        """Returns True once in an epoch, when no batch is left to train on."""
+        """Returns True once per epoch, when no batch is left to train on."""
         batches = self.batches
         if self._has_ended or batches is None or batches[0]:
             return False

@@ -1,4 +1,4 @@
-"""Finds the last step of a script's loops, and looks at their variables as seldom as it can."""
+"""Finds the last step of a script's loops, and reads their variables as rarely as possible."""
 
 from __future__ import annotations
 
@@ -9,21 +9,22 @@ from typing import NamedTuple
 from thinwire.script.loops import MAX_ESTIMATE_INTERVAL, Loop, progress_of
 
 MIN_STEPS_OF_EPOCH = 8
-"""A loop without a loader counts as an epoch if it has so many steps. A critic's has fewer."""
+"""The fewest steps with which a loop without a loader counts as an epoch. The inner loop that
+trains a critic has fewer."""
 
 
 class Ends(NamedTuple):
-    """What ends with a step."""
+    """Whether a step ends an epoch, and whether it ends the training."""
 
     epoch: bool = False
     training: bool = False
 
 
 class LoopPlan:
-    """Follows the loops in which one optimizer steps.
+    """Tracks the loops in which one optimizer steps.
 
     Attributes:
-        steps_of_epoch: those of the innermost loop; 0 if it does not count as an epoch.
+        steps_of_epoch: the number of steps in the innermost loop; 0 if that loop is not an epoch.
     """
 
     def __init__(self) -> None:
@@ -32,7 +33,7 @@ class LoopPlan:
         self._next_look = 1
         self._iterations_per_step = 1
         self._knows_end = False
-        # The step of the last look, and the iterations that the innermost loop had left.
+        # The step of the last `look`, and the iterations that the innermost loop had left then.
         self._last_look = (0, 0)
 
     def stepped(self) -> bool:
@@ -46,10 +47,10 @@ class LoopPlan:
         return not self._knows_end or self._next_look - self._steps <= 2
 
     def look(self, loops: Container[Loop], step: int, batches: tuple[int, int] | None) -> Ends:
-        """Returns what ends with the last step.
+        """Inspects the loops, and returns whether the latest step ends an epoch or the training.
 
         Args:
-            loops: those that belong to this training.
+            loops: the loops that belong to this training.
             step: the script's step count.
             batches: the remaining and the total batches of the epoch, if a loader feeds it.
         """
@@ -63,7 +64,7 @@ class LoopPlan:
         is_epoch = progress.innermost is not None and total // each >= MIN_STEPS_OF_EPOCH
         self.steps_of_epoch = total // each if is_epoch else 0
 
-        # Half the way at a time, since a script may skip steps.
+        # Look again halfway to the end, since a script may skip steps.
         distances = [self._steps, MAX_ESTIMATE_INTERVAL]
         distances += [(limit - step) // 2 for limit in progress.limits]
         if progress.left is not None:

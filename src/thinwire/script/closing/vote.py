@@ -1,8 +1,8 @@
 """Lets the ranks of a process group agree that all of them run a closing round.
 
-A rank cannot know that by itself: its loader may be shorter than the others', or it alone may save
-the model. So ranks vote in the group's store, under the name of the step at which they stand. The
-first decision that is written there binds all of them.
+A rank cannot decide that alone: its loader may be shorter than the others', or it may be the only
+rank that saves the model. So the ranks vote in the group's store, under a key that names their
+current step. The first decision that is written there binds all ranks.
 """
 
 from __future__ import annotations
@@ -19,12 +19,12 @@ MIN_TIMEOUT = 10.0
 
 
 class Vote:
-    """The votes of one optimizer's ranks.
+    """Holds votes on closing rounds among the ranks of one optimizer.
 
     Args:
-        peers: those ranks.
-        optimizer: its index among the optimizers of their wrapper.
-        runner: this rank's.
+        peers: the ranks that vote.
+        optimizer: the optimizer's index among the optimizers of the ranks' DDP wrapper.
+        runner: this rank's round runner.
 
     Attributes:
         failures: how many votes have ended without a round.
@@ -71,7 +71,7 @@ class Vote:
         return False
 
     def veto(self) -> None:
-        """Decides against a round at this step, so that no rank waits for this one's vote."""
+        """Votes against a round at this step, so that no rank waits for this rank's vote."""
         self.failures += 1
         with suppress(RuntimeError):
             if is_known(self._peers.group):

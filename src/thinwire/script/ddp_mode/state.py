@@ -126,7 +126,7 @@ class StateInOptimizer(StateKeeper):
     # Checkpoints.
 
     def with_state(self, state: dict[str, Any]) -> dict[str, Any]:
-        """Returns the optimizer's state with that of the rounds. Like torch, it copies nothing."""
+        """Returns the optimizer's state plus the rounds' state. Like torch, it copies nothing."""
         rounds = self._rounds
         rounds.global_model_state.reads.state_is_read()
         with self._without_inner():
@@ -172,8 +172,8 @@ class StateInOptimizer(StateKeeper):
         try:
             state["anchor"] = self._anchor_of(saved)
             state["inner"] = EMPTY_INNER_STATE
-            # If another rank of the site saved it, the rounds take only what a plain optimizer
-            # would load.
+            # If another rank of the site saved this state, the rounds take only what a plain
+            # optimizer would load.
             plain: dict[str, Any] = {"state": {}, "param_groups": [{}]}
             state |= marked(plain, state.get("round", 0), state.get("local", 0))
             with self._without_inner():
@@ -193,7 +193,7 @@ class StateInOptimizer(StateKeeper):
         worker = self._rounds.worker
         anchor = saved.get("anchor")
         if anchor is not None and not worker.settings.in_step:
-            # Each rank has a model of its own, but DDP's constructor has given rank 0's to all.
+            # Each rank has its own model, but DDP's constructor has overwritten it with rank 0's.
             return cast(Tensor, anchor)
         tensors = dict(tensors_of(worker.given))
         names = saved.get("layout", worker.spans.names)

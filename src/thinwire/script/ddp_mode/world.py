@@ -77,7 +77,7 @@ class SiteResumeVote:
         self._post(has_checkpoint and not self._gave_up)
         if has_checkpoint and not self._gave_up:
             self._board.until(self._all_voted_yes, SITE_LOAD_TIMEOUT)
-            # A rank without an entry has not begun a pass, and may still be loading.
+            # A rank without an entry has not begun a forward pass, and may still be loading.
             self._gave_up = not all(self._board.entries.values())
             self._post(not self._gave_up)
         return has_checkpoint and not self._gave_up
@@ -132,7 +132,7 @@ class SharedWorld(World):
         self._missing_checkpoint: list[WrappedModel] = []
         # The optimizers that have had rounds in this process, perhaps under an earlier wrapper.
         self._had_rounds: WeakSet[Optimizer] = WeakSet()
-        # Of the first rank alone, once it has rounds with other workers.
+        # Set only on the first rank, once that rank has rounds with other workers.
         self._fall: LossWatch | None = None
         self._losses = LossSum()
         self.before_forward = never_compiled(self._before_forward)
@@ -203,7 +203,7 @@ class SharedWorld(World):
             for optimizer in list(LOADED_STATES):
                 follower.follow(optimizer)
             while self._missing_checkpoint:
-                # The others begin their rounds now, and a collective of the script may come next.
+                # Other ranks begin their rounds now, and a collective of the script may come next.
                 for optimizer in follower.optimizers_of(self._missing_checkpoint.pop(0)):
                     follower.follow(optimizer)
         follower.evaluation.called(wrapped.module, inputs)
@@ -299,7 +299,7 @@ class SharedWorld(World):
 
     @contextmanager
     def ending(self) -> Iterator[None]:
-        """Compares the ranks' saves while their store exists. They meet to end their rounds."""
+        """Compares the ranks' saves after they meet to end their rounds, while the store exists."""
         self.follower.saves.post()
         yield
         self.follower.saves.compare()

@@ -42,7 +42,7 @@ def _split_windows(cls: Any) -> None:
     data = machine_data()
     windows = LoopWindows(data, lambda: joined_world().script_steps())
     after_init(cls, windows.follow)
-    data.splitter.accelerated = windows.loop  # A run with shards needs it for its advice.
+    data.splitter.accelerated = windows.loop  # A run with sharded data needs this for its advice.
     if not data.wants_split:
         return
     loaders = import_module("accelerate.data_loader")

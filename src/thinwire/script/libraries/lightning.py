@@ -41,7 +41,7 @@ def install(module: Any) -> None:
 
 @cache
 def _patch_metrics(trainer_class: Any) -> None:
-    """Gives callbacks and schedulers the metrics of whole steps, so that they decide alike."""
+    """Gives callbacks and schedulers the metrics of whole steps, so that all machines agree."""
     own_metrics = trainer_class.callback_metrics.fget
 
     def callback_metrics(trainer: Any) -> Any:
@@ -91,7 +91,7 @@ def _patch_loops(fit_loop: Any, evaluation_loop: Any) -> None:
         from thinwire.script.libraries.windows.lightning import owns_window
 
         window = loop.trainer.accumulate_grad_batches if owns_window(loop.trainer) else 1
-        # A schedule may change the accumulation, but not what the fit splits.
+        # A schedule may change the accumulation during a fit, but not how its steps are split.
         if not machine_data().has_trainer:
             machine_data().splitter.trainer = Loop(window)
         roles = machine_data().roles
@@ -103,14 +103,14 @@ def _patch_loops(fit_loop: Any, evaluation_loop: Any) -> None:
 
 
 def _set_up_shard(setup_data: Call, loop: Any) -> None:
-    """Sets up a fit's data; a shard that is shorter than the interval validates once."""
+    """Sets up a fit's data. A shard shorter than `val_check_interval` validates once per epoch."""
     trainer = loop.trainer
     interval = trainer.val_check_interval
     counts_in_epochs = isinstance(interval, int) and trainer.check_val_every_n_epoch is not None
     if not (counts_in_epochs and machine_data().sharding_enabled):
         setup_data(loop)
         return
-    trainer.val_check_interval = 1  # Lightning refuses one that is longer than the epoch.
+    trainer.val_check_interval = 1  # Lightning rejects an interval that is longer than the epoch.
     try:
         setup_data(loop)
     finally:
@@ -129,7 +129,7 @@ class JoinedCallback:
         self._undo = ExitStack()
 
     def on_train_start(self, trainer: Any, module: Any) -> None:
-        """Records what limits the fit, and wraps its averages and its strategy."""
+        """Records the fit's step limit, and wraps its weight averages and its strategy."""
         from thinwire.script.libraries.trainer_state import LightningState
         from thinwire.trainers.lightning.averages import Averages, step_unless_only_looking
         from thinwire.trainers.lightning.pace import last_step
@@ -163,7 +163,7 @@ class JoinedCallback:
         data = machine_data()
         self._windows = None
         if role is not None and data.wants_split:
-            # The end of a tuner's trials has cleared the declaration.
+            # The end of a tuner's trials has cleared the loader's declared role.
             data.roles.declare(role, role.accumulates)
             data.splits_steps = data.is_split(role)
             if data.splits_steps and owns_window(trainer):
@@ -175,8 +175,8 @@ class JoinedCallback:
         from thinwire.trainers.lightning.pace import only_looks
 
         if index == 0:
-            self._follow_averages()  # A callback may make its average when training starts.
-            if only_looks(trainer):  # It has put the average into the model.
+            self._follow_averages()  # A callback may create its average when training starts.
+            if only_looks(trainer):  # SWA has put its average into the model.
                 _run_last_rounds()
         # Lightning adds up the steps of several optimizers, while the run counts them separately.
         if len(trainer.optimizers) != 1:
@@ -223,7 +223,7 @@ class JoinedCallback:
 
         rounds = newest_rounds()
         if len(trainer.optimizers) == 1:
-            self._follow_skipper(trainer)  # Its first step has shown where the run is.
+            self._follow_skipper(trainer)  # The first step has revealed the run's position.
         skipper = self._skipper
         if skipper is None or self._pace is None:
             return
@@ -235,7 +235,7 @@ class JoinedCallback:
         self._pace.skip()
         if self._windows is not None and trainer.global_step > step_before:
             self._windows.skipped += trainer.global_step - step_before
-            # After a missed round, what was due in it is made up for. So is a run's last save.
+            # Actions that were due during a missed round still run, as does the run's last save.
             is_arrival = not (isinstance(skipper, StepSkipper) and machine_data().is_member)
             self._windows.is_on_way = is_arrival and not self._pace.has_reached_end
         if rounds is not None:
@@ -253,7 +253,7 @@ class JoinedCallback:
         self._undo.enter_context(replaced(trainer.strategy, "on_train_end", end))
 
     def _fit_ends(self, of_strategy: Call) -> None:
-        """Ends training with the same model on all machines, whether trained or written."""
+        """Ends training with the same model on all machines, even if a callback has written it."""
         of_strategy()
         follower().finish()
         machine_data().has_trainer = False

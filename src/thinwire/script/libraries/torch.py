@@ -48,11 +48,11 @@ if TYPE_CHECKING:
 
 Call = Callable[..., Any]
 _FOLLOWERS: list[ScriptFollower] = []
-"""That of the process, and in join mode perhaps that of `shared_world`."""
+"""This process's follower, and in join mode possibly a second one, created by `shared_world`."""
 
 
 class _Patches:
-    """Once the script has called `connect`, all patches only call their originals."""
+    """A switch that makes all patches call only their originals, after the script's `connect`."""
 
     are_off = False
 
@@ -107,7 +107,7 @@ def follower() -> ScriptFollower:
 
 @functools.cache
 def shared_world() -> SharedWorld:
-    """Returns the world of thinwire's DDP wrappers. Join mode leaves the script's steps to it."""
+    """Returns the world of thinwire's DDP wrappers, which takes over the steps from join mode."""
     from thinwire.script.ddp_mode.world import SharedWorld
 
     if isinstance(world := follower().world, SharedWorld):
@@ -146,7 +146,7 @@ def _hooked(instance: ScriptFollower) -> ScriptFollower:
 
 
 def newest_rounds() -> ScriptRounds | None:
-    """Returns the rounds that were started last among those that run; None if there are none."""
+    """Returns the most recently started rounds that are still running; None if there are none."""
     running = follower().rounds
     return running[-1] if running else None
 
@@ -187,7 +187,10 @@ def keep_loaded_states() -> None:
 def watch_saves(
     module: Any, name: str, value: str, file: str, is_distributed: bool = False
 ) -> None:
-    """Lets the follower see what a function saves, given the names of its first two arguments."""
+    """Patches a function so that the follower sees what it saves.
+
+    `value` and `file` are the names of the function's first two arguments.
+    """
 
     @patch(module, name)
     def save(write: Call, /, *args: Any, **kwargs: Any) -> Any:
@@ -200,7 +203,7 @@ def watch_saves(
 
 @functools.cache
 def watch_torch_save() -> None:
-    """Lets the follower see the files of `torch.save`."""
+    """Lets the follower see the models that `torch.save` saves."""
     watch_saves(torch, "save", "obj", "f")
     torch.serialization.save = torch.save  # A process pool pickles the function by this name.
 
@@ -236,7 +239,7 @@ def take_over_ddp(init: Call) -> None:
     """
     from thinwire.transport.ranks.lines import LINES
 
-    LINES.start()  # Already now, since a script may prepare its data for long before it calls DDP.
+    LINES.start()  # Start now, since a script may prepare its data for long before it calls DDP.
     patch(nn.parallel.DistributedDataParallel, "__init__")(lambda _, *a, **named: init(*a, **named))
     takeover.watch()
     _watch_backward()
@@ -321,7 +324,7 @@ def _watch_gradients() -> None:
 
     def clip(original: Call, parameters: Any, *args: Any, **kwargs: Any) -> Any:
         if follower.cache_info().currsize and not torch.compiler.is_compiling():
-            # It may be a generator.
+            # `parameters` may be a generator.
             parameters = [parameters] if isinstance(parameters, torch.Tensor) else list(parameters)
             _uncompiled()(joined_world().gradients_are_needed, parameters)
         return original(parameters, *args, **kwargs)
@@ -344,7 +347,7 @@ def _watch_gradients() -> None:
             _uncompiled()(joined_world().synchronous.scaler_has_unscaled, optimizer)
         return original(scaler, optimizer)
 
-    # For a fused optimizer, this looks at the gradients without any call of `unscale_`.
+    # For a fused optimizer, `GradScaler.step` reads the gradients without calling `unscale_`.
     @patch(torch.amp.GradScaler, "step")  # type: ignore[attr-defined, unused-ignore]
     def step(original: Call, scaler: Any, optimizer: Any, *args: Any, **kwargs: Any) -> Any:
         if not (follower.cache_info().currsize and scaler.is_enabled()):
@@ -403,7 +406,7 @@ def joined_world() -> JoinedWorld:
 
 
 def step_counter_of(rounds: Any) -> StepCounter:
-    """Returns the object that converts an optimizer's steps into those of the fastest machine."""
+    """Returns the object that converts an optimizer's steps into steps of the fastest machine."""
     return cast("StateInStore", rounds.state_keeper).step_counter
 
 

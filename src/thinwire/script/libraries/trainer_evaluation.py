@@ -1,4 +1,4 @@
-"""Lets the machines share out the evaluations of Hugging Face's `Trainer`.
+"""Distributes the evaluations of Hugging Face's `Trainer` across the machines.
 
 The trainer's own loop still sees every batch, in order. Only its `prediction_step` returns what
 another machine has computed, so metrics, callbacks and early stopping work as on one machine.
@@ -22,11 +22,12 @@ from thinwire.sync.reducer.checksums import checksum_of_tensors
 from thinwire.trainers.patch import replaced
 
 OF_EVALUATION = ("evaluation_loop", "prediction_step", "compute_loss")
-"""A subclass may collect metrics in these, as TRL's trainers do. They would lack batches."""
+"""Methods in which a subclass may collect metrics, as TRL's trainers do. In a distributed
+evaluation, those metrics would miss the batches of other machines."""
 
 
 def evaluation_loop(trainer: Any, dataloader: Any, *args: Any, **kwargs: Any) -> Any:
-    """Runs the trainer's method of this name."""
+    """Runs the trainer's `evaluation_loop`, distributed across the machines if possible."""
     loop = type(trainer).evaluation_loop
     shared = _shared_evaluation(trainer) if hasattr(dataloader, "end_of_dataloader") else None
     if shared is None:
@@ -63,7 +64,7 @@ def _log_unshared(trainer: str, method: str) -> None:
 
 
 class _SharedLoader:
-    """Stands in for Accelerate's loader, and reads it a window ahead."""
+    """Wraps Accelerate's loader, and reads `WINDOW` batches ahead."""
 
     def __init__(self, loader: Any, trainer: Any, shared: SharedEvaluation) -> None:
         self._loader = loader
@@ -88,7 +89,7 @@ class _SharedLoader:
             self._window = window
             is_last = loader.end_of_dataloader
             for self._index, batch in enumerate(window):
-                # By this flag Accelerate cuts what it gathers down to the last batch's size.
+                # Accelerate uses this flag to truncate gathered results to the last batch's size.
                 loader.end_of_dataloader = is_last and self._index == len(window) - 1
                 yield batch
 
@@ -98,7 +99,7 @@ class _SharedLoader:
         for batch in islice(source, WINDOW):
             window.append(batch)
             if self._loader.end_of_dataloader:
-                break  # Once it is exhausted, Accelerate takes that flag from the training loader.
+                break  # After exhaustion, Accelerate would read that flag from the training loader.
         return window
 
     def prediction_step(self, model: Any, inputs: Any, *args: Any, **kwargs: Any) -> Any:

@@ -1,6 +1,6 @@
-"""What trainers have learned from their metrics, for a machine that joins late.
+"""Reads and restores the state that trainers derive from metrics, for a machine that joins late.
 
-Paths are left out: they name files of another machine, which a trainer would load or delete.
+Paths are left out: they name files on another machine, which a trainer would load or delete.
 """
 
 from __future__ import annotations
@@ -11,11 +11,11 @@ from typing import Any
 from thinwire.base import tensor_file
 
 BEST = ("best_metric", "best_global_step")
-"""Of Hugging Face's `TrainerState`."""
+"""The attributes of Hugging Face's `TrainerState` that record the best score and its step."""
 
 
 def _named(callbacks: list[Any]) -> Iterator[tuple[str, Any]]:
-    """Yields each callback with a name that it has on all machines."""
+    """Yields each callback, except thinwire's, with a name that is the same on all machines."""
     kinds = [type(each).__name__ for each in callbacks]
     for place, (kind, callback) in enumerate(zip(kinds, callbacks, strict=True)):
         if not type(callback).__module__.startswith("thinwire"):
@@ -23,7 +23,7 @@ def _named(callbacks: list[Any]) -> Iterator[tuple[str, Any]]:
 
 
 def _numbers_of(callback: Any) -> dict[str, Any]:
-    """Returns the counts and scores of a callback of the script's own."""
+    """Returns the numeric attributes, such as counts and scores, of a user-defined callback."""
     if type(callback).__module__.startswith(("transformers", "lightning", "pytorch_lightning")):
         return {}
     held = getattr(callback, "__dict__", {})
@@ -31,7 +31,7 @@ def _numbers_of(callback: Any) -> dict[str, Any]:
 
 
 class HuggingFaceState:
-    """That of a `Trainer`."""
+    """Reads and restores the best score and the callback state of a Hugging Face `Trainer`."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -49,7 +49,7 @@ class HuggingFaceState:
         return found
 
     def write(self, state: dict[str, Any]) -> None:
-        """Takes what `read` has returned."""
+        """Restores a state that `read` has returned."""
         for name in BEST:
             setattr(self._trainer.state, name, state["best"].get(name))
         for name, callback in _named(self._trainer.callback_handler.callbacks):
@@ -57,7 +57,7 @@ class HuggingFaceState:
 
 
 class LightningState:
-    """That of a fit."""
+    """Reads and restores the callback state of a Lightning `Trainer`."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = trainer
@@ -72,7 +72,7 @@ class LightningState:
         return {name: each for name, each in found.items() if tensor_file.is_plain(each)}
 
     def write(self, state: dict[str, Any]) -> None:
-        """Takes what `read` has returned."""
+        """Restores a state that `read` has returned."""
         for name, callback in self._callbacks():
             saved, numbers = state.get(name, ({}, {}))
             if saved:

@@ -83,7 +83,7 @@ class JoinedCallback:
         self._windows: TrainerWindows | None = None
 
     def __getattr__(self, name: str) -> Any:
-        # The trainer calls every event on every callback, and this is no `TrainerCallback`.
+        # The trainer calls every event on every callback, and this is not a `TrainerCallback`.
         if name.startswith("on_"):
             return lambda *_, **__: None
         raise AttributeError(name)
@@ -127,7 +127,7 @@ class JoinedCallback:
         self._undo.enter_context(replaced(self._trainer, "training_step", patched_step))
         self._undo.enter_context(replaced(self._trainer, "log", patched_log))
         self._split_steps(given.get("train_dataloader"))
-        if not self._trainer.is_deepspeed_enabled:  # Its checkpoints keep our state elsewhere.
+        if not self._trainer.is_deepspeed_enabled:  # DeepSpeed keeps thinwire's state elsewhere.
             joined_world().trainer_resumes(state.global_step)
 
     def _split_steps(self, loader: Any) -> None:
@@ -155,7 +155,7 @@ class JoinedCallback:
         data.splitter.can_skip = self._windows is not None
 
     def on_epoch_begin(self, *_: Any, **__: Any) -> None:
-        """Tells the windows of a split run."""
+        """Tells the `TrainerWindows` that an epoch begins, if the run splits its steps."""
         if self._windows is not None:
             self._windows.epoch_begins()
 
@@ -178,7 +178,7 @@ class JoinedCallback:
         if self._windows is not None and state.global_step > step_before:
             self._has_skipped = True
             self._windows.skipped += state.global_step - step_before
-            # After a missed round, what was due in it is made up for. So is a run's last save.
+            # Actions that were due during a missed round still run, as does the run's last save.
             is_arrival = not (isinstance(skipper, StepSkipper) and machine_data().is_member)
             self._windows.is_on_way = is_arrival and state.global_step + 1 < state.max_steps
         if rounds is not None:

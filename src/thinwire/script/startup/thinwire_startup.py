@@ -21,7 +21,7 @@ AWAITED = {
 }
 """Maps a module to the function of `thinwire.script.prefix` that runs after its import."""
 LOADER_WORKER = "THINWIRE_LOADER_WORKER"
-"""The same as in `thinwire.base.command`."""
+"""The environment variable that marks a loader's worker. It must match `thinwire.base.command`."""
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 class AfterImport:
     """A meta path finder that patches each module in `AWAITED` right after it is imported.
 
-    The patches import much of thinwire. If a script imports one of its private modules before
-    torch, that module is only half executed when torch has loaded, so the patches wait for it.
+    The patches import much of thinwire. If a script imports a private thinwire module before torch,
+    that module is only half executed when torch has loaded, so the patches wait until it finishes.
     """
 
     # The outermost module of thinwire that is executing, if it began before torch was imported.
@@ -41,7 +41,7 @@ class AfterImport:
 
     @classmethod
     def find_spec(cls, name: str, path: "Any" = None, target: "Any" = None) -> "Any":
-        """Returns the usual spec of a followed module with a wrapped loader, or else None."""
+        """Returns a watched module's usual spec with a wrapped loader; None for other modules."""
         precedes_torch = name.startswith("thinwire.") and "torch" not in sys.modules
         if not (name in AWAITED or (precedes_torch and not cls._executing)):
             return None

@@ -46,8 +46,8 @@ class EngineAdapter:
 
     Args:
         engine: the DeepSpeed engine, at its first step.
-        view: its model as the rounds see it with ZeRO-3; None with a lower stage.
-        rounds: the rounds of its `ProxyOptimizer`.
+        view: the engine's model as the rounds see it with ZeRO-3; None with a lower stage.
+        rounds: the rounds of the engine's `ProxyOptimizer`.
     """
 
     def __init__(self, engine: Any, view: Zero3ModelView | None, rounds: ScriptRounds) -> None:
@@ -62,7 +62,7 @@ class EngineAdapter:
         keeper = cast(StateInStore, rounds.state_keeper)
         # DeepSpeed fixes the trainable parameters when the engine is created.
         keeper.has_phases = False
-        # It clears gradients after each pass, and the steps that it skips already count as steps.
+        # DeepSpeed clears gradients after each pass, and its skipped steps already count as steps.
         keeper.counts_skips = False
         self._stale_gradients = keeper.has_other_weights
         rounds.around_write = self._around_write
@@ -93,7 +93,7 @@ class EngineAdapter:
             self._update_masters()
         with ExitStack() as hooks:
             if self._stale_gradients:
-                # They were computed for weights that the run's global model has since replaced.
+                # The gradients belong to weights that the run's global model has since replaced.
                 real = self.engine.basic_optimizer
                 hooks.enter_context(real.register_step_pre_hook(_zero_gradients))
             step()
@@ -109,7 +109,7 @@ class EngineAdapter:
             watch.count_decay(of_all=True)
 
     def _detach(self) -> None:
-        """Leaves the engine with the global model, in its master weights, too."""
+        """Leaves the global model in the engine's weights and in its master weights."""
         _ADAPTERS.remove(self)
         # After a final round all ranks arrive here, so a collective is safe. But if the script has
         # called `destroy_process_group()`, NCCL has stopped, and the partitions cannot be gathered.
@@ -180,7 +180,7 @@ _ADAPTERS: list[EngineAdapter] = []
 
 
 def make_optimizer(_: Any, make: Call) -> Any:
-    """Lets an engine create its optimizer, and ignores the step that some take to initialize."""
+    """Lets an engine create its optimizer, and ignores any step that only initializes it."""
     with replaced(follower(), "ignores_steps", True):
         return make()
 

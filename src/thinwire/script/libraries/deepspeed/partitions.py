@@ -27,7 +27,7 @@ class RowShard:
 
     Args:
         p: the ZeRO-3 parameter.
-        mesh: the ranks that share it, on the device of its partition.
+        mesh: the ranks that share the parameter, on the device of its partition.
         device: the device whose tensors these ranks' backend can send.
 
     Attributes:
@@ -115,7 +115,8 @@ class Zero3ModelView:
         engine: the DeepSpeed engine.
 
     Attributes:
-        model: has the parameter names of the engine's model, and a `RowShard`'s tensor for each.
+        model: a module with the parameter names of the engine's model, and a `RowShard`'s tensor
+            for each name.
     """
 
     def __init__(self, engine: Any) -> None:
@@ -146,10 +147,10 @@ class Zero3ModelView:
         """Copies the weights of `model` into the engine, if any rank has changed them.
 
         Args:
-            changed: whether this rank has changed them.
+            changed: whether this rank has changed the weights.
 
         Returns:
-            Whether any rank has.
+            Whether any rank has changed the weights.
         """
         changed_ranks = torch.tensor([int(changed)], device=self._engine.device)
         dist.all_reduce(changed_ranks)

@@ -27,7 +27,7 @@ class ProxyOptimizer(torch.optim.Optimizer):
 
     Args:
         real: the optimizer that DeepSpeed's optimizer wraps.
-        groups: for each of its parameter groups, the model's tensors.
+        groups: the model's tensors for each parameter group of the real optimizer.
         device: the device on which the real optimizer computes.
 
     Attributes:
@@ -41,7 +41,7 @@ class ProxyOptimizer(torch.optim.Optimizer):
         self, real: torch.optim.Optimizer, groups: Sequence[Sequence[Tensor]], device: torch.device
     ) -> None:
         super().__init__([{"params": list(params)} for params in groups], {})
-        # A closure hides them, since rounds search the attributes of an optimizer for weights.
+        # A closure hides the groups, since rounds search an optimizer's attributes for weights.
         self._real_groups: Callable[[], list[dict[str, Any]]] = lambda: real.param_groups
         self.copy_hyperparameters()
         behaviour = _probe_behaviour(real, device)
@@ -77,8 +77,8 @@ def _probe_behaviour(real: Any, device: torch.device) -> Behaviour:
     # ZeRO-3 leaves the parameter groups empty between its steps, so they need dummy parameters.
     dummies = [{**g, "params": [nn.Parameter(host.zeros(8).to(device))]} for g in real.param_groups]
     if type(real).__name__ in ("FusedAdam", "DeepSpeedCPUAdam"):
-        # The probe's small copy of these would share the state that their kernels keep. torch's
-        # optimizers have the same update rule, so one of those is probed instead.
+        # The probe's small copy of such an optimizer would share the state that its kernels keep.
+        # torch's Adam and AdamW have the same update rule, so one of them is probed instead.
         cls = torch.optim.AdamW if real.adam_w_mode else torch.optim.Adam
         return probe(cls([{key: g[key] for key in ("params", "betas", "eps")} for g in dummies]))
     groups = [

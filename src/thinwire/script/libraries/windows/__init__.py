@@ -1,5 +1,6 @@
-"""Splits the accumulation window of each library that owns one; see script/join_mode/split/.
+"""Splits the accumulation window of each library that manages one; see script/join_mode/split/.
 
-A machine runs only its own micro-batches, and scales their losses so that its gradient is their
-mean. One of them always comes last in the window, where DDP reduces and the optimizer steps.
+A window is the sequence of micro-batches in one optimizer step. A machine runs only its own
+micro-batches, and scales their losses so that its gradient is the mean over them. One of its own
+micro-batches always comes last in the window, where DDP reduces and the optimizer steps.
 """

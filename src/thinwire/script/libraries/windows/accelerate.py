@@ -1,7 +1,8 @@
 """Splits the windows of a script's own loop around `accelerator.accumulate`.
 
 The body of that loop cannot be skipped. So the loader yields only this machine's micro-batches, and
-the accelerator counts the others without them. The loader's length stays that of one machine.
+the accelerator counts the other micro-batches without running them. The loader keeps the length
+that it has on a single machine.
 """
 
 from __future__ import annotations
@@ -39,21 +40,21 @@ COUNTS_MICRO_BATCHES = "the loop uses its own count of the micro-batches"
 
 @cache
 def loop_in(file: str, window: int) -> Loop | None:
-    """Returns what a file's loop around `accumulate` allows; None if it has no such loop."""
+    """Returns how a file's loop around `accumulate` can be split; None if it has no such loop."""
     if not ACCUMULATES.search("".join(linecache.getlines(file))):
         return None
     loops = [each for each in loops_of_file(file) if ACCUMULATES.search(ast.unparse(each))]
     if not loops:
         return None
     source = ast.unparse(loops[-1])
-    # A loop that counts micro-batches itself must get them all.
+    # A loop that counts micro-batches itself must receive all of them.
     if COUNTS_WINDOW.search(source) or not _counts_only_steps(loops[-1]):
         return Loop(why_no_window=COUNTS_MICRO_BATCHES)
     return Loop(window, prefers_batch=bool(DIVIDES_BY_WINDOW.search(source)))
 
 
 def _counts_only_steps(loop: ast.For | ast.While) -> bool:
-    """Returns False if a loop does more with a count of its iterations than to show it."""
+    """Returns False if a loop uses its iteration counter for anything but display."""
     if isinstance(loop, ast.For) and "range(" in ast.unparse(loop.iter):
         return False
     blocks = [loop.body, *(each.body for each in loop.body if isinstance(each, ast.With))]
@@ -65,7 +66,7 @@ def _counts_only_steps(loop: ast.For | ast.While) -> bool:
     tests += (each.test for each in ast.walk(loop) if isinstance(each, ast.If) and _acts(each))
     if not counters.isdisjoint(ast.unparse(node) for test in tests for node in ast.walk(test)):
         return False
-    # It may index a cache, or decide a rate.
+    # The counter may index a cache, or determine a learning rate.
     simple = (each for each in ast.walk(loop) if isinstance(each, SIMPLE_STATEMENTS))
     return not any(is_used(counter, each) for each in simple for counter in counters)
 
@@ -77,10 +78,10 @@ def _acts(branch: ast.If) -> bool:
 
 
 class LoopWindows:
-    """Deals the windows of all loaders that Accelerate has prepared in this process.
+    """Splits the windows of all loaders that Accelerate has prepared in this process.
 
     Args:
-        data: this process's.
+        data: the loaders and sampler state of this process.
         steps: returns how many steps the script has taken.
     """
 
@@ -90,21 +91,21 @@ class LoopWindows:
         self._accelerator: Callable[[], Any] = lambda: None
         self._window: Window | None = None
         self._role: LoaderRole | None = None
-        # The calls of `accumulate`: all so far, and those before the present window.
+        # The number of `accumulate` calls: in total, and before the current window.
         self._calls = 0
         self._calls_before = 0
         self._check: FirstWindow | None = FirstWindow(made_after=data)
         self._why_no_window = ""
 
     def follow(self, accelerator: Any) -> None:
-        """Takes the accelerator that the script has made last."""
+        """Tracks the accelerator that the script has created most recently."""
         self._accelerator = ref(accelerator)
         self._check = FirstWindow(made_after=self._data)
         self._why_no_window = ""
         self._window = None
 
     def loop(self) -> Loop:
-        """Returns what the script's loop allows."""
+        """Returns how the script's training loop can be split."""
         window = getattr(self._accelerator(), "gradient_accumulation_steps", 1)
         if window == 1:
             return Loop()
@@ -116,7 +117,7 @@ class LoopWindows:
         return next(filter(None, loops), Loop())
 
     def batches(self, loader: Any, source: Iterator[Any]) -> Iterator[Any]:
-        """Yields a loader's batches. It leaves out some only while the script accumulates them."""
+        """Yields a loader's batches, leaving out other machines' while the script accumulates."""
         data = self._data
         role = data.roles.of(getattr(loader, "base_dataloader", loader))
         if role.declared is not None or self.loop().window == 1:
@@ -143,7 +144,7 @@ class LoopWindows:
         role.dealt_batches = 0 if self._why_no_window else self._calls - first_call
 
     def _filled(self, batches: list[Any], loader: Any, source: Iterator[Any]) -> list[Any]:
-        """Adds the other micro-batches of the step, and does not read beyond the epoch's last."""
+        """Reads the step's remaining micro-batches into `batches`, up to the end of the epoch."""
         accelerator = self._accelerator()
         size = accelerator.gradient_accumulation_steps
         for _ in range(accelerator.step % size + 1, size):
@@ -154,8 +155,11 @@ class LoopWindows:
     def _own_batches(
         self, window: Window, loader: Any, role: LoaderRole
     ) -> Generator[Any, None, bool]:
-        """Yields the own part, and returns True if it was accumulated; else the rest, too."""
-        # Loaders side by side deal alike, so the window of any one serves for all.
+        """Yields this machine's micro-batches, and returns whether the script accumulated them.
+
+        If the script does not accumulate them, the other micro-batches are yielded, too.
+        """
+        # Loaders that are read side by side are split alike, so any one window serves for all.
         self._window = window
         self._role = role
         self._calls_before = first_call = self._calls
@@ -181,7 +185,7 @@ class LoopWindows:
         return accumulates
 
     def _follow_check(self, check: FirstWindow, is_last: bool) -> None:
-        """Deals no further window, if a micro-batch of the first one has shown a reason."""
+        """Stops splitting windows if a micro-batch of the first window shows a reason to stop."""
         why = check.why_not_dealt(has_stepped=is_last)
         if why or is_last:
             self._check = None

@@ -16,7 +16,7 @@ HAS_OTHER_DATA = "the loop does not train on the micro-batches that its loader y
 
 
 class _Unused(Tensor):
-    """The class of a tensor until anything reads it."""
+    """A tensor subclass that marks a tensor as unread, until any operation reads it."""
 
     @classmethod
     def __torch_function__(cls, call: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -30,10 +30,10 @@ _FOLLOWED: list[Tensor] = []
 
 
 class FirstWindow:
-    """Judges by what the loop does with each micro-batch of its first step.
+    """Checks whether windows can be split, from how the loop uses its first step's micro-batches.
 
     Args:
-        made_after: is older than the script's schedulers; see `objects_of`.
+        made_after: an object that is older than the script's schedulers; see `objects_of`.
     """
 
     def __init__(self, made_after: object) -> None:
@@ -43,20 +43,20 @@ class FirstWindow:
         self._largest: Tensor | None = None
 
     def hands_out(self, batch: Any) -> None:
-        """Takes the micro-batch that the script gets next."""
+        """Starts to watch the micro-batch that the script receives next."""
         if self._schedulers is None:
             self._schedulers = objects_of(LRScheduler, self._made_after)
         self._counts = self._counts_now()
         self._largest = max(tensors_of(batch), key=Tensor.numel, default=None)
-        # The compiler would trace the class.
+        # `torch.compile` would trace the `_Unused` class.
         if self._largest is not None and not has_called_compile():
             _FOLLOWED.append(self._largest)
             self._largest.__class__ = _Unused
 
     def why_not_dealt(self, has_stepped: bool) -> str:
-        """Returns what that micro-batch has shown against dealing them out; "" for nothing."""
+        """Returns why the last micro-batch rules out splitting windows; "" if it does not."""
         if type(self._largest) is _Unused:
-            self._largest.dim()  # This gives it its own class again.
+            self._largest.dim()  # Any operation restores the tensor's class.
             return HAS_OTHER_DATA
         return "" if has_stepped or self._counts == self._counts_now() else SCHEDULES_MICRO_BATCHES
 

@@ -1,6 +1,6 @@
 """Splits the windows of Lightning's `Trainer`, and keeps its data at the run's step.
 
-Lightning still counts every micro-batch, so its intervals and checkpoints are those of one machine.
+Lightning still counts every micro-batch, so its intervals and checkpoints match a single machine's.
 For another machine's micro-batch it calls neither `training_step` nor `on_train_batch_end`.
 """
 
@@ -33,15 +33,16 @@ def owns_window(trainer: Any) -> bool:
 
 
 class _NotOwn(Exception):
-    """Leaves the epoch loop's `advance` before it trains on a micro-batch."""
+    """Raised to leave the epoch loop's `advance` before it runs another machine's micro-batch."""
 
 
 class FitWindows(Iterator[Any]):
     """Stands in for the data fetcher of a fit with a split loader, until `undo` closes.
 
     Attributes:
-        skipped: the steps that the trainer has skipped, and whose batches are still to be dropped.
-        is_on_way: whether it has skipped to the run's step, and has yet to train there.
+        skipped: the number of steps that the trainer has skipped, but whose batches are not yet
+            dropped.
+        is_on_way: whether the trainer has skipped to the run's step, and has yet to train there.
     """
 
     def __init__(self, trainer: Any, data: MachineData, role: LoaderRole, undo: ExitStack) -> None:
@@ -75,7 +76,7 @@ class FitWindows(Iterator[Any]):
 
     def __next__(self) -> Any:
         progress = self._loop.batch_progress.current
-        if not (self._queue and progress.ready):  # The last epoch may have ended amid a window.
+        if not (self._queue and progress.ready):  # The last epoch may have ended inside a window.
             self._drop_skipped()
             self._queue = deque(self._next_window(progress.ready))
         if not self._queue:
@@ -84,7 +85,7 @@ class FitWindows(Iterator[Any]):
         return fetched
 
     def _drop_skipped(self) -> None:
-        """Drops the batches of skipped steps unseen, up to the end of the epoch."""
+        """Drops the batches of skipped steps before Lightning sees them, up to the epoch's end."""
         trainer = self._trainer
         window = trainer.accumulate_grad_batches
         left = trainer.num_training_batches - self._loop.batch_progress.current.ready
@@ -103,10 +104,10 @@ class FitWindows(Iterator[Any]):
         _advance(self._loop.batch_progress, batches)
 
     def _end_epochs(self) -> None:
-        """Ends an epoch, and passes over those that the run has taken in full."""
+        """Ends an epoch, and skips the following epochs that the run has already completed."""
         trainer = self._trainer
         epochs = trainer.fit_loop.epoch_progress
-        if self.is_on_way:  # Its callbacks would save, or miss the metrics of a validation.
+        if self.is_on_way:  # The callbacks would save, or miss the metrics of a validation.
             epochs.increment_processed()
             epochs.increment_completed()
         else:
@@ -133,7 +134,7 @@ class FitWindows(Iterator[Any]):
         trained = self._data.samples_trained
         batches = list(islice(self._batches(), max(0, count)))
         self.is_on_way &= not batches
-        if is_skipped and batches:  # Lightning counts them, and so validates when that is due.
+        if is_skipped and batches:  # Lightning counts the batches, and so validates when due.
             self.skipped -= 1
             self._data.samples_trained = trained
             return [(batch, False) for batch in batches]

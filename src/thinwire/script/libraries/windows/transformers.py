@@ -22,11 +22,11 @@ from thinwire.script.libraries.windows.window import Window, drop_batches, windo
 from thinwire.trainers.patch import replaced
 
 COUPLED_TRAINERS = re.compile(r"(KTO|BCO)Trainer")
-"""Their losses have a baseline that is a mean over the batch."""
+"""Matches the trainers whose loss has a baseline that is a mean over the batch."""
 
 
 def loop_of(trainer: Any) -> Loop:
-    """Returns what a trainer's steps allow."""
+    """Returns how a trainer's steps can be split."""
     names = (each.__name__ for each in type(trainer).__mro__)
     coupled_by = next(filter(COUPLED_TRAINERS.search, names), "")
     if trainer.is_deepspeed_enabled:
@@ -36,12 +36,13 @@ def loop_of(trainer: Any) -> Loop:
 
 
 class TrainerWindows:
-    """Comes between a trainer with a split loader and its batches, until `undo` closes.
+    """Intercepts the batches of a trainer with a split loader, until `undo` closes.
 
     Attributes:
-        skipped: the steps that the trainer has skipped, and whose batches are still to be dropped.
-        is_on_way: whether it has skipped to the run's step, and has yet to train there.
-        passes_epochs: whether it can skip beyond its present epoch.
+        skipped: the number of steps that the trainer has skipped, but whose batches are not yet
+            dropped.
+        is_on_way: whether the trainer has skipped to the run's step, and has yet to train there.
+        passes_epochs: whether the trainer can skip beyond its current epoch.
     """
 
     def __init__(
@@ -87,7 +88,7 @@ class TrainerWindows:
         return self.is_on_way
 
     def _passes_epoch(self) -> bool:
-        """Leaves out the epoch that begins, if the run has taken all its steps."""
+        """Skips the next epoch if the run has taken all its steps; returns whether it did."""
         if self.skipped < self._steps_of_epoch:
             return False
         self.skipped -= int(self._steps_of_epoch)
@@ -110,7 +111,8 @@ class TrainerWindows:
         trainer = self._trainer
         window = self._window = Window(self._data, self._cut, trainer.state.global_step, batches)
         if self._has_dropped:
-            # The trainer has not counted those, and would not step after a short last window.
+            # The trainer has not counted the dropped batches, so it would not step after a short
+            # last window.
             window.pad(count)
         self._fetch = lambda source, count: self._get_batches(source, count, *args, **kwargs)
         window.own, tokens = self._fetch(iter(window.own), len(window.own))
@@ -121,7 +123,7 @@ class TrainerWindows:
         # A shorter list would confuse the trainer's own count of micro-batches.
         batches, is_own = map(list, zip(*window.in_order(), strict=True))
         self._is_own = deque(is_own)
-        # So `scale` is right whether the loss divides by tokens or by micro-batches.
+        # This keeps `scale` right whether the loss divides by tokens or by micro-batches.
         return batches, None if tokens is None else _at_least_one(tokens) * window.scale
 
     def _drop_skipped(self, source: Iterator[Any]) -> None:
@@ -145,7 +147,7 @@ class TrainerWindows:
     def _add_other_parts(
         self, window: Window, model: Any, _: Any = None, tokens: Any = None
     ) -> None:
-        """Makes the gradient that of the whole step, after the other machines have gone."""
+        """Completes the step's gradient with the micro-batches of machines that have left."""
         self._data.splitter.lacks_other_parts = False
         if not window.others or window.is_padded:
             return

@@ -1,4 +1,4 @@
-"""This machine's part of one step's micro-batches."""
+"""Selects and runs this machine's share of the micro-batches of one step."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
 
 
 def window_cut(data: MachineData, role: LoaderRole | None) -> Cut | None:
-    """Returns the cut of a training loader whose windows are split; None for any other."""
+    """Returns how a loader's steps are split, if they are split by micro-batch; otherwise None."""
     if role is None or not data.is_split(role):
         return None
     cut = data.splitter.cut_for(role, is_final=True)
@@ -25,7 +25,7 @@ def window_cut(data: MachineData, role: LoaderRole | None) -> Cut | None:
 
 
 def drop_batches(data: MachineData, role: LoaderRole, source: Iterator[Any], count: int) -> int:
-    """Drops a training pass's next batches, loads as few as it can, and returns how many it had."""
+    """Drops up to `count` training batches, loading as few as possible; returns how many."""
     trained = data.samples_trained
     dropped = sum(1 for _ in islice(source, min(1, count)))  # A pass begins with its first batch.
     # A trainer that has resumed reads a copy of its loader, which has a role of its own.
@@ -38,12 +38,14 @@ def drop_batches(data: MachineData, role: LoaderRole, source: Iterator[Any], cou
 
 
 class Window:
-    """Deals the micro-batches of a step, of which there is at least one.
+    """Divides a step's micro-batches, at least one, between this machine and the others.
 
     Attributes:
-        own, others: the micro-batches of this machine, and the rest.
-        is_padded: whether some of the others are no micro-batches of the step.
-        scale: turns a loss that was divided by all micro-batches into a mean over its own.
+        own: the micro-batches that this machine runs.
+        others: the remaining micro-batches.
+        is_padded: whether `others` contains padding, which is not part of the step.
+        scale: the factor that turns a loss divided by the number of all micro-batches into a mean
+            over this machine's micro-batches.
     """
 
     def __init__(self, data: MachineData, cut: Cut, step: int, batches: Sequence[Any]) -> None:
@@ -57,18 +59,24 @@ class Window:
         self.scale = len(batches) / len(self.own)
 
     def pad(self, length: int) -> None:
-        """Adds micro-batches that are not run, up to this length."""
+        """Pads the window to `length` with micro-batches that are not run."""
         self.is_padded = length > len(self.own) + len(self.others)
         self.others += self.own[:1] * (length - len(self.own) - len(self.others))
         self.scale = length / len(self.own)
 
     def in_order(self) -> list[tuple[Any, bool]]:
-        """Returns all micro-batches as a trainer is to get them, each with whether it is run."""
+        """Returns all micro-batches in the trainer's order, each with whether it is run here."""
         own = [(batch, True) for batch in self.own]
         return [*own[:-1], *((batch, False) for batch in self.others), *own[-1:]]
 
     def begin(self, role: LoaderRole, tokens: int | Tensor | None = None) -> None:
-        """Records that training begins; `tokens` are its own, if the loss is a mean over them."""
+        """Records that training on this window begins.
+
+        Args:
+            role: the role of the training loader.
+            tokens: the number of tokens in this machine's micro-batches, if the loss is a mean
+                over tokens.
+        """
         data = self._data
         samples = sum(samples_in(batch, role.batch_size) for batch in self.own)
         data.samples_trained += samples * local_ranks()
