@@ -12,6 +12,6 @@ from thinwire.coordination.machine.polled import PolledChannel
 
 @cache
 def launcher_channel() -> PolledChannel | None:
-    """Returns the channel to this process's launcher; None if that runs elsewhere, as with srun."""
+    """Returns the channel to the launcher, or None if it runs on another host, as with srun."""
     folder = command_options()["join"].get("launcher")
     return PolledChannel(Path(folder)) if folder and os.path.isdir(folder) else None

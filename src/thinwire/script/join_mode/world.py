@@ -75,20 +75,23 @@ OWN_GROUP = (
 )
 TRAINS_ALONE = "this machine trains alone, and no other one can take a part of its steps: %s"
 MAX_WATCHED_OPTIMIZERS = 8
-"""The most optimizers whose models are watched before the first step. Each one costs a search."""
+"""The maximum number of optimizers whose models are watched before the first step.
+
+Finding the models of each optimizer costs a search.
+"""
 
 
 class JoinedWorld(World):
-    """Follows a machine's script, and gives each of its optimizers one kind of steps.
+    """Follows a machine's script, and gives each optimizer local or synchronous steps.
 
     Args:
-        data: this process's data sharding, which is told what the script does.
+        data: the loaders and plans of this process, which are notified of the script's events.
 
     Attributes:
         roster: the script's optimizers.
-        reporter: the roster's.
-        local: the kind of steps that serves every optimizer.
-        synchronous: the other kind.
+        reporter: reports the script's progress to the launcher; None without a launcher.
+        local: starts local steps, which work for every optimizer.
+        synchronous: starts synchronous steps, where they are supported.
     """
 
     has_run_for_each_optimizer = True
@@ -121,7 +124,7 @@ class JoinedWorld(World):
         atexit.register(self._explain_early_failure)
 
     def optimizer_made(self, optimizer: Optimizer) -> None:
-        """Watches its models, since a policy's first rollout comes before its first step."""
+        """Watches a new optimizer's models, since a policy's first rollout precedes any step."""
         follower = self.follower
         self._optimizers += 1
         has_begun = bool(follower.passes or follower.has_trained or follower.ignores_steps)
@@ -129,7 +132,8 @@ class JoinedWorld(World):
             for model in self._find_models(optimizer):
                 follower.evaluation.watch_early(model)
                 self._activity.models.add(unwrapped_module(model))
-        # An attack creates an optimizer for its inputs, and our probes create one for a tiny model.
+        # Ignore the optimizer that an adversarial attack creates for its inputs, and the optimizer
+        # that thinwire's probes create for a tiny model.
         is_of_script = not any(rounds.is_stepping for rounds in follower.rounds)
         if is_of_script and any(isinstance(p, nn.Parameter) for p in params_of(optimizer)):
             self._activity.capture_script_seeds()
@@ -148,7 +152,7 @@ class JoinedWorld(World):
             log_warning("partial-resume", CHECKPOINT_OF_ONE, step, self._data.machines)
 
     def script_steps(self) -> int:
-        """Returns the steps of the newest optimizer that trains; 0 if there is none."""
+        """Returns the step count of the newest optimizer that trains, or 0 if there is none."""
         steps = [rounds.script_steps for rounds in self.follower.rounds]
         plain = (*self.follower.deferred.values(), *self.follower.synchronous.values())
         steps += [cast(CountedSteps, each).steps for each in plain]
@@ -174,7 +178,7 @@ class JoinedWorld(World):
             self.follower.evaluation.mode_is_eval(module)
 
     def _mode_is_train(self, module: nn.Module) -> None:
-        """Ends an evaluation amid training, if the script calls `train()` of a whole model."""
+        """Ends an evaluation during training, if the script calls `train()` on a whole model."""
         if module in self._activity.models:
             amid = any(each.saved_position() for each in self._data.open_passes())
             if amid or not (self._activity.has_loader or self._activity.has_new_optimizer):
@@ -194,7 +198,7 @@ class JoinedWorld(World):
             self._warn_if_untrained(MAX_PASSES_WITHOUT_STEP)
 
     def backward_ended(self) -> None:
-        """Lets synchronous steps average a gradient that is complete."""
+        """Runs after each backward pass, so synchronous steps can average a complete gradient."""
         if self._data.splits_steps:
             self._data.splitter.backward_ended()
         for kind in self._kinds:
@@ -206,13 +210,13 @@ class JoinedWorld(World):
             kind.gradients_are_needed(params)
 
     def scaler_scales(self, scaler: Any, scaled: Any) -> None:
-        """Notes the scaler whose factor the next gradients have, and its scaled loss."""
+        """Records the scaler that scales the next gradients, and marks its scaled loss."""
         mark_loss_scale(scaled)
         for kind in self._kinds:
             kind.scaler_scales(scaler)
 
     def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
-        """Returns what tells a trainer how many steps to skip; `last` if that still holds."""
+        """Returns the `Skipper` for a trainer to catch up with, reusing `last` if still valid."""
         skippers = (kind.skipper(last, steps_of_epoch) for kind in self._kinds)
         return next((each for each in skippers if each is not None), None)
 
@@ -234,7 +238,7 @@ class JoinedWorld(World):
             log_warning("no-rounds", NO_STEP)
 
     def models_of(self, optimizer: Optimizer) -> list[nn.Module]:
-        """Returns the modules that an optimizer trains; where a script wraps some, only those."""
+        """Returns the modules that an optimizer trains; only wrapped ones if the script has any."""
         follower = self.follower
         params = params_of(optimizer)
         known = {id(p) for rounds in follower.rounds for _, p in rounds.worker.named}
@@ -270,7 +274,7 @@ class JoinedWorld(World):
             return []
 
     def trains_alone(self, optimizer: Optimizer) -> None:
-        """Warns of tensors outside any module; `models_of` has named an unshared module."""
+        """Warns of trained tensors outside any module. `models_of` warns of unshared modules."""
         is_alone = self._data.machines == 1 or self._is_unshared
         if not is_alone and is_first_rank() and not models_of(optimizer):
             warn_once(
@@ -281,7 +285,7 @@ class JoinedWorld(World):
             )
 
     def cannot_share(self, why: str) -> None:
-        """Lets the first machine train alone, unless it must begin together with others."""
+        """Lets the first machine train alone, or raises if the machines must start together."""
         data = self._data
         channel = launcher_channel()
         if not data.is_elastic or (data.machine and channel is None):
@@ -299,7 +303,7 @@ class JoinedWorld(World):
             self.leave_to_own_rounds(reaches_others=not rounds.worker.members.fixed)
 
     def leave_to_own_rounds(self, reaches_others: bool) -> None:
-        """Leaves the script to its own rounds."""
+        """Disables join mode's rounds for a script that runs thinwire's rounds itself."""
         if not reaches_others:
             self.cannot_share(OWN_ROUNDS)
             return
@@ -312,7 +316,7 @@ class JoinedWorld(World):
             warn_once("whole-steps", OWN_GROUP)
 
     def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
-        """Gives an optimizer the first kind of steps that it can take."""
+        """Gives an optimizer synchronous steps if it can take them, and otherwise local steps."""
         follower = self.follower
         plain = follower.deferred.pop(optimizer, None) or follower.synchronous.pop(optimizer, None)
         if plain is not None:
@@ -325,7 +329,10 @@ class JoinedWorld(World):
                 return
 
     def before_step(self, rounds: ScriptRounds) -> bool:
-        """Ends an optimizer's rounds if it is alone, or a later phase is due; returns if it has."""
+        """Ends the rounds if this machine is alone or a new phase is due.
+
+        Returns True if `rounds` was ended or replaced.
+        """
         return self.local.before_step(rounds)
 
     def script_has_ended(self) -> None:

@@ -2,10 +2,10 @@
 
     loaders.py        the lengths of loaders, and this machine's shard of each
     passes.py         one pass over a loader, from `iter(loader)` to its end
-    sampler.py        the batch sampler of such a pass
+    sampler.py        the batch sampler that shards one pass
     subclasses.py     loaders that compute their own length
     sample_counts.py  the samples that all machines together have trained on
-    batch_size.py     what sharding means for a run's steps, in words
+    batch_size.py     log messages on how sharding changes a run's number of steps
 
 Read loaders.py first.
 """

@@ -1,23 +1,23 @@
-"""Tells a short run of sharded data how to keep the steps that one machine would take."""
+"""Advice for short runs with sharded data, on how to keep a single machine's number of steps."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 SHORT_RUN = 2000
-"""Steps. Shorter runs lose much by a larger batch; see bench/results/jobs.md."""
+"""Runs with fewer steps lose much accuracy with a larger batch; see bench/results/jobs.md."""
 TINY_RUN = 64
-"""Steps. A shorter run has so few rounds that it loses much with any batch."""
+"""Runs with fewer steps have so few rounds that they lose much accuracy with any batch size."""
 MIN_FACTOR = 1.2
 """With a smaller `batch_factor`, the fastest machine trains nearly as it would alone."""
 
 
 def batch_factor(samples: Sequence[int], ratio: Sequence[int]) -> float:
-    """Returns how many times the fastest machine's samples all train on during one of its steps.
+    """Returns the samples that all machines train on, divided by the fastest machine's samples.
 
     Args:
-        samples: those of one step, for each machine.
-        ratio: the steps that the machines take in the same time.
+        samples: for each machine, the number of samples in one step.
+        ratio: for each machine, the number of steps that it takes in the same period of time.
 
     Example:
         >>> batch_factor([8, 8, 8], (1, 1, 1)), batch_factor([8, 8], (4, 1))
@@ -31,7 +31,7 @@ def advice_for(steps: int, factor: float) -> str:
     """Returns the advice for a run that counts epochs, and could be split; "" if it needs none.
 
     Args:
-        steps: of the whole run.
+        steps: the total number of steps in the run.
         factor: see `batch_factor`.
     """
     if steps >= SHORT_RUN or factor < MIN_FACTOR:
@@ -44,7 +44,7 @@ def advice_for(steps: int, factor: float) -> str:
 
 
 def note_on_fixed_steps(steps: int, factor: float, can_split: bool) -> str:
-    """Returns what a run must know that counts steps, and not epochs; "" if nothing."""
+    """Returns the log message for a run that counts steps, not epochs; "" if it needs none."""
     if factor < MIN_FACTOR:
         return ""
     way = "with --batch split, or " if can_split else ""
@@ -56,7 +56,7 @@ def note_on_fixed_steps(steps: int, factor: float, can_split: bool) -> str:
 
 
 def warning_for(steps: int, factor: float) -> str:
-    """Returns the warning for a run that counts epochs, as `advice_for` takes it; "" for none."""
+    """Returns the warning for a run that counts epochs, or "". See `advice_for` for arguments."""
     if steps >= TINY_RUN or factor < MIN_FACTOR:
         return ""
     return (

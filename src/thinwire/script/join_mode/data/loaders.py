@@ -55,7 +55,7 @@ TRAINER_MODULES = ("lightning.pytorch", "pytorch_lightning", "transformers.train
 
 
 class InitialPlans(NamedTuple):
-    """The plans that a machine finds at its start, and the run's reason if they split no step."""
+    """The plans that a machine finds at its start, and the reason if they do not split steps."""
 
     plans: list[Plan]
     why_sharded: str = ""
@@ -123,13 +123,13 @@ class OpenPass(Protocol):
 
 
 class TrainerState(Protocol):
-    """What a trainer and its callbacks have learned from their metrics."""
+    """The state that a trainer and its callbacks have derived from their metrics."""
 
     def read(self) -> dict[str, Any]:
-        """Returns it as plain data and tensors."""
+        """Returns the state as plain data and tensors."""
 
     def write(self, state: dict[str, Any]) -> None:
-        """Takes that of another machine."""
+        """Loads the state that `read` has returned on another machine."""
 
 
 class _LoaderDepth(threading.local):
@@ -153,28 +153,28 @@ class MachineData:
         sharding_enabled: if False, each machine reads all its data, in an order of its own.
         shapes: takes this machine's batch size, batches per step and cut, and returns the shapes
             with which all machines have started. Its first call waits for the other machines.
-        plans: takes this object, those shapes and their cut, and returns the run's plans so far.
+        plans: takes this object, the shapes and the cut, and returns the run's plans so far.
         wants_split: whether the command has `--batch split`.
         is_elastic: whether machines come and go, so that `machines` is only their limit.
         agree: see `ScriptRNG`; None for a run that derives all orders from seeds.
 
     Attributes:
-        dealer: has the run's plans, once `shapes` was called.
+        dealer: holds the run's plans, once `shapes` was called.
         splitter: follows the loaders that are split, and not sharded.
-        splits_steps: whether the loader that has trained last is one of those.
+        splits_steps: whether the most recent training loader is split.
         samples_trained: the samples that this machine has trained on since the count was reset.
         completed_epochs: the number of training passes that have run to their end.
         sharded_loaders: the newest role of each sharded or split loader, by its source line.
         latest_training_pass: a weak reference to the pass that yielded the last training batch.
-        drawing_pass: one to the open pass whose source may draw from the script's RNG state.
+        drawing_pass: a weak reference to the open pass whose source may draw from the script's RNG.
         last_passes: for each loader's role, a weak reference to its most recent pass.
         compares_batches: whether the machines might train on identical batches, since nothing is
             known to make them differ.
-        probes: of the first dataset of each source line whose loader is sharded.
-        digests: those of the first training batches, until a round takes them.
+        probes: for each source line whose loader is sharded, a probe of its first dataset.
+        digests: the digests of the first training batches, until a round sends them.
         absent_machines: the machines that had stopped as of the last round.
         shard_rotations: the `Shard.turn` of each loader's last training pass, by source line.
-        first_shapes: those for which the initial plan is chosen.
+        first_shapes: the machines' shapes for which the initial plan is chosen.
         plan_position: the epoch of the last training batch and its position, as in a plan.
         H: the steps per round if the command has fixed them; otherwise 0.
         lengths_given: counts the calls of `length`.
@@ -182,9 +182,9 @@ class MachineData:
         counts_epochs: whether the script is known to end when a loader does; None before its first
             step.
         has_trainer: whether Hugging Face's `Trainer` or Lightning runs the training loop.
-        trainer_state: that trainer's; None without one.
-        last_step: at which that trainer ends; 0 if that is not known.
-        leader_stepped_at: the count of steps when the optimizer that plans has last stepped.
+        trainer_state: the state of that trainer; None without a trainer.
+        last_step: the step at which the trainer ends; 0 if unknown.
+        leader_stepped_at: the step count at the last step of the optimizer that chooses the plans.
         has_suggested_speeds: whether the log has already named the right values of `--speed`.
         on_epoch_end: callbacks that get each sharded training pass that has run to its end.
     """
@@ -301,7 +301,7 @@ class MachineData:
     def _take_choice(self, plans: Sequence[Plan], why_sharded: str) -> None:
         """Follows the run's first plans, which say whether its steps are split."""
         self.splits_steps = plans[0].splits_steps
-        if not self.is_elastic:  # So the log names shares that are not equal.
+        if not self.is_elastic:  # Start from equal shares, so that unequal shares get logged.
             self.dealer.follow([Plan.of_all(plans[0].unit, (1,) * self.machines)])
         self.dealer.follow(plans)
         self.splitter.training_begins()
@@ -319,7 +319,7 @@ class MachineData:
             each.cut_anew()
 
     def follow_cut(self, cut: Cut | None) -> None:
-        """Takes another cut of the training loader than the one with which the run has begun."""
+        """Adopts a cut of the training loader that differs from the run's initial cut."""
         if cut is None:
             return
         if cut.unit != "batch":
@@ -349,7 +349,7 @@ class MachineData:
             self.shapes(role)
             role.is_split = self.plans[0].splits_steps and self._may_split(role)
         if role.is_split:
-            role.unverified_lengths.clear()  # Its length is the same, whether it trains or not.
+            role.unverified_lengths.clear()  # A split loader keeps its length, even if it trains.
         return role.is_split
 
     def _may_split(self, role: LoaderRole) -> bool:
@@ -357,7 +357,7 @@ class MachineData:
             # Inside a trainer's split window, a further loader serves only this machine's part.
             return not (self.has_trainer and self.dealer.cut.unit == "micro-batch")
         cut = self.splitter.cut_for(role)
-        if cut.unit == "batch":  # It belongs to a later training of the script.
+        if cut.unit == "batch":  # The loader belongs to a later training in the script.
             log_fallback(cut.why, self.machines)
         return cut.unit != "batch"
 
@@ -372,16 +372,16 @@ class MachineData:
 
     @property
     def is_member(self) -> bool:
-        """Whether the newest plan knows of this machine."""
+        """Whether this machine is a member of the newest plan."""
         return self.machine in self.plans[-1].members
 
     @property
     def shards(self) -> int:
-        """Among how many machines an epoch's batches are divided."""
+        """The number of machines among which an epoch's batches are divided."""
         return 1 if self.splits_steps else self.machines
 
     def work(self, shapes: Sequence[MachineShape] = ()) -> Workload:
-        """Returns what a plan must fit."""
+        """Returns the workload that the planner divides among the machines."""
         samples = [shape.samples for shape in shapes or self.shapes()]
         has_shards = bool(self.sharded_loaders)
         return Workload(
@@ -395,7 +395,7 @@ class MachineData:
 
     @property
     def plans(self) -> list[Plan]:
-        """The run's; empty until `shapes` was called."""
+        """The run's plans; empty until `shapes` was called."""
         return self.dealer.plans
 
     @property
@@ -496,7 +496,7 @@ class MachineData:
     def _keeps_length(self, role: LoaderRole) -> bool:
         """Returns whether the script gets the full length of a loader that may train."""
         if self.wants_split and not self.plans and not role.declared:
-            # The choice waits if it can: the model, or the trainer with its window, may come later.
+            # Delay the choice if possible: the model, or the trainer's window, may come later.
             if only_shows_length():
                 return True
             may_get_trainer = not sys.modules.keys().isdisjoint(TRAINER_MODULES)
@@ -506,7 +506,7 @@ class MachineData:
         return self.is_split(role)
 
     def pass_over_epoch(self) -> None:
-        """Leaves a trainer's loaders as an epoch would, without loading any sample."""
+        """Advances a trainer's loaders by one epoch, without loading any sample."""
         for loader in self.roles.declared_loaders():
             role = self.roles.of(loader)
             seeds = self.activity.new_seeds(role.size, self.activity.epochs)
@@ -564,6 +564,6 @@ def reading_ranks(role: LoaderRole) -> int:
 
 
 def drops_last(loader: Any) -> bool:
-    """Returns whether a loader drops its last batch if that is incomplete."""
+    """Returns whether a loader drops an incomplete last batch."""
     # The innermost sampler is ignored: a `DistributedSampler`'s `drop_last` is about the ranks.
     return any(getattr(each, "drop_last", False) for each in sampler_chain(loader)[:-1])

@@ -52,7 +52,7 @@ from thinwire.script.join_mode.watch.roles import (
 from thinwire.script.join_mode.watch.source import SAVED_HEAD_BATCHES, SourceReader
 
 MAX_INTERLEAVED_BATCHES = 4
-"""If other loaders yield more batches between two of this one's, the steps count as theirs."""
+"""If other loaders yield more batches between two batches of a loader, the steps are theirs."""
 MAX_BATCHES_WITHOUT_STEP = 64
 """After this many batches without training, a pass is no longer expected to train."""
 
@@ -60,19 +60,19 @@ MAX_BATCHES_WITHOUT_STEP = 64
 class LoaderPass(Iterator[Any]):
     """One pass over a loader, from `iter(loader)` to its end.
 
-    The loader's iterator uses it as its batch sampler, and calls `fetch` for each batch.
+    The loader's iterator uses this object as its batch sampler, and calls `fetch` for each batch.
 
     Args:
         data: this process's `MachineData`.
         loader: the loader.
-        source: its batch sampler; for a stream, an iterator over its batches.
+        source: the loader's batch sampler; for a stream, an iterator over its batches.
         skips: how many batches of this machine's shard were already trained on.
 
     Attributes:
-        trains: whether training was seen to follow its batches.
-        epoch: the value of `Activity.epochs` when it was created.
-        cut: how its steps are split; None if it is sharded, or that is not known yet.
-        order_of_files: returns the checksums of its dataset's files.
+        trains: whether the script was seen to train on the batches of this pass.
+        epoch: the value of `Activity.epochs` when the pass was created.
+        cut: how the steps are split; None if the pass is sharded, or if that is not known yet.
+        order_of_files: returns the checksums of the dataset's files.
     """
 
     def __init__(self, data: MachineData, loader: Any, source: Any, skips: int) -> None:
@@ -100,14 +100,15 @@ class LoaderPass(Iterator[Any]):
         self._full_length = 0  # It stays 0 if the source has no length.
         with data.inside_loader(), suppress(TypeError, NotImplementedError):
             self._full_length = len(loader) if self.role.is_stream else length_hint(source)
-        # Such a subclass may group torch's batches, so subclasses.py counts what it yields.
+        # A subclass whose `__iter__` is a generator may group torch's batches, so subclasses.py
+        # counts the batches that it yields.
         self._has_generator = inspect.isgeneratorfunction(inspect.unwrap(type(loader).__iter__))
         self._count = BatchCount()
         self.trains = False
         self._has_started = False
         self._has_ended = False
         self._is_rotated = False
-        # The batches that the loader was told to load, and those that the script has received.
+        # The number of batches that were issued to the loader, and that the script has received.
         self._issued = 0
         self._fetches = 0
         self._unconfirmed_samples = 0
@@ -127,12 +128,12 @@ class LoaderPass(Iterator[Any]):
         if data.absent_machines:
             self._rotation = data.shard_rotations.get(self.role.source_line, 0) + 1
         self.cut: Cut | None = None
-        # None if a trainer deals whole batches.
+        # Cuts each batch to this machine's part; None if a trainer assigns whole batches.
         self._cutter: BatchCutter | None = None
         self._stream_indices = 0
         self._counts_at_start = self._activity.counts
         self._guess_if_training()
-        # The loader now draws its workers' seed, which belongs to the script's own numbers.
+        # The loader now draws its workers' seed, which is one of the script's own random numbers.
         if not self._is_certain or self._activity.script_rng is not None:
             self._activity.on_evaluation_begin(ends_visibly=True)
         self._has_agreed_seed = False
@@ -267,7 +268,7 @@ class LoaderPass(Iterator[Any]):
             self._cutter.knows_places = bool(self.place)
 
     def cut_anew(self) -> None:
-        """Chooses the cut again, since more is known of the script."""
+        """Chooses the cut again, after more has become known about the script."""
         if self.cut is None:
             return
         self.cut = None
@@ -282,15 +283,15 @@ class LoaderPass(Iterator[Any]):
             self._data.splitter.announce(self.cut)
 
     def _may_cut_at_once(self) -> bool:
-        """Returns whether to cut before training is seen. A whole batch costs only time."""
+        """Returns whether to cut batches before training is seen. Not cutting costs only time."""
         if not (self._is_expected and self._is_certain and torch.is_grad_enabled()):
             return False
         if self.role.declared:
             return is_read_by_trainer()
-        # A new loader amid training may be for validation, in a function that serves for both.
+        # A loader created during training may be for validation, in a function that does both.
         if not (self.role.trains or self._activity.has_new_optimizer):
             return False
-        # What is cut off a stream cannot be made up for, so its loop must have trained before.
+        # Samples cut from a stream cannot be delivered later, so its loop must have trained before.
         has_trained = self.role.pass_trained.get(self._stack, False)
         return not self._activity.is_evaluating and (has_trained or not self.role.is_stream)
 
@@ -324,7 +325,7 @@ class LoaderPass(Iterator[Any]):
         return batch if cutter is None else cutter.own_indices(self._issued - 1, batch)
 
     def _is_owed_rests(self) -> bool:
-        """Returns whether a pass that was cut has come to its end without any training."""
+        """Returns whether a cut pass has ended without training, and owes the withheld samples."""
         # A trainer fetches a whole window before it trains, and a resuming script skips batches.
         if self.role.declared or self._sampler.trains or not self._fetches:
             return False
@@ -338,7 +339,7 @@ class LoaderPass(Iterator[Any]):
         return True
 
     def selection(self, samples: int) -> Callable[[int], list[int]] | None:
-        """Returns what selects this machine's samples of a stream's next batch; None for all."""
+        """Returns a selector for this machine's samples of a stream's next batch; None for all."""
         if self._is_expected:
             self._choose_cut()  # Workers get their first indices before the pass starts.
         self._stream_indices += 1
@@ -373,7 +374,7 @@ class LoaderPass(Iterator[Any]):
     def fetch(self, load_next: Callable[[], Any]) -> Any:
         """Returns the script's next batch; `load_next` is the loader's original `__next__`."""
         batch = FETCHES.fetch(self._count, functools.partial(self._fetch, load_next))
-        # Before that, the length would wait for the other machines.
+        # Any earlier, computing the length would block until the other machines arrive.
         if self.trains or (self._is_certain and self._is_expected and self._data.plans):
             self._count.total = max(0, self._length - self._skips)
         return batch
@@ -557,14 +558,14 @@ class LoaderPass(Iterator[Any]):
         if self._cutter is not None:
             return self._cutter.arrives(batch)
         if self.cut is not None and self.cut.unit == "micro-batch":
-            return 0  # They are counted when the window is dealt.
+            return 0  # The samples are counted when the window's micro-batches are assigned.
         if role.is_stream:
             return samples_in(batch, role.batch_size)
         return min(role.batch_size, self._sampler.last_arrived.size or role.batch_size)
 
     @property
     def _is_compared(self) -> bool:
-        """Whether this rank tells other machines of its content. Rollouts differ by design."""
+        """Whether this rank's data is compared with other machines'. Rollouts differ by design."""
         return is_first_rank() and not self._activity.has_rollouts
 
     def _probe_dataset(self) -> None:
@@ -650,7 +651,7 @@ class LoaderPass(Iterator[Any]):
         shard = self._data.current_shard(role)
         # The batches of a stream cannot be compared between machines of different shapes.
         is_comparable = not role.is_stream or len(set(self._data.shapes())) == 1
-        # With split steps, a trainer may have skipped some.
+        # With split steps, a trainer may have skipped some steps.
         if self._resumed_from is None and not (self.cut and role.declared):
             own_steps = self._activity.counts.steps - self._steps_at_start
             steps = own_steps * max(shard.steps) // shard.steps[shard.machine]
@@ -670,7 +671,7 @@ class LoaderPass(Iterator[Any]):
         )
 
     def first_samples(self) -> tuple[list[int], Probe]:
-        """Returns the place and a checksum of the last batch, and a probe of the dataset."""
+        """Returns the index and a checksum of the last batch, and a probe of the dataset."""
         self._probe_dataset()
         last = self._sampler.last_arrived
         is_new = self._resumed_from is None and not self._activity.counts.steps
@@ -678,9 +679,9 @@ class LoaderPass(Iterator[Any]):
         return batch, self._data.probes.get(self.role.source_line, [])
 
     def skip(self, batches: int) -> int:
-        """Leaves some of the script's next batches unloaded, and returns how many.
+        """Skips up to `batches` batches without loading them, and returns the number skipped.
 
-        The caller drops the others, which workers or Accelerate may have read ahead.
+        The caller drops the remaining batches, which workers or Accelerate may have prefetched.
         """
         if self.role.is_stream or self.role.read_mode == "dispatched" or self._is_stateful:
             return 0
@@ -698,7 +699,7 @@ class LoaderPass(Iterator[Any]):
 
     @property
     def place(self) -> tuple[int, ...]:
-        """The epoch, and the batches read in it; empty for a resumed stream, which counts anew."""
+        """The epoch and the batches read in it; empty for a resumed stream, whose count resets."""
         if self.role.is_stream and self._resumed_from is not None:
             return ()
         return self.epoch, self._skips + self._fetches

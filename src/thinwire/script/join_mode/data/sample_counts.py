@@ -11,7 +11,7 @@ class SampleCounts:
 
     Args:
         trained: the samples that the machines have trained on.
-        expected: how many that would be if no machine had missed a round.
+        expected: the value that `trained` would have if no machine had missed a round.
         repeated: the samples of steps that a machine took a second time after it rejoined.
         had_absence: whether some machine has stopped during this count.
     """

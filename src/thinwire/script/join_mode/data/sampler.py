@@ -17,7 +17,7 @@ class BatchInfo(NamedTuple):
         number: its index in the unsharded pass; -1 for padding.
         is_own: whether it is in this machine's shard.
         group_head: the first batch of its group, which the machines compare.
-        size: its number of indices; 0 if it is no list.
+        size: its number of indices; 0 if the batch is not a list.
     """
 
     number: int

@@ -1,4 +1,4 @@
-"""Keeps the length true for a subclass of `DataLoader` that computes it by itself."""
+"""Corrects the length of a `DataLoader` subclass that computes its own length."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 from thinwire.script.join_mode.data.loaders import MachineData
 
 NAMES_OF_TORCHS_ITERATOR = {"super", "__iter__", "_get_iterator", "len"}
-"""An `__iter__` that uses one of these passes on torch's batches, or as many as its length says."""
+"""An `__iter__` that uses one of these names yields torch's batches, or `len(self)` batches."""
 
 
 def yields_shard(cls: Any) -> bool:
@@ -25,12 +25,12 @@ def length_of(data: MachineData, own_length: Callable[[Any], int], loader: Any) 
     """Returns the length that the script sees, given the subclass's `__len__`."""
     answers = data.lengths_given
     length = own_length(loader)
-    # A length that it computes from another loader's, or from its base class's, is sharded already.
+    # A length that is computed from another loader's or the base class's is already sharded.
     if data.lengths_given > answers or not data.roles.has(loader) or not yields_shard(type(loader)):
         return length
     role = data.roles.of(loader)
     if length == role.sharded_length and not role.has_own_length:
-        return length  # It has kept such a length.
+        return length  # The subclass has cached a length that is already sharded.
     role.has_own_length = True
     return data.length(loader, lambda: length)
 

@@ -1,4 +1,4 @@
-"""Counts the steps of an optimizer that has no rounds, and notes them in its checkpoints."""
+"""Counts the steps of an optimizer that has no rounds, and records them in its checkpoints."""
 
 from __future__ import annotations
 
@@ -15,24 +15,25 @@ from thinwire.script.join_mode.data.loaders import MachineData
 from thinwire.script.join_mode.optimizers.state import with_position
 
 TRAINED_INTERVAL = 16
-"""Steps between two looks for tensors that have begun to train."""
+"""The number of steps between two checks for tensors that have begun to train."""
 
 
 class CountedSteps:
     """Follows one optimizer, without keeping it alive.
 
     Args:
-        optimizer: is about to step.
-        phase: has its number, its steps so far, and the tensors that it trains.
-        origin: names the run in its checkpoints.
-        data: this process's.
-        follower: this process's.
+        optimizer: the optimizer, which is about to step.
+        phase: holds the optimizer's number, its step count, and the tensors that it trains.
+        origin: the name of the run, which is stored in the optimizer's checkpoints.
+        data: the loaders and plans of this process.
+        follower: the `ScriptFollower` of this process.
 
     Attributes:
-        steps: the script's.
-        was_idle: whether its last step has only been run through, since the run had taken it.
-        trained: the indices of all tensors that it has trained.
-        on_step, on_end: are called after each step, and if it ends without any rounds.
+        steps: the number of steps that the script has taken with the optimizer.
+        was_idle: whether the last step did not train, since the run had already taken that step.
+        trained: the indices of all tensors that the optimizer has trained.
+        on_step: a callback that runs after each step.
+        on_end: a callback that runs if training ends without any rounds.
     """
 
     def __init__(
@@ -52,7 +53,7 @@ class CountedSteps:
         self.on_end: Callable[[], None] = lambda: None
         self._data = data
         self._follower = follower
-        # The backward passes before a step that has begun, and is not counted yet.
+        # The count of backward passes when the current step began; None once that step is counted.
         self._begun_at: int | None = follower.passes
         self._hooks = [
             optimizer.register_step_post_hook(never_compiled(self._after_step)),
@@ -61,7 +62,7 @@ class CountedSteps:
 
     @property
     def steps_behind(self) -> int:
-        """How many of the run's steps the script has yet to run through."""
+        """The number of the run's steps that the script must still run through to catch up."""
         return 0
 
     @property
@@ -71,14 +72,14 @@ class CountedSteps:
 
     @property
     def has_trained(self) -> bool:
-        """False if it has only run through steps that the run had taken."""
+        """Whether the optimizer has trained, and not only run through steps to catch up."""
         return True
 
     def _is_new_step(self, optimizer: Optimizer) -> bool:
         passes = self._follower.passes
         if self._begun_at == passes:
             return False  # A scaler, or a subclass, has announced this step already.
-        self._after_step(optimizer)  # A scaler may have skipped the last one, which counts, too.
+        self._after_step(optimizer)  # A scaler may have skipped the last step, which counts, too.
         self._begun_at = passes
         return True
 
@@ -107,6 +108,6 @@ class CountedSteps:
             hook.remove()
 
     def end(self) -> None:
-        """Runs when its training ends."""
+        """Runs when the optimizer's training ends."""
         self.remove_hooks()
         self.on_end()

@@ -2,7 +2,7 @@
 
 Sharding an unchanged script's data relies on heuristics. So each machine's round metadata carries a
 few numbers about its data. A mismatch is reported once, with both values and how to fix it.
-One that proves that machines train on the same samples ends the run; see overlap.py.
+A mismatch that proves that machines train on the same samples ends the run; see overlap.py.
 """
 
 from __future__ import annotations
@@ -63,7 +63,7 @@ class DataChecks:
         rounds: the optimizer's rounds.
 
     Attributes:
-        error: why this machine must not train on; "" if nothing is wrong.
+        error: why this machine must stop training; "" if nothing is wrong.
     """
 
     def __init__(self, data: MachineData, tally: SampleCounts, rounds: ScriptRounds) -> None:
@@ -101,7 +101,7 @@ class DataChecks:
         self.error = self.error or f"{text}. {own_data_hint()}"
 
     def _newest_shard(self) -> Shard:
-        """Returns this machine's shard of the newest sharded loader, of which there must be one."""
+        """Returns this machine's shard of the newest sharded loader, which must exist."""
         return self._data.current_shard(list(self._data.sharded_loaders.values())[-1])
 
     # This machine's round metadata.
@@ -141,7 +141,7 @@ class DataChecks:
                     weakref.finalize(each, _on_scheduler_freed, weakref.ref(self), attributes)
 
     def take_evidence(self, rates: Sequence[float | None]) -> DataEvidence:
-        """Returns what a round with these learning rates says of this machine's data."""
+        """Returns and resets this machine's evidence about its data, and records `rates`."""
         sketch = self._take_sketch()
         self._learning_rates += [rate for rate in rates[:1] if rate is not None]
         trained = self._data.samples_trained
@@ -201,7 +201,7 @@ class DataChecks:
         self._previous_metadata = metadata
 
     def _compare_choices(self, rank: int, own: RoundMetadata, other: RoundMetadata) -> None:
-        """Warns if two machines with the same epochs have last saved after different ones."""
+        """Warns if two machines with equal epochs made their last save after different epochs."""
         has_same_epoch = own.script.epoch and own.script.epoch == other.script.epoch
         is_comparable = has_same_epoch and own.script.saved and other.script.saved
         if is_comparable and own.script.saved != other.script.saved:
@@ -319,7 +319,7 @@ class DataChecks:
             self._compare_content(rank, [*other.data.probe])
 
     def _compare_content(self, rank: int, other: Probe) -> None:
-        """Warns unless another machine's dataset has the content of one that has trained here."""
+        """Warns unless another machine's dataset matches a dataset that this machine trained on."""
         counts = [differing_samples(own, other) for own in list(self._data.probes.values())]
         differing, compared = min(counts, default=(0, 0))
         if 2 * differing >= compared > 0:
@@ -479,7 +479,7 @@ class DataChecks:
     def training_ends(self, is_last: bool) -> None:
         """Runs the final checks, and logs the sample count if no other optimizer has rounds."""
         self.check_schedule(None)
-        if self.error and not has_failed():  # No step has followed, or the script has caught it.
+        if self.error and not has_failed():  # No step has raised it, or the script has caught it.
             log_warning("same-batches", "%s", self.error)
         for rank, overlap in self._overlaps.items():
             if overlap.was_likely_throughout and not self.error:

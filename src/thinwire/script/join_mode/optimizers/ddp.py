@@ -99,7 +99,7 @@ class DDPTracker:
 
     @contextmanager
     def in_forward(self, wrapper: Any, is_pre_forward: bool) -> Iterator[None]:
-        """Surrounds DDP's `_pre_forward`, or its `_post_forward`."""
+        """Wraps a call of DDP's `_pre_forward` or `_post_forward`."""
         self.follower.end_manual_steps()
         if is_pre_forward:
             if block := block_of(wrapper):

@@ -1,9 +1,9 @@
-"""Gives a machine that joins a run with local steps what its training has learned besides weights.
+"""Sends the training state other than weights to a machine that joins a run with local steps.
 
-    handovers/0.1.7    in training 0, for the machines that plan 7 of optimizer 1 has taken in
+    handovers/0.1.7    in training 0, for the machines that plan 7 of optimizer 1 has admitted
 
-All machines learn of that plan in the same round. The first of the earlier ones then stores its
-state, and the new ones read it.
+All machines learn of that plan in the same round. The first of the existing machines then stores
+its state, and the new machines read it.
 """
 
 from __future__ import annotations
@@ -40,18 +40,18 @@ from thinwire.trainers.site_join import OPEN_BLOCKS
 FOLDER = "handovers"
 MAX_SECONDS = 5.0
 MAX_BYTES = 1 << 28
-"""An optimizer's state is sent if it crosses the link in so many seconds, and is no larger."""
+"""An optimizer's state is sent only if it takes at most `MAX_SECONDS`, and fits in `MAX_BYTES`."""
 TIMEOUT = 3 * MAX_SECONDS
 POLL_INTERVAL = 0.1
 
 
 class Handover:
-    """One optimizer's side of it, as giver and as taker.
+    """Sends one optimizer's training state to new machines, or receives it on a new machine.
 
     Args:
-        data: this process's.
+        data: the loaders and plans of this process.
         protocol: runs the optimizer's rounds.
-        is_late: whether the run has had steps that this script has not.
+        is_late: whether the run has taken steps that this script has not.
     """
 
     def __init__(self, data: MachineData, protocol: JoinProtocol, is_late: bool) -> None:
@@ -69,7 +69,7 @@ class Handover:
         if plan == before or not givers or not {*plan.members} - {*before.members}:
             return
         if machine == givers[0] and own_ranks()[0] == 0:
-            with suppress(ThinwireError):  # The newcomer has warmed up, and can do without.
+            with suppress(ThinwireError):  # The newcomer has warmed up, so the state is optional.
                 self._give(optimizer, plan)
         elif self._is_late and machine not in before.members and not OPEN_BLOCKS:
             self._is_late = False
@@ -81,7 +81,7 @@ class Handover:
     def _give(self, optimizer: Optimizer, plan: Plan) -> None:
         given: dict[str, Any] = {"learned": read_learned(optimizer, self._data)}
         given["scalers"] = [each.state_dict() for each in _scalers(optimizer)]
-        # A sharded optimizer's state is a collective, and another on each rank.
+        # Reading a sharded optimizer's state is a collective, and the state differs between ranks.
         if own_ranks()[1] == 1 and self._protocol.may_pause and self._is_affordable(optimizer):
             state = state_of(optimizer)
             given |= {"optimizer": state} if tensor_file.is_plain(state) else {}

@@ -1,4 +1,4 @@
-"""What a training has learned besides its weights, as a machine that comes late gets it.
+"""Reads and writes the training state other than weights, for a machine that joins late.
 
 A schedule that follows the step needs no transfer, since the newcomer runs through the steps.
 """
@@ -21,13 +21,16 @@ from thinwire.sync.common.objects import OF_MACHINE
 from thinwire.trainers.hooked import innermost
 
 OWN_KEYS = ("params", "param_names", "lr", "initial_lr")
-"""Of a parameter group. A script that runs through missed steps computes its rate from its own."""
+"""The keys of a parameter group that keep their local values when a state is loaded.
+
+A script that runs through missed steps computes its next learning rate from its own previous rate.
+"""
 Learned = dict[str, Any]
-"""Plain data and tensors, as they are stored."""
+"""The result of `read_learned`: plain data and tensors, in the form in which they are stored."""
 
 
 def read_learned(optimizer: Optimizer, data: MachineData) -> Learned:
-    """Returns the rates, and the state of the schedulers and of the trainer's callbacks."""
+    """Returns the learning rates, and the state of the schedulers and the trainer's callbacks."""
     by_metric, by_step = _schedulers_of(optimizer)
     learned: Learned = {"schedulers": [each.state_dict() for each in by_metric]}
     if by_metric or not by_step:
@@ -39,7 +42,7 @@ def read_learned(optimizer: Optimizer, data: MachineData) -> Learned:
 
 
 def write_learned(optimizer: Optimizer, data: MachineData, learned: Learned) -> None:
-    """Gives a script what `read_learned` has returned on another machine."""
+    """Loads the state that `read_learned` has returned on another machine."""
     by_metric, _ = _schedulers_of(optimizer)
     for scheduler, state in zip(by_metric, learned.get("schedulers", ()), strict=False):
         scheduler.load_state_dict(state)
@@ -49,7 +52,7 @@ def write_learned(optimizer: Optimizer, data: MachineData, learned: Learned) -> 
 
 
 def _schedulers_of(optimizer: Optimizer) -> tuple[list[Any], list[Any]]:
-    """Returns those that follow a metric, and the others."""
+    """Returns an optimizer's schedulers in two lists: those that follow a metric, and the rest."""
     every = objects_of(LRScheduler, optimizer)
     own = [s for s in every if innermost(getattr(s, "optimizer", None)) is optimizer]  # type: ignore[arg-type]
     by_metric = [each for each in own if hasattr(each, "patience")]
@@ -69,16 +72,17 @@ def set_rates(optimizer: Optimizer, rates: Sequence[float | None]) -> None:
 
 
 def state_of(optimizer: Optimizer) -> dict[str, Any]:
-    """Returns its `state_dict`, without the script's position."""
+    """Returns an optimizer's `state_dict`, without the script's position."""
     return {key: each for key, each in optimizer.state_dict().items() if key != ROUNDS_STATE_KEY}
 
 
 def load_state(
     optimizer: Optimizer, state: dict[int, Any], rest: dict[str, Any], casts: bool = False
 ) -> None:
-    """Loads the state of each tensor, and the rest of a `state_dict`, but for the rates.
+    """Loads each tensor's state and the rest of a `state_dict`, except for the learning rates.
 
-    With `casts`, the sender's weights have another dtype, so the state takes this machine's.
+    Set `casts` if the sender's weights have another dtype. The state is then cast to the dtype of
+    this machine's weights.
     """
     groups = optimizer.param_groups
     for group, sent in zip(groups, rest.get("param_groups", ()), strict=False):

@@ -1,7 +1,7 @@
 """Finds out from round metadata whether two machines train on the same samples.
 
-A machine with a sharded loader sends digests of its first batches. One without sends a sketch of
-its inputs: a short string of bits that is alike for the same samples, even after augmentation.
+A machine with a sharded loader sends digests of its first batches. Any other machine sends a sketch
+of its inputs: a short bit string that is similar for the same samples, even after augmentation.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from thinwire.local_steps.store_rounds.metadata import DataEvidence
 from thinwire.script.join_mode.watch.content import are_same_batches
 
 MAX_SKETCH_BITS = 64
-"""The most bits in one round's sketch."""
+"""The maximum number of bits in one round's sketch."""
 SKETCH_SAMPLES_PER_STEP = 8
 """A sketch has one bit for each of this many samples at the start of a step's batch."""
 MIN_EQUAL_BIT_FRACTION = 0.75
@@ -24,7 +24,7 @@ MIN_MATCHING_SKETCHES = 3
 By chance that happens once in 1e13 times.
 """
 MIN_EQUAL_BATCHES = 8
-"""So many different batches that were equal, each in the same step, are a proof."""
+"""Overlap is proven once this many distinct batches were equal on both machines at equal steps."""
 
 
 @dataclass
@@ -37,10 +37,10 @@ class _Bits:
 
 @dataclass
 class Overlap:
-    """What this machine has seen of one other machine's samples.
+    """Collects the evidence that one other machine trains on the same samples as this machine.
 
     Args:
-        incarnation: of the other machine.
+        incarnation: the incarnation of the other machine.
     """
 
     incarnation: int
@@ -51,7 +51,7 @@ class Overlap:
     _other_digests: list[int] = field(default_factory=list)
 
     def add(self, own: DataEvidence, other: DataEvidence) -> None:
-        """Takes what both machines have said in a round."""
+        """Adds the digests and sketches that both machines have sent in a round."""
         self._own_digests += own.digests
         self._other_digests += other.digests
         self._add_sketches(own.sketch, other.sketch)
@@ -84,10 +84,10 @@ class Overlap:
 
     @property
     def is_likely(self) -> bool:
-        """Whether their latest inputs were alike, as the same samples are after augmentation."""
+        """Whether the machines' latest inputs were as similar as augmented copies of a sample."""
         return sum(self._matches) == MIN_MATCHING_SKETCHES
 
     @property
     def was_likely_throughout(self) -> bool:
-        """The same for a run that was too short for three sketches, by a closer match."""
+        """Like `is_likely`, but requires a closer match, for a run too short for three sketches."""
         return self._total.equal >= 0.9 * self._total.compared >= 40

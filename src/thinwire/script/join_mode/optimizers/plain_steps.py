@@ -1,6 +1,6 @@
 """Counts the steps of an optimizer that has no rounds yet, since no other machine trains.
 
-So a machine alone keeps no copy of its model, and computes what the plain script would.
+A machine that trains alone thus keeps no copy of its model, and matches the plain script.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from thinwire.script.join_mode.process.machine import own_ranks
 from thinwire.trainers.site_join import OPEN_BLOCKS
 
 RANKS_TIMEOUT = 2.0
-"""Seconds for which a rank waits for those that may learn of another machine a step later."""
+"""The seconds that a rank waits for other ranks, which may see a new machine one step later."""
 
 
 class PlainSteps(CountedSteps, Deferred):
-    """Follows one optimizer until another machine comes.
+    """Follows one optimizer until another machine joins.
 
     Args:
         optimizer, phase, origin, data, follower: see `CountedSteps`.
-        channel: to the launcher.
-        was_cut_off: whether it trains alone because the store has failed.
+        channel: the channel to the launcher.
+        was_cut_off: whether the machine trains alone because the store has failed.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class PlainSteps(CountedSteps, Deferred):
 
     def _is_wanted(self) -> bool:
         view = self._channel.view()
-        # The shares of another optimizer's rounds cut this one's batches, too.
+        # The shares of another optimizer's rounds also apply to this optimizer's batches.
         shares_batches = view.is_connected and bool(self._follower.rounds)
         if not (shares_batches or must_join(view, self.phase.folder, self._was_cut_off)):
             return False
@@ -73,7 +73,7 @@ class PlainSteps(CountedSteps, Deferred):
 
     def _step_is_counted(self) -> None:
         super()._step_is_counted()
-        self._data.splitter.take_weight(())  # Its passes must not count in a later step.
+        self._data.splitter.take_weight(())  # This step's passes must not count in a later step.
         self._timer.step_ends(TimedStep(1.0))
         self._timer.step_begins()
 

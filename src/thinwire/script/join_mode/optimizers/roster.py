@@ -1,4 +1,4 @@
-"""The optimizers of a script: their numbers, their loaded steps, and their way into the run."""
+"""Tracks a script's optimizers: their numbers, their loaded steps, and how they join the run."""
 
 from __future__ import annotations
 
@@ -57,19 +57,20 @@ Counted = TypeVar("Counted", bound=CountedSteps)
 
 
 class OptimizerRoster:
-    """What both kinds of steps need to know of this process.
+    """The state of this process's optimizers that both local and synchronous steps need.
 
     Args:
-        data: this process's.
-        follower: this process's.
-        on_step: is called after each step of any optimizer.
+        data: the loaders and plans of this process.
+        follower: the `ScriptFollower` of this process.
+        on_step: a callback that runs after each step of any optimizer.
 
     Attributes:
-        sample_counts: of all machines.
+        sample_counts: the number of samples that all machines together have trained on.
         reporter: reports the script's progress to the launcher; None if this host has no launcher.
-        new: the optimizers that were made since the last step, with the backward passes until then.
-        numbers: that of each optimizer that has trained.
-        step_of_trainer: at which a trainer with split steps has resumed; else 0.
+        new: maps each optimizer that was created since the last step to the count of backward
+            passes at its creation.
+        numbers: the numbers that identify the optimizers that have trained.
+        step_of_trainer: the step at which a trainer with split steps has resumed; otherwise 0.
     """
 
     def __init__(
@@ -88,14 +89,14 @@ class OptimizerRoster:
         self._has_begun = False
 
     def stepped(self) -> None:
-        """Notes a step of any optimizer."""
+        """Records a step of any optimizer."""
         if self.new:
             self.new.clear()
         self._on_step()
 
     def loaded_steps(self, optimizer: Optimizer) -> int:
-        """Returns the steps in an optimizer's state, but not those that its hooks have taken."""
-        # Plain SGD counts none.
+        """Returns the step count in an optimizer's state; 0 if its hooks have taken those steps."""
+        # Plain SGD keeps no step count.
         steps = steps_taken(optimizer) or self.step_of_trainer
         passes = self.follower.passes - self.new.get(optimizer, self.follower.passes)
         return steps if optimizer in WAS_LOADED or steps > passes else 0
@@ -106,7 +107,7 @@ class OptimizerRoster:
         return int(loaded.get(SCRIPT_STEPS_KEY, self.loaded_steps(optimizer)))
 
     def loaded_position(self) -> SavedPosition | None:
-        """Returns the position in the data of a checkpoint that no step has followed."""
+        """Returns the data position of a checkpoint loaded since the last step, if there is one."""
         states = [
             {SCRIPT_STEPS_KEY: self.loaded_steps(each), **LOADED_STATES.get(each, {})}
             for each in self.new
@@ -117,21 +118,21 @@ class OptimizerRoster:
         )
 
     def number_of(self, optimizer: Optimizer) -> int:
-        """Returns an optimizer's number among all; a script that resumes may skip the first."""
+        """Returns an optimizer's number in the script. A resumed script may skip earlier ones."""
         saved = LOADED_STATES[optimizer].get(OPTIMIZER, 0) if optimizer in LOADED_STATES else None
         held = len(params_of(optimizer))
         used = self.numbers
         if saved and not used and not newest_phase(saved, held, *own_ranks()).trained:
-            saved = None  # The checkpoint is from another run, and here this one is the first.
+            saved = None  # The checkpoint is from another run. In this run, the optimizer is first.
         return max(used, default=-1) + 1 if saved is None or saved in used else saved
 
     def arrive(self, optimizer: Optimizer, number: int, is_synchronous: bool = False) -> bool:
-        """Returns whether an optimizer begins with other machines.
+        """Brings an optimizer into the run, and returns whether it begins with other machines.
 
         Args:
-            optimizer: is about to take its first step.
-            number: its own.
-            is_synchronous: True if it is to take synchronous steps.
+            optimizer: the optimizer, which is about to take its first step.
+            number: the optimizer's number, from `number_of`.
+            is_synchronous: whether the optimizer is going to take synchronous steps.
 
         Raises:
             ConfigError: an elastic run trains something else; or the optimizer has
@@ -206,7 +207,7 @@ class OptimizerRoster:
     def defer(
         self, optimizer: Optimizer, number: int, trained: list[int], was_cut_off: bool = False
     ) -> PlainSteps:
-        """Lets an optimizer train alone until it needs rounds, and returns what follows it."""
+        """Lets an optimizer train alone until it needs rounds, and returns its step counter."""
         data = self.data
         channel = launcher_channel()
         assert channel is not None
@@ -225,7 +226,7 @@ class OptimizerRoster:
         kind: Callable[[Optimizer, Phase, str, MachineData, ScriptFollower], Counted],
         is_alone: bool,
     ) -> Counted:
-        """Returns what counts the steps of an optimizer without rounds, and reports them."""
+        """Returns a `kind` that counts and reports the steps of an optimizer without rounds."""
         data = self.data
         assert self.reporter is not None
         steps = self.steps_of(optimizer)
@@ -268,7 +269,7 @@ class OptimizerRoster:
         self.optimizer_ended()
 
     def optimizer_ended(self) -> None:
-        """Forgets the training, if no other optimizer takes part in it."""
+        """Resets the state of the current training, unless another optimizer still trains."""
         if self.follower.rounds or self.follower.plain:
             return
         # A trainer's fit has ended.
@@ -282,7 +283,7 @@ class OptimizerRoster:
 
 
 def arrival_of(optimizer: Optimizer, number: int) -> Arrival:
-    """Returns the way into the run for an optimizer with this number."""
+    """Returns the `Arrival` through which the optimizer with this number joins the run."""
     channel = launcher_channel()
     assert channel is not None
     folder = Phase(number, training=own_training().number).folder
@@ -302,6 +303,6 @@ def _name_in_rounds(number: int, held: int) -> str | None:
 
 
 def indices_of(some: list[Tensor], params: list[Tensor]) -> list[int]:
-    """Returns where some tensors are among all."""
+    """Returns the indices in `params` of the tensors in `some`."""
     chosen = set(map(id, some))
     return [index for index, p in enumerate(params) if id(p) in chosen]

@@ -1,4 +1,4 @@
-"""Follows the split steps of one optimizer: their weights, their times, and what they gain."""
+"""Tracks the split steps of one optimizer: their weights, their times, and their speedup."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ from thinwire.script.join_mode.watch.advice import option_for_shards
 from thinwire.script.rounds import ScriptRounds
 
 MAX_WHOLE_STEPS = 64
-"""After so many in a row, the script is taken to get its batches past the splitter."""
+"""After this many unsplit steps in a row, the batches are assumed to bypass the splitter."""
 MAX_TIME_OF_PART = 0.9
-"""If a machine's part takes more of a whole step's time, splitting saves none."""
+"""If a machine's part takes over this fraction of a whole step's time, splitting saves no time."""
 MAX_JUDGED_FRACTION = 0.75
-"""A larger part of a step is expected to take most of its time."""
+"""The time saved is not checked for larger parts, which are expected to take most of a step."""
 SAVES_NO_TIME = (
     "%.0f %% of a step takes %.0f %% of its time, so splitting saves almost none. If the script "
     "counts epochs, a new run with %s ends sooner; otherwise take fewer, larger steps"
@@ -42,12 +42,12 @@ SAVES_NO_TIME = (
 
 
 class SplitSteps:
-    """Follows one optimizer in a run with `--batch split`, also if that has fallen back to shards.
+    """Follows one optimizer in a run with `--batch split`, even after a fallback to sharding.
 
     Args:
-        data: this process's data.
-        rounds: the optimizer's.
-        protocol: runs them.
+        data: the loaders and plans of this process.
+        rounds: the optimizer's rounds.
+        protocol: the group that runs the rounds.
 
     Attributes:
         parts_per_step: how many parts the last step has had.
@@ -84,7 +84,7 @@ class SplitSteps:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the samples of the present step are in another update."""
+        """Whether the samples of the current step are already covered by another update."""
         is_repeat = self._protocol.state.repeats_round and not self._rounds.runner.on_way
         return self._data.splits_steps and (self._splitter.is_idle or is_repeat)
 
@@ -121,7 +121,7 @@ class SplitSteps:
         self._timer.step_ends(step)
 
     def step_is_passed(self) -> None:
-        """Drops the parts and the time of a step that the script has only run through."""
+        """Discards the parts and time of a step that the script ran through without training."""
         self._counts = self._data.activity.counts
         self._seen_parts = self._splitter.count
         self._splitter.take_weight(())
@@ -132,7 +132,7 @@ class SplitSteps:
     def _take_parts(self, backward_passes: int) -> list[StepPart]:
         """Returns this machine's parts of the last step, the newest first."""
         splitter = self._splitter
-        # A script that resumes has skipped some parts, and one that keeps its batches has no new.
+        # A resumed script has skipped some parts, and one that caches its batches gets no new part.
         self.parts_per_step = max(1, min(splitter.count - self._seen_parts, backward_passes))
         self._seen_parts = splitter.count
         parts = list(islice(reversed(splitter.parts), self.parts_per_step))
@@ -158,7 +158,7 @@ class SplitSteps:
     # Rounds.
 
     def take_update_info(self) -> UpdateInfo:
-        """Returns how the update of the steps since the last call counts."""
+        """Returns the weight and the idle flag of the update for the steps since the last call."""
         weight = round(float(self._weight))
         lacks_share = self._data.machine not in self._data.plans[-1].takers
         is_idle = not weight and (self._idle_steps > 0 or lacks_share)
@@ -169,12 +169,16 @@ class SplitSteps:
         return UpdateInfo(max(1, weight), is_idle)
 
     def report(self, steps_alone: float) -> StepReport:
-        """Returns this machine's times, if alone it would take so many steps for each of these."""
+        """Returns this machine's step times for the planner.
+
+        Args:
+            steps_alone: the number of steps that this machine would take alone per step of the run.
+        """
         steps = self._times.steps
         self._extend_span()
         self._baseline.paused = self._times.paused
         data = self._data
-        # Any other machine has not taken the run's steps.
+        # A machine that is slower, or has no share, has not taken all of the run's steps.
         keeps_pace = self._rounds.runner.pacer.speed == 1 and data.fractions[data.machine]
         span = self._speed_up.span() if keeps_pace else ()
         if len(steps) < MIN_STEPS:
@@ -198,16 +202,17 @@ class SplitSteps:
             log_warning("whole-steps", SAVES_NO_TIME, *percentages, option_for_shards())
 
     def compare_times(self, metadata: Mapping[int, RoundMetadata]) -> None:
-        """Takes the machines' times in a round."""
+        """Records the step times that the machines have reported in a round."""
         fractions = self._data.fractions
         covered = sum(fractions[machine] for machine in metadata)
         self._speed_up.take_reports({m: each.report for m, each in metadata.items()}, covered)
 
     def round_is_applied(self) -> None:
-        """Takes the run state. All ranks of the machine do so at the same step."""
+        """Applies the last round's run state. All ranks of the machine do so at the same step."""
         state = self._protocol.state
         if state.base != self._base:
-            # The model that has replaced its own has had the steps beside that round, too.
+            # The model that has replaced this machine's model already includes the steps that were
+            # taken during that round.
             self._idle_steps += bool(self._weight)
             self._weight = 0
             with self._rounds.worker.moving():
@@ -216,18 +221,18 @@ class SplitSteps:
         self._tell_time_alone(state.assignment)
 
     def _tell_time_alone(self, assignment: Assignment) -> None:
-        """Gives the forecast, and the run's last line, the time of one machine alone."""
+        """Updates the single-machine baseline for the forecast and for the run's last log line."""
         data = self._data
         plan = assignment.newest
         times = self._times
         baseline = self._baseline
         speed_up = self._speed_up
-        # After a change of the shares, most of the steps that a forecast uses must be new ones.
+        # After the shares change, most of the steps in a forecast must be from the new plan.
         new_steps = sum(step.plan == plan.number for step in times.steps)
         is_steady = not plan.number or new_steps > KEPT_STEPS / 2
         is_settled = assignment.review.is_balanced and is_steady and len(plan.members) > 1
         baseline.whole_seconds = speed_up.whole if is_settled or not data.splits_steps else 0.0
-        if not self._splitter.plain_steps:  # Steps alone say nothing of what a newcomer adds.
+        if not self._splitter.plain_steps:  # Steps taken alone do not show what a newcomer adds.
             baseline.elapsed = Elapsed(self._steps, REAL.monotonic() - self._began_at, times.paused)
         if (summary := self._rounds.worker.summary) is not None:
             summary.speed_up = speed_up.in_words()

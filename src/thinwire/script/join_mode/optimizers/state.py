@@ -73,7 +73,7 @@ def training_in(optimizer: torch.optim.Optimizer) -> list[Tensor]:
 def with_position(
     state: dict[str, Any], data: MachineData, optimizer: int, steps: int, origin: str
 ) -> dict[str, Any]:
-    """Returns the state of the optimizer with this number, extended by where its script is."""
+    """Returns `state` with the script's position added. `optimizer` is the optimizer's number."""
     own: dict[str, Any] = {SCRIPT_STEPS_KEY: steps, RUN: origin, IN_DATA: [*data.saved_position()]}
     # `torch.distributed.checkpoint` would ask older files for every key of a new optimizer.
     if optimizer:
@@ -97,7 +97,7 @@ class StateInStore(StateKeeper):
     Attributes:
         most_advanced: the most advanced machine, as of the last round.
         is_alone: whether the last round ran without the store.
-        was_cut_off: whether a failure was the reason.
+        was_cut_off: whether the machine is alone because of a failure.
         phase: the run's current phase.
         next_phase: the phase to which other machines have moved on, as of the last round.
         origin: distinguishes this run's checkpoints from those of other runs; "" if unknown.
@@ -172,7 +172,7 @@ class StateInStore(StateKeeper):
                     p.grad.zero_()
 
     def _warn_of_other_start(self) -> None:
-        """Warns if the run's model replaces one that the script has meant to train."""
+        """Warns if the run's model replaces the weights that the script meant to start from."""
         rounds = self._rounds
         protocol = self._protocol
         script_steps = rounds.script_steps
@@ -232,7 +232,7 @@ class StateInStore(StateKeeper):
 
     @property
     def may_pause(self) -> bool:
-        """Whether these rounds can end amid the training, and begin again later."""
+        """Whether these rounds can end during training, and begin again later."""
         return self._protocol.may_pause
 
     def count_step(self) -> tuple[int, int]:
@@ -266,7 +266,7 @@ class StateInStore(StateKeeper):
     def _epoch_mark(self) -> list[int]:
         """Returns the value of `ScriptProgress.epoch` for this machine."""
         data = self._data
-        if self.in_block:  # Its ranks without inputs could not follow a closing round.
+        if self.in_block:  # Ranks without inputs could not take part in a closing round.
             return []
         mark = [self._epoch_began_at, self._rounds.runner.position]
         if data.activity.has_loader and data.shards_all_loaders:
@@ -276,7 +276,7 @@ class StateInStore(StateKeeper):
         return [*mark, self.steps_of_epoch] if is_known else []
 
     def steps_of_common_epoch(self, own: int) -> int:
-        # Whether it `has_epochs` is each machine's guess, and counts once a round has shared it.
+        # Each machine guesses `has_epochs`, and the guess counts only once a round has shared it.
         if not (self._shares_epochs and self.step_counter.speed and self._epoch_mark()):
             return 0
         return self._rounds.runner.position - self._epoch_began_at
@@ -287,7 +287,10 @@ class StateInStore(StateKeeper):
     # The end, and checkpoints.
 
     def keeps_model(self) -> bool:
-        """Also true if the script has saved the model, and another machine will do so later."""
+        """Returns whether a final round would overwrite weights that the script has chosen.
+
+        This includes a model that the script has saved, if another machine will save it later.
+        """
         saved = self._rounds.global_model_state.model.read and self._protocol.state.steps_differ
         return self._rounds.model_is_chosen or saved
 
@@ -311,7 +314,7 @@ class StateInStore(StateKeeper):
         )
 
     def began_to_train(self) -> bool:
-        """Returns whether the optimizer steps a tensor that it did not at earlier calls."""
+        """Returns whether the optimizer has begun to train a new tensor since the last call."""
         before = len(self._known)
         self._known.update(map(id, training_in(self._rounds.inner)))
         return len(self._known) > before
@@ -346,7 +349,7 @@ class StateInStore(StateKeeper):
         key = f"thinwire/replaced/{self.phase.optimizer}/{step}"
         size = worker.site.size
         if size > 1 and not all_agree(default_store(), key, size, True, LOCAL_RANKS_TIMEOUT):
-            self.replaced_at = inf  # So that it waits only once.
+            self.replaced_at = inf  # So that this rank waits for the others only once.
             return False
         if step <= self.phase.step or (self.most_advanced and step < self.most_advanced.step):
             rounds.revert_to_global_model()  # The run has passed this point of the script.
@@ -484,7 +487,10 @@ class StateInStore(StateKeeper):
         self._set_rates(most_advanced.rates)
 
     def _shrink_gradients(self) -> None:
-        """Gives a tiny part the noise of a usual one, since Adam would long remember its own."""
+        """Scales down the gradients of a tiny part of a batch to the noise level of a usual part.
+
+        Otherwise Adam's state would remember the larger noise for many steps.
+        """
         usual = 1 / len({*self._data.plans[-1].takers, self._data.machine})
         ratio = self._data.splitter.parts[-1].fraction / usual
         for p in params_of(self._rounds.inner) if ratio < 1 else ():
@@ -561,7 +567,7 @@ def _lie_between(own: Rates, earlier: Rates, later: Rates) -> bool:
 def _lacked_unless_behind(
     keeper: weakref.ref[StateInStore], lacks: Callable[[], tuple[int, int]]
 ) -> tuple[int, int]:
-    """Returns what the global model lacks, which is nothing if the script is behind the run."""
+    """Returns the global model's missing and total steps; zeros if the script is behind the run."""
     state = keeper()
     if state is not None and state.is_behind:
         return 0, 0

@@ -40,9 +40,9 @@ from thinwire.script.rounds import ScriptRounds
 from thinwire.trainers.follow import StepSkipper
 
 MAX_STEPS_WITHOUT_LEADER = 64
-"""If the optimizer that chooses the plans has paused for so many steps, another one chooses."""
+"""If the optimizer that chooses the plans pauses for this many steps, another one takes over."""
 MIN_SPEEDUP_TO_WARN = 1.25
-"""If the plan cannot change, a warning is logged from this speedup on."""
+"""If the plan cannot change, a warning is logged when a new plan would give this speedup."""
 
 
 def _store(plans: Sequence[Plan]) -> None:
@@ -121,7 +121,7 @@ class StepCounter:
         return self._split is not None and self._split.is_idle
 
     def lead(self, skipper: StepSkipper, last_step: float) -> None:
-        """Tells a trainer's skipper where the run is by its count, which ends at `last_step`."""
+        """Gives a trainer's skipper the step scale. The trainer's count ends at `last_step`."""
         self.last_step = int(last_step) if 0 < last_step < math.inf else 0
         skipper.follow(self.scale, math.ceil(2 / self.speed) if 0 < self.speed < 1 else 0)
 
@@ -148,13 +148,13 @@ class StepCounter:
             if latest is not None or not data.activity.counts.fetches:
                 self._advise_on_batch_size(latest, steps)
         if not self._steps[data.machine]:
-            return runner.until_meeting, 1  # It waits in that round until the run has ended.
+            return runner.until_meeting, 1  # The machine waits in that round until the run ends.
         step_weight = self._weights.next()
         self._counted_in_epoch += step_weight
         progress = step_weight if (self.scale or 1) > 1 else 1
         if self._run_step - self._rounds.script_steps > 2 * max(self._steps):
-            # It has fallen behind while it was slow. It reads the rest of its small shard at the
-            # speed that the newest plan has measured, and so catches up.
+            # This machine fell behind while it was slow. It reads the rest of its small shard at
+            # the speed that the newest plan has measured, and so catches up.
             newest = data.plans[-1].steps
             if newest != self._steps and newest[data.machine]:
                 step_weight = min(step_weight, math.ceil(max(newest) / newest[data.machine]))
@@ -174,12 +174,12 @@ class StepCounter:
             self._split.step_ends()
 
     def step_is_passed(self) -> None:
-        """Runs after a step that the script has only run through."""
+        """Runs after a step that the script has run through without training."""
         if self._split is not None:
             self._split.step_is_passed()
 
     def _tell_missing_steps(self) -> None:
-        """Tells the method how many times this run's steps one machine would take."""
+        """Tells the worker the ratio of a single machine's step count to this run's step count."""
         factor = batch_factor(self._data.work().samples, self._steps)
         self._rounds.worker.set_step_ratio(factor if self._is_shortened else 1.0)
 
@@ -235,7 +235,8 @@ class StepCounter:
             return
         coming = int(ended.role.prefetches_last_batch / self.speed)
         ahead = self._counted_in_epoch + coming - math.ceil(ended.batches_of_fastest() / batches)
-        # More than two steps apart, the epoch was resumed, or this optimizer has not had all of it.
+        # A gap of over two steps means that the epoch was resumed, or that this optimizer has
+        # trained on only a part of it.
         if abs(ahead) > 2 / self.speed:
             ahead = 0
         self._counted_in_epoch = max(0, ahead) - coming
@@ -277,8 +278,8 @@ class StepCounter:
     def _weight(self, samples: int) -> int:
         """Returns the weight of this machine's update, given its number of samples.
 
-        A slower machine's update is shorter, and also has fewer samples. With non-IID data, the
-        other machines would thus outweigh it twice. It then counts as if it had taken all steps.
+        A slower machine's update is shorter, and also has fewer samples. With non-IID data, both
+        would reduce its influence. In that case it is weighted as if it had taken all steps.
         """
         data = self._data
         worker = self._rounds.worker
@@ -339,7 +340,7 @@ class StepCounter:
             self._split.round_is_applied()
 
     def _review_ratio(self, before: Plan, assignment: Assignment) -> None:
-        """Remembers this machine's speed if a plan has proved wrong; warns if that must stay."""
+        """Caches this machine's speed if a plan has proved wrong; warns if it cannot change."""
         review = assignment.review
         plan = assignment.newest
         self._rounds_seen += 1

@@ -2,6 +2,6 @@
 
 kind.py         the interface
 local.py        local steps, with rounds
-synchronous.py  synchronous steps, which leave to local ones what they cannot serve
-questions.py    what ranks ask each other amid a step, where no exchange of gradients does
+synchronous.py  synchronous steps, which fall back to local steps where they are not supported
+questions.py    the values that ranks exchange during a step, apart from any gradient exchange
 """

@@ -13,18 +13,18 @@ from thinwire.trainers.follow import Skipper
 
 
 class Stepping(ABC):
-    """One way in which machines train together. Each is told what the script does."""
+    """A way for machines to train together, which is notified of the script's events."""
 
     @abstractmethod
     def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
-        """Takes an optimizer at its first step; returns False if it cannot train in this way."""
+        """Attaches to an optimizer at its first step. Returns False if that is not supported."""
 
     @abstractmethod
     def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
-        """Returns what tells a trainer how many steps to skip; `last` if that still holds."""
+        """Returns the `Skipper` for a trainer to catch up with, reusing `last` if still valid."""
 
     def scaler_scales(self, scaler: Any) -> None:  # noqa: B027
-        """Notes the scaler whose factor the next gradients have."""
+        """Records the gradient scaler that scales the next gradients."""
 
     def backward_begins(self) -> None:  # noqa: B027
         """Runs before each backward pass."""

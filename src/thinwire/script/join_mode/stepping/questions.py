@@ -1,7 +1,8 @@
-"""Lets a rank ask for the other parts of a step, where no exchange of gradients can do so.
+"""Lets a rank query values from the other parts of a step, where no gradient exchange does so.
 
-Under local steps a question costs a round trip that the step would not have, so only a script that
-decides by its training loss asks. Several ranks with synchronous steps also ask for divisors.
+With local steps, each query adds a round trip to the step, so it is made only for a script that
+makes decisions based on its training loss. With synchronous steps, a machine with several ranks
+also queries the divisors of the loss.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from thinwire.sync.group.stored_notes import NOTES, NoteFolder, Turn
 from thinwire.transport.listener.messages import Follow
 
 MIN_TIMEOUT = 30.0
-"""A rank waits so many seconds for a note, and twice the time since its previous part began."""
+"""A rank waits this many seconds for a note, plus twice the time since its previous part began."""
 DECIDES = (
     "the script decides by its training loss (%s), so the machines tell each other theirs in every "
     "step. That costs a round trip, which a decision by a validation score would not"
@@ -37,12 +38,12 @@ MISSED = (
 
 
 class RankQuestions:
-    """Opens and closes the splitter's `OtherParts`, unless a session with one rank does so.
+    """Opens and closes the splitter's `OtherParts`, unless a single-rank `SyncSession` does so.
 
     Args:
-        roster: this process's.
-        channel: to the launcher.
-        script_steps: returns those of the newest optimizer.
+        roster: the optimizers of this process.
+        channel: the channel to the launcher.
+        script_steps: returns the step count of the newest optimizer.
     """
 
     def __init__(

@@ -47,11 +47,11 @@ from thinwire.trainers.hooked import innermost
 
 
 class SynchronousStepping(Stepping):
-    """Starts this process's session, and tells its optimizers of the script's gradients.
+    """Starts this process's `SyncSession`, and passes the script's gradient events to optimizers.
 
     Args:
-        roster: this process's.
-        local: is told why an optimizer cannot take synchronous steps.
+        roster: the optimizers of this process.
+        local: the fallback, which is told why an optimizer cannot take synchronous steps.
     """
 
     def __init__(self, roster: OptimizerRoster, local: LocalStepping) -> None:
@@ -63,7 +63,7 @@ class SynchronousStepping(Stepping):
         self._session: SyncSession | None = None
         self._has_listener = has_listener()
         self._scaler: Callable[[], Any] = lambda: None
-        # Of the gradients of each new optimizer, after the last backward pass.
+        # The marks of each new optimizer's gradients, taken after the last backward pass.
         self._marks: WeakKeyDictionary[Optimizer, GradientMarks] = WeakKeyDictionary()
         # The count of backward passes after which all optimizers last had their mean gradient.
         self._averaged_at = -1
@@ -71,7 +71,7 @@ class SynchronousStepping(Stepping):
 
     @property
     def session(self) -> SyncSession | None:
-        """None until an optimizer has taken a synchronous step."""
+        """The session of this process, or None until an optimizer has taken a synchronous step."""
         return self._session
 
     def attach(self, optimizer: Optimizer, number: int, models: list[nn.Module]) -> bool:
@@ -136,7 +136,7 @@ class SynchronousStepping(Stepping):
 
     def gradients_are_needed(self, params: Sequence[Tensor]) -> None:
         data = self._data
-        # A loop may clip after each micro-batch, of which machines have unequally many.
+        # A loop may clip after each micro-batch, and their number differs between machines.
         if not (data.splits_steps and self._has_listener) or data.splitter.micro_batches_left:
             return
         follower = self._follower
@@ -152,11 +152,14 @@ class SynchronousStepping(Stepping):
                 steps.gradient_is_needed(optimizer)
 
     def scaler_has_unscaled(self, optimizer: Optimizer) -> None:
-        """Notes that, since a new optimizer may meet the other machines only at its step."""
+        """Records that an optimizer's gradients were unscaled.
+
+        This must be remembered, since a new optimizer may not meet other machines before its step.
+        """
         self._unscaled.add(innermost(optimizer))
 
     def scaler_has_stepped(self, optimizer: Optimizer) -> None:
-        """Runs after a scaler has stepped an optimizer, or has skipped that."""
+        """Runs after a scaler has stepped an optimizer, or has skipped the step."""
         if (steps := self._steps.get(innermost(optimizer))) is not None:
             steps.scaler_has_stepped(innermost(optimizer))
 
@@ -206,7 +209,11 @@ class SynchronousStepping(Stepping):
 
 
 def _why_run_is_local(optimizer: Optimizer, number: int) -> tuple[str, bool]:
-    """Returns why the run takes local steps, or ""; and whether only a state has its model."""
+    """Returns why the run takes local steps, or "", and whether a stored state must be loaded.
+
+    The flag is True if the run has no rounds yet, and its model exists only in a state that
+    synchronous steps have stored.
+    """
     drive = training_driver().drive
     if drive(has_rounds(number, len(params_of(optimizer)))):
         return why_command_is_local() or drive(read_why_local()) or HAS_ROUNDS, False

@@ -2,13 +2,13 @@
 
 Read session.py first.
 
-    support.py    whether a script can take them, and why not
+    support.py    whether a script can take synchronous steps, and if not, why
     gradients.py  when a step's gradient is complete
     drops.py      all machines drop a batch that one of them has skipped
-    schedules.py  takes back the step of a scheduler after such a batch
+    schedules.py  undoes a scheduler's step after a dropped batch
     saves.py      repairs the weights before the script saves them
-    replica.py    the weights and the optimizer state that machines give each other
-    evaluation.py shares out the batches of a trainer's evaluation
+    replica.py    the weights and the optimizer state that machines send to each other
+    evaluation.py distributes the batches of a trainer's evaluation over the machines
     session.py    one process's exchanges, for all its optimizers and ranks
     steps.py      the hooks of one optimizer
 """

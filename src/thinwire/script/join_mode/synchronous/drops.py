@@ -1,10 +1,10 @@
 """Lets all machines drop a batch that the script has skipped on one of them.
 
 Each frame names its batch, and an exchange of different batches is void. The machines at the
-furthest batch repeat it. The others take their steps up to that batch without any effect.
+furthest batch repeat the exchange. The others take their steps up to that batch without any effect.
 
-A machine that sees its script skip a batch says so at once, in a frame without a gradient. So the
-others do not wait for its next batch, of which there may be none.
+When a script skips a batch, its machine reports that at once, in a frame without a gradient. The
+other machines thus do not wait for its next batch, which may never come.
 
 A step that the others have taken cannot be dropped. A machine that has missed it gets their state.
 """
@@ -20,11 +20,14 @@ from thinwire.script.join_mode.synchronous.schedules import Schedules
 from thinwire.sync.reducer.frames import BatchLabel, Frames, furthest_batch
 
 MAX_DROPS = 256
-"""A machine gives up after so many in a row."""
+"""A machine stops dropping batches after this many consecutive drops."""
 MAX_ACCUMULATED_DROPS = 2
-"""The same for steps of several batches: loops that count those themselves never meet again."""
+"""Replaces `MAX_DROPS` for steps that accumulate several batches.
+
+Loops that count the accumulated batches themselves never reach the same batch again.
+"""
 MAX_NOTICES = 8
-"""A loop that leaves out batches before so many steps in a row no longer says so at once."""
+"""A loop that skips batches before this many steps in a row stops reporting skips at once."""
 DROPPED = (
     "the script has skipped a batch at step %d on machines %s only, so the others drop it, too "
     "(%d such batches so far). Their optimizers and schedulers take no step, but the script's own "
@@ -41,7 +44,10 @@ _NO_BATCH = BatchLabel()
 
 
 class BatchDrops:
-    """One rank's. Only a machine's first rank sees frames, and tells the others what it finds."""
+    """Decides which batches one rank drops.
+
+    Only a machine's first rank sees the frames, and it tells the other ranks what it finds.
+    """
 
     def __init__(self, data: MachineData, replica: ScriptReplica) -> None:
         self._data = data
@@ -56,11 +62,11 @@ class BatchDrops:
         self._notices = 0
         self._has_skipped = False
         self._logged = 0
-        # The batch and the steps of each optimizer at its last gradient.
+        # For each optimizer, the place of the batch and the step count at its last gradient.
         self._last_gradients: dict[int, tuple[tuple[int, ...], int]] = {}
 
     def _place(self, trained: Trained) -> tuple[int, ...]:
-        if self._data.has_trainer:  # It counts a step for each batch, also for a skipped one.
+        if self._data.has_trainer:  # A trainer counts a step for each batch, even a skipped one.
             return 0, trained.steps()
         return self._splitter.parts[-1].place
 
@@ -88,7 +94,7 @@ class BatchDrops:
         )
 
     def notice_of_skip(self, trained: Trained, place: tuple[int, ...]) -> BatchLabel | None:
-        """Returns the label that tells of a skipped batch; None if the next gradient's must."""
+        """Returns a label that reports a skipped batch; None to leave that to the next gradient."""
         self._has_skipped = True
         has_gradient = self._splitter.trained_batches > self._trained_batches
         is_known = place < self._furthest.place
@@ -109,18 +115,18 @@ class BatchDrops:
         return not self._data.has_trainer and () < place < self._furthest.place
 
     def follow(self, furthest: BatchLabel) -> None:
-        """Takes the result of a void exchange."""
+        """Records the furthest batch of any machine, after a void exchange."""
         self._furthest = furthest._replace(place=tuple(furthest.place))
 
     def drops(self, trained: Trained, label: BatchLabel) -> bool:
-        """Returns whether the step under way must have no effect, and prepares that."""
+        """Returns whether the current step must have no effect, and if so marks it as dropped."""
         if not (label.may_drop and label.place < self._furthest.place):
             self._furthest = _NO_BATCH
             return False
         self._drops += 1
         trained.is_dropped = True
         if _has_missed_step(label, self._furthest):
-            trained.is_counted = False  # So the next exchange shows it.
+            trained.is_counted = False  # The next exchange then shows the missed step.
             return True
         trained.is_counted = label.step < self._furthest.step
         if self._furthest.is_empty or not trained.is_counted:
@@ -132,12 +138,12 @@ class BatchDrops:
         self._schedules.restore_if_beyond(self._furthest.schedule)
 
     def step_is_averaged(self, is_together: bool) -> None:
-        """Takes an exchange that was not void."""
+        """Records a valid exchange, and whether all machines were at the same batch in it."""
         self._was_together = is_together
         self._drops = 0
 
     def furthest_in(self, frames: Frames, step: int) -> BatchLabel:
-        """Returns what `follow` takes, and warns if a machine loses a gradient."""
+        """Returns the label of the furthest batch, and warns if a machine loses a gradient."""
         headers = [*frames.headers.values()]
         furthest = furthest_batch(headers)
         if any(_has_missed_step(each.batch, furthest) for each in headers):
@@ -153,12 +159,12 @@ class BatchDrops:
 
 
 def _has_missed_step(label: BatchLabel, furthest: BatchLabel) -> bool:
-    """Returns whether the others have stepped with the gradient that a further pass has changed."""
+    """Returns whether other machines stepped with a gradient that a later pass has changed here."""
     return label.is_repeat and label.place < furthest.place and label.step < furthest.step
 
 
 def check_same_batch(frames: Frames) -> bool:
-    """Returns whether all machines are at one batch, and warns if their gradients have others."""
+    """Returns whether all machines are at the same batch; warns if they averaged different ones."""
     if frames.have_same_label:
         return True
     named = [header for header in frames.headers.values() if header.batch.place]

@@ -1,4 +1,4 @@
-"""Shares out the batches of one evaluation, a window at a time, where that saves time."""
+"""Distributes an evaluation's batches over the machines, a window at a time, if that is faster."""
 
 from __future__ import annotations
 
@@ -16,24 +16,24 @@ from thinwire.sync.reducer.checksums import checksum_of_tensors
 from thinwire.sync.shared_map import OtherTask, Task, own_items, swap_results
 
 WINDOW = 16
-"""So many batches are held at once. The machines wait for each other after each window."""
+"""The number of batches held at once. The machines wait for each other after each window."""
 MAX_RESULT_BYTES = 1 << 24
-"""Of one batch, since a window's results are held, too."""
+"""The maximum size of one batch's result, since all results of a window are held in memory."""
 SECONDS_PER_BYTE = 4e-9
-"""The host's, to write, encrypt and read a result."""
+"""The host's time to serialize, encrypt and deserialize one byte of a result."""
 MAX_COST = 0.5
-"""A result is sent if that takes at most this share of the time in which it is computed."""
+"""A result is sent only if sending takes at most this fraction of the time to compute it."""
 MIN_TIMEOUT = 2.0
 
 
 class SharedEvaluation:
-    """One machine's side.
+    """Computes this machine's share of an evaluation, and exchanges results with other machines.
 
     Args:
-        manager: this machine's.
-        name: is equal on machines that evaluate the same model.
-        tracker: is told of waits.
-        times: is told of the seconds that are saved.
+        manager: this machine's `Manager`, which exchanges the results.
+        name: identifies the evaluation. It is equal on machines that evaluate the same model.
+        tracker: the status tracker, which is notified while this machine waits for the others.
+        times: the step times, to which the seconds saved by sharing are added.
     """
 
     def __init__(
@@ -50,7 +50,12 @@ class SharedEvaluation:
         self._has_others = True
 
     def results(self, batches: Sequence[Any], compute: Callable[[Any], Any]) -> dict[int, Any]:
-        """Returns those of some of a window's batches, by index; `compute` gives one on the CPU."""
+        """Returns the results for some of a window's batches, keyed by batch index.
+
+        Args:
+            batches: the batches of the window.
+            compute: evaluates one batch, and returns its result on the CPU.
+        """
         if not self._has_others or self._manager.group is None:
             return {}
         self._windows += 1
@@ -91,7 +96,7 @@ class SharedEvaluation:
         return is_cheap and tensor_file.is_plain(result)
 
     def _swap(self, sent: dict[int, Any], batches: int) -> dict[int, Any]:
-        # To wait for longer would cost more than to compute the window.
+        # Waiting any longer would cost more than computing the whole window here.
         timeout = max(MIN_TIMEOUT, batches * self._seconds_of_batch) if self._sends else 0.0
         task = Task(f"{self._name}, window {self._windows}", batches)
         self._tracker.wait_begins()

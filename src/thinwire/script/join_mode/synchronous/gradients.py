@@ -1,11 +1,12 @@
 """Finds the moment at which a step's gradient is complete, before the script looks at it.
 
-    split micro-batches    after the backward pass of this machine's last one
+    split micro-batches    after the backward pass of this machine's last micro-batch
     any other loop         after as many backward passes as its earlier steps have had
     at the latest          before `clip_grad_*`, `unscale_` or the optimizer's step
 
-A guess that comes too early costs a second exchange, and no accuracy: the mean of a mean with
-further gradients is the whole mean. One that comes too late is seen in the gradients' values.
+A guess that is too early costs a second exchange, but no accuracy: adding further gradients to a
+mean and averaging again gives the full mean. A guess that is too late is detected from the values
+of the gradients.
 """
 
 from __future__ import annotations
@@ -20,14 +21,14 @@ from thinwire.base.private_apis.torch import norm_each, versions_of
 from thinwire.local_steps.worker.held import params_of
 
 MAX_PASSES_OF_BATCH = 32
-"""A script with more keeps its batches, so their ends say nothing."""
+"""A script with more backward passes per batch caches batches, so batch ends mark no steps."""
 
 
 class PassCounter:
     """Learns how many backward passes one optimizer's steps have.
 
     Args:
-        passes: those of the process so far.
+        passes: the number of backward passes that the process has run so far.
     """
 
     def __init__(self, passes: int) -> None:
@@ -35,12 +36,16 @@ class PassCounter:
         self._latest = 0
         self._at_step = passes
         self._at_exchange = -1
-        # Which of a batch's passes have completed a step, and which had the last exchange.
+        # The positions within a batch of the backward passes that have completed a step, and the
+        # position of the pass before the last exchange.
         self._completing: set[int] = set()
         self._in_batch = 0
 
     def step_ends(self) -> None:
-        """Notes a step after the last exchange. A single one of another length is an exception."""
+        """Records a step that ended at the last exchange.
+
+        The usual number of passes changes only after two consecutive steps with a new number.
+        """
         count = self._at_exchange - self._at_step
         if not self._usual or count == self._latest:
             self._usual = count
@@ -54,9 +59,9 @@ class PassCounter:
         return passes - max(self._at_step, self._at_exchange) == self._usual
 
     def may_complete(self, in_batch: int) -> bool:
-        """Returns False for a pass of a batch that has so far served another optimizer.
+        """Returns False if the `in_batch`-th pass of a batch has so far served another optimizer.
 
-        A skipped or failed pass shifts the count of `is_last`, and on one machine only.
+        A skipped or failed pass shifts the count that `is_last` uses, and on one machine only.
         """
         return in_batch in self._completing or not 0 < in_batch < MAX_PASSES_OF_BATCH
 
@@ -65,7 +70,7 @@ class PassCounter:
         return passes != self._at_exchange
 
     def exchange_begins(self, passes: int, in_batch: int = 0) -> None:
-        """Notes an exchange after so many passes of the process, and of the present batch."""
+        """Records an exchange after `passes` backward passes, `in_batch` of them for this batch."""
         self._at_exchange = passes
         self._in_batch = in_batch
 
@@ -74,8 +79,8 @@ class GradientMarks:
     """Notices if the script writes an optimizer's gradients, without waiting for a GPU.
 
     Args:
-        optimizer: has the gradients.
-        reads_values: whether to take their norms. Otherwise a write to `grad.data` goes unseen.
+        optimizer: the optimizer whose gradients are watched.
+        reads_values: whether to compare their norms. Otherwise a write to `grad.data` goes unseen.
     """
 
     def __init__(self, optimizer: Optimizer, reads_values: bool = True) -> None:
@@ -84,7 +89,7 @@ class GradientMarks:
         self._versions = [] if reads_values else _versions_in(optimizer)
 
     def have_changed(self, optimizer: Optimizer) -> bool:
-        """Returns whether the script has written the gradients since."""
+        """Returns whether the script has modified the gradients since the marks were taken."""
         if not self._reads_values:
             return self._versions != _versions_in(optimizer)
         pairs = zip(self._norms, _norms_of(optimizer) if self._norms else (), strict=False)

@@ -1,13 +1,13 @@
-"""The weights and the optimizer state of a script, as machines give them to each other.
+"""The weights and the optimizer state of a script, as machines send them to each other.
 
 The entries of a state, for the optimizer with the number 0:
 
     model/0/NAME      a tensor that has trained, or a buffer; for an export also a frozen one
-    export/0          what `thinwire export` needs beside those
+    export/0          the additional data that `thinwire export` needs
     state/0/7         the optimizer's state of its eighth tensor
-    optimizer/0       the rest of its `state_dict`
-    learned/0         its `Learned`: the rates, and what follows a metric
-    sizes/0           those of its `GradientCodec`
+    optimizer/0       the rest of the optimizer's `state_dict`
+    learned/0         its `Learned`: the learning rates, and state that depends on a metric
+    sizes/0           the `sizes` of its `GradientCodec`: each gradient element's recent magnitude
     scaler            the state of the script's `GradScaler`
 """
 
@@ -55,14 +55,14 @@ class Trained:
     """One optimizer of the script, and the models that it trains.
 
     Attributes:
-        steps: returns those that the script has taken with it.
-        add_steps: counts so many more.
-        first_step: those that it had when this process began.
-        is_unscaled: whether a scaler has already divided the gradient under way by its scale.
-        is_skipped: whether all machines skip the step under way.
-        is_dropped: whether that step has no effect, since another machine has skipped its batch.
-        place: that of the batch of its last gradient.
-        is_counted: False if that machine has taken no step for the batch.
+        steps: returns the number of steps that the script has taken with the optimizer.
+        add_steps: adds a number of steps to that count.
+        first_step: the optimizer's step count when it began to train in this process.
+        is_unscaled: whether a scaler has already unscaled the current gradient.
+        is_skipped: whether all machines skip the current step.
+        is_dropped: whether the current step has no effect, since another machine skipped its batch.
+        place: the epoch and the index of the batch that produced the last gradient.
+        is_counted: False if the machine that skipped the batch has counted no step for it.
     """
 
     def __init__(
@@ -91,16 +91,16 @@ class Trained:
 
     @property
     def models(self) -> list[nn.Module]:
-        """Those that still exist."""
+        """The optimizer's models that have not been garbage collected."""
         return [model for each in self._models if (model := each()) is not None]
 
     @property
     def is_released(self) -> bool:
-        """Whether a later optimizer has taken its place."""
+        """Whether a later optimizer has replaced this optimizer."""
         return not self._held
 
     def release(self) -> None:
-        """Keeps nothing alive any more."""
+        """Drops the strong references to the models, so that they can be freed."""
         self._held = []
         self._layers = []
         self.is_skipped = False
@@ -116,16 +116,16 @@ class Trained:
         return named
 
     def parameters(self) -> dict[str, Tensor]:
-        """Returns its models' parameters; a tied one has all its names."""
+        """Returns the models' parameters. A tied parameter appears under each of its names."""
         return self._named(lambda model: model.named_parameters(remove_duplicate=False))
 
     def buffers(self) -> dict[str, Tensor]:
-        """Returns the buffers that belong to its models' state."""
+        """Returns the models' persistent buffers."""
         return self._named(persistent_buffers)
 
     @property
     def has_statistics(self) -> bool:
-        """Whether its models have a normalization layer with running statistics."""
+        """Whether any of the models has a normalization layer with running statistics."""
         return bool(self._layers)
 
     def statistics(self) -> list[Tensor]:
@@ -138,13 +138,13 @@ class ScriptReplica:
 
     Args:
         data: the loaders and the plans of this process.
-        means: of the optimizers' gradients; only a machine's first rank has any.
+        means: the objects that average each optimizer's gradients; empty except on the first rank.
 
     Attributes:
-        trained: by the optimizer's number.
+        trained: the script's optimizers and their models, keyed by the optimizer's number.
         scaler: returns the script's `GradScaler`, if it has one.
-        step_costs, step_outlook: serve `costs` and `outlook`.
-        lacking: the steps that the script has run through beyond its state.
+        step_costs, step_outlook: the callbacks that implement `costs` and `outlook`.
+        lacking: the number of steps by which the received state lags the step to catch up to.
     """
 
     def __init__(self, data: MachineData, means: Means) -> None:
@@ -158,11 +158,11 @@ class ScriptReplica:
         self.lacking = 0
         self._has_trained: WeakIdKeyDictionary = WeakIdKeyDictionary()
         self._targets: Steps = {}
-        # It is written again after each stretch of idle steps, until a real one is taken.
+        # The received state. It is restored after each run of idle steps, until a step trains.
         self._state: TrainingState | None = None
 
     def add(self, trained: Trained) -> None:
-        """Takes a new optimizer."""
+        """Adds a new optimizer, and releases the optimizers that have ended."""
         for old in self.trained.values():
             if old.has_ended or old.optimizer() is None:
                 old.release()
@@ -172,14 +172,15 @@ class ScriptReplica:
         self._write_tensors([trained], with_weights=True)
 
     def note_trained(self, trained: Trained) -> None:
-        """Notes the tensors that train now, since a script may freeze them later."""
+        """Records the tensors that train now, since a script may freeze them later."""
         if (optimizer := trained.optimizer()) is not None:
             self._has_trained.update(dict.fromkeys(training_in(optimizer), True))
 
     def statistics(self, trained: Trained) -> list[Tensor]:
         """Returns the running statistics that an optimizer's exchange averages.
 
-        A generator's pass runs the discriminator, too, after that one's own exchange.
+        This includes the statistics of earlier optimizers that trained on the same batch. In a GAN,
+        the generator's pass also runs the discriminator, after the discriminator's own exchange.
         """
         if len(self.trained) == 1 and not trained.has_statistics:
             return []
@@ -187,7 +188,7 @@ class ScriptReplica:
         of_batch = (each for each in earlier if trained.place and each.place == trained.place)
         return list({id(t): t for each in (*of_batch, trained) for t in each.statistics()}.values())
 
-    # What the manager asks for.
+    # The `Replica` interface, which the manager calls.
 
     @property
     def steps(self) -> Steps:
@@ -270,7 +271,7 @@ class ScriptReplica:
         models = trained.models
         parameters = trained.parameters()
         chosen = self._weights(trained)
-        # An export of adapters needs no base, and a quantized one could not be exported.
+        # An export of adapters needs no base model, and a quantized base could not be exported.
         if with_frozen and not any(hasattr(model, "peft_config") for model in models):
             plain = (n for n, p in parameters.items() if type(p) is nn.Parameter and not p.is_meta)
             chosen = {name: parameters[name] for name in plain}
@@ -289,19 +290,19 @@ class ScriptReplica:
     # A state from another machine.
 
     def catch_up(self, catch_up: CatchUp) -> None:
-        """Takes a state's weights at once, since the script may evaluate or save on its way."""
+        """Loads a state's weights at once, since the script may evaluate or save while behind."""
         self._targets = catch_up.steps
         if catch_up.state is not None:
             self._state = catch_up.state
             if (scaler := self.scaler()) is not None:
-                # Steps without training never overflow, so they would raise its scale without end.
+                # Steps without training never overflow, so the scale would grow without limit.
                 self._state.entries.setdefault("scaler", scaler.state_dict())
             self._write_tensors(self.trained.values(), with_weights=True)
         reached = self._targets if self._state is None else self._state.steps
         self.lacking = sum(self._targets.values()) - sum(reached.values())
 
     def count_missed(self, targets: Steps, missed: int) -> None:
-        """Counts as taken up to so many steps that the script has left out."""
+        """Counts up to `missed` steps that the script has left out as taken, up to `targets`."""
         for number, each in self.trained.items():
             steps = max(0, min(missed, targets.get(number, 0) - each.steps()))
             each.add_steps(steps)
@@ -359,7 +360,7 @@ class ScriptReplica:
                     p.grad.mul_(scaler.get_scale() / before)
 
     def training_continues(self) -> None:
-        """Frees the state that was received."""
+        """Frees the received state, once the script trains again."""
         self.lacking = 0
         self._state = None
 

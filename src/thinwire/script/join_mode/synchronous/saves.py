@@ -1,6 +1,6 @@
 """Makes the machines' weights equal where the script saves them: at a `state_dict()` or a pickle.
 
-Machines whose bits have never differed need no such repair, and their models get no hook.
+If the machines' weights have always been bit-identical, no repair is needed, and no hook is added.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from thinwire.sync.stepper.stepper import Stepper
 
 
 class SaveRepairs:
-    """Follows the models of one optimizer, on a machine's first rank."""
+    """Repairs one optimizer's models before they are saved. It runs on a machine's first rank."""
 
     def __init__(self, trained: Trained, stepper: Stepper) -> None:
         self._trained = trained
@@ -30,14 +30,14 @@ class SaveRepairs:
         self._process = os.getpid()
 
     def step_ends(self) -> None:
-        """Runs after each step in a group."""
+        """Runs after each step that was taken together with other machines."""
         if self._stepper.manager.repairs.have_differed(self._trained.number):
             for model in () if self._stepped_at else self._trained.models:
                 after_state_dict(model, _SaveHook(self))
             self._stepped_at = current_place()
 
     def model_is_saved(self) -> None:
-        """Runs when the script reads the model's state, before it can have copied that."""
+        """Runs when the script reads the model's state, before the script can copy it."""
         if current_thread() is not main_thread() or os.getpid() != self._process or is_capturing():
             return
         loops = loops_at(self._stepped_at)
@@ -48,7 +48,10 @@ class SaveRepairs:
 
 
 def _place_in_script() -> str:
-    """Names the script's running lines, since at another save the model may hold an average."""
+    """Returns a checksum of the line numbers that the script is executing.
+
+    It tells saves apart, since at another save the model may hold averaged weights.
+    """
     lines = []
     frame = inspect.currentframe()
     while frame is not None:

@@ -1,4 +1,4 @@
-"""Takes back what a script's schedulers do after a step that the other machines have not taken."""
+"""Undoes the schedulers' updates after a step that the other machines have not taken."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from thinwire.trainers.hooked import innermost
 
 
 class Schedules:
-    """Those of a replica's optimizers. They are searched only once a batch is skipped.
+    """The schedulers of a replica's optimizers. The search for them waits until a batch is skipped.
 
     Args:
-        replica: has the optimizers.
+        replica: the replica that holds the optimizers.
         made_after: see `objects_of`.
     """
 
@@ -40,17 +40,17 @@ class Schedules:
         return list(self._found)
 
     def steps(self) -> int:
-        """Returns a number that grows with each step of any of them."""
+        """Returns the sum of the schedulers' step counts."""
         return sum(int(getattr(each, "last_epoch", 0)) for each in self._schedulers())
 
     def save(self) -> None:
-        """Notes their state, unless an earlier one is noted."""
+        """Saves the schedulers' state, unless an earlier state is already saved."""
         for each in () if self._saved else self._schedulers():
             rates = [float(group["lr"]) for group in each.optimizer.param_groups]
             self._saved.append((each, copy(vars(each)), rates))
 
     def restore_if_beyond(self, steps: int) -> None:
-        """Returns to the noted state if they have more `steps` than these, and forgets it."""
+        """Restores the saved state if the schedulers are past `steps`; always discards it."""
         if self._saved and self.steps() > steps:
             for each, state, rates in self._saved:
                 vars(each).update(state)

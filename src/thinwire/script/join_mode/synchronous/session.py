@@ -85,8 +85,10 @@ from thinwire.sync.stepper.summary import Advice
 MAX_WHOLE_STEPS = 64
 MIN_WHOLE_STEPS = 12
 MAX_WHOLE_SECONDS = 30.0
-"""So many whole steps in a row are no longer those that a loader has read ahead. If they take so
-many seconds, the smaller number suffices."""
+"""The limits on consecutive unsplit steps, beyond which a loader's prefetching is not the cause.
+
+The limit is `MAX_WHOLE_STEPS`, or `MIN_WHOLE_STEPS` if the steps take over `MAX_WHOLE_SECONDS`.
+"""
 ADVICE = Advice(for_other_data=f"Copy the same data to all machines. {SEED_HINT}")
 CHANGED_BEFORE_MEAN = (
     "at step %d the script has changed its gradients before the machines had averaged them, so "
@@ -107,7 +109,7 @@ LOST_STEPS = (
 
 
 class _Broadcast(NamedTuple):
-    """What a machine's first rank tells the others after a call of the stepper.
+    """The message from a machine's first rank to its other ranks, after a call of the stepper.
 
     Args:
         plans: the run's latest plans, as `stored_plans` gives them; None if they have not changed.
@@ -115,7 +117,7 @@ class _Broadcast(NamedTuple):
         is_needed: whether the machine must meet the others in the next step.
         why_local: see `Manager`.
         repaired: the optimizers whose weights the first rank has replaced.
-        result: the value of that call.
+        result: the return value of the call.
     """
 
     plans: list[Any] | None
@@ -127,17 +129,18 @@ class _Broadcast(NamedTuple):
 
 
 class _Exchanged(NamedTuple):
-    """What all ranks need of an exchange.
+    """The outcome of an exchange, which all ranks need.
 
     Args:
         missing: the indices of the tensors without a gradient.
         rates: the step's learning rates.
-        has_statistics: whether the first rank has got new running statistics.
+        has_statistics: whether the first rank has received new running statistics.
         is_skipped: whether the gradient of some machine is not finite.
         is_together: whether all machines are at the same batch.
-        terms_differ: whether their losses have unequally many terms, and were not weighted for it.
-        furthest: a `BatchLabel` if the exchange was void; else empty.
-        missed: the steps of the others that this machine has left out.
+        terms_differ: whether the machines' losses have different numbers of terms, and were not
+            weighted accordingly.
+        furthest: the `BatchLabel` of the furthest batch if the exchange was void; otherwise empty.
+        missed: the number of steps that the other machines have taken, and this machine has not.
     """
 
     missing: Sequence[int] = ()
@@ -151,11 +154,11 @@ class _Exchanged(NamedTuple):
 
 
 class SyncSession:
-    """Makes the gradients of this process's optimizers the mean of all machines.
+    """Replaces the gradients of this process's optimizers with their mean over all machines.
 
     Args:
         data: the loaders and the plans of this process.
-        channel: to the launcher.
+        channel: the channel to the launcher.
         tracker: keeps the status for the launcher.
         optimizer: the first optimizer that takes a step.
         why_local: why the session only loads a stored state, and local steps follow; else "".
@@ -210,7 +213,7 @@ class SyncSession:
         self._is_needed = True
         self._missed_steps = 0
 
-        # What the dealer, the splitter and the log have last been given.
+        # The values that were last passed to the dealer, the splitter and the log.
         self._plans: tuple[Plan, ...] = ()
         self._plans_of_dealer: list[Plan] = []
         self._differences: tuple[float, bool] | None = None
@@ -251,7 +254,7 @@ class SyncSession:
         return stepper
 
     def add(self, trained: Trained) -> None:
-        """Takes an optimizer at its first step."""
+        """Adds an optimizer at its first step."""
         if self._size > 1 and self.in_group:
             self._on_first_rank(lambda _: None)  # A repair must reach models that may now be freed.
         self.replica.add(trained)
@@ -265,7 +268,7 @@ class SyncSession:
     # Before an exchange.
 
     def meet(self, trained: Trained) -> None:
-        """Finds the machines with which the step under way is taken, or how far the run is."""
+        """Finds the machines that share the current step, or the step to catch up to."""
         while not (self._is_met or self.replica.steps_behind(trained)):
             self.replica.restore()
             if not (self._is_needed or self._has_lost_group() or self._is_wanted_by_all_ranks()):
@@ -274,13 +277,13 @@ class SyncSession:
         self._data.dealer.skims = self.replica.steps_behind(trained) > MAX_READ_AHEAD
 
     def _has_lost_group(self) -> bool:
-        """Returns whether a single rank has lost the others since its last exchange."""
+        """Returns whether a single-rank machine has lost its group since its last exchange."""
         if self._stepper is None or self._size > 1 or not self.in_group:
             return False
         return self._stepper.manager.member.group is None and not self.why_local
 
     def _is_wanted_by_all_ranks(self) -> bool:
-        """Returns whether a machine that trains alone must meet others that have come."""
+        """Returns whether a machine that trains alone must meet machines that have arrived."""
         if self.in_group or self.why_local:
             return False
         if not is_wanted(self._channel.view()) or self._channel.is_stopping():
@@ -291,7 +294,7 @@ class SyncSession:
         return all_agree(default_store(), key, self._size, True, RANKS_TIMEOUT)
 
     def _meet_once(self) -> bool:
-        """Returns whether the machine has got a state, or steps to catch up with."""
+        """Meets the other machines. Returns whether there is a state or steps to catch up on."""
         self.replica.can_skip = self._data.splitter.can_skip
         found: list[CatchUp] = []
 
@@ -307,7 +310,7 @@ class SyncSession:
         if result is None:
             return False
         steps, steps_of_state = result
-        # Its script has had the batches of those steps, so it must not run through further ones.
+        # The script has already consumed the missed steps' batches, so it must not consume more.
         self.replica.count_missed(steps_in(steps), self._missed_steps)
         self._missed_steps = 0
         state = None
@@ -319,18 +322,18 @@ class SyncSession:
             # A member that returns at the same step has had nearly the same weights.
             self._has_gradient = self.has_trained and steps_in(steps) == self.replica.steps
         if steps_in(steps) != self.replica.steps:
-            # It may have stood by for being slow, and is timed anew.
+            # The machine may have been on standby for being slow, so its steps are timed again.
             self.forget_times()
             self._data.splitter.whole_steps.end()
         self.replica.catch_up(CatchUp(steps_in(steps), state))
         return True
 
     def forget_times(self) -> None:
-        """Times this machine's steps anew."""
+        """Discards this machine's step times, so that they are measured again."""
         self._times.forget()
 
     def _on_first_rank(self, call: Callable[..., Any], *arguments: Any) -> Any:
-        """Calls a function with the stepper and some arguments, and lets all ranks follow."""
+        """Runs `call(stepper, *arguments)` on the first rank; all ranks apply the outcome."""
         if self._size == 1:
             told = self._call_stepper(call, arguments)
         else:
@@ -373,7 +376,7 @@ class SyncSession:
             entries[name] = broadcast_value(entries.get(name), self._device)
         return entries
 
-    # Amid a step.
+    # During a step.
 
     def _swap_notes(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
         assert self._stepper is not None
@@ -385,7 +388,7 @@ class SyncSession:
             return self._notes.swap(step, topic, numbers, manager.all_gather)
 
     def last_pass_begins(self, trained: Trained) -> None:
-        """Lets a backward pass send its buckets, since it should complete a step's gradient."""
+        """Lets a backward pass that should complete a step send its gradient buckets as it runs."""
         mean = self._means.by_number.get(trained.number)
         # Among several ranks, a gradient is complete only when DDP has averaged it.
         if self._stepper is None or self._size > 1 or mean is None or len(mean.buckets) < 2:
@@ -414,7 +417,7 @@ class SyncSession:
 
         Args:
             trained: the optimizer, which has this machine's part of a step's gradient.
-            marks: of that gradient after the last backward pass; None if that has just ended.
+            marks: the gradient's marks after the last backward pass; None if that pass just ended.
         """
         optimizer = trained.optimizer()
         assert optimizer is not None
@@ -494,7 +497,7 @@ class SyncSession:
                 break
 
     def _batch_ends(self, skipped: tuple[int, ...]) -> None:
-        """Runs when the script is done with a batch; gets its place if it has not trained on it."""
+        """Runs when a batch ends. `skipped` is its place if it was not trained on, else empty."""
         self._drops.batch_ends()
         # Ranks might not all have skipped it, and a trainer reads batches ahead.
         if not (skipped and self.in_group) or self._size > 1 or self._data.has_trainer:
@@ -520,11 +523,11 @@ class SyncSession:
             self._tell_splitter()
 
     def _tell_splitter(self) -> None:
-        """Tells the splitter with whom the next step is taken."""
+        """Tells the splitter which machines take part in the next step."""
         splitter = self._data.splitter
         if self.why_local:
             splitter.others.close()
-        elif self._size == 1:  # Several ranks ask each by itself: see stepping/questions.py.
+        elif self._size == 1:  # With several ranks, each one asks: see stepping/questions.py.
             assert self._stepper is not None
             group = self._stepper.manager.member.group
             members = (group.view.group, group.view.number, *group.members) if group else ()
@@ -534,12 +537,12 @@ class SyncSession:
         """Returns the parts since the last exchange, the newest first."""
         splitter = self._data.splitter
         passes = self._data.activity.counts.backward - self._backward_passes
-        # A script that resumes has skipped some parts, and a second optimizer has no new one.
+        # A resumed script has skipped some parts, and a second optimizer gets no new part.
         count = max(1, min(splitter.count - self._seen_parts, passes))
         return list(islice(reversed(splitter.parts), count))
 
     def _take_part(self) -> _StepTotal:
-        """Returns what this machine has computed since the last exchange."""
+        """Returns the total of the parts that this machine has computed since the last exchange."""
         splitter = self._data.splitter
         counts = self._data.activity.counts
         has_new_passes = counts.backward > self._backward_passes
@@ -580,7 +583,7 @@ class SyncSession:
             log_warning("partial-gradient", CHANGED_BEFORE_MEAN, trained.steps() + 1)
 
     def _exchange(self, trained: Trained, optimizer: Optimizer, gradient: Gradient) -> bool:
-        """Gives all ranks the mean; returns whether the exchange was void."""
+        """Gives all ranks the mean gradient. Returns whether the exchange was void."""
         result = self._on_first_rank(self._reduce, trained, gradient)
         if not self.in_group and self._stepper is not None:
             self._stepper.trains_alone()
@@ -606,7 +609,7 @@ class SyncSession:
         return False
 
     def _reduce(self, stepper: Stepper, trained: Trained, gradient: Gradient) -> _Exchanged | None:
-        """Gives the first rank the mean; returns None if the other machines are gone."""
+        """Gives the first rank the mean gradient. Returns None if the other machines are gone."""
         if stepper.has_check(trained.number):
             gradient = gradient._replace(data=self._checksum_of_data())
         if not self._means.is_current(trained.number, gradient.params):
@@ -644,7 +647,7 @@ class SyncSession:
             LOG.info("%s", text)
 
     def _count_whole_steps(self, frames: Frames) -> None:
-        """Warns once all machines have long computed whole steps."""
+        """Counts consecutive steps that no machine has split, and warns if there are too many."""
         if not all(info.is_whole for info in frames.infos.values()):
             self._whole_steps = 0
             return
@@ -663,7 +666,7 @@ class SyncSession:
             return 0
         return crc32(repr((position.size, position.classes, position.head_checksum)).encode())
 
-    # What the stepper and the replica ask for.
+    # Callbacks for the stepper and the replica.
 
     def workload(self) -> Workload:
         return self._data.work()
@@ -692,7 +695,7 @@ class SyncSession:
         return self._stepper.last_exchanges if self._stepper else []
 
     def _trained_tensors(self) -> list[Tensor]:
-        """Returns the tensors of each exchange of a step; before the first, of all optimizers."""
+        """Returns the tensors that a step exchanges; before any exchange, all trained tensors."""
         every = self.replica.trained
         for numbers in (self._last_exchanges, every):
             optimizers = (every[number].optimizer() for number in numbers)
@@ -703,7 +706,7 @@ class SyncSession:
     def _entries(self) -> int:
         """Returns the number of elements in all gradients of a step."""
         means = [self._means.by_number.get(number) for number in self._last_exchanges]
-        if means and all(means):  # They have counted their tensors.
+        if means and all(means):  # The means have already counted their elements.
             return sum(sum(mean.entries) for mean in means if mean)
         return BLOCK * max(1, sum(blocks_of(p.numel()) for p in self._trained_tensors()))
 
@@ -731,7 +734,7 @@ class SyncSession:
     # Between two steps.
 
     def step_ends(self, trained: Trained) -> None:
-        """Runs after each step that trains, also one that is skipped."""
+        """Runs after each training step, even if the step was skipped."""
         if self._stepper is None:
             return
         may_wait = self.in_group and not is_capturing()
@@ -743,7 +746,7 @@ class SyncSession:
 
     @property
     def can_share_evaluation(self) -> bool:
-        """Whether the script has the model of other machines, which are at the same step."""
+        """Whether this machine has the same model, at the same step, as the other machines."""
         if self._stepper is None or self._size > 1:
             return False
         manager = self._stepper.manager
@@ -752,7 +755,7 @@ class SyncSession:
         return not any(map(self.replica.steps_behind, self.replica.trained.values()))
 
     def shared_evaluation(self, name: str) -> SharedEvaluation:
-        """Returns what shares out the evaluation that all machines give this name."""
+        """Returns a `SharedEvaluation`. All machines must pass the same `name`."""
         assert self._stepper is not None
         return SharedEvaluation(self._stepper.manager, name, self._tracker, self._times)
 
@@ -765,7 +768,7 @@ class SyncSession:
     # The end.
 
     def training_ends(self) -> None:
-        """Stores the trained model, if this machine leads, and logs what the steps have gained."""
+        """Stores the trained model if this machine is the leader, and logs the run's speedup."""
         if self._stepper is None or self.why_local:
             return
         is_complete = not (has_failed() or self._channel.was_signalled())
@@ -795,8 +798,8 @@ class _StepTotal(NamedTuple):
 
     Args:
         fraction, weight: see `StepPart`.
-        dealt_by: the plan that has dealt the last part; None if none has.
-        plan: the number of the run's plan that holds for them.
+        dealt_by: the plan that assigned the last part; None if no plan did.
+        plan: the number of the run's plan that applies to these parts.
         has_evaluated: whether the script has evaluated since the last exchange.
     """
 
@@ -819,7 +822,7 @@ def _rates_of(optimizer: Optimizer) -> list[float | None]:
 
 
 def _rates_of_step(frames: Frames) -> Sequence[float | None]:
-    """Returns the rates of the first machine that has had a share, and so is no newcomer."""
+    """Returns the learning rates of the first machine that had a share, and so is no newcomer."""
     infos = [*frames.infos.values()]
     return ([info for info in infos if info.divisor] or infos)[0].rates
 

@@ -24,11 +24,11 @@ from thinwire.sync.common.skips import without_effect
 from thinwire.sync.reducer.checksums import are_finite
 
 FIRST_STEPS = 4
-"""The usual number of backward passes in a step is not certain before so many steps."""
+"""The number of steps after which the usual number of backward passes per step is known."""
 
 
 class SynchronousSteps(CountedSteps, Synchronous):
-    """An optimizer whose gradients are the mean of all machines that are there."""
+    """Follows an optimizer whose gradients are averaged over all machines that are present."""
 
     _is_in_closure = False
     _is_skipping = False
@@ -45,12 +45,12 @@ class SynchronousSteps(CountedSteps, Synchronous):
         """Adds the optimizer to the session, and meets the other machines.
 
         Args:
-            optimizer: is about to take its first step.
-            session: this process's.
-            models: that the optimizer trains.
-            passes: the backward passes of the process when the optimizer was made.
-            marks: of its gradients after the last pass.
-            is_unscaled: whether a scaler has divided them by its scale since.
+            optimizer: the optimizer, which is about to take its first step.
+            session: the `SyncSession` of this process.
+            models: the models that the optimizer trains.
+            passes: the process's count of backward passes when the optimizer was created.
+            marks: the marks of the optimizer's gradients after the last backward pass.
+            is_unscaled: whether a scaler has unscaled the gradients since that pass.
         """
         self._session = session
         self._counter = PassCounter(passes)
@@ -88,7 +88,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
     def step_begins(self, optimizer: Optimizer) -> None:
         if not (self._is_new_step(optimizer) and self.why_local):
             return
-        # Rounds would take the hooks that skip this step.
+        # Switching to rounds now would remove the hooks that must skip this step.
         if not (self.steps_behind or self._trained.is_skipped or self._trained.is_dropped):
             self._look_at_tensors(optimizer)
             self._follower.turn_to_rounds(optimizer)
@@ -125,7 +125,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
 
     def gradient_is_needed(self, optimizer: Optimizer) -> None:
         """Runs before the script clips or unscales its gradients."""
-        # The gradient may be for a later optimizer, while no other machine sends this one's.
+        # The gradient may be for a later optimizer, while no other machine sends this optimizer's.
         if not self._session.replica.is_before_later_steps(self._trained):
             self._average(optimizer)
 
@@ -195,7 +195,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
         return self._trained.is_skipped or not are_finite(grads)
 
     def scaler_has_stepped(self, optimizer: Optimizer) -> None:
-        """Counts a step that a scaler has skipped, so that it ends where the others' does."""
+        """Counts a step that a scaler has skipped, so it ends where it does on other machines."""
         self._after_step(optimizer)
 
     def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
@@ -225,7 +225,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
             self._session.replica.idle_step_ends(self._trained)
 
     def steps_to_skip(self, most: float) -> int:
-        """Returns how many steps a trainer is to skip, up to a limit, and counts them."""
+        """Returns how many steps a trainer must skip, up to `most`, and counts them as taken."""
         skipped = int(min(most, self.steps_behind))
         self.steps += skipped
         self._data.dealer.skims = False
@@ -239,7 +239,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
     def end(self) -> None:
         self._during_step.close()
         self._trained.has_ended = True
-        if self._data.has_trainer:  # Any other script may only have made a new optimizer.
+        if self._data.has_trainer:  # A script without a trainer may just have a new optimizer.
             self._session.training_ends()
         super().end()
 
@@ -248,8 +248,9 @@ class CatchUpSkipper:
     """Tells a trainer how many steps to skip, up to the end of its present epoch.
 
     Args:
-        steps: of the trainer's optimizer.
-        steps_of_epoch: infinite if its data has no length, or if it can pass over whole epochs.
+        steps: the `SynchronousSteps` of the trainer's optimizer.
+        steps_of_epoch: the number of steps per epoch; infinite if the trainer's data has no length,
+            or if the trainer can skip whole epochs.
     """
 
     def __init__(self, steps: SynchronousSteps, steps_of_epoch: float) -> None:
@@ -257,7 +258,7 @@ class CatchUpSkipper:
         self._steps_of_epoch = steps_of_epoch
 
     def behind(self, step: int, total: float) -> int:
-        """Returns the steps that a trainer must skip, given its count and the one of its end."""
+        """Returns how many steps a trainer must skip, given its current and its final step."""
         left = -step % self._steps_of_epoch if self._steps_of_epoch < math.inf else math.inf
         return self.steps.steps_to_skip(max(0, min(left, total - step)))
 

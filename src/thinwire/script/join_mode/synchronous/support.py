@@ -1,4 +1,4 @@
-"""Says why a machine cannot take synchronous steps."""
+"""Checks whether a machine can take synchronous steps, and explains why if it cannot."""
 
 from __future__ import annotations
 
@@ -24,17 +24,17 @@ COARSE_BITS = 2
 
 
 def asked_for() -> str:
-    """Returns the value of `--sync`; "" without one."""
+    """Returns the value of `--sync`, or "" if the option was not given."""
     return str(command_options()["join"].get("sync") or "")
 
 
 def setting(name: str) -> object:
-    """Returns the value of `--set` with this name; None without one."""
+    """Returns the value of `--set` with this name, or None if it was not given."""
     return command_options().get("settings", {}).get(name)
 
 
 def warn_of_unused_settings() -> None:
-    """Names each `--set` that has no meaning for synchronous steps."""
+    """Warns of each `--set` option that has no effect on synchronous steps."""
     for name in SETTINGS:
         if name not in ("outer_on", "buffers") and setting(name) is not None:
             warn_once(
@@ -55,7 +55,7 @@ def why_command_is_local() -> str:
 
 
 def has_listener() -> bool:
-    """Returns whether the machines meet at a port."""
+    """Returns whether the machines meet at a listener's port, and not in a bucket or a folder."""
     return str(command_options()["join"]["where"]).startswith(SCHEME)
 
 
@@ -88,7 +88,7 @@ def _trained(params: Sequence[Tensor]) -> list[Tensor]:
 
 
 def differences_to_one_machine(bits: float, has_batch_norm: bool) -> str:
-    """Returns what the log says of the model of synchronous steps."""
+    """Returns the log message on how the trained model differs from a single machine's model."""
     rounding = "the rounding of the gradients"
     if bits <= COARSE_BITS:
         rounding = f"gradients of only {format_width(bits)}, which can move its weights far"
