@@ -21,8 +21,8 @@ class MachineBoard(Noticeboard):
     """The board of a machine's first rank.
 
     Args:
-        identity: that machine's.
-        channel: to its launcher, which knows the incarnations of the others.
+        identity: the machine's identity in the run.
+        channel: the channel to the machine's launcher, which knows the incarnations of the others.
     """
 
     noun = "machine"
@@ -37,7 +37,7 @@ class MachineBoard(Noticeboard):
 
     @cached_property
     def _driver(self) -> Driver:
-        return open_driver(timeout=0.0)  # No check is worth a wait for a store that is away.
+        return open_driver(timeout=0.0)  # No check is worth waiting for an unreachable store.
 
     def post(self, topic: str, text: str) -> None:
         data = f"{self._incarnation} {text}".encode()

@@ -1,4 +1,4 @@
-"""Gives all ranks of a machine a value of its first one."""
+"""Broadcasts values from a machine's first rank to its other ranks."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from thinwire.base.private_apis.torch import copy_each
 
 
 def broadcast_value(value: Any, device: torch.device) -> Any:
-    """Returns the first rank's plain data and tensors, on the host."""
+    """Returns rank 0's value, made of plain data and tensors; other ranks get it on the host."""
     file = io.BytesIO()
     tensor_file.save(value, file)
     size = torch.tensor([file.tell()], device=device)
@@ -29,7 +29,7 @@ def broadcast_value(value: Any, device: torch.device) -> Any:
 
 
 def broadcast_tensors(tensors: Iterable[Tensor], device: torch.device) -> None:
-    """Overwrites tensors by the first rank's, through a few megabytes of the group's device."""
+    """Broadcasts tensors from rank 0 in place, in chunks of a few megabytes on `device`."""
     for pieces in _chunks(tensors):
         flat = torch.cat([piece.reshape(-1).to(device) for piece in pieces])
         dist.broadcast(flat, 0)
@@ -41,7 +41,7 @@ def broadcast_tensors(tensors: Iterable[Tensor], device: torch.device) -> None:
 def _chunks(tensors: Iterable[Tensor]) -> Iterator[list[Tensor]]:
     chunk: list[Tensor] = []
     entries = 0
-    # `data`, since a later backward pass may have saved a tensor.
+    # Write through `data`, since autograd may have saved a tensor for a later backward pass.
     for piece in (piece for tensor in tensors for piece in piecewise.pieces(tensor.data)):
         if chunk and (entries + piece.numel() > piecewise.ENTRIES or piece.dtype != chunk[0].dtype):
             yield chunk

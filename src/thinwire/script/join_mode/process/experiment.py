@@ -13,7 +13,7 @@ POLL_INTERVAL = 0.05
 def confirm_run(script_steps: int) -> None:
     """Returns if the script belongs to this run; otherwise its launcher ends this process."""
     channel = launcher_channel()
-    # The other ranks wait for the first one before they train.
+    # The other ranks wait for rank 0 before they train.
     if channel is None or own_ranks()[0] or channel.has(FIRST_STEP):
         return
     channel.mark(FIRST_STEP, str(script_steps))

@@ -1,11 +1,12 @@
-"""Starts the command again with shards, if split steps turn out not to work.
+"""Restarts the command with sharded data, if split steps turn out not to work.
 
 Some reasons against splitting show only in the first passes, when the script has long computed its
 schedule from `len(loader)`. Shards would change that length. But nothing has trained yet, so the
 launcher can start the command again.
 
-The run's first plan is the decision. A machine stores one with shares at its first step, or one
-without when it finds such a reason. Only one can be created, and all machines follow it.
+The run's first plan records the decision. A machine stores a plan that splits steps at its first
+step, or a plan that does not when it finds such a reason. Only one first plan can be created, and
+all machines follow it.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from thinwire.script.join_mode.process.machine import initial_plans
 from thinwire.script.join_mode.process.store import own_training, training_driver
 
 RESTART_TIMEOUT = 60.0
-"""Seconds in which the launcher ends this process."""
+"""How many seconds to wait for the launcher to end this process."""
 
 
 def _can_restart() -> bool:
@@ -32,7 +33,7 @@ def _can_restart() -> bool:
 
 
 def fall_back(data: MachineData, why: str) -> None:
-    """Has the command start again with shards; returns only if it is too late for that."""
+    """Restarts the command with sharded data; returns only if it is too late for that."""
     if not _can_restart():
         return
     choice = initial_plans(data, data.first_shapes, Cut("batch", why=why))
@@ -41,7 +42,7 @@ def fall_back(data: MachineData, why: str) -> None:
 
 
 def confirm_split(data: MachineData) -> None:
-    """Makes split steps the run's choice, unless this machine or another has found a reason."""
+    """Commits the run to split steps, unless any machine has found a reason against them."""
     splitter = data.splitter
     if splitter.fall_back is None or not data.plans[0].splits_steps:
         return

@@ -51,7 +51,7 @@ WHY_SHARDED = "machines/plans/why"
 
 
 def own_speed() -> SpeedInfo:
-    """Returns what this machine knows about its speed."""
+    """Returns this machine's user-set speed, cached step time and hardware name."""
     step_seconds = 0.0
     file = _cache_file()
     if file is not None:
@@ -92,7 +92,7 @@ def fixed_H() -> int:
 def plans_at_start(
     machine: int, shapes: Sequence[MachineShape], work: Workload, has_loader: bool, cut: Cut
 ) -> StoreCoroutine[InitialPlans]:
-    """Returns the run's plans, after choosing the initial one if there is none.
+    """Returns the run's plans, after choosing the initial plan if there is none.
 
     A plan that splits steps is stored only at the first step; see fallback.py.
 
@@ -142,7 +142,7 @@ def _sharded_plan(
     work: Workload,
     has_loader: bool,
 ) -> StoreCoroutine[Plan]:
-    """Returns the step ratio for what is known of the speeds, after a benchmark if need be."""
+    """Returns the step ratio for the known speeds as a plan, after a benchmark if needed."""
     options = command_options()["join"]
     step_times = [1.0] * len(shapes)
     source = ""
@@ -180,13 +180,13 @@ def _have_same_hardware(known: Sequence[SpeedInfo]) -> bool:
 
 
 def _read_all(folder: str, N: int) -> StoreCoroutine[list[SpeedInfo]]:
-    """Returns what each of the N machines has stored in a folder."""
+    """Returns the `SpeedInfo` that each of the N machines has stored in a folder."""
     stored = yield Get(tuple(f"machines/{folder}/{machine}" for machine in range(N)))
     return list(map(SpeedInfo.read, stored))
 
 
 def _benchmark_all(machine: int, N: int) -> StoreCoroutine[list[SpeedInfo]]:
-    """Runs this machine's benchmark, waits for the others until a timeout, and returns all."""
+    """Runs this machine's benchmark, and returns the results of all machines, up to a timeout."""
     start = yield Pause(0)
     pauses = doubling(MIN_POLL, 1.0)
     yield SpeedInfo(0, 0, *probe.measured()).stored(machine, "probes")

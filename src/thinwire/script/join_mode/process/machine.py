@@ -77,14 +77,14 @@ def _route_kind(where: str) -> RouteKind:
 
 
 def _open_cache(identity: MachineId, run: int, model_bytes: int) -> DiskCache | None:
-    # A folder, also that of this machine's own listener, is as near as the cache would be.
+    # A store in a folder, including that of this machine's listener, is as fast as the cache.
     if identity.listens or "://" not in command_options()["join"]["where"]:
         return None
     return open_cache(run, identity.machine, model_bytes, REAL.time())
 
 
 def bytes_on_link() -> tuple[int, int]:
-    """Returns what this process and its launcher have sent and received."""
+    """Returns the number of bytes that this process and its launcher have sent and received."""
     sent, received = TRAFFIC.on_link()
     channel = launcher_channel()
     of_launcher = (0, 0) if channel is None else channel.traffic()
@@ -96,7 +96,7 @@ _PROTOCOLS: WeakSet[JoinProtocol] = WeakSet()
 
 
 def stop_threads() -> None:
-    """Gives up all uploads, since a thread that works while Python exits can abort the process."""
+    """Abandons all uploads, since a thread that runs while Python exits can abort the process."""
     for protocol in list(_PROTOCOLS):
         protocol.stop_threads()
 
@@ -105,7 +105,7 @@ def own_ranks() -> tuple[int, int]:
     """Returns this process's rank in its machine, and the number of ranks there.
 
     Raises:
-        ConfigError: its launcher has started ranks on other machines, too.
+        ConfigError: the command has started ranks on other machines, too.
     """
     size = int(os.environ.get("WORLD_SIZE", "1"))
     if int(os.environ.get("LOCAL_WORLD_SIZE", size)) < size:
@@ -118,7 +118,7 @@ def own_ranks() -> tuple[int, int]:
 
 
 def shapes_of_machines(batch: int, accumulates: int, cut: str) -> list[MachineShape]:
-    """Returns the shape with which each machine has begun, given this one's; waits for all."""
+    """Publishes this machine's shape, waits for all machines, and returns their initial shapes."""
     rank, size = own_ranks()
     own = MachineShape(size, batch, accumulates, cut)
     shapes = exchange_shapes(own_identity(), own, own_speed(), launcher_channel(), logs=rank == 0)

@@ -1,4 +1,4 @@
-"""Estimates a machine's speed before its first step, by one second of matrix multiplications.
+"""Estimates a machine's speed before its first step, from one second of matrix multiplications.
 
 The benchmark runs in a subprocess, so that it does not initialize CUDA in the script's process: the
 script may still fork, or select its GPU.

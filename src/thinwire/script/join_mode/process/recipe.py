@@ -1,10 +1,10 @@
-"""Refuses a machine that would train something else than the others.
+"""Refuses a machine that would train something different from the other machines.
 
     machines/recipes/0/2    the `TrainingRecipe` of machine 2 for the script's optimizer 0
     machines/data/0/2.917   the same for one incarnation, if the number of machines is fixed
 
-In an elastic run this happens before the others learn of that machine, so their training is not
-disturbed.
+In an elastic run the check happens before the other machines learn of the new one, so their
+training is not disturbed.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ SHAPE = "ranks x batch size x accumulation"
 SIZE = "the size of the training data"
 SYSTEM = "the operating system"
 FILES = "the checksums of the data's files"
-"""These two facts are no difference by themselves."""
+"""A mismatch in `SYSTEM` or `FILES` alone is no reason to refuse a machine."""
 OF_DATA = ("training data", "of the data", "number of parameters", "last step")
-"""Words of the differences that two systems can cause by reading the same files."""
+"""Phrases that mark the differences which two operating systems can cause with the same files."""
 BETWEEN_SYSTEMS = (
     "This machine runs {own}, and that one {other}. So check the line ends of the data's files, "
     "which git may have changed to CRLF; their order, which needs "
@@ -54,8 +54,9 @@ class TrainingRecipe(NamedTuple):
     """What a script trains.
 
     Args:
-        facts: values by their names in an error. One that a machine does not know is left out.
-        probe: of its dataset.
+        facts: the values to compare, keyed by their names in error messages. A value that the
+            machine does not know is left out.
+        probe: a summary of a few samples of the dataset; see `probe_dataset`.
     """
 
     facts: dict[str, str]
@@ -63,7 +64,7 @@ class TrainingRecipe(NamedTuple):
 
     @staticmethod
     def of(data: MachineData, optimizer: Optimizer, resumes: bool) -> TrainingRecipe:
-        """Returns that of this process at an optimizer's first step."""
+        """Returns the recipe of this process at an optimizer's first step."""
         options = command_options()
         facts = {
             "the checksum of the script's file": _checksum_of_script(),
@@ -83,13 +84,13 @@ class TrainingRecipe(NamedTuple):
                 facts[f"the checksum of batch {batch[0]} of the data"] = f"{batch[1]:x}"
         if data.has_trainer:
             facts["the trainer's last step"] = str(data.last_step)
-        if not resumes:  # A schedule may have changed these.
+        if not resumes:  # On a resume, a schedule may have changed these values.
             facts["the number of parameters"] = f"{sum(p.numel() for p in params_of(optimizer)):,}"
             facts |= {f"{n} of the optimizer": v for n, v in settings_of(optimizer).items()}
         return TrainingRecipe({name: value for name, value in facts.items() if value}, probe)
 
     def difference(self, other: TrainingRecipe) -> str:
-        """Returns the first way in which another machine's differs; "" for none."""
+        """Describes the first difference from another machine's recipe; "" if there is none."""
         for name, own in self.facts.items():
             theirs = other.facts.get(name, own)
             if name not in (SYSTEM, FILES) and theirs != own:
@@ -108,14 +109,14 @@ class TrainingRecipe(NamedTuple):
         return ""
 
     def difference_between_systems(self, other: TrainingRecipe) -> str:
-        """Returns how the data of another system differs, whatever else differs."""
+        """Describes how the data differs on another operating system, ignoring all other facts."""
         if self._other_system(other) is None:
             return ""
         facts = {n: value for n, value in self.facts.items() if n in (SYSTEM, FILES, SIZE)}
         return self._replace(facts=facts).difference(other)
 
     def advice(self, other: TrainingRecipe, difference: str) -> str:
-        """Returns the way out of a `difference`."""
+        """Returns advice on how to fix a `difference`."""
         advice = "Give it the same script, arguments and data"
         if difference.startswith(SHAPE):
             return f"{advice}. Machines that must differ in this need --machines N on the first"
@@ -127,7 +128,7 @@ class TrainingRecipe(NamedTuple):
         return advice
 
     def _other_system(self, other: TrainingRecipe) -> str | None:
-        """Returns the other machine's system if it is known, and is not this one's."""
+        """Returns the other machine's operating system if it is known and differs; else None."""
         system = other.facts.get(SYSTEM)
         return None if system == self.facts.get(SYSTEM, system) else system
 
@@ -138,7 +139,7 @@ class TrainingRecipe(NamedTuple):
 
 
 def _checksum_of_script() -> str:
-    """Returns one that ignores comment lines and line ends; "" for an installed program."""
+    """Checksums the script, ignoring comment lines and line ends; "" for an installed program."""
     file = Path(getattr(sys.modules["__main__"], "__file__", None) or "")
     if file.suffix == ".py" and not {"site-packages", "dist-packages"} & {*file.parts}:
         with suppress(OSError):
@@ -152,7 +153,7 @@ def _checksum_of_script() -> str:
 def check_recipe(
     own: TrainingRecipe, machine: int, optimizer: int, peers: Peers
 ) -> StoreCoroutine[None]:
-    """Stores this machine's recipe; raises a ConfigError if the run has another one."""
+    """Stores this machine's recipe; raises a ConfigError if the run's recipe differs."""
     folder = f"{RECIPES}/{optimizer}"
     stored = numbers((yield Names(folder)))
     others = [m for m in stored if m in peers and peers[m].state == "training"]
@@ -167,10 +168,11 @@ def check_recipe(
 def check_data_between_systems(
     own: TrainingRecipe, identity: MachineId, optimizer: int, peers: Callable[[], Peers]
 ) -> StoreCoroutine[None]:
-    """Raises a ConfigError if a running machine of another system has other data.
+    """Raises a ConfigError if a running machine with another operating system has different data.
 
-    This serves a fixed number of machines, which come at once. Each stores its recipe before it
-    reads the others', so of any two at least one finds the other's.
+    This check is for runs with a fixed number of machines, which start at the same time. Each
+    machine stores its recipe before it reads the others, so in any pair at least one machine finds
+    the other's recipe.
     """
     folder = f"machines/data/{optimizer}"
     name = f"{folder}/{identity.machine}.{identity.incarnation}"
@@ -182,7 +184,7 @@ def check_data_between_systems(
 
 
 def _read_recipe(name: str) -> StoreCoroutine[TrainingRecipe | None]:
-    """Returns a stored one; None if it is missing or damaged."""
+    """Returns a stored recipe; None if it is missing or damaged."""
     data = yield from get(name)
     with suppress(ValueError, TypeError):
         facts, probe = json.loads(data or b"")

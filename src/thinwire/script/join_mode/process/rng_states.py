@@ -1,6 +1,6 @@
-"""Keeps the script's RNG states at the start and the end of each epoch, for all machines.
+"""Shares the script's RNG states among all machines at the start and the end of each epoch.
 
-rng/0/5f3a09c1    those of rank 0 at one such point, from the first machine to get there
+rng/0/5f3a09c1    the RNG states of rank 0 at one such point, from the first machine to reach it
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from thinwire.script.join_mode.process.store import open_driver
 from thinwire.script.join_mode.watch.generators import States, states_as_text, states_in
 
 TIMEOUT = 10.0
-"""Seconds after which a machine keeps its own states. The checks of the data show a difference."""
+"""Seconds until a machine falls back to its own RNG states. The data checks detect a mismatch."""
 
 
 def agreed_states(point: int, own: States) -> States:
-    """Returns the run's states at a point; stores this machine's if it is the first there."""
+    """Returns the run's RNG states at a point; stores `own` if this machine reaches it first."""
     channel = launcher_channel()
     if channel is not None and not channel.view().is_connected:
         return own

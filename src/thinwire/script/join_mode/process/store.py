@@ -34,11 +34,11 @@ _ASKED = count()
 
 
 TRAFFIC = Traffic(bandwidth_limit())
-"""What this process has exchanged with the run's store."""
+"""Counts the bytes that this process has exchanged with the run's store."""
 
 
 def newest_phase(optimizer: int, held: int, rank: int, size: int) -> Phase:
-    """Returns the newest phase that `fits`; all ranks of a machine call this, and get the same."""
+    """Returns the newest phase that `fits`. All ranks of a machine call this and get one result."""
     return Phase(
         *of_first_rank(
             lambda: training_driver().drive(read_newest_phase(optimizer, held)), rank, size
@@ -47,10 +47,10 @@ def newest_phase(optimizer: int, held: int, rank: int, size: int) -> Phase:
 
 
 def of_first_rank(find: Callable[[], Any], rank: int, size: int) -> Any:
-    """Calls `find` on a machine's first rank, and returns its result on all, as JSON."""
+    """Calls `find` on a machine's first rank, and sends the result to all ranks through JSON."""
     key = f"thinwire/first-rank/{next(_ASKED)}"
     if rank:
-        # It may wait for another machine, and for longer than the store's timeout.
+        # The first rank may wait for another machine for longer than the store's timeout.
         began = REAL.monotonic()
         while not default_store().check([f"{key}/{rank}"]):
             REAL.sleep(min(0.2, 0.0005 + (REAL.monotonic() - began) / 50))
@@ -77,7 +77,7 @@ def own_training() -> Training:
 def open_driver(
     folder: str | None = None, follow: Follow | None = None, timeout: float = DEFAULT_STORE_TIMEOUT
 ) -> Driver:
-    """Returns a new driver for a folder of the run's store; by default, for this training's."""
+    """Returns a new driver for a folder of the run's store; by default, this training's folder."""
     if folder is None:
         folder = Phase(training=own_training().number).folder
     options = command_options()["join"]

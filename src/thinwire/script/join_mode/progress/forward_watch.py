@@ -17,13 +17,13 @@ from torch import nn
 from thinwire.base.system import REAL
 
 INTERVAL = 2.0
-"""Seconds between two looks."""
+"""Seconds between two inspections of the stack."""
 Stack = list[tuple[CodeType, int]]
 _FILE_OF_MODULE = nn.Module.modules.__code__.co_filename
 
 
 class ForwardWatch:
-    """Calls `on_progress` when it finds a thread at another point of a forward pass than before."""
+    """Calls `on_progress` when a thread is in a forward pass and its stack has changed."""
 
     def __init__(
         self, thread: int, steps: Callable[[], int], on_progress: Callable[[], None]
@@ -35,7 +35,7 @@ class ForwardWatch:
         self._last: Stack = []
 
     def start(self) -> None:
-        """Looks until the main thread ends."""
+        """Starts a background thread that calls `look` until the main thread ends."""
         threading.Thread(target=self._run, name="thinwire-forward-watch", daemon=True).start()
 
     def _run(self) -> None:
@@ -44,7 +44,7 @@ class ForwardWatch:
             REAL.sleep(INTERVAL)
 
     def look(self) -> None:
-        """Looks once, unless the script's count of `steps` shows its progress."""
+        """Inspects the stack once, unless the script's step count already shows progress."""
         if self._steps() != self._last_steps:
             self._last_steps = self._steps()
             return
@@ -58,7 +58,7 @@ class ForwardWatch:
 
 
 def _frame_of(thread: int) -> FrameType | None:
-    # Python holds its lock of all threads in this call, and a finalizer might need that lock.
+    # Python locks its list of threads during this call, and a finalizer might need that lock.
     was_enabled = gc.isenabled()
     gc.disable()
     try:

@@ -27,12 +27,12 @@ from thinwire.script.precision import LossWatch
 from thinwire.script.rounds import ScriptRounds
 
 STOP_TIMEOUT = 120.0
-"""A script that still takes steps so many seconds after a signal to stop does not mean to stop."""
+"""A script that still takes steps this many seconds after a stop signal does not intend to stop."""
 MAX_STEPS_AFTER_NOTICE = 3
-"""The same for so many steps after SIGUSR1 or SIGUSR2."""
+"""A script that takes more steps than this after SIGUSR1 or SIGUSR2 does not intend to stop."""
 HANDLER_INTERVAL = 0.02
 FIRST_STEPS = 16
-"""After so many steps, new signal handlers are looked for only every so many seconds."""
+"""After this many steps, new signal handlers are detected only every `HANDLER_INTERVAL` seconds."""
 
 
 class Reporter:
@@ -41,7 +41,7 @@ class Reporter:
     Args:
         channel: the channel to this machine's launcher.
         data: this process's data sharding.
-        counts: the samples of all machines.
+        counts: the sample counts of all machines.
     """
 
     def __init__(self, channel: PolledChannel, data: MachineData, counts: SampleCounts) -> None:
@@ -127,7 +127,7 @@ class Reporter:
         status.left_out = self._counts.missed
         self._count(optimizer, taken)
         status.loss_sum, status.losses = self._losses.step_ends()
-        if self._fall is not None and status.holds and not status.alone:  # Only rounds can stray.
+        if self._fall is not None and status.holds and not status.alone:  # Only rounds diverge.
             self._fall.step_ends(status.loss_sum, status.losses)
         step = max(self._steps.values())
         last = last or self._end.after_step(step)
@@ -140,13 +140,13 @@ class Reporter:
         self._status.step = self._earlier_steps + max(self._steps.values())
 
     def training_ends(self) -> None:
-        """Records that no optimizer has rounds. A later one counts its steps from here."""
+        """Records that no optimizer has rounds. A later optimizer counts its steps from here."""
         self._earlier_steps = self._status.step
         self._steps = {}
         self._end.forget()
 
     def script_has_finished(self) -> None:
-        """Makes the command's next process a new training, unless a signal has ended this one."""
+        """Makes the command's next process start a new training, unless a signal ended this one."""
         if self.tracker.reports and not self._channel.was_signalled():
             self._channel.mark(TRAINED, str(own_training()._replace(steps=self._status.step)))
 

@@ -1,7 +1,7 @@
-"""Finds what each term adds to a loss's value, for terms that count unequally in a part.
+"""Finds what each term contributes to a loss, for terms that are weighted differently in a part.
 
-Autograd keeps no value of a sum's operands. So once a script has such a loss, `+` and `-` of its
-scalars leave them in the metadata of the result's node.
+Autograd does not save the operands of a sum. So once a script has such a loss, `+` and `-` on its
+scalars are patched to record their operands in the metadata of the result's node.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from thinwire.script.join_mode.split.terms import factor_of
 _SIGNS = {"__add__": 1, "__radd__": 1, "__iadd__": 1, "__sub__": -1, "__isub__": -1}
 _OPERANDS = "thinwire.operands"
 Addends = dict[Any, float]
-"""By the node of each term; None stands for all that no sample changes."""
+"""Maps each term's node to its contribution. The key None holds all that no sample affects."""
 
 
 def is_watching_sums() -> bool:
@@ -30,7 +30,7 @@ def is_watching_sums() -> bool:
 
 
 def watch_sums() -> None:
-    """Notes the operands of the script's scalar sums from now on."""
+    """Records the operands of the script's scalar sums from now on."""
     if not is_watching_sums():
         for name, sign in _SIGNS.items():
             patch_scalars(name, partial(_add, sign))
@@ -54,11 +54,11 @@ def _noted(operand: Tensor | float, sign: int) -> tuple[bool, Tensor | float, in
 
 
 def addends_of(node: Any, value: float | None, terms: Collection[Any]) -> Addends | None:
-    """Returns what a scalar consists of; None if that is not known.
+    """Returns the contribution of each term to a scalar; None if that cannot be determined.
 
     Args:
-        node: of the scalar.
-        value: its own, if that is known.
+        node: the scalar's autograd node.
+        value: the scalar's value; None if it is not known.
         terms: the nodes of the sums and means over samples.
     """
     earlier = [each.node for each in operands_of(node)]

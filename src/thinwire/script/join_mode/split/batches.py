@@ -22,19 +22,19 @@ from thinwire.script.join_mode.watch.roles import LoaderRole, local_ranks
 
 
 class BatchCutter:
-    """Cuts one pass. A loader's workers read ahead, so a batch is cut long before it arrives.
+    """Cuts the batches of one pass. Workers prefetch, so a batch is cut long before it arrives.
 
     Args:
-        splitter: this process's.
+        splitter: the step splitter of this process.
         cut: how the loader is split.
-        role: the loader's.
+        role: the loader's role.
         first: the first slot of the pass, whose length counts the loader's batches.
 
     Attributes:
         is_cutting: False while batches must stay whole, since the pass may be an evaluation.
-        rests: what was cut off before the pass was seen to train. If it never does, it gets them
-            as further batches, so an evaluation loses no sample.
-        cut_batches: how many cut batches have arrived.
+        rests: the indices that were cut off before the pass was seen to train. If the pass never
+            trains, it yields them as extra batches, so an evaluation loses no sample.
+        cut_batches: the number of cut batches that have arrived.
         knows_places: False if another machine may give the same batch another index.
     """
 
@@ -42,7 +42,7 @@ class BatchCutter:
         self._splitter = splitter
         self._cut = cut
         self._role = role
-        # A rank that reads for all others must give each of them a batch of the same size.
+        # A rank that reads for all ranks must give each of them a batch of the same size.
         self._per_slot = local_ranks() if role.read_mode == "dispatched" else 1
         self._first = first._replace(length=first.length // self._per_slot)
         self._read_ahead = self._per_slot if role.prefetches_last_batch else 0
@@ -58,7 +58,7 @@ class BatchCutter:
         self._arrived: deque[StepPart] = deque()
 
     def begin_amid_pass(self, loading: int) -> None:
-        """Accounts for so many whole batches that are being loaded, and for those read ahead."""
+        """Accounts for `loading` whole batches in flight, and for the batches read ahead."""
         whole = StepPart(weight=self._cut.items)
         self._loading.extend([whole] * loading)
         self._arrived.extend([whole] * self._read_ahead)
@@ -70,7 +70,7 @@ class BatchCutter:
         self.rests.clear()
 
     def selection(self, index: int, samples: int) -> Callable[[int], list[int]] | None:
-        """Returns what selects this machine's samples of the batch that is loaded next, or None."""
+        """Returns a function that selects this machine's samples of the next batch, or None."""
         return self._deal(index, samples)[0]
 
     def _deal(
@@ -114,7 +114,7 @@ class BatchCutter:
         return _picked(batch, own)
 
     def arrives(self, batch: Any) -> int:
-        """Records a loaded batch, or None for one that is lost, and returns its new samples."""
+        """Records a loaded batch, or None for a lost batch; returns its number of new samples."""
         part = self._loading.popleft() if self._loading else StepPart(weight=self._cut.items)
         if part.fraction < 1:
             self.cut_batches += 1
@@ -151,7 +151,7 @@ def _shape_of(batch: Any, samples: int) -> BatchShape | None:
 
 
 def _tokens_in(batch: Any) -> int:
-    """Returns the labelled tokens in a batch of sequences on the host; 0 for any other batch."""
+    """Counts the labelled tokens in a batch of sequences on the host; 0 for any other batch."""
     labels = batch.get("labels") if isinstance(batch, Mapping) else None
     if not isinstance(labels, Tensor) or labels.is_floating_point() or labels.dim() != 2:
         return 0

@@ -45,7 +45,7 @@ def log_fallback(why: str, machines: int) -> None:
 
 
 def log_one_machine(why: str) -> None:
-    """Says what an elastic run whose steps cannot be split would need for a second machine."""
+    """Logs what an elastic run whose steps cannot be split needs in order to use two machines."""
     if is_first_rank():
         log_warning(
             "whole-steps",

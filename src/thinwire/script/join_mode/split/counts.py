@@ -1,6 +1,6 @@
-"""Finds what a loop does by its own count of samples, which a part of a batch makes too small.
+"""Detects a loop that relies on its own count of samples, which is too small if batches are split.
 
-The loop's source only names the candidates. Their values show whether they count samples.
+The loop's source code only yields candidate variables. Their values show which ones count samples.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ IGNORED_LABEL = -100
 """The default `ignore_index` of torch's cross-entropy."""
 WATCHED_BATCHES = 4
 MIN_MATCHES = 2
-"""A sum that counts something else may once grow by the batch's size, by chance."""
+"""How often a variable must grow by the batch size, since a single match may be a coincidence."""
 SHOWS = re.compile(r"print|log|info|debug|write|scalar|postfix|description|format")
 """Matches the names of functions that only show a value."""
 GUARD = re.compile(r"(max|float|1|1\.0|1e-\d+|[(), +])*")
@@ -30,7 +30,7 @@ SIZE_OF_BATCH = re.compile(r"len\((.+)\)|(.+)\.size\(0\)|(.+)\.shape\[0\]")
 
 
 class CountWatch:
-    """Follows the sums of the script's loops over the first batches that are cut."""
+    """Tracks the running sums in the script's loops over the first batches that are cut."""
 
     def __init__(self) -> None:
         self._batches = 0
@@ -41,11 +41,11 @@ class CountWatch:
 
     @property
     def is_over(self) -> bool:
-        """Whether it watches no further batch."""
+        """Whether enough batches have been watched."""
         return self._batches >= WATCHED_BATCHES + MIN_MATCHES
 
     def counter_before(self, batch: Any, samples: int) -> str:
-        """Takes the script's next part, and returns a variable that counts parts; else ""."""
+        """Records the next part, and returns the name of a variable that sums part sizes, or ""."""
         if self.is_over:
             return ""
         self._batches += 1
@@ -90,7 +90,7 @@ def _count_in(target: ast.expr, variables: Any) -> int | None:
 
 
 def is_used(name: str, node: ast.AST) -> bool:
-    """Returns whether code reads a count for more than to show it, or to divide a sum by it.
+    """Returns whether code uses a count for anything but displaying it or dividing a sum by it.
 
     Example:
         >>> [is_used("n", ast.parse(each)) for each in ("a / max(n, 1)", "log(n)", "a / (9 + n)")]
@@ -114,13 +114,13 @@ def is_used(name: str, node: ast.AST) -> bool:
 
 
 def _is_only(name: str, divisor: ast.expr) -> bool:
-    """Returns whether a divisor is a count itself, perhaps kept from zero."""
+    """Returns whether a divisor is just the named count, possibly with a guard against zero."""
     rest = ast.unparse(divisor).replace(name, "", 1)
     return name in ast.unparse(divisor) and bool(GUARD.fullmatch(rest))
 
 
 def line_that_skips_short_batches(samples: int) -> int:
-    """Returns the line at which the running loop would leave out a part; 0 if it has none."""
+    """Returns the line at which the running loop would skip a partial batch; 0 if there is none."""
     for loop, variables in list(enclosing_loops(inspect.currentframe()))[:1]:
         for branch in (each for each in ast.walk(loop) if isinstance(each, ast.If)):
             skips = any(isinstance(each, ast.Continue | ast.Break) for each in branch.body)
@@ -131,7 +131,7 @@ def line_that_skips_short_batches(samples: int) -> int:
 
 
 def _asks_for_size(test: ast.Compare, samples: int, variables: Any) -> bool:
-    """Returns whether it compares the batch's size with a number that is equal now."""
+    """Returns whether `test` compares the batch size with a number that currently equals it."""
     sides = [test.left, *test.comparators]
     others = [each for each in sides if not _is_size_of_batch(each, samples, variables)]
     return len(others) == len(sides) - 1 == 1 and evaluate_int(others[0], variables) == samples

@@ -1,11 +1,11 @@
-"""Asks autograd whether a loss couples the samples of a batch, so that a part has another one.
+"""Uses autograd to detect a loss that couples the samples of a batch, and so changes if it is cut.
 
-The passes cover only the operations after the model's layers, and leave no gradient. Any one of
-three findings suffices:
+The probing backward passes cover only the operations after the model's layers, and accumulate no
+gradients. Any one of three findings suffices:
 
     the gradient of one sample's output changes with other samples' outputs
     a row and a column of a matrix each come from the outputs of several samples
-    row i of such a matrix is to choose column i, as with keys that get no gradient
+    row i of such a matrix has column i as its target, as with keys that get no gradient
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ from thinwire.script.join_mode.split.graph import (
 MAX_ENTRIES = 1 << 24
 """A loss with a larger tensor is not probed, since the copies might not fit into memory."""
 MAX_PROBES = 4
-"""Of each kind."""
+"""The maximum number of tensors that each kind of probe examines."""
 MIN_ROWS_OF_DIAGONAL = 4
-"""Fewer labels may count upwards by chance."""
+"""The minimum number of rows for the diagonal check, since fewer labels may ascend by chance."""
 VIEWS = (1, 2, 3)
-"""A model may get each sample several times, in one tensor."""
+"""The number of times that a model may get each sample within one tensor."""
 
 
 class BatchShape(NamedTuple):
-    """The batch behind a loss.
+    """The shape of the batch from which a loss is computed.
 
     Args:
-        samples: how many it has.
-        lengths: the first dimensions of its tensors, also with the second one flattened into it.
+        samples: the number of samples in the batch.
+        lengths: the first dimension of each tensor, and the product of its first two dimensions.
     """
 
     samples: int
@@ -55,12 +55,12 @@ class BatchShape(NamedTuple):
 
 
 def couples_samples(loss: Tensor, batch: BatchShape, may_probe: bool = True) -> bool:
-    """Returns whether a loss has other terms than those of single samples.
+    """Returns whether a loss has terms that depend on more than one sample.
 
     Args:
         loss: a scalar, whose backward pass has not run.
-        batch: that it is of.
-        may_probe: False if no further pass must run, so that only the graph's shapes can tell.
+        batch: the shape of the batch from which the loss is computed.
+        may_probe: False if no extra backward pass may run, so that only graph shapes are used.
     """
     if loss.grad_fn is None or batch.samples < 2:
         return False
@@ -79,7 +79,7 @@ def couples_samples(loss: Tensor, batch: BatchShape, may_probe: bool = True) -> 
 
 
 class _Head(NamedTuple):
-    """What the probes get.
+    """The end of a loss's graph, which the probes examine.
 
     Args:
         loss, samples: see `couples_samples`.
@@ -93,12 +93,12 @@ class _Head(NamedTuple):
     squares: Sequence[Output]
 
     def gradients(self, of: Sequence[Output], **options: Any) -> Sequence[Tensor | None]:
-        """Returns those of the loss, without a scaler's factor, at which they might overflow."""
+        """Returns the loss's gradients, scaled down since a scaler's factor might overflow them."""
         size = self.loss.detach().abs().nan_to_num(1, 1).clamp(min=1)
         return _backward(self.loss, 1 / size, of, **options)
 
     def is_spread(self, gradient: Tensor | None) -> bool:
-        """Returns whether a gradient has entries in the rows of more than one sample."""
+        """Returns whether a gradient is nonzero in the rows of more than one sample."""
         if gradient is None:
             return False
         is_set = gradient.isfinite() & (gradient != 0)
@@ -152,7 +152,7 @@ def _has_mixed_rows(head: _Head) -> bool:
 
 
 def _has_cross_terms(head: _Head) -> bool:
-    # A pass to an earlier layer would cross the later ones, which takes memory, and BatchNorm.
+    # A pass to an earlier layer would cross the later ones, which takes memory and hits BatchNorm.
     operands = (each for output in head.outputs for each in operands_of(output.node))
     earlier = {each.node for each in outputs_before(operands, lambda _: True, inf)}
     last = [each for each in head.outputs if each.node not in earlier]
@@ -168,7 +168,7 @@ def _has_cross_terms(head: _Head) -> bool:
 
 
 def _probe_at(like: Tensor, index: Any) -> Tensor:
-    """Returns zeros, with unequal numbers at an index. Equal ones would cancel in a softmax."""
+    """Returns zeros, with unequal numbers at an index. Equal values would cancel in a softmax."""
     probe = torch.zeros_like(like, requires_grad=False)
     shape = probe[index].shape
     numbers = torch.arange(1, prod(shape) + 1, device=like.device).sin()

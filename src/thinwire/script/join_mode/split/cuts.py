@@ -9,23 +9,23 @@ from thinwire.coordination.plans.deal import Cut
 MIN_SAMPLES_FOR_BATCH_NORM = 8
 """The statistics of fewer samples are so noisy that the model learns less."""
 MIN_SAMPLES = 2
-"""Of a single sample, `squeeze()` removes the batch's dimension, and a variance is NaN."""
+"""With a single sample, `squeeze()` removes the batch dimension, and a variance is NaN."""
 NO_LOADER = "the script trains without a DataLoader"
 
 
 class Recipe(NamedTuple):
-    """What is known of a script's step.
+    """The properties of a script's step that determine how it can be split.
 
     Args:
-        batch: the items of the dataset in a batch of its loader; 0 if that is unknown.
-        window: the micro-batches of a step if a trainer accumulates them; otherwise 1.
-        has_groups: whether it generates groups of answers, and reuses them in later batches.
-        coupled_by: names a loss that compares the samples of a batch; "" if none is known.
-        has_batch_norm: whether its model has BatchNorm.
-        multiple: a number by which the size of a batch must divide.
-        prefers_batch: whether its loop logs a loss that it divides by the window's length.
+        batch: the number of dataset items in a batch of the loader; 0 if that is unknown.
+        window: the number of micro-batches per step if a trainer accumulates them; otherwise 1.
+        has_groups: whether the script generates groups of answers and reuses them in later batches.
+        coupled_by: the name of a loss that compares the samples of a batch; "" if none is known.
+        has_batch_norm: whether the model has BatchNorm.
+        multiple: the number that the size of a batch must be a multiple of.
+        prefers_batch: whether the loop logs a loss that it divides by the window's length.
         has_lists: whether a batch sampler yields the indices of each batch.
-        why_no_window: why micro-batches that it accumulates cannot be dealt out.
+        why_no_window: why the accumulated micro-batches cannot be divided among the machines.
     """
 
     batch: int
@@ -40,9 +40,10 @@ class Recipe(NamedTuple):
 
 
 def choose_cut(recipe: Recipe, machines: int) -> Cut:
-    """Returns how so many machines split a step.
+    """Returns how a step is split among the given number of machines.
 
-    A window comes first, since its micro-batches keep their shapes, their loss and their BatchNorm.
+    Splitting an accumulation window is preferred, since micro-batches keep their shapes, their loss
+    and their BatchNorm statistics.
 
     Example:
         >>> [choose_cut(Recipe(16, window), 4).unit for window in (4, 2)]
@@ -63,7 +64,7 @@ def for_one_machine(why: str) -> Cut:
 
 def _cut_of_batch(recipe: Recipe, machines: int) -> Cut:
     least = MIN_SAMPLES_FOR_BATCH_NORM if recipe.has_batch_norm else MIN_SAMPLES
-    # Until a batch sampler has yielded a batch, that is taken to be large enough.
+    # Until a batch sampler has yielded a batch, its batches are assumed to be large enough.
     batch = recipe.batch or (least * machines if recipe.has_lists else 0)
     multiple = 1 if batch % recipe.multiple else recipe.multiple
     least += -least % multiple

@@ -1,8 +1,9 @@
-"""Finds a script that decides by its training loss, as for a plateau or an early stop.
+"""Detects a script that acts on its training loss, as with a plateau scheduler or early stopping.
 
-A value has no history once it is a Python number, so this follows it through the source of the
-running calls: from the variables that hold the loss, to a comparison or a scheduler. A wrong yes
-costs a round trip in each step, and a wrong no leaves the warnings about machines that differ.
+A Python number does not record its origin, so this module traces the loss through the source code
+of the active stack frames: from the variables that hold it to a comparison or a scheduler. A false
+positive costs a round trip in each step. After a false negative, the warnings about machines that
+differ still apply.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ OF_EVALUATION = re.compile(r"val|test|dev")
 
 
 def place_of_decision(nodes: Collection[Any]) -> str:
-    """Returns where the script decides by the loss with these autograd nodes; "" if nowhere."""
+    """Returns the line where the script acts on the loss with these autograd nodes; "" if none."""
     held: set[str] = set()
     is_returned = False
     for frame in frames_outside(TRAINERS):
@@ -49,7 +50,7 @@ def place_of_decision(nodes: Collection[Any]) -> str:
 
 
 def monitored_training_metric(names: Iterable[object]) -> str:
-    """Returns the first of a trainer's monitored metrics that seems to be of training; or ""."""
+    """Returns a trainer's first monitored metric that looks like a training metric, or ""."""
     texts = (each for each in names if isinstance(each, str))
     return next((each for each in texts if not OF_EVALUATION.search(each.lower())), "")
 
@@ -68,7 +69,7 @@ def _body_of(frame: FrameType) -> list[ast.stmt]:
 
 
 class LossFlow:
-    """Follows a loss through the statements of one call.
+    """Traces a loss through the statements of one function call.
 
     Example:
         >>> flow = LossFlow([], ["loss"], 1, False)
@@ -78,14 +79,14 @@ class LossFlow:
 
     Args:
         held: the expressions that hold the loss at the start.
-        losses: the variables that hold it at `line`.
-        line: at which the call is now.
-        is_returned: whether the call in that line returns it.
+        losses: the variables that hold the loss at `line`.
+        line: the line that the call is currently executing.
+        is_returned: whether the function called in that line returns the loss.
 
     Attributes:
         held: the expressions that hold the loss, or something computed from it.
-        returns: whether the call returns one.
-        decides_at: the first line that decides by one; 0 if there is none.
+        returns: whether the call returns such a value.
+        decides_at: the first line that makes a decision based on such a value; 0 if there is none.
     """
 
     def __init__(
@@ -99,11 +100,11 @@ class LossFlow:
         self._is_returned = is_returned
 
     def follow(self, body: list[ast.stmt], is_certain: bool = True) -> None:
-        """Takes statements; `is_certain` is False for those under a condition."""
+        """Traces the loss through statements; `is_certain` is False if they run conditionally."""
         for statement in body:
             if isinstance(statement, SCOPES):
                 continue
-            # A loop's second pass sees what the first has left.
+            # A loop is traced twice, since an iteration sees what the previous one assigned.
             for _ in range(2 if isinstance(statement, ast.For | ast.While) else 1):
                 self._take(statement, is_certain)
 
@@ -172,7 +173,7 @@ def _function_of(node: ast.AST) -> str:
 
 
 def _expressions_of(statement: ast.stmt) -> Iterator[ast.expr]:
-    """Yields a statement's own, without those of the statements in it."""
+    """Yields a statement's own expressions, without those of its nested statements."""
     for child in ast.iter_child_nodes(statement):
         if isinstance(child, ast.withitem):
             yield child.context_expr

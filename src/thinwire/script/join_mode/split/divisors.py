@@ -1,11 +1,12 @@
 """Makes the mean of the parts' gradients the gradient of the whole batch.
 
-A part's loss is S / D, with its sum S and its divisor D: samples, tokens, a mask, or weights. The
-whole batch's is sum(S) / sum(D), which is the parts' mean if each is weighted by its D. A term that
-grows with its samples, as a sum does, is first multiplied by the whole batch over the part.
+A part's loss is S / D, where S is a sum and the divisor D counts samples, tokens, a mask, or
+weights. The whole batch's loss is sum(S) / sum(D), which is the mean of the parts' losses, each
+weighted by its D. A term that grows with the number of samples, as a sum does, is first multiplied
+by the ratio of the batch size to the part's size.
 
-One weight does not suffice for terms with unlike divisors, or for several passes in a step. The
-machines then tell each other their divisors before each pass, and scale each term by its own share.
+One weight does not suffice for terms with different divisors, or for several passes in a step. The
+machines then exchange their divisors before each pass, and scale each term by its own share.
 """
 
 from __future__ import annotations
@@ -30,29 +31,29 @@ from thinwire.script.join_mode.split.shares import DivisorShares, LossPart, are_
 from thinwire.script.join_mode.split.terms import LossGraph, Term, has_normalized_weights
 
 CHECKED_PASSES = 32
-"""So many parts are checked, which waits for a GPU."""
+"""The number of passes whose divisors are checked. Each check synchronizes with the GPU."""
 MIN_EQUAL_PASSES = 8
-"""A loss that has the whole batch's shape in so many parts is not computed from them."""
+"""A loss that keeps the whole batch's shapes for this many parts is not computed from the parts."""
 Divisor = float | Tensor
 
 
 class Weighing(NamedTuple):
-    """How one backward pass counts.
+    """How one backward pass is weighted.
 
     Args:
-        divisor: its weight among the machines; None if the graph does not show one.
-        scales: turn the value of each term, by its node, into an estimate of the whole batch's.
+        divisor: the pass's weight in the mean over machines; None if the graph shows no divisor.
+        scales: for each term's node, the factor that turns its value into a whole-batch estimate.
     """
 
     divisor: Divisor | None = None
     scales: Mapping[Any, float] = MappingProxyType({})
 
     def estimate(self, node: Any, own: Tensor) -> Tensor | float:
-        """Returns that of a scalar of the loss. A term without any label adds nothing."""
+        """Estimates the whole-batch value of a loss scalar. A term without labels adds nothing."""
         if set(self.scales.values()) <= {1}:
             return own
         if len(self.scales) == 1 and not is_watching_sums() and all(self.scales.values()):
-            return next(iter(self.scales.values())) * own  # It does not wait for a GPU.
+            return next(iter(self.scales.values())) * own  # This avoids a GPU sync.
         value = float(own)
         addends = addends_of(node, value, self.scales)
         if addends is None:
@@ -79,30 +80,30 @@ class _History:
 
     @property
     def power(self) -> int:
-        """1 if it has been shown to grow with the samples, -1 with their inverse; else 0."""
+        """1 if the number proved proportional to the sample count, -1 if to its inverse; else 0."""
         return self.powers[0] if len(self.powers) == 1 else 0
 
     def is_count(self, whole: int) -> bool:
-        """Returns whether it seems to count something in the part; `whole` is the batch's size."""
+        """Returns whether the number seems to count within the part; `whole` is the batch size."""
         if self.has_varied or self.has_had_other_samples:
             return self.has_varied
         return self.value % self.samples == 0 and (self.value != whole or self.samples == whole)
 
 
 class LossDivisors:
-    """Weighs the backward passes of one training.
+    """Weights the backward passes of one training.
 
     Args:
-        others: have the other parts.
-        names: tells terms apart.
+        others: queries the machines that compute the other parts.
+        names: identifies loss terms across machines.
 
     Attributes:
-        shares: asks for the others' divisors.
+        shares: exchanges divisors with the other machines.
         has_sum: whether the last loss grows with the samples of its part.
-        why_inexact: why no single weight makes a step one machine's; "" while one does.
+        why_inexact: why no single weight reproduces a single machine's step; "" if a weight does.
         ignores_parts: whether the loss has stayed as large as that of a whole batch.
         has_ranks: whether DDP averages the gradients with those of other ranks. A machine's weight
-            is then its samples, and each rank makes up for its own divisors.
+            is then its sample count, and each rank corrects for its own divisors.
     """
 
     def __init__(self, others: OtherParts | None = None, names: TermNames | None = None) -> None:
@@ -126,13 +127,13 @@ class LossDivisors:
     def weigh(
         self, graph: LossGraph, samples: int, whole: int, is_first: bool, counts: bool = True
     ) -> Weighing:
-        """Prepares a backward pass, and returns how it counts.
+        """Prepares a backward pass, and returns how it is weighted.
 
         Args:
-            graph: of its loss.
-            samples: those of this machine's part.
-            whole: those of the batch.
-            is_first: whether it is the first pass of its step.
+            graph: the graph of the pass's loss.
+            samples: the number of samples in this machine's part.
+            whole: the number of samples in the whole batch.
+            is_first: whether this is the first pass of its step.
             counts: False if other machines train on these samples.
         """
         self.shares.pass_begins(is_first)
@@ -161,7 +162,7 @@ class LossDivisors:
         return Weighing(divisor, dict(zip(nodes, scales, strict=True)))
 
     def of_value(self, graph: LossGraph, value: float, samples: int, whole: int) -> ScalarPart:
-        """Returns what the other machines need of a scalar with this value."""
+        """Describes a scalar with this value, so that the machines can combine their parts."""
         terms = graph.of_samples
         divisors, scales = self._read_all(terms, samples, whole)
         weights = [float(each) for each in divisors]
@@ -187,12 +188,12 @@ class LossDivisors:
     def _read_all(
         self, terms: Sequence[Term], samples: int, whole: int
     ) -> tuple[list[Divisor], list[float]]:
-        """Returns each term's divisor, and the factor by which it grows up to the whole batch."""
+        """Returns each term's divisor, and the factor that scales the term to the whole batch."""
         found = [self._read(index, term, samples, whole) for index, term in enumerate(terms)]
         return [each for each, _ in found], [(whole / samples) ** degree for _, degree in found]
 
     def _read(self, index: int, term: Term, samples: int, whole: int) -> tuple[Divisor, int]:
-        """Returns a term's divisor, and the power of the samples with which the term grows."""
+        """Returns a term's divisor, and the power of the sample count with which the term grows."""
         divisors: list[Any] = [] if term.entries is None else [term.entries]
         degree = 0
         for position, factor in reversed([*enumerate(term.factors)]):
@@ -215,7 +216,7 @@ class LossDivisors:
 
     def _check(self, divisors: list[float], samples: int, is_first: bool) -> None:
         if self._has_one_divisor is None:
-            # All machines must weigh in the same unit, so this choice stays.
+            # All machines must use the same unit for their weights, so this choice is final.
             self._has_one_divisor = are_close(divisors, divisors[:1] * len(divisors))
             self._first = divisors
             self._first_samples = samples

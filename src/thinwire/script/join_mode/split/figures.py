@@ -1,8 +1,9 @@
-"""Warns of a loop that computes a figure from its part of a batch, such as a count of hits.
+"""Warns about a loop that computes a metric, such as a count of hits, from its part of a batch.
 
-No value of such a count is right for all scripts: some divide it by the samples that they have
-received, and others by the dataset's size. A Python number has no history, so this watches where
-one is read from a tensor. It does so only during the first parts, and then leaves `Tensor` alone.
+No value of such a count is right for all scripts: some divide it by the number of samples that they
+have received, and others by the dataset's size. A Python number does not record its origin, so this
+module watches for reads of these values from tensors. It does so only during the first parts, and
+then removes its patches from `Tensor`.
 
     after the backward pass    the size or the values of a tensor with a row for each sample,
                                or a sum over the samples that is no term of the loss
@@ -34,17 +35,17 @@ from thinwire.script.join_mode.watch.activity import Activity
 from thinwire.script.join_mode.watch.content import tensors_of
 
 WATCHED_PARTS = 128
-"""A loop may report only in every hundredth step."""
+"""The number of parts to watch, since a loop may report only on every hundredth step."""
 COUNT_THEIR_SAMPLES = (*TRAINERS, "keras")
-"""These divide each metric by the samples that they have received."""
+"""Packages that divide each metric by the number of samples that they have received."""
 SIZES = ("__len__", "size", "shape", "numel")
 PREDICTIONS = ("argmax", "topk", "numpy", "tolist", "cpu")
 REDUCTIONS = ("sum", "mean")
 COMPARISONS = ("__eq__", "eq", "__sub__")
-"""A prediction meets its labels in these, also if a function such as `torch.sum` then adds up."""
+"""Methods that compare predictions with labels, even if a function like `torch.sum` then sums."""
 READS = ("item", "__float__", "detach")
 FULLY_WATCHED_PARTS = 8
-"""After so many parts, sizes are watched only from the loss to the next batch, since every layer
+"""After this many parts, sizes are watched only from the loss to the next batch, since every layer
 reads sizes."""
 SCALARS = (*READS, "__int__", "__radd__", "__iadd__")
 PARTIAL_FIGURE = (
@@ -62,7 +63,7 @@ _ATTRIBUTES = vars(Tensor)
 
 
 class _Watched:
-    """An attribute of `Tensor` that reports its use. The class itself still shows torch's."""
+    """A `Tensor` attribute that reports its use. Access on the class returns torch's original."""
 
     def __init__(
         self, name: str, report: Callable[[str, Tensor, FrameType], None], ignored: Set[CodeType]
@@ -98,7 +99,7 @@ class _Watched:
 
 
 class FigureWatch:
-    """Follows the script's own loop, and warns at most once.
+    """Watches the script's own loop for metrics of partial batches, and warns at most once.
 
     Attributes:
         has_read_loss: whether the loop has taken the value of a scalar with a graph.
@@ -109,14 +110,15 @@ class FigureWatch:
         self._activity = activity
         self._others = others
         self._watched: list[_Watched] = []
-        # The functions whose uses of a tensor are no figures of the script's loop.
+        # The functions whose uses of a tensor are not metrics of the script's loop.
         self._ignored: set[CodeType] = set()
         self._parts_left = WATCHED_PARTS
         self._is_open = False
         self._has_loss = False
         self._has_had_pass = False
-        self._has_detached = False  # A tensor of the samples, since the last backward pass.
-        # The samples and the tokens of the parts so far, since a loader may be read ahead.
+        # Whether a per-sample tensor has been detached since the last backward pass.
+        self._has_detached = False
+        # The sample and token counts of all parts so far, since a loader may be read ahead.
         self._lengths: set[int] = set()
         self._sizes_read: dict[CodeType, tuple[int, str]] = {}
         self._counts: dict[str, int] = {}
@@ -124,11 +126,11 @@ class FigureWatch:
 
     @property
     def is_over(self) -> bool:
-        """Whether it watches no further part."""
+        """Whether watching has ended."""
         return not self._parts_left
 
     def part_begins(self, batch: Any, samples: int) -> None:
-        """Runs before the script gets a part."""
+        """Starts to watch a part, before the script gets it."""
         if not self._parts_left:
             return
         if not self._watched:
@@ -139,7 +141,7 @@ class FigureWatch:
             if each.name in SIZES and not watches_sizes:
                 each.remove()
             elif _ATTRIBUTES.get(each.name) is not each:
-                each.install()  # The patches in reads.py displace some, once other machines come.
+                each.install()  # The patches in reads.py replace some when other machines join.
         self._parts_left -= 1
         tokens = (each for each in tensors_of(batch) if not each.is_floating_point())
         self._lengths |= {samples, *(prod(each.shape[:2]) for each in tokens)}
@@ -150,7 +152,7 @@ class FigureWatch:
         self._sizes_read = {}
 
     def part_ends(self) -> None:
-        """Runs when the script turns to any loader."""
+        """Ends the part when the script fetches from any loader, and warns about a finding."""
         self._is_open = False
         # Only a step shows which loss the script gets.
         if self._finding and self._watched and not self._activity.has_new_optimizer:
@@ -161,11 +163,11 @@ class FigureWatch:
             self._watched.pop().remove()
 
     def loss_is_partial_sum(self) -> None:
-        """Takes a summed loss of which the script sees only its own part."""
+        """Records that the loss is a sum, of which the script sees only this machine's part."""
         self._finding = self._finding or "the loss is a sum over a batch"
 
     def backward_ended(self) -> None:
-        """Looks whether the loop has kept a size, and has not only shaped a tensor with it."""
+        """Checks whether the loop has stored a size, rather than only shaping a tensor with it."""
         self._has_had_pass = True
         self._has_detached = False
         self._watch_sizes()
@@ -190,7 +192,7 @@ class FigureWatch:
             return
         if not self._is_open or self._finding or current_thread() is not main_thread():
             return
-        is_metric = "metric" in str(frame.f_globals.get("__name__"))  # It may be a module, too.
+        is_metric = "metric" in str(frame.f_globals.get("__name__"))  # It may be an nn.Module.
         if self._activity.is_evaluating or (_is_inside_torch(frame) and not is_metric):
             return
         finding = f"line {frame.f_lineno} of {frame.f_code.co_filename} counts or measures a batch"
@@ -217,7 +219,7 @@ class FigureWatch:
             return _is_further_sum(scalar)
         if name == "detach":
             return False
-        # It has no graph that would show what it sums, as in a loss of detached outputs.
+        # No graph shows what the scalar sums, as with a loss computed from detached outputs.
         is_without_graph = self._has_detached or not torch.is_grad_enabled()
         if self._has_had_pass and name in READS and is_without_graph:
             return True
@@ -231,12 +233,15 @@ class FigureWatch:
 
 
 def _is_further_sum(scalar: Tensor) -> bool:
-    """Returns whether it adds up the part's samples, and is no loss, which has the whole step's."""
+    """Returns whether a scalar is a sum over the part's samples that does not belong to a loss.
+
+    A loss is exempt, since it gets the whole step's value.
+    """
     graph = LossGraph(scalar)
     if any(map(has_had_pass, graph.scalars)):
         return False
     sums = (term for term in graph.of_samples if term.entries is None)
-    # A divisor that is a tensor, such as a mask's sum, makes it a mean.
+    # A divisor that is a tensor, such as a mask's sum, turns a sum into a mean.
     return any(not any(map(_is_counted_divisor, term.factors)) for term in sums)
 
 
@@ -245,7 +250,7 @@ def _is_counted_divisor(factor: Factor) -> bool:
 
 
 def _is_inside_torch(frame: FrameType | None) -> bool:
-    """Returns whether a call serves a model, or an optimizer."""
+    """Returns whether a frame runs inside `torch.nn`, `torch.optim` or `torch.autograd`."""
     while frame is not None:
         if str(frame.f_globals.get("__name__")).startswith(
             ("torch.nn.", "torch.optim.", "torch.autograd")

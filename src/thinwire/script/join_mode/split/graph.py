@@ -12,9 +12,9 @@ from torch.autograd.function import BackwardCFunction
 from thinwire.base.private_apis.torch import shape_of_output
 
 MAX_NODES = 256
-"""So many operations before a loss are searched."""
+"""The maximum number of operations before a loss that are searched."""
 MAX_HOPS = 3
-"""A layer may cast, transpose and reshape its weight."""
+"""The most operations between a weight and its layer, which may cast, transpose and reshape it."""
 LAYERS = ("Convolution", "BatchNorm", "LayerNorm")
 """Parts of autograd's names for operations that are layers even if their weights are frozen."""
 
@@ -27,19 +27,19 @@ class Output(NamedTuple):
 
     @property
     def shape(self) -> tuple[int, ...]:
-        """That of the tensor."""
+        """The shape of the output tensor."""
         return shape_of_output(self.node, self.number)
 
 
 def operands_of(node: Any) -> list[Output]:
-    """Returns those of an operation's operands that get a gradient."""
+    """Returns the operands of an operation that require a gradient."""
     return [Output(*each) for each in node.next_functions if each[0] is not None]
 
 
 def outputs_before(
     last: Iterable[Output], passes: Callable[[Any], bool], most: float = MAX_NODES
 ) -> Iterator[Output]:
-    """Yields these tensors and earlier ones, the nearest first; looks behind nodes that pass."""
+    """Yields `last` and earlier outputs breadth-first, through the nodes that `passes` accepts."""
     queue = deque(last)
     seen = set(queue)
     while queue:
@@ -52,7 +52,7 @@ def outputs_before(
 
 
 def sizes_of_weights(node: Any) -> list[int]:
-    """Returns the number of entries in each trained tensor that an operation takes."""
+    """Returns the number of elements in each trained tensor that an operation takes."""
     return [weight.numel() for weight in weights_of(node)]
 
 
@@ -72,7 +72,7 @@ def weights_of(node: Any) -> list[Any]:
 
 
 def is_layer(node: Any) -> bool:
-    """Returns whether an operation belongs to a model, or cannot be looked into."""
+    """Returns whether an operation belongs to a model, or is opaque."""
     is_known = any(name in node.name() for name in LAYERS)
     return is_known or isinstance(node, BackwardCFunction) or bool(sizes_of_weights(node))
 
@@ -85,6 +85,6 @@ def is_function_of_weights(output: Output) -> bool:
 
 
 def depends_on_samples(node: Any) -> bool:
-    """Returns False for a penalty on the weights."""
+    """Returns whether a loss term depends on the samples, unlike a penalty on the weights."""
     operands = outputs_before(operands_of(node), lambda each: not is_layer(each))
     return any(is_layer(each.node) and not is_function_of_weights(each) for each in operands)

@@ -1,4 +1,4 @@
-"""Names the terms of a loss alike on all machines, since a part may lack some of them."""
+"""Names the terms of a loss consistently on all machines, since a part may lack some of them."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ SELECTIONS = ("Index", "MaskedSelect")
 
 
 class TermId(NamedTuple):
-    """One term.
+    """Identifies a loss term across machines.
 
     Args:
         key: a checksum of its reduction, and of the layers and columns that it reads; never 0.
-        counts_all: whether its divisor counts all samples, also those of a part without the term.
+        counts_all: whether its divisor counts all samples, even in parts that lack the term.
     """
 
     key: int
@@ -28,14 +28,14 @@ class TermId(NamedTuple):
 
 
 class TermNames:
-    """Knows the layers of these models by their parameters' names."""
+    """Identifies loss terms by the layers that they read, using the models' parameter names."""
 
     def __init__(self, models: Iterable[nn.Module] = ()) -> None:
         self._models = models
         self._names: dict[int, str] = {}
 
     def identify(self, term: Term, divisor: float | Tensor, samples: int) -> TermId:
-        """Returns the identity of a term in a part with so many samples."""
+        """Returns the identity of a term in a part that has `samples` samples."""
         operands = operands_of(term.node)
         marks = {term.node.name()}
         for node, _ in outputs_before(operands, lambda each: not is_layer(each)):

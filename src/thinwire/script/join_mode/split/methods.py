@@ -13,7 +13,10 @@ from thinwire.base.private_apis.torch import script_as_builtin
 
 
 class _ScalarMethod:
-    """The class itself still shows torch's method, by which subclasses know their operations."""
+    """A descriptor that replaces a `Tensor` method for plain scalars that require a gradient.
+
+    Access on the class still returns torch's method, by which subclasses identify their operations.
+    """
 
     def __init__(self, method: Any, new: Callable[..., Any]) -> None:
         self._method = method
@@ -26,17 +29,17 @@ class _ScalarMethod:
 
 
 def patch_scalars(name: str, new: Callable[..., Any]) -> None:
-    """Lets a function serve for a method. It gets torch's method, and then the arguments."""
+    """Replaces a method of scalars with `new`, which gets torch's method and then the arguments."""
     setattr(Tensor, name, _ScalarMethod(getattr(Tensor, name), new))
 
 
 def patch_function(name: str, new: Callable[..., Any]) -> None:
-    """Does the same for a function of `torch` that takes one tensor."""
+    """Replaces a one-tensor function of `torch` with `new` for scalars, as `patch_scalars` does."""
     function = getattr(torch, name)
 
     @wraps(function, assigned=("__module__", "__name__", "__doc__"))
     def patched(input: Any, **options: Any) -> Any:
-        if torch.compiler.is_compiling():  # It knows torch's function only under its own name.
+        if torch.compiler.is_compiling():  # Dynamo knows torch's function only by its own name.
             return getattr(input, name)(**options)
         if type(input) is Tensor and input.requires_grad and input.numel() == 1 and not options:
             return new(function, input)

@@ -19,14 +19,15 @@ COUPLED_CLASSES = re.compile(
 COUPLED_PACKAGES = re.compile(
     r"(sentence_transformers|pylate|pytorch_metric_learning|lightly|open_clip)\b.*\.loss"
 )
-"""Most losses of these packages compare samples, so an unknown one is assumed to."""
+"""Most losses of these packages compare samples, so unknown losses are assumed to do so."""
 
 
 LOSSES_OF_SINGLE_SAMPLES = re.compile(
     r"(CosineSimilarity|Softmax|(Margin)?MSE|(Binary)?CrossEntropy|DistillKLDiv|Contrastive|Triplet"
     r"|DenoisingAutoEncoder|Matryoshka(2d)?|AdaptiveLayer)Loss"
 )
-"""Those of sentence-transformers. The last ones wrap another loss, which is judged by itself."""
+"""The losses of sentence-transformers that treat each sample independently. The last names in the
+pattern wrap another loss, which is checked separately."""
 
 
 BATCH_NORMS = (
@@ -36,11 +37,12 @@ BATCH_NORMS = (
 
 
 class Modules(NamedTuple):
-    """What the script's modules mean for its steps.
+    """The properties of the script's modules that affect how its steps can be split.
 
     Args:
         coupled_by, has_batch_norm: see `Recipe`.
-        has_backward_hooks: whether an engine takes any pass through the graph for the script's.
+        has_backward_hooks: whether an engine such as FSDP would mistake any pass through the graph
+            for the script's backward pass.
     """
 
     coupled_by: str = ""
@@ -49,7 +51,7 @@ class Modules(NamedTuple):
 
 
 def inspect_modules(made_after: object) -> Modules:
-    """Searches all modules, since the script has not said which train; see `objects_of`."""
+    """Inspects all live modules, since it is unknown which ones will train; see `objects_of`."""
     modules = objects_of(nn.Module, made_after)
     coupled = (type(each).__name__ for each in modules if _couples_samples(each))
     has_batch_norm = any(isinstance(each, BATCH_NORMS) and _may_train(each) for each in modules)

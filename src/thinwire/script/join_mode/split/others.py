@@ -1,4 +1,4 @@
-"""Asks the machines that compute the other parts of the step under way for a few numbers."""
+"""Exchanges a few numbers with the machines that compute the other parts of the current step."""
 
 from __future__ import annotations
 
@@ -13,13 +13,16 @@ WayOfLosses = Literal["none", "in frames", "by notes"]
 
 
 class OtherParts:
-    """Each question costs a round trip, and waits until all machines have come to it.
+    """Queries the machines that compute the other parts of a step.
+
+    Each query costs a round trip, and blocks until all machines have reached it.
 
     Attributes:
-        group: changes with the machines that take part; empty while there are no others.
-        is_open: whether the kind of steps allows questions.
+        group: a key that changes whenever the participating machines do; empty if there are no
+            other machines.
+        is_open: whether the current kind of steps allows queries.
         losses: how the script gets the whole step's loss after a backward pass.
-        on_wait: are told the seconds of each question.
+        on_wait: callbacks that receive the duration of each query, in seconds.
     """
 
     def __init__(self) -> None:
@@ -37,25 +40,25 @@ class OtherParts:
     def follow(
         self, group: tuple[object, ...], swap: SwapNotes, losses: WayOfLosses = "in frames"
     ) -> None:
-        """Takes the machines of the next step, and the way to them."""
+        """Sets the machines of the next step, and the function that exchanges notes with them."""
         self.group = group
         self.is_open = True
         self.losses = losses
         self._swap = swap
 
     def close(self) -> None:
-        """Asks nothing from now on."""
+        """Disables queries."""
         self.group = ()
         self.is_open = False
         self.losses = "none"
 
     def rows(self, topic: str, numbers: Sequence[float], fraction: float) -> list[list[float]]:
-        """Returns the numbers of all parts that make up the step; none if it cannot learn them.
+        """Returns a row of numbers for each part of the step; [] if they cannot be obtained.
 
         Args:
-            topic: says what the numbers mean.
-            numbers: this machine's.
-            fraction: of the step that it computes; 0 if its part does not count.
+            topic: a label that says what the numbers mean.
+            numbers: this machine's row.
+            fraction: the fraction of the step that this machine computes; 0 if its part is unused.
         """
         if not self.group:
             return []
@@ -69,7 +72,7 @@ class OtherParts:
 
 
 def weighted_mean(values: Sequence[float], weights: Sequence[float]) -> float:
-    """Returns a mean in which a value without weight may be NaN, and equal values stay as they are.
+    """Returns a weighted mean that ignores NaNs of weight 0, and is exact for equal values.
 
     Example:
         >>> weighted_mean([1.0, 4.0, math.nan], [2, 1, 0]), weighted_mean([0.1] * 3, [1, 1, 1])

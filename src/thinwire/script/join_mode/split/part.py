@@ -1,4 +1,4 @@
-"""What one machine computes of a step."""
+"""The part of a step that one machine computes."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ from thinwire.script.join_mode.split.coupling import BatchShape
 
 
 class StepPart(NamedTuple):
-    """What this machine has taken of a window or a batch.
+    """This machine's part of an accumulation window or of a batch.
 
     Args:
-        fraction: of its items.
-        weight: the micro-batches, samples or tokens over which the loss is a mean.
-        plan: the one that has dealt it; None if none has.
-        shape: of this rank's part of a batch; None for micro-batches.
-        passes: the micro-batches that it has.
-        place: the epoch and the index of its batch, or of its last one; empty if that is not known.
-        is_copy: whether its batch stays whole to be timed, and another machine counts the samples.
+        fraction: the fraction of the micro-batches or samples that this machine computes.
+        weight: the number of micro-batches, samples or tokens over which the loss is averaged.
+        plan: the plan that assigned this part; None if no plan did.
+        shape: the shape of this rank's part of a batch; None for micro-batches.
+        passes: the number of micro-batches in this part.
+        place: the epoch and the index of the part's batch, or of its last batch; empty if unknown.
+        is_copy: whether the batch stays whole for timing, and another machine counts its samples.
     """
 
     fraction: float = 1.0
@@ -38,8 +38,8 @@ def weight_in_mean(
 ) -> float | Tensor:
     """Returns a step's weight, which is divided among the machines if each computes all of it.
 
-    Residuals are in the unit of the weights. If those added up to N steps, the next split step
-    would get N times the rounding error.
+    Residuals are scaled like the weights. If the weights of N machines added up to N steps, the
+    next split step would get N times the rounding error.
 
     Example:
         >>> weight_in_mean(6, [StepPart(1 / 8)], takers=8), weight_in_mean(48, [StepPart()], 8)

@@ -1,7 +1,7 @@
 """Gives a script the whole step's loss if it reads one before the backward pass.
 
-`item()`, `float()`, `detach()`, `isnan()` and comparisons then ask the other machines, so that all
-take the same branch. A loss that is read after that pass needs no question: see values.py.
+`item()`, `float()`, `detach()`, `isnan()` and comparisons then query the other machines, so that
+all take the same branch. A loss that is read after the backward pass needs no query: see values.py.
 """
 
 from __future__ import annotations
@@ -31,16 +31,19 @@ from thinwire.script.join_mode.split.terms import LossGraph
 TESTS = ("isnan", "isinf", "isfinite")
 COMPARISONS = ("__gt__", "__ge__", "__lt__", "__le__")
 MAX_READS = 8
-"""So many scalars are made whole before one backward pass."""
+"""The maximum number of scalars that get their whole-step value before one backward pass."""
 COMPARED_PASSES = 4
-"""The factors in the losses of so many first passes are compared, which waits for a GPU."""
+"""The number of initial passes whose loss factors are compared, which synchronizes with the GPU."""
 _HAS_HAD_PASS = "thinwire.has_had_pass"
 _WHOLE = "thinwire.whole"
 """Keys in the metadata of autograd's nodes, which keep no graph alive."""
 
 
 def _is_called_by_library() -> bool:
-    """A trainer detaches every loss, and its decisions follow its metrics."""
+    """Returns whether a library, rather than the script, is reading the scalar.
+
+    Such reads are ignored: a trainer detaches every loss, and bases its decisions on its metrics.
+    """
     frame = inspect.currentframe()
     while frame is not None and frame.f_globals.get("__package__") == __package__:
         frame = frame.f_back
@@ -48,12 +51,13 @@ def _is_called_by_library() -> bool:
 
 
 class LossReads:
-    """The scalars that a script reads of one part of a step.
+    """Intercepts the loss scalars that a script reads during one part of a step.
 
     Args:
-        others: have the other parts.
-        present_part: returns this machine's, and whether it counts; None while nothing trains.
-        names: tells terms apart.
+        others: queries the machines that compute the other parts.
+        present_part: returns this machine's current part and whether it counts toward the step, or
+            None during an evaluation.
+        names: identifies loss terms across machines.
     """
 
     def __init__(
@@ -76,7 +80,7 @@ class LossReads:
         )
 
     def part_begins(self) -> None:
-        """Runs before the script gets a part."""
+        """Resets the state before the script gets a part, and patches `Tensor` if needed."""
         self._passes = 0
         self._reads = 0
         self._earlier.clear()
@@ -90,7 +94,7 @@ class LossReads:
                 patch_function(name, self._test)
 
     def pass_begins(self, graph: LossGraph) -> None:
-        """Runs before the backward pass of a loss."""
+        """Marks the scalars of a loss, just before its backward pass."""
         self._compare_factors(graph)
         self._passes += 1
         self._reads = 0
@@ -98,12 +102,12 @@ class LossReads:
             node.metadata[_HAS_HAD_PASS] = True
 
     def _compare_factors(self, graph: LossGraph) -> None:
-        """Finds a loss that is scaled by what the script may have read, as by `loss.item()`."""
+        """Detects a loss that is scaled by a value the script may have read, like `loss.item()`."""
         if self._compared >= COMPARED_PASSES:
             return
         self._compared += 1
         values = (float(each.value) for term in graph.terms for each in term.factors)
-        factors = [each for each in values if not each.is_integer()]  # The others are counts.
+        factors = [each for each in values if not each.is_integer()]  # Integers are counts.
         self._may_feed_loss |= self._passes > 0 and factors != self._factors
         self._factors = factors
 
@@ -120,12 +124,12 @@ class LossReads:
         if torch.compiler.is_compiling() or scalar.grad_fn is None or _is_called_by_library():
             return method(scalar, *others)
         present = self._present_part()
-        # One machine would test a micro-batch's own loss.
+        # Micro-batches keep their own loss, which is what a single machine would test.
         whole = self._whole(scalar) if present and present[0].shape else None
         return method(scalar if whole is None else torch.full_like(scalar, whole), *others)
 
     def _whole(self, scalar: Tensor) -> float | None:
-        """Returns the whole step's value of a scalar; None if it keeps its own."""
+        """Returns the whole step's value of a scalar; None if the local value should be used."""
         node: Any = scalar.grad_fn
         if not self._others.shares_losses or has_had_pass(node):
             return None
@@ -154,21 +158,24 @@ class LossReads:
         samples = part.shape.samples
         whole = round(samples / part.fraction)
         divisors = self._divisors[self._reads]
-        watch_sums()  # A later loss may have a term that another part lacks, and needs its value.
+        watch_sums()  # If a later loss has a term that another part lacks, its value is needed.
         told = divisors.of_value(graph, own, samples, whole)
         if self._passes and abs(told.rest + sum(told.values) - own) > 0.01 * abs(own):
-            return None  # It has a sum, which may be over other samples, as of a validation.
+            return None  # The scalar has a sum, which may be over other samples, as in validation.
         parts = [*map(ScalarPart.of, self._others.rows("loss", told.numbers(), fraction))]
         return whole_scalar(parts) if parts else None
 
     def _of_micro_batch(
         self, graph: LossGraph, own: float, part: StepPart, fraction: float
     ) -> float | None:
-        """The last one makes up for the earlier ones, so that their mean is the whole step's."""
+        """Returns a value for the last micro-batch's scalar, or None to use the local value.
+
+        The value compensates for the earlier micro-batches, so that their mean is the whole step's.
+        """
         values = self._earlier[self._reads]
         before = sum(values)
         values.append(own)
-        # One machine would scale a micro-batch's loss by that micro-batch's own value.
+        # A single machine would scale a micro-batch's loss by that micro-batch's own value.
         if self._passes + 1 != part.passes or self._may_feed_loss:
             return None
         numbers = [float(part.weight), (before + own) / len(values)]

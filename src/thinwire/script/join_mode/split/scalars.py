@@ -1,7 +1,7 @@
-"""Puts a scalar of the whole batch together from its parts, which may have different terms.
+"""Assembles a scalar of the whole batch from its parts, which may have different terms.
 
-The notes of all machines must have one topic and one length. Otherwise the step continues without
-any, and a term that only some parts have could not be weighted in the backward pass.
+The notes of all machines must have the same topic and length. Otherwise the step continues without
+notes, and a term that only some parts have could not be weighted in the backward pass.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from thinwire.script.join_mode.split.shares import TERMS_OF_NOTE, LossPart, are_
 
 
 class ScalarPart(NamedTuple):
-    """What one machine tells of a scalar. All values are estimates of the whole batch's.
+    """One machine's description of a scalar. All values are estimates for the whole batch.
 
     Args:
         kind: a checksum of `LossGraph.kind`.
-        loss: its terms.
-        values: of each term; zeros if they are not known.
-        rest: what those leave of the scalar.
-        weight: of that rest.
-        has_values: whether they are known.
+        loss: the scalar's terms and their divisors.
+        values: the value of each term; zeros if the values are not known.
+        rest: the remainder of the scalar that `values` does not account for.
+        weight: the weight of `rest` in the mean over machines.
+        has_values: whether the values of the terms are known.
     """
 
     kind: int
@@ -33,14 +33,14 @@ class ScalarPart(NamedTuple):
     has_values: bool
 
     def numbers(self) -> list[float]:
-        """Returns its note."""
+        """Encodes this part as a note: a flat, padded list of numbers."""
         padding = [0.0] * (-len(self.values) % TERMS_OF_NOTE)
         head = [self.kind, self.has_values, self.weight]
         return [*head, *self.loss.numbers(), *self.values, *padding, self.rest]
 
     @staticmethod
     def of(numbers: Sequence[float]) -> ScalarPart:
-        """Reads a note."""
+        """Decodes a note that `numbers` has produced."""
         kind, has_values, weight, samples, *of_terms, rest = numbers
         first_value = len(of_terms) * 3 // 4  # A term has three numbers in `LossPart`, and a value.
         loss = LossPart.of([samples, *of_terms[:first_value]])

@@ -1,4 +1,4 @@
-"""Tells the script's running calls from those of the libraries that train for it."""
+"""Distinguishes the script's stack frames from the frames of its training libraries."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ TRAINERS = ("lightning", "pytorch_lightning", "transformers", "deepspeed")
 
 
 def is_of_library(frame: FrameType, packages: tuple[str, ...] = TRAINERS) -> bool:
-    """Returns whether a call runs in torch, in thinwire, or in one of these packages."""
+    """Returns whether a frame runs in torch, in thinwire, or in one of these packages."""
     package = package_of(frame)
     return package in LIBRARY_PACKAGES or package in packages
 
 
 def frames_outside(packages: tuple[str, ...]) -> Iterator[FrameType]:
-    """Yields the running calls that are not `is_of_library`, innermost first."""
+    """Yields the active stack frames for which `is_of_library` is False, innermost first."""
     frame = inspect.currentframe()
     while frame is not None:
         if not is_of_library(frame, packages):
@@ -31,6 +31,6 @@ def frames_outside(packages: tuple[str, ...]) -> Iterator[FrameType]:
 
 
 def scalars_in(frame: FrameType) -> dict[str, Tensor]:
-    """Returns the variables of a call that are scalars with a graph."""
+    """Returns the variables of a frame that are scalars with a graph."""
     tensors = ((name, each) for name, each in names_of(frame).items() if type(each) is Tensor)
     return {name: t for name, t in tensors if t.grad_fn is not None and t.numel() == 1}

@@ -1,4 +1,4 @@
-"""Weighs a part whose terms or passes have unlike divisors, by those of the other parts."""
+"""Weights a part by the other parts' divisors, if its terms or passes have different divisors."""
 
 from __future__ import annotations
 
@@ -13,21 +13,21 @@ from thinwire.script.join_mode.split.identities import TermId
 from thinwire.script.join_mode.split.others import OtherParts
 
 REGULAR_PASSES = 32
-"""If one weight has sufficed in so many passes, the machines stop asking."""
+"""The machines stop exchanging divisors once a single weight has sufficed in this many passes."""
 TERMS_OF_NOTE = 16
-"""A note has room for a multiple of so many, since those of all machines must be equally long."""
+"""Notes are padded to a multiple of this many terms, since all machines must send equal lengths."""
 MIN_TERMS_OF_LOOP = 4
 
 
 class LossPart(NamedTuple):
-    """What a machine tells of its loss."""
+    """The sample count, loss terms and divisors that a machine reports to the others."""
 
     samples: float
     terms: list[TermId]
     divisors: list[float]
 
     def numbers(self) -> list[float]:
-        """Returns its note."""
+        """Encodes this part as a note: a flat, padded list of numbers."""
         numbers = [self.samples]
         for term, divisor in zip(self.terms, self.divisors, strict=True):
             numbers += [term.key, term.counts_all, divisor]
@@ -35,7 +35,7 @@ class LossPart(NamedTuple):
 
     @staticmethod
     def of(numbers: Sequence[float]) -> LossPart:
-        """Reads a note."""
+        """Decodes a note that `numbers` has produced."""
         starts = [n for n in range(1, len(numbers), 3) if numbers[n]]
         terms = [TermId(int(numbers[n]), bool(numbers[n + 1])) for n in starts]
         return LossPart(numbers[0], terms, [numbers[n + 2] for n in starts])
@@ -49,10 +49,10 @@ class LossPart(NamedTuple):
 class DivisorShares:
     """Learns this machine's share of each divisor from the others, unless one weight suffices.
 
-    All machines see the same numbers, so they begin and end to ask in the same step.
+    All machines see the same numbers, so they start and stop exchanging divisors in the same step.
 
     Attributes:
-        is_ambiguous: whether it could not tell which of its terms another part has lacked.
+        is_ambiguous: whether it was ever unclear which of this part's terms another part lacked.
     """
 
     def __init__(self, others: OtherParts) -> None:
@@ -66,11 +66,11 @@ class DivisorShares:
         self._unshared_terms = 0
         self._accumulates = False
         self._asks = False
-        # The weight of each pass of the step under way, and its share of all machines' weights.
+        # The weight of each pass of the current step, and its share of all machines' weights.
         self._weight: tuple[float, float] | None = None
 
     def pass_begins(self, is_first: bool) -> None:
-        """Takes each backward pass, and whether it is the first of its step."""
+        """Records the start of a backward pass; `is_first` marks the first pass of a step."""
         self._accumulates |= not is_first
         if not is_first:
             return
@@ -85,13 +85,13 @@ class DivisorShares:
         self._weight = None
 
     def expect_other_terms(self) -> None:
-        """Asks in every pass from now on, since the parts have had different terms."""
+        """Exchanges divisors in every pass from now on, since the parts had different terms."""
         self._needs_shares = True
         self._has_several_terms = True
         self._has_other_terms = True
 
     def take_terms(self) -> int:
-        """Returns the terms in the passes since the last call that no answer has covered."""
+        """Returns the number of terms since the last call whose divisors were not exchanged."""
         terms = self._unshared_terms
         self._unshared_terms = 0
         return terms
@@ -107,11 +107,11 @@ class DivisorShares:
         """Returns a pass's weight, and a factor for each term; None if its usual weight holds.
 
         Args:
-            divisors: of its terms.
-            identities: of those; they are read only if it asks.
-            samples: those of the part.
+            divisors: the divisor of each term of the loss.
+            identities: the identity of each term; only read if the other machines are queried.
+            samples: the number of samples in this machine's part.
             fraction: see `OtherParts.rows`.
-            by_divisor: whether the usual weight is the first divisor; else it is the samples.
+            by_divisor: whether the usual weight is the first divisor; otherwise it is `samples`.
         """
         self._has_several_terms |= len(divisors) > 1
         parts = []
@@ -128,7 +128,7 @@ class DivisorShares:
                 return None
             self.expect_other_terms()
         if self._has_other_terms:
-            by_divisor = False  # The first divisor may be another one in each part.
+            by_divisor = False  # The first divisor may belong to another term in each part.
             self.is_ambiguous |= are_ambiguous(parts)
             totals = [total_of(name, parts) for name in own.by_name()]
         else:
@@ -160,7 +160,10 @@ class DivisorShares:
 
 
 def _has_term_per_sample(terms: int, samples: float) -> bool:
-    """A loop over its samples has other terms in each part, and one weight suffices."""
+    """Returns whether the loss seems to come from a loop over the samples.
+
+    Such a loss has different terms in each part, but a single weight suffices.
+    """
     return terms >= MIN_TERMS_OF_LOOP and terms % samples == 0
 
 
@@ -174,7 +177,7 @@ def total_of(name: tuple[int, int], parts: Sequence[LossPart]) -> float:
 
 
 def are_ambiguous(parts: Sequence[LossPart]) -> bool:
-    """Returns whether a part has only some of several terms alike, or none in common."""
+    """Returns whether the parts have no term in common, or unequal numbers of identical terms."""
     counts = [Counter(term.key for term in part.terms) for part in parts]
     if not set.intersection(*map(set, counts)):
         return True

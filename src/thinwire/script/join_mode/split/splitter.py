@@ -42,7 +42,7 @@ from thinwire.script.join_mode.watch.advice import option_for_shards
 from thinwire.script.join_mode.watch.roles import LoaderRole, is_first_rank, local_ranks
 
 KEPT_PARTS = 256
-"""No step is expected to have more batches."""
+"""The number of recent parts that are kept. No step is expected to have more batches than this."""
 NOT_SPLIT = (
     "each machine now computes whole steps, so the run ends no sooner than on one machine: %s. "
     "Start a new run with %s, which gives each machine other batches"
@@ -63,13 +63,13 @@ OTHER_TERMS = (
     "each term in every step, with a mask; or weigh the terms yourself, with thinwire.connect"
 )
 SEARCHED_PASSES = 2
-"""So many first passes are searched for a decision, since a GAN has two losses."""
+"""The number of initial passes searched for a loss-based decision, since a GAN has two losses."""
 MAX_PROBED_LOSSES = 8
-"""A script may build another graph in every step."""
+"""Limits how many kinds of loss are probed, since a script may build a new graph in every step."""
 
 
 class Loop(NamedTuple):
-    """What a library knows of the loop that trains; `Recipe` documents the fields."""
+    """The training loop as a library reports it; `Recipe` documents the fields."""
 
     window: int = 1
     coupled_by: str = ""
@@ -78,41 +78,43 @@ class Loop(NamedTuple):
 
 
 class StepSplitter:
-    """Follows what one process splits, and the parts that its script receives.
+    """Tracks how one process splits its steps, and the parts that its script receives.
 
     Args:
-        dealer: this process's.
-        machines: among how many a step must be divisible.
-        activity: tells when the script may have made another model.
-        is_elastic: whether the run has no way to fall back to shards.
+        dealer: assigns this machine its part of each step.
+        machines: the number of machines among which a step must be divisible.
+        activity: tells when the script may have created another model.
+        is_elastic: whether the run is elastic, and so cannot fall back to sharding its data.
 
     Attributes:
-        plain_steps: those of the present training before it had rounds.
-        whole_steps: says which batches are not cut, so that they can be timed.
+        plain_steps: the number of steps that the current training took before it had rounds.
+        whole_steps: decides which batches are left uncut, so that a whole step can be timed.
         trainer: the loop of the trainer that has declared the training loader.
         accelerated: returns the script's own loop, as Accelerate sees it.
-        parts: the latest ones that the script has received.
-        count: of all parts so far.
-        began_at: when the present training got its first part; 0 before.
-        losses: the scalars of the step under way, if the machines are to average them.
-        others: the machines with the other parts.
-        decision: where the script decides by its training loss; "" if it does not.
-        on_part: is called before the script gets a part.
-        on_batch_end: is called when the script is done with one; with its place if it has had no
-            backward pass, else with ().
-        trained_batches: how many have had such a pass.
-        passes_of_batch: those that the present one has begun; 0 if it has no place.
-        on_new_cut: is called when the first step has shown that micro-batches cannot be dealt.
-        fall_back: takes a reason, and has the command start again with shards if it still can.
-            None after the first step.
-        first_pass_at: when that training's first backward pass has ended; 0 before.
-        micro_batches_left: of this machine's part of a step, the backward passes that are still to
-            come; None unless micro-batches are split.
+        parts: the most recent parts that the script has received.
+        count: the total number of parts so far.
+        began_at: the time at which the current training got its first part; 0 until then.
+        losses: the loss scalars of the current step, if the machines are to average them.
+        others: queries the machines that compute the other parts.
+        decision: the source line at which the script acts on its training loss; "" if it does not.
+        on_part: called before the script gets a part.
+        on_batch_end: called when the script is done with a batch. The argument is the batch's place
+            if the batch had no backward pass, and () otherwise.
+        trained_batches: the number of batches that have had a backward pass.
+        passes_of_batch: the number of backward passes begun on the current batch; 0 if the batch's
+            place is unknown.
+        on_new_cut: called when the first step has shown that micro-batches cannot be split.
+        fall_back: takes a reason, and restarts the command with sharded data if that is still
+            possible. None after the first step.
+        first_pass_at: the time at which the current training's first backward pass ended; 0 until
+            then.
+        micro_batches_left: the number of backward passes left in this machine's part of the step;
+            None unless micro-batches are split.
         lacks_other_parts: whether the machines with the other parts of the step are gone.
         can_skip: whether a trainer can skip steps, and their batches.
-        one_machine: the cut of an elastic run whose steps cannot be split; else None.
-        on_micro_batch: callbacks for the start of a window's first forward pass, and for the end of
-            each backward pass in it.
+        one_machine: the cut of an elastic run whose steps cannot be split; otherwise None.
+        on_micro_batch: callbacks for the start of an accumulation window's first forward pass, and
+            for the end of each backward pass in the window.
     """
 
     def __init__(
@@ -143,7 +145,7 @@ class StepSplitter:
         self.trained_batches = 0
         self.passes_of_batch = 0
         self._begun_place: tuple[int, ...] = ()
-        # Those of the batch that the script has now, and of the last one with a backward pass.
+        # The places of the script's current batch, and of the last batch with a backward pass.
         self._open_place: tuple[int, ...] = ()
         self._trained_place: tuple[int, ...] = ()
         self._figures = FigureWatch(activity, self.others)
@@ -156,7 +158,7 @@ class StepSplitter:
         # The operations of each kind of loss that has been probed.
         self._probed: set[tuple[str, ...]] = set()
         self._known_terms: defaultdict[int, KnownTerms] = defaultdict(dict)
-        # Those of the backward passes since the last `take_weight`.
+        # The weights of the backward passes since the last `take_weight`.
         self._weights: list[Divisor | None] = []
         self._keeps_batches = False
         self._searched_passes = 0
@@ -169,7 +171,7 @@ class StepSplitter:
         """Returns how a loader's steps can be split.
 
         Args:
-            role: the loader's; None if the script has none.
+            role: the loader's role; None if the script has no loader.
             is_final: False if the script may still give this loader to Accelerate.
         """
         if role is None:
@@ -185,7 +187,7 @@ class StepSplitter:
             loop = self.accelerated()
         multiple = local_ranks() if role.read_mode == "split" else 1
         if "timm.data.mixup" in sys.modules and role.batch_size >= 2 * multiple * self.machines:
-            multiple *= 2  # It refuses a batch of an odd size.
+            multiple *= 2  # timm's Mixup rejects a batch of odd size.
         recipe = Recipe(
             batch=role.batch_size or role.seen_batch_size,
             has_lists=role.has_lists,
@@ -198,7 +200,7 @@ class StepSplitter:
         cut = choose_cut(recipe, self.machines)
         if cut.unit != "sample":
             return cut
-        # The search takes long, so it is repeated only where the model may be another one.
+        # The search is slow, so it is repeated only when the model may have changed.
         if self._modules is None or self._activity.has_new_optimizer:
             self._modules = inspect_modules(made_after=self)
         recipe = recipe._replace(
@@ -208,7 +210,7 @@ class StepSplitter:
         return choose_cut(recipe, self.machines)
 
     def announce(self, cut: Cut) -> None:
-        """Logs, once, how a loader is split that has been seen to train."""
+        """Logs once how a loader is split, after it has been seen to feed training."""
         if cut.unit == "batch":
             self.warn_of_whole_steps(cut.why)
         elif cut.why:
@@ -238,19 +240,19 @@ class StepSplitter:
         return is_cut and self._modules is not None and self._modules.has_batch_norm
 
     def keep_batches(self, why: str) -> None:
-        """Falls back to shards; if it is too late for that, cuts no further batch."""
+        """Falls back to sharded data, or stops cutting batches if it is too late for that."""
         if self.fall_back is not None:
             self.fall_back(why)
         self._keeps_batches = True
         self.warn_of_whole_steps(why)
 
     def trains_alone(self) -> None:
-        """Cuts no further batch, since no other machine could take the rest of it."""
+        """Stops cutting batches, since no other machine could compute the remaining samples."""
         self._keeps_batches = True
         self._has_warned = True
 
     def keep_windows(self, why: str) -> None:
-        """Cuts batches in place of micro-batches, if it can; `accelerated` knows the reason."""
+        """Splits batches instead of micro-batches if possible; `accelerated` reports the reason."""
         if self.fall_back is not None:
             self.fall_back(why)
         self.on_new_cut()
@@ -264,7 +266,7 @@ class StepSplitter:
     # Losses.
 
     def look_at(self, losses: Any) -> None:
-        """Takes the argument of a backward pass that trains, before that pass runs."""
+        """Inspects and weights the loss of a training backward pass, before that pass runs."""
         self._count_pass()
         given = losses if isinstance(losses, list | tuple) else (losses,)
         loss = given[0] if len(given) == 1 else None
@@ -292,7 +294,7 @@ class StepSplitter:
         self._add_loss(loss, graph, weighing)
         if divisors.ignores_parts:
             self.keep_batches("the loss does not shrink with the batch, so it has other data")
-        # The kind of steps is chosen at the first of them.
+        # The choice between synchronous and local steps is only made at the first step.
         may_ask = self.others.is_open or self._activity.has_new_optimizer
         is_part = part.fraction < 1 and not is_idle
         if divisors.why_inexact and is_part and not may_ask and is_first_rank():
@@ -316,7 +318,7 @@ class StepSplitter:
         return self._divisors.shares.take_terms()
 
     def terms_have_differed(self) -> None:
-        """Takes a step whose parts have had different terms, without knowing it."""
+        """Handles a step whose parts turned out, only afterwards, to have different loss terms."""
         self._divisors.shares.expect_other_terms()
         if is_first_rank():
             warn_once("inexact-split", OTHER_TERMS)
@@ -328,7 +330,7 @@ class StepSplitter:
             self.losses.add(loss, graph, weighing)
 
     def _share_losses(self) -> None:
-        """Gives the script the whole step's value of the passes since the last call."""
+        """Overwrites the losses of the passes since the last call with the whole step's values."""
         part = self.parts[-1]
         means = self.losses.means()
         divisor = self._weights[-1] if self._weights else None
@@ -342,7 +344,7 @@ class StepSplitter:
         self.losses.clear()
 
     def _probe(self, loss: Tensor, graph: LossGraph, shape: BatchShape) -> None:
-        """Looks for a reason against cut batches, once for each kind of loss."""
+        """Looks for a reason not to cut batches, once for each kind of loss."""
         kind = graph.kind
         if kind in self._probed or len(self._probed) >= MAX_PROBED_LOSSES:
             return
@@ -362,16 +364,16 @@ class StepSplitter:
             self.keep_batches(why)
 
     def weight_of(self, parts: Sequence[StepPart]) -> Divisor:
-        """Returns how the backward passes since the last `take_weight` count, given their parts."""
+        """Returns the weight of the backward passes on `parts` since the last `take_weight`."""
         known = [each for each in self._weights if each is not None]
-        # DDP gives all ranks the same weight, so they must have made up for their divisors.
+        # DDP gives all ranks the same weight, so the ranks must have corrected for their divisors.
         is_valid = self.others.is_open or local_ranks() == 1
         if known and len(known) == len(self._weights) and is_valid:
             return sum(known)
         return sum(part.weight for part in parts)
 
     def take_weight(self, parts: Sequence[StepPart]) -> Divisor:
-        """Returns `weight_of` a step that has ended."""
+        """Returns the weight of a finished step, as `weight_of` does, and resets the weights."""
         weight = self.weight_of(parts)
         self._weights = []
         return weight
@@ -380,7 +382,7 @@ class StepSplitter:
         return None if self._activity.is_evaluating else (self.parts[-1], not self.is_idle)
 
     def whole_metrics(self, metrics: Mapping[str, float]) -> dict[str, float]:
-        """Returns the machines' mean of each of a trainer's metrics; none if it cannot ask."""
+        """Averages a trainer's metrics over the machines; returns {} if they cannot be queried."""
         names = sorted(metrics)
         fraction = self.parts[-1].fraction * (not self.is_idle)
         numbers = [fraction, *(metrics[name] for name in names)]
@@ -396,7 +398,7 @@ class StepSplitter:
         return self._figures.has_read_loss
 
     def watch_counts(self, batch: Any, samples: int) -> None:
-        """Takes a part of a batch or of a step, before the script gets it."""
+        """Passes a part to the checks for partial counts and metrics, before the script gets it."""
         if self._counts.is_over and self._figures.is_over:
             return
         if (name := self._counts.counter_before(batch, samples)) and is_first_rank():
@@ -416,7 +418,7 @@ class StepSplitter:
         self.began_at = self.began_at or REAL.monotonic()
         if current_thread() is not main_thread():
             part = part._replace(place=())  # How far a thread has read differs between machines.
-        if part.place != self._open_place:  # Loaders side by side make up one batch.
+        if part.place != self._open_place:  # Loaders read in parallel form one batch.
             self.batch_ends()
         self._open_place = part.place
         self.parts.append(part)
@@ -427,7 +429,7 @@ class StepSplitter:
         self.count += 1
 
     def batch_ends(self) -> None:
-        """Runs when the script has asked for a further batch."""
+        """Closes the current batch, once the script has asked for the next one."""
         place = self._open_place
         self._open_place = ()
         if place and current_thread() is main_thread():
@@ -438,7 +440,7 @@ class StepSplitter:
         self._figures.part_ends()
 
     def backward_ended(self) -> None:
-        """Notes the time, and shares the loss if no exchange of gradients does."""
+        """Records the end of a backward pass, and shares the loss if no gradient exchange does."""
         if self.parts[-1].place != self._trained_place:
             self._trained_place = self.parts[-1].place
             self.trained_batches += 1
@@ -457,7 +459,7 @@ class StepSplitter:
             call()
 
     def training_begins(self) -> None:
-        """Forgets what it knows of the last training."""
+        """Resets the state that is left from the previous training."""
         self.dealer.training_begins()
         self.plain_steps = 0
         self._divisors = LossDivisors(self.others, TermNames(self._activity.models))

@@ -1,8 +1,8 @@
-"""Reads in a loss's autograd graph how it reduces its samples to one number.
+"""Inspects a loss's autograd graph to find how the loss reduces its samples to one number.
 
     loss = sum over its terms of  factors * (sum over samples) / divisors
 
-Autograd has saved the divisors for the backward pass, so they are the very ones of the script.
+Autograd has saved the divisors for the backward pass, so they are exactly what the script used.
 """
 
 from __future__ import annotations
@@ -26,24 +26,24 @@ LINEAR = (
 )  # fmt: skip
 """Autograd's names for the operations by which a loss is put together from its terms."""
 MAX_TERMS = 64
-"""A larger tensor holds samples, and no terms."""
+"""A tensor with more elements than this is assumed to hold samples rather than loss terms."""
 IS_LOSS_SCALE = "thinwire.is_loss_scale"
-"""A key in the metadata of a node."""
+"""The metadata key that marks the autograd node of a `GradScaler`'s multiplication."""
 MEAN = 1
 SUM = 2
 """torch's numbers for the `reduction` of a loss function."""
 MAX_KNOWN = 256
 KnownTerms = dict[object, list[bool]]
-"""Which terms depend on samples, by a loss's operations and shapes. To find out takes long."""
+"""Caches the slow check of which terms depend on samples, by a loss's operations and shapes."""
 
 
 class Factor(NamedTuple):
     """A scalar that multiplies a term, or divides it.
 
     Args:
-        node: of that operation.
-        value: a tensor if the script has given one.
-        divides: whether it is a divisor.
+        node: the autograd node of the multiplication or division.
+        value: the scalar, which is a tensor only if the script has passed a tensor.
+        divides: whether the scalar is a divisor.
     """
 
     node: Any
@@ -55,9 +55,9 @@ class Term(NamedTuple):
     """One sum or mean over samples.
 
     Args:
-        node: of that reduction.
-        entries: by which a mean divides; None for a sum.
-        factors: of the term, from the loss downwards.
+        node: the autograd node of the reduction.
+        entries: the number of elements or the total weight that a mean divides by; None for a sum.
+        factors: the scalars that multiply or divide the term, starting from the loss.
     """
 
     node: Any
@@ -66,15 +66,15 @@ class Term(NamedTuple):
 
 
 class LossGraph:
-    """The terms of a loss. What it cannot look into, such as a compiled function, has none.
+    """The terms of a loss. An opaque operation, such as a compiled function, yields no terms.
 
     Args:
-        loss: a scalar.
-        known: what earlier losses at this place of a step have shown, to which it adds.
+        loss: a scalar tensor.
+        known: a cache from earlier losses at the same position in a step; updated in place.
 
     Attributes:
-        terms: in an order that only the script's code decides.
-        scalars: the nodes of the loss, of its terms, and of all between them.
+        terms: the sums and means of the loss, in an order that depends only on the script's code.
+        scalars: the autograd nodes of the loss, of its terms, and of all operations between them.
     """
 
     def __init__(self, loss: Tensor, known: KnownTerms | None = None) -> None:
@@ -84,16 +84,16 @@ class LossGraph:
 
     @cached_property
     def kind(self) -> tuple[str, ...]:
-        """The names of its `scalars`, without those that depend on the machine's precision."""
+        """The operation names of `scalars`, except those that depend on the machine's precision."""
         return tuple(_name_of(node) for node in self.scalars if not _is_of_precision(node))
 
     def places(self, nodes: Container[Any]) -> dict[Any, int]:
-        """Numbers some of its `scalars` in the same way on machines of any precision."""
+        """Numbers the given nodes of `scalars`, consistently across machines of any precision."""
         places: dict[Any, int] = {}
         place = 0
         for index, node in enumerate(self.scalars):
             if node in nodes:
-                # A cast stands for its operand. What other machines may lack is numbered apart.
+                # A cast stands for its operand. Nodes that other machines may lack are negative.
                 is_apart = IS_LOSS_SCALE in node.metadata or place in places.values()
                 places[node] = -1 - index if is_apart else place
             place += not _is_of_precision(node)
@@ -101,7 +101,7 @@ class LossGraph:
 
     @cached_property
     def of_samples(self) -> list[Term]:
-        """Its terms, without penalties on the weights."""
+        """The terms that depend on samples, which excludes penalties on the weights."""
         key = self.kind, tuple(operands_of(each.node)[0].shape for each in self.terms)
         found = self._known.get(key) or [depends_on_samples(each.node) for each in self.terms]
         if len(self._known) < MAX_KNOWN:
@@ -110,7 +110,7 @@ class LossGraph:
 
     @property
     def is_of_samples(self) -> bool:
-        """Whether it is a sum or a mean over samples, or may be one that cannot be looked into."""
+        """Whether the loss has a sum or mean over samples, or an opaque scalar that may be one."""
         opaque = (each for each in self.scalars if isinstance(each, BackwardCFunction))
         return bool(self.of_samples) or any(Output(each).shape == () for each in opaque)
 
@@ -137,7 +137,7 @@ class LossGraph:
 
 
 def mark_loss_scale(scaled: Any) -> None:
-    """Takes what a `GradScaler` has made of a loss."""
+    """Marks the autograd node of a loss that a `GradScaler` has scaled."""
     if isinstance(scaled, Tensor) and scaled.grad_fn is not None:
         node: Any = scaled.grad_fn
         node.metadata[IS_LOSS_SCALE] = True
@@ -169,7 +169,7 @@ def _term_of(node: Any, operand: Output, factors: tuple[Factor, ...]) -> Term:
         return Term(node, None, (*factors, *inner))
     if saved_in(node, "reduction") == SUM:
         return Term(node, None, factors)
-    # That of a cross-entropy has the weights of the classes, and leaves out ignored labels.
+    # The divisor of a cross-entropy includes the class weights, and excludes ignored labels.
     weight = saved_in(node, "total_weight")
     return Term(node, prod(operand.shape) if weight is None else weight, factors)
 
@@ -182,7 +182,7 @@ def _scalings(output: Output) -> Iterator[Any]:
 
 
 def _constant_of(node: Any) -> Any:
-    """Returns the operand without a gradient of a product or a quotient; None if it has none."""
+    """Returns the constant operand of a product or a quotient; None if there is none."""
     name = _name_of(node)
     if name not in ("Mul", "Div") or len(operands_of(node)) != 1:
         return None
@@ -204,7 +204,7 @@ def factor_of(node: Any) -> Sequence[Factor]:
 
 
 def _was_number(value: Tensor) -> bool:
-    """Returns whether torch has made a tensor of a Python number, which never decides a dtype."""
+    """Returns whether a tensor wraps a Python number, which never determines a result's dtype."""
     narrow = torch.float16 if value.is_floating_point() else torch.int8
     return value.dtype != narrow == torch.result_type(value, value.new_empty((), dtype=narrow))
 

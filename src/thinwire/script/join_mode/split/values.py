@@ -1,7 +1,7 @@
-"""Gives a script the loss of the whole step, so that all machines decide alike by it.
+"""Gives a script the loss of the whole step, so that all machines make the same decisions from it.
 
-The script's own tensors are overwritten after the backward pass. reads.py serves a script that
-reads them before it.
+The script's own tensors are overwritten after the backward pass. reads.py handles a script that
+reads them before the backward pass.
 """
 
 from __future__ import annotations
@@ -20,32 +20,32 @@ from thinwire.script.join_mode.split.script_frames import frames_outside, scalar
 from thinwire.script.join_mode.split.terms import LossGraph
 
 SEARCHED_FRAMES = 3
-"""A loop may leave the backward pass to a function, and that one to another."""
+"""The number of stack frames to search, since a loop may call `backward` through two functions."""
 
 
 class LossValues:
-    """The scalars of one step's losses, each by its place in the `LossGraph`."""
+    """The scalars of one step's losses, keyed by their places in the `LossGraph`."""
 
     def __init__(self) -> None:
         self._passes = 0
-        # Those of all passes, as the script has them and as estimates of the whole batch's.
+        # The scalars of all passes: as the script computed them, and as whole-batch estimates.
         self._own: defaultdict[int, list[SupportsFloat]] = defaultdict(list)
         self._estimates: defaultdict[int, list[SupportsFloat]] = defaultdict(list)
         self._last: dict[int, Tensor] = {}
 
     def add(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
-        """Takes a backward pass."""
+        """Records the loss of a backward pass, and the parts of that loss that the script holds."""
         # Only a loss of several operations can have parts that the script holds, too.
         others = _scalars_of_script() if len(graph.scalars) > 1 else ()
         tensors = {each.grad_fn: each for each in (loss, *others)}
         held = {place: tensors[node] for node, place in graph.places(tensors).items()}
         self._last = {}
         for place, tensor in held.items():
-            # It shares its memory with the script's tensor, but not its graph or its version.
+            # `data` shares memory with the script's tensor, but not its graph or version counter.
             own = self._last[place] = tensor.data
             estimate = weighing.estimate(tensor.grad_fn, own)
             if not all(weighing.scales.values()) and own.isnan():
-                own.fill_(estimate)  # Only this part has no label.
+                own.fill_(estimate)  # The NaN only means that this part has no labels.
             value = begin_read(own)
             self._own[place].append(value)
             self._estimates[place].append(value if estimate is own else begin_read(estimate))
@@ -56,14 +56,14 @@ class LossValues:
         return {n: sum(map(float, self._estimates[n])) / self._passes for n in self._last}
 
     def write(self, means: Mapping[int, float]) -> None:
-        """Changes the last pass's scalars, so that those of all passes have these means."""
+        """Overwrites the last pass's scalars, so that the means over all passes equal `means`."""
         for place in means.keys() & self._last.keys():
             before = sum(map(float, self._own[place][:-1]))
             rest = self._passes * means[place] - before
             self._last[place].fill_(rest if math.isfinite(before) else means[place])
 
     def clear(self) -> None:
-        """Begins a new step."""
+        """Discards the recorded scalars, to begin a new step."""
         self._passes = 0
         self._own.clear()
         self._estimates.clear()

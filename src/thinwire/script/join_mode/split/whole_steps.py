@@ -1,7 +1,7 @@
 """Keeps a training's first batches whole, so that each machine can time a step of its script.
 
-Half of a batch takes more than half of its time, so parts cannot show what a run gains. All
-machines compute the same gradient in these steps, and the model is the same as with parts.
+Half a batch takes more than half the time, so partial batches cannot show a run's speedup. All
+machines compute the same gradient in these steps, and the model is the same as with split batches.
 """
 
 from __future__ import annotations
@@ -10,10 +10,11 @@ from thinwire.coordination.plans.timer import MIN_STEPS
 
 
 class WholeSteps:
-    """Counts the whole batches of one process.
+    """Decides which batches of one process stay whole.
 
     Attributes:
-        seconds: of a whole step, as an earlier kind of steps has timed it; 0 if none has.
+        seconds: the duration of a whole step, as measured under an earlier kind of steps; 0 if it
+            has not been measured.
     """
 
     def __init__(self) -> None:
@@ -21,11 +22,11 @@ class WholeSteps:
         self._parameters = 0
         self._batches_of_step = 0
         self._has_whole_start = False
-        # For each loader: the batches that are still to be cut, and then those that stay whole.
+        # For each loader: how many batches are still to be cut, and how many then stay whole.
         self._left: dict[object, tuple[int, int]] = {}
 
     def first_step_ends(self, parameters: int, batches: int, was_whole: bool) -> bool:
-        """Takes a training's first step, which has the warm-up; returns whether to time anew."""
+        """Records a training's first (warm-up) step; returns whether to measure step times anew."""
         if parameters == self._parameters:  # A script may make a new optimizer for each epoch.
             return False
         self.seconds = 0.0
@@ -37,15 +38,15 @@ class WholeSteps:
 
     @property
     def has_ended(self) -> bool:
-        """Whether no batch is to stay whole at present."""
+        """Whether keeping batches whole is currently turned off."""
         return not self._batches_of_step
 
     def end(self) -> None:
-        """Keeps no further batch whole, since other machines have trained before this one."""
+        """Stops keeping batches whole, since other machines have trained before this one."""
         self._batches_of_step = 0
 
     def takes_whole(self, loader: object, read_ahead: int) -> bool:
-        """Returns whether a loader's next batch stays whole; so many others precede it."""
+        """Returns whether a loader's next batch stays whole; `read_ahead` batches precede it."""
         if not self._batches_of_step:
             return False
         cut, whole = self._left.get(loader) or self._first_counts(read_ahead)
@@ -53,7 +54,7 @@ class WholeSteps:
         return not cut and whole > 0
 
     def _first_counts(self, read_ahead: int) -> tuple[int, int]:
-        # A step of whole batches and parts would count the whole ones twice.
+        # A step that mixes whole and cut batches would count the whole batches twice.
         rest_of_step = -read_ahead % self._batches_of_step
         timed = MIN_STEPS * self._batches_of_step
         if self._has_whole_start:

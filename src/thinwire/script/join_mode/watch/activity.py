@@ -50,7 +50,7 @@ class SavedPosition(NamedTuple):
         head: for an unfinished stream, the checksum of the first batch of its latest group.
         fetches: the number of batches that the unfinished pass had yielded.
         seed: torch's seed if the per-machine RNG state was active; otherwise 0.
-        machines: among how many the data was sharded; 0 if it was not, or that is unknown.
+        machines: the number of machines that the data was sharded over; 0 if unsharded or unknown.
     """
 
     epochs: int = 0
@@ -123,7 +123,7 @@ class Activity:
         return bool(self.models)
 
     def _has_model_in_train_mode(self) -> bool:
-        # Each step asks several times, and to iterate over a WeakSet is slow.
+        # This runs several times per step, and iterating over a WeakSet is slow.
         model = self._training_model()
         if model is not None and model.training and model in self.models:
             return True
@@ -168,13 +168,13 @@ class Activity:
 
     @property
     def script_rng(self) -> ScriptRNG | None:
-        """What keeps the script's own order in the present epoch; None if seeds decide that."""
+        """The `ScriptRNG` that orders the current epoch; None if derived seeds order it."""
         if isinstance(self.rng, ScriptRNG) and self.rng.keeps_order(self.epochs):
             return self.rng
         return None
 
     def rng_of_source(self, seeds: Seeds) -> IsolatedRNGState:
-        """Returns the state under which all machines read a sampler or a stream."""
+        """Returns the RNG state under which all machines read a sampler or a stream."""
         script_rng = self.script_rng
         if script_rng is None or not _can_switch_rng():
             return IsolatedRNGState(seeds)
@@ -243,8 +243,9 @@ class Activity:
     def use_shared_rng(self, purpose: str = "pause") -> None:
         """Switches the global RNGs to the state that all machines share.
 
-        Each purpose counts its own switches. So an `eval()` amid an epoch that only one machine
-        calls, as when it repeats a failed step, does not change the numbers after that epoch.
+        Switches are counted separately for each purpose. So if only one machine calls `eval()`
+        during an epoch, as when it repeats a failed step, the random numbers after that epoch do
+        not change.
         """
         if self.rng is not None and self.rng.is_per_machine and _can_switch_rng():
             seeds = self._shared_seeds(purpose)

@@ -1,4 +1,4 @@
-"""Words the options of a new run so that this run's machines accept them."""
+"""Phrases advice about the options of a new run, so that it fits this run's command line."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ SEED_HINT = (
 
 
 def as_option(option: str) -> str:
-    """Returns how to give an option that decides how the machines divide their data."""
+    """Returns instructions for passing an option that controls how machines divide their data."""
     options = command_options().get("join", {})
     if options.get("elastic"):
         return f"--machines 2 {option} on the first machine"
@@ -23,12 +23,12 @@ def as_option(option: str) -> str:
 
 
 def option_for_shards() -> str:
-    """Returns what a new run needs, to give each machine whole batches of its own."""
+    """Returns the options that give each machine its own whole batches in a new run."""
     return as_option("--batch keep")
 
 
 def own_data_hint() -> str:
-    """Returns the way out of any trouble with sharded data, as this run's commands allow it."""
+    """Returns a hint on turning off data sharding, phrased for this run's command line."""
     return (
         f"With {as_option('--own-data')} nothing is sharded: each machine reads all data, in an "
         "order of its own"

@@ -1,4 +1,4 @@
-"""Finds a loop that takes data by its count of the batches, and so past any shard."""
+"""Detects a loop that indexes cached data by its batch counter, which bypasses sharding."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from thinwire.script.loops import enclosing_loops, evaluate
 
 
 def cache_in_loop(batches: int) -> str:
-    """Returns the name of what the running loop reads beside its loader; "" if there is none.
+    """Returns the name of a cache that the running loop reads with its loader; "" if there is none.
 
     Args:
-        batches: of the whole loader. A cache has as many items.
+        batches: the length of the unsharded loader. A cache has the same number of items.
     """
     for loop, variables in enclosing_loops(inspect.currentframe()):
         for node in _read_by_position(loop) if isinstance(loop, ast.For) else ():
@@ -44,7 +44,7 @@ def _is_cache(node: ast.expr, variables: Mapping[str, Any], batches: int) -> boo
         items = evaluate(node, variables)
         if type(items) in (Tensor, ndarray):
             return len(items) == batches and items.ndim > 1
-        # Numbers may be a schedule.
+        # A list of numbers may be a schedule rather than data.
         is_list = type(items) in (list, tuple) and len(items) == batches
         return is_list and not isinstance(items[0], int | float)
     return False

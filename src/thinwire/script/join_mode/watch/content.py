@@ -1,7 +1,7 @@
 """Describes samples and batches by their content, so that machines can compare them.
 
-Equal indices do not mean equal samples: two disks list their files in different orders. And
-different positions do not mean different batches: a stream may repeat each one.
+Equal indices do not imply equal samples, since two disks may list their files in different orders.
+Different positions do not imply different batches, since a stream may repeat each batch.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from thinwire.script.join_mode.watch.generators import HOST_RNGS, IsolatedRNGSta
 
 PROBED_SAMPLES = 8
 PROBED_FIELDS = 4
-"""So many samples of a dataset are compared, each by its first fields."""
+"""The number of dataset samples that are compared, and of leading fields compared in each."""
 TOLERANCE = 0.01
 """Processors and image decoders round differently, so floats may differ by this fraction."""
 DIGESTED_BATCHES = 32
-"""The machines compare so many batches at the start of their training."""
+"""The number of batches that the machines compare at the start of training."""
 DIGEST_ENTRIES = 4096
-"""A batch's digest covers about so many entries of each field, evenly spread."""
+"""The approximate number of evenly spaced elements per field that a batch's digest covers."""
 MAX_FIELDS = 1024
 MAX_DEPTH = 6
 _EXTENSION = re.compile(r"\.[a-zA-Z]\w{0,6}\Z")
@@ -53,7 +53,7 @@ def _fields(value: Any, depth: int = 0) -> Iterator[Any]:
 
 
 def tensors_of(batch: Any) -> list[Tensor]:
-    """Returns the plain tensors of a batch that have a dimension."""
+    """Returns the plain tensors of a batch that have at least one dimension."""
     values = batch.values() if type(batch) is dict else batch
     # Most batches are a few tensors in a list or a dict, and this runs in every step.
     is_flat = type(batch) in (list, tuple, dict) and {*map(type, values)} == {Tensor}
@@ -63,7 +63,7 @@ def tensors_of(batch: Any) -> list[Tensor]:
 
 
 def _entries(field: Any) -> np.ndarray[Any, Any] | None:
-    """Returns some entries of a field, as a vector; None if it is of an unknown kind."""
+    """Returns evenly spaced elements of a field as a vector; None if its type is unsupported."""
     if isinstance(field, Tensor):
         if field.layout != torch.strided or field.is_nested or field.is_quantized or field.is_meta:
             return None
@@ -78,7 +78,7 @@ def _entries(field: Any) -> np.ndarray[Any, Any] | None:
 
 
 def digest_of(batch: Any) -> int:
-    """Returns a number that is equal for equal batches; 0 if a part of this one cannot be read.
+    """Returns a checksum of a batch's content; 0 if any of its fields cannot be read.
 
     Example:
         >>> digest_of([{"prompt": "a"}]) == digest_of([{"prompt": "a"}]) != digest_of(["b"])
@@ -96,7 +96,7 @@ def digest_of(batch: Any) -> int:
 
 
 def samples_in(batch: Any, batch_size: int) -> int:
-    """Returns the samples in a collated batch; `batch_size` unless it is clearly shorter."""
+    """Returns a collated batch's sample count, which is `batch_size` unless clearly smaller."""
     fields = islice(_fields(batch), PROBED_FIELDS)
     lengths = [each.size(0) for each in fields if isinstance(each, Tensor) and each.dim()]
     # A collator may pack all samples into one row.
@@ -105,7 +105,7 @@ def samples_in(batch: Any, batch_size: int) -> int:
 
 
 def _number_of(field: Any) -> float:
-    """Returns a checksum of a discrete field, as an int, and the size of any other, as a float."""
+    """Returns an int checksum for a discrete field, or the L1 norm as a float for any other."""
     if isinstance(field, str):
         field = _file_name(field)  # Each machine may keep its files in another folder.
     entries = _entries(field)
@@ -114,13 +114,13 @@ def _number_of(field: Any) -> float:
     if entries.dtype.kind in "fc" or entries.dtype == np.uint8:
         sizes = np.abs(entries[np.isfinite(entries)]).astype(np.float64)
         return float(f"{sizes.sum():.5g}")
-    if entries.dtype == np.int32:  # On Windows, NumPy makes these where Linux has int64.
+    if entries.dtype == np.int32:  # On Windows, NumPy uses int32 where Linux has int64.
         entries = entries.astype(np.int64)
     return zlib.crc32(entries.tobytes())
 
 
 def _file_name(text: str) -> str:
-    r"""Returns the last part of a path of either system.
+    r"""Returns the last component of a POSIX or Windows path.
 
     Example:
         >>> _file_name("data/cats/1.jpg"), _file_name(r"D:\data/cats\1.jpg"), _file_name(r"x^\pi")
@@ -131,10 +131,10 @@ def _file_name(text: str) -> str:
 
 
 def order_of_files(dataset: Any) -> list[int]:
-    """Returns two checksums of the files that a dataset lists: in any order, and in its own.
+    """Returns two checksums of a dataset's file names: one ignores their order, and one does not.
 
-    The list is an attribute with a path, or a tuple that begins with one, for each sample. Without
-    one, this returns nothing.
+    The names come from a dataset attribute that holds, for each sample, a path or a tuple that
+    starts with a path. If the dataset has no such attribute, the result is empty.
     """
     while isinstance(dataset, Subset):
         dataset = dataset.dataset
@@ -151,7 +151,7 @@ def order_of_files(dataset: Any) -> list[int]:
 
 
 class _Probed:
-    """A dataset whose samples are the numbers of another one's, under a fixed RNG state."""
+    """Wraps a dataset to load each sample under a fixed RNG state, as one number per field."""
 
     def __init__(self, dataset: Any) -> None:
         self._dataset = dataset
@@ -169,7 +169,7 @@ def probe_dataset(dataset: Any, workers: int, context: Any) -> Probe:
     try:
         last = len(dataset) - 1
         indices = sorted({last * n // (PROBED_SAMPLES - 1) for n in range(PROBED_SAMPLES)})
-        # A dataset for workers may open its files at the first access, and must do so in a worker.
+        # A dataset may open its files on first access. If it has workers, a worker must do that.
         probing: Any = DataLoader(
             _Probed(dataset),  # type: ignore[arg-type]
             batch_size=None,
@@ -181,7 +181,7 @@ def probe_dataset(dataset: Any, workers: int, context: Any) -> Probe:
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
             rows = list(probing)
-    except Exception as error:  # It may take other keys than numbers, or need a worker's setup.
+    except Exception as error:  # The dataset may need non-integer keys, or a worker's setup.
         detail("the content of the training data is not compared: %r", error)
         return []
     half = len(indices)
@@ -213,8 +213,8 @@ def are_same_batches(own: Sequence[int], other: Sequence[int], least: int) -> bo
 
     Args:
         own: the digests of this machine's first batches.
-        other: those of the other machine.
-        least: how many distinct batches must be equal. A constant one may be a placeholder.
+        other: the digests of the other machine's first batches.
+        least: how many distinct batches must be equal. A constant batch may be a placeholder.
     """
     pairs = list(zip(own, other, strict=False))
     equal = [first for first, second in pairs if first and first == second]

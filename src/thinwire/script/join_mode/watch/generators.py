@@ -97,31 +97,31 @@ HOST_RNGS = (
 
 
 def host_states() -> States:
-    """Returns the present ones."""
+    """Returns the current state of each of `HOST_RNGS`."""
     return [rng.get_state() for rng in HOST_RNGS]
 
 
 def set_host_states(states: States) -> None:
-    """Gives them to the global RNGs."""
+    """Sets the state of each of `HOST_RNGS`."""
     for rng, state in zip(HOST_RNGS, states, strict=True):
         rng.set_state(state)
 
 
 def is_same_state(first: Any, second: Any) -> bool:
-    """Compares two states of one RNG."""
-    if isinstance(first, tuple):  # Python's is slow to print.
+    """Returns whether two states of the same RNG are equal."""
+    if isinstance(first, tuple):  # Python's RNG state is slow to convert to a string.
         return bool(first == second)
     return _values_of(first) == _values_of(second)
 
 
 def states_as_text(states: States) -> str:
-    """Returns what `states_in` takes."""
+    """Serializes RNG states to a compressed string that `states_in` can read."""
     text = json.dumps(states, default=lambda array: array.tolist(), separators=(",", ":"))
     return base64.b64encode(zlib.compress(text.encode(), 1)).decode()
 
 
 def states_in(text: str | bytes) -> States | None:
-    """Returns stored states; None if they are damaged, or do not fit this process's RNGs."""
+    """Deserializes RNG states; None if they are corrupt or do not fit this process's RNGs."""
     before = host_states()
     try:
         unpacked = zlib.decompressobj().decompress(base64.b64decode(text), MAX_STATES_BYTES)
@@ -148,7 +148,7 @@ def _gpu_rngs() -> list[GlobalRNG]:
     rngs = [_torch_rng(f"gpu {index}", each) for index, each in enumerate(_gpu_generators())]
     if torch.backends.mps.is_available():
         functions = torch.mps.get_rng_state, torch.mps.set_rng_state, torch.mps.manual_seed
-        # It does not show its seed; a script's `torch.manual_seed` shows in that of the host.
+        # MPS does not expose its seed, but a `torch.manual_seed` call shows in the CPU's seed.
         rngs.append(GlobalRNG("mps", *functions, lambda: None))
     return rngs
 
@@ -199,7 +199,7 @@ class RNGSwitcher:
     def __init__(self, machine: int) -> None:
         self._machine = machine
         self.is_per_machine = False
-        # Both are keyed by an RNG's name. The markers are those after the last switch.
+        # Both are keyed by an RNG's name. The markers were recorded after the last switch.
         self._seed_markers: dict[str, object] = {}
         self._stash: dict[str, _StashedState] = {}
         self._torch_seeds: list[int] = []
@@ -237,7 +237,7 @@ class RNGSwitcher:
     def to_shared(self, seeds: Seeds, kept: Mapping[str, Any] | None = None) -> None:
         """Seeds the RNGs equally on all machines, except those that the script has just seeded.
 
-        Those whose names are in `kept` get these states instead.
+        An RNG whose name is in `kept` gets the state stored there instead of a seed.
         """
         for rng, seed in _rngs_with_seeds(seeds):
             if not self._was_reseeded(rng):
@@ -283,9 +283,9 @@ class IsolatedRNGState:
     """A separate state of the host's RNGs, which only one sampler or stream uses.
 
     Args:
-        seeds: from which it begins, unless it is given `first`.
-        first: the states from which it begins.
-        on_use: gets the states after each block.
+        seeds: the seeds that initialize the state, unless `first` is given.
+        first: the initial RNG states.
+        on_use: called with the updated states at the end of each `active` block.
     """
 
     def __init__(
@@ -317,7 +317,7 @@ class IsolatedRNGState:
 
 
 def derived_state(states: States, index: int) -> object:
-    """Returns a state of one RNG that depends on its given one, and has other numbers."""
+    """Returns a new RNG state, derived from `states[index]`, that generates different numbers."""
     rng = HOST_RNGS[index]
     with IsolatedRNGState([], states).active():
         rng.seed(derive_seed(rng.state_bytes()))

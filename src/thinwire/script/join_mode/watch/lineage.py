@@ -1,7 +1,8 @@
-"""Names a process by its place below the command, for a seed that is equal on all machines.
+"""Names a process by its place in the process tree, to derive a seed that all machines share.
 
-A rank goes by its number. A helper that a script starts, such as a simulator, inherits that number,
-and needs other random numbers all the same. So it adds which of its parent's helpers it is.
+A rank is named by its number. A helper process that a script starts, such as a simulator, inherits
+that number but needs different random numbers. So its name also includes its index among the
+helpers of its parent.
 """
 
 from __future__ import annotations
@@ -16,13 +17,13 @@ from pathlib import Path
 from thinwire.script.join_mode.launcher import launcher_channel
 
 PARENT = "THINWIRE_PARENT"
-"""Has the process id, the rank's variables and the name of the nearest ancestor with a seed."""
+"""The environment variable with the pid, rank variables and name of the nearest seeded ancestor."""
 LAUNCHERS = ("accelerate", "accelerate-launch", "accelerate.commands.launch", "trl")
-"""These start a single rank without any variable that would say so."""
+"""Launchers that start a single rank without setting any rank variable."""
 
 
 def name_of_process() -> str:
-    """Returns this process's name, and leaves it to the processes that it starts."""
+    """Returns this process's name, and exports it to child processes through the environment."""
     variables = [os.environ.get(each) for each in ("RANK", "LOCAL_RANK")]
     name = os.environ.get("RANK") or "0"
     pid, inherited, parent = json.loads(os.environ.get(PARENT, "[0, null, null]"))
@@ -37,7 +38,7 @@ def name_of_process() -> str:
 
 
 def _count_helper_of(parent: int) -> int:
-    """Returns how many helpers a process has started, with this one."""
+    """Returns how many helpers a process has started, including the current process."""
     channel = launcher_channel()
     if channel is not None:
         with suppress(OSError), open(channel.folder / f"helpers.{parent}", "ab", 0) as file:

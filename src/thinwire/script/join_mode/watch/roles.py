@@ -64,7 +64,7 @@ class LoaderRole:
         is_stream: whether its dataset is an `IterableDataset`.
         created_at_step: the script's step count when it was created.
         trains: whether it has fed training; None until it was read.
-        declared: whether a trainer has declared it as its training loader; None if none has said.
+        declared: whether a trainer has declared it as its training loader; None if undeclared.
         accumulates: the batches per optimizer step, if a trainer has declared them.
         read_mode: how the ranks of this machine read it.
         prefetches_last_batch: whether it is exhausted before the script gets its last batch, as
@@ -81,14 +81,17 @@ class LoaderRole:
         single_batch_pass: if its last pass has yielded one batch only, as in `next(iter(loader))`,
             the call stack of that pass and the event counts at that batch.
         sharded_length: the last sharded length that it has reported; 0 if there is none.
-        told_length: the same, if the script may rely on it and no pass has confirmed it yet.
-        has_own_length: whether its class computes that length without torch.
+        told_length: the last sharded length, if the script may rely on it and no pass has confirmed
+            it yet; otherwise 0.
+        has_own_length: whether its class computes its length itself, without torch's `__len__`.
         group_size: how many samples of a batch belong together, as the answers to a prompt do.
         is_split: whether all machines read all its batches, and split each step; None if undecided.
         is_read: whether this very loader has yielded a batch, and not only a copy of it.
         has_lists: whether a batch sampler yields the indices of its batches.
-        seen_batch_size: the largest of that sampler's first batches; 0 before they are read.
-        dealt_batches: how many its last pass has yielded, if Accelerate's windows were split; or 0.
+        seen_batch_size: the size of the largest of that sampler's first batches; 0 before they are
+            read.
+        dealt_batches: the number of batches that its last pass yielded, if Accelerate's
+            accumulation windows were split; otherwise 0.
     """
 
     source_line: str
@@ -127,7 +130,7 @@ class LoaderRoles:
     Attributes:
         declared_accumulation: while a trainer sets up its training loader, its batches per step;
             otherwise 0.
-        newest_declared: the last training loader that a trainer has declared, until that ends.
+        newest_declared: the last training loader that a trainer declared, until the trainer ends.
         length_was_used: whether the script got a sharded length early enough to build a learning
             rate schedule from it.
     """
@@ -151,7 +154,7 @@ class LoaderRoles:
         return role
 
     def has(self, loader: Any) -> bool:
-        """Returns False for a loader that is still being constructed, or serves another one."""
+        """Returns False for a loader that is still being constructed, or serves another loader."""
         return loader in self._roles
 
     def _new_role(self, loader: Any) -> LoaderRole:
@@ -207,7 +210,7 @@ class LoaderRoles:
             self.newest_declared = role
 
     def declared_loaders(self) -> list[Any]:
-        """Returns the loaders from which a trainer has read to train."""
+        """Returns the declared training loaders that have yielded a batch."""
         return [loader for loader, role in self._roles.items() if role.declared and role.is_read]
 
     def forget_declared(self) -> None:
@@ -287,7 +290,7 @@ class LoaderRoles:
         return is_sharded
 
     def _is_about_to_evaluate(self, role: LoaderRole) -> bool:
-        """Returns whether a function that evaluates on a training loader asks before its loop."""
+        """Returns whether a training loader's length is requested ahead of an evaluation loop."""
         activity = self._activity
         if not activity.is_evaluating or activity.has_new_optimizer or role.declared:
             return False
@@ -306,7 +309,7 @@ class LoaderRoles:
         )
 
     def check_length(self, role: LoaderRole, batches: int) -> None:
-        """Warns if a whole training pass has had another number of batches than was told."""
+        """Warns if the batch count of a complete training pass differs from the reported length."""
         told = role.told_length
         role.told_length = 0  # A sampler may have another length in the next epoch.
         if told not in (0, batches):
@@ -476,7 +479,7 @@ def format_source_line(stack: CallStack) -> str:
 def _uses_length(frame: FrameType) -> bool:
     """Returns whether the frame's result may depend on the length that it asks for.
 
-    That is not so for a progress bar, a `print`, or `list(loader)`, which only reserves memory.
+    It does not for a progress bar, a `print`, or `list(loader)`, which only reserves memory.
     """
     source = linecache.getline(frame.f_code.co_filename, frame.f_lineno)
     calls_len = "len" in source if source else "len" in frame.f_code.co_names
@@ -492,7 +495,7 @@ def only_shows_length() -> bool:
 
 
 def purpose_of_length(role: LoaderRole) -> Literal["bar", "mean", "count"]:
-    """Returns what a length is for: a progress bar, a mean over the last epoch, or anything."""
+    """Returns what a length is for: a progress bar, a mean over the last epoch, or other use."""
     frame = frame_of_script()
     if frame is None:
         return "count"

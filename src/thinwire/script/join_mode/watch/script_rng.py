@@ -1,11 +1,12 @@
-"""Keeps the random numbers that a script would draw without thinwire.
+"""Preserves the random numbers that a script would generate without thinwire.
 
-    a first machine, alone    nothing is switched
-    steps with others         use a state for each machine, as in generators.py
-    between those steps       the script's own state continues, unless the steps draw from that RNG
+    the first machine, alone    the RNG state is never switched
+    steps with other machines   each machine uses its own state, as in generators.py
+    between those steps         the script's state continues, for each RNG that the steps do not use
 
-A machine that comes late cannot compute that state, since it has not drawn the earlier steps'
-numbers. So at the start and the end of an epoch, all take that of the first machine to get there.
+A machine that joins late cannot compute the script's state, since it has not generated the random
+numbers of the earlier steps. So at the start and the end of each epoch, all machines adopt the
+state of the first machine to reach that point.
 """
 
 from __future__ import annotations
@@ -28,20 +29,20 @@ from thinwire.script.join_mode.watch.generators import (
 MAX_AGREED_EPOCHS = 1024
 """Later epochs derive their order from the seed, since a script may begin one in every step."""
 Agree = Callable[[int, States], States]
-"""Takes the name of a point in the script and this machine's states; returns the run's."""
+"""Maps the id of a point in the script and this machine's RNG states to the run's RNG states."""
 
 
 class ScriptRNG:
-    """Stands in for an `RNGSwitcher`, where all machines take the script's own steps.
+    """Replaces `RNGSwitcher` in runs where all machines take the script's original steps.
 
     Args:
         machine: this machine's index.
-        is_alone: returns whether it is the run's first and only machine.
+        is_alone: returns whether this is the run's first and only machine.
         splits_steps: returns whether all machines read the same batches.
-        agree: reaches the run's store.
+        agree: fetches the run's RNG states from the store, or stores this machine's if it is first.
 
     Attributes:
-        is_per_machine: whether the script trains, also if nothing was switched for that.
+        is_per_machine: whether the script is training, even if that needed no switch of RNG state.
     """
 
     def __init__(
@@ -56,7 +57,8 @@ class ScriptRNG:
         self._is_alone = is_alone
         self._splits_steps = splits_steps
         self._agree = agree
-        # While the switcher's own states are active: the script's, and how those have begun.
+        # While the per-machine states are active: the script's saved states, and the initial values
+        # of the per-machine states.
         self._kept: States = []
         self._undrawn: States = []
 
@@ -67,7 +69,7 @@ class ScriptRNG:
         return self.is_per_machine and self._is_alone()
 
     def to_per_machine(self) -> None:
-        """Activates this machine's own state, unless it is alone."""
+        """Activates the per-machine RNG state, unless this machine is alone."""
         self.is_per_machine = True
         if self._switcher.is_per_machine:
             self._switcher.to_per_machine()
@@ -88,20 +90,23 @@ class ScriptRNG:
         self._switcher.to_shared(seeds, kept)
 
     def reseed_shared(self, seeds: Seeds) -> None:
-        """Runs after an evaluation, in which machines with split steps have drawn alike."""
+        """Reseeds after an evaluation, except with split steps, whose RNGs stay in sync in it."""
         if not self._splits_steps():
             self._switcher.reseed_shared(seeds)
 
     def keeps_order(self, epoch: int) -> bool:
-        """Returns whether an epoch is shuffled by the script's own state."""
+        """Returns whether an epoch is shuffled with the script's own RNG state."""
         return self._splits_steps() and epoch < MAX_AGREED_EPOCHS
 
     def agree(self, point: int) -> None:
-        """Gives the script the run's state at a point that all machines name alike."""
+        """Sets the script's RNG state to the run's, at a point with the same id on all machines."""
         self._set_states(self._agree(point, self._states()))
 
     def for_source(self, seeds: Seeds) -> IsolatedRNGState:
-        """Returns a copy of the run's state for a sampler, whose draws advance the script's."""
+        """Returns a copy of the run's RNG state for a sampler.
+
+        When the sampler generates random numbers, the script's state advances, too.
+        """
         self.agree(seeds[0])
         states = self._states()
         return IsolatedRNGState(seeds, states, partial(self._advance, dict(enumerate(states))))
@@ -111,7 +116,7 @@ class ScriptRNG:
             states = self._states()
             if is_same_state(states[index], before.pop(index)):
                 states[index] = before[index] = after[index]
-            else:  # The script draws from it, too, and must not repeat the sampler's numbers.
+            else:  # The script uses this RNG, too, and must not repeat the sampler's numbers.
                 states[index] = derived_state(states, index)
             self._set_states(states)
 

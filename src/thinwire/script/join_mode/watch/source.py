@@ -1,4 +1,4 @@
-"""Reads the batch sampler or the stream of one pass, alike on all machines."""
+"""Reads the batch sampler or the stream of one pass, in the same order on all machines."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from thinwire.script.join_mode.watch.generators import (
 SAVED_HEAD_BATCHES = 4
 """A saved pass stores this many of its first batches. The sampler's own state continues there."""
 MAX_REPEATS = 128
-"""A stream whose first batch comes more often is taken to be constant."""
+"""A stream that repeats its first batch more often than this is assumed to be constant."""
 
 
 MAX_ROTATION_WINDOW = 1 << 16
@@ -47,9 +47,9 @@ class SourceReader:
         clones_batches: whether to clone each batch before reading the next.
 
     Attributes:
-        rng_state: that RNG state; None leaves the global RNGs as they are.
+        rng_state: the RNG state for reading the source; None leaves the global RNGs as they are.
         start_state: how the source started, so that a `StatefulDataLoader` can replay it.
-        stateful_iterator: the source's iterator, if its own state serves in place of that.
+        stateful_iterator: the source's iterator, if its own state replaces `start_state`.
     """
 
     def __init__(self, source: Any, clones_batches: bool) -> None:
@@ -67,8 +67,8 @@ class SourceReader:
         return nullcontext() if self.rng_state is None else self.rng_state.active()
 
     def __call__(self, batches: int) -> list[Any]:
-        """Returns this many further batches, or fewer at the end of the source."""
-        # To swap three generators takes 1 % of a small model's step.
+        """Returns the next `batches` batches, or fewer at the end of the source."""
+        # Swapping the states of three generators takes 1 % of a small model's step.
         has_begun = self._batches is not None and self._batches is self._read_from
         has_drawn = has_begun and _draws_only_at_start(self._source)
         with nullcontext() if has_drawn else self.rng_context():
@@ -80,14 +80,14 @@ class SourceReader:
             return list(map(cloned, read) if self._clones_batches and batches > 1 else read)
 
     def open(self) -> None:
-        """Makes the iterator for `start` now, as the loader would without thinwire."""
+        """Creates the iterator for `start` now, as the loader would without thinwire."""
         self._opened = iter(self._source)
 
     def start(self, seeds: Seeds | None, iterator_state: Any, is_split: bool) -> None:
         """Starts a sampler, loads its iterator's state if one is given, and sets `start_state`.
 
         With split steps each batch is read when the loader asks for it, as without thinwire. So an
-        iterator's own state is right, and holds for any number of machines.
+        iterator's own state is accurate, and is valid for any number of machines.
         """
         with self.rng_context():
             batches = iter(self._source) if self._opened is None else self._opened
@@ -98,14 +98,14 @@ class SourceReader:
                 self._batches = chain(batches)
                 return
             head = list(islice(batches, SAVED_HEAD_BATCHES))
-        # The states are read only now: until its first batch, a sampler may hold the last epoch's.
+        # Read the states only now: until its first batch, a sampler may hold last epoch's state.
         states = [getattr(each, "state_dict", lambda: None)() for each in (self._source, batches)]
         self.start_state = {"seed": seeds, "head": head, "states": deepcopy(states)}
         self._batches = chain(head, batches)
 
     @cached_property
     def saved_start(self) -> dict[str, Any]:
-        """What `replay` takes."""
+        """The argument for `replay`: `start_state`, plus the initial RNG states if known."""
         if not self.start_state or self.rng_state is None or self.rng_state.first is None:
             return self.start_state
         return {**self.start_state, "rng": states_as_text(self.rng_state.first)}
@@ -136,7 +136,7 @@ class SourceReader:
             self._batches = chain(start_state["head"], list(islice(batches, 1)), batches)
 
     def count_repeats(self) -> int:
-        """Returns how often a stream yields its next batch in a row; all are still to be read."""
+        """Returns how many times in a row a stream yields its next batch, without consuming any."""
         head: list[Any] = []
         digests: set[int] = set()
         while len(digests) < 2 and 0 not in digests and len(head) <= MAX_REPEATS:
@@ -155,7 +155,7 @@ class SourceReader:
 
 
 def _draws_only_at_start(source: Any) -> bool:
-    """Returns whether it is a sampler of torch that needs no global RNG after its first batch."""
+    """Returns whether `source` is a torch sampler that uses no global RNG after its first batch."""
     sampler = source.sampler if type(source) is BatchSampler else None
     is_known = type(sampler) in (RandomSampler, SequentialSampler, DistributedSampler)
     return is_known and getattr(sampler, "generator", None) is not torch.default_generator
@@ -177,11 +177,11 @@ def rotated(source: Iterator[Any], length: int, fraction: float) -> Iterator[Any
 
 
 def draw_epoch(loader: Any, to_its_end: bool) -> None:
-    """Draws an epoch's indices, since a sampler's own generator decides the later epochs, too.
+    """Generates and discards an epoch's indices, since later epochs depend on the sampler's RNG.
 
     Args:
         loader: any `DataLoader`.
-        to_its_end: whether its reader would ask for a batch after the last one.
+        to_its_end: whether the loader's consumer would ask for a batch after the last one.
     """
     if loader.generator is not None and not loader.persistent_workers:
         seed_of_workers = torch.empty((), dtype=torch.int64, device=loader.generator.device)

@@ -1,4 +1,4 @@
-"""Sees a script's `train()` after an evaluation.
+"""Detects a script's call of `train()` after an evaluation.
 
 In a script that samples its batches without a loader, that is the first sign of the evaluation's
 end. But trainers call it in every step, and it runs once for each module. So the patch is in place
@@ -17,11 +17,11 @@ from torch import nn
 from thinwire.base.private_apis.torch import never_compiled
 
 QUIET_STEPS = 4
-"""The patch stays for so many steps, since Python forgets what it knows of a class that changes."""
+"""How many steps the patch stays, since changing a class clears Python's caches for it."""
 
 
 class TrainModeWatch:
-    """Calls `notify` with each module that leaves eval mode, from `start` until training is on."""
+    """Calls `notify` with each module leaving eval mode, from `start` until training resumes."""
 
     def __init__(self, notify: Callable[[nn.Module], None]) -> None:
         self._notify = never_compiled(notify)
@@ -30,7 +30,7 @@ class TrainModeWatch:
         self._steps = 0
 
     def start(self) -> None:
-        """Patches `nn.Module.train`, unless it is patched."""
+        """Patches `nn.Module.train`, unless it is already patched."""
         self._steps = 0
         if self._patch is not None:
             return
@@ -46,7 +46,10 @@ class TrainModeWatch:
         nn.Module.train = self._patch  # type: ignore[method-assign]
 
     def stepped(self) -> None:
-        """Counts a step. The patch stays if another library has put its own on top."""
+        """Counts a step, and removes the patch after `QUIET_STEPS` steps.
+
+        The patch stays if another library has patched `nn.Module.train` on top of it.
+        """
         self._steps += 1
         if self._steps >= QUIET_STEPS and nn.Module.train is self._patch:
             nn.Module.train = self._original  # type: ignore[method-assign]
