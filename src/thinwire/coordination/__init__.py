@@ -1,6 +1,6 @@
 """Membership and work plans in join mode, for both synchronous steps and local steps.
 
-Each part imports only those above it:
+Each subpackage imports only the subpackages listed above it:
 
     store/        the layout of a run's store, and the calls by which a protocol reads and writes it
     machine/      this machine's identity, and the channel to its launcher
@@ -8,6 +8,6 @@ Each part imports only those above it:
     state/        the trainings and phases of a run
     membership/   which machines are present, and which of them begin together
 
-This package knows no script, loader or trainer; `thinwire.script.join_mode` adapts those. It is
-given its clock, threads and store, so tests/integration/simulator runs this code.
+This package knows nothing about scripts, loaders or trainers; `thinwire.script.join_mode` adapts
+them. Its clock, threads and store are passed in, so tests/integration/simulator can run this code.
 """

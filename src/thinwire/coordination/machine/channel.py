@@ -2,19 +2,19 @@
 
     view            from the launcher: what the heartbeats of the other machines say
     status          from the script's first rank, after each step
-    traffic         from the launcher: the bytes that it has sent and received
-    stopping        exists once either has seen a signal to stop
+    traffic         from the launcher: the bytes that the launcher has sent and received
+    stopping        exists once the launcher or the script has seen a signal to stop
     halted          exists after the last round that `thinwire stop` asks for
     notified        exists for a few steps after SIGUSR1 or SIGUSR2, which may mean "save and exit"
     restart         the script has saved nothing yet, and must start again with sharded data
     undecided       from the launcher: the run may yet be replaced by a new experiment
-    first_step      the steps that the script had when it came to its first one
+    first_step      the script's step count when it reached its first step
     begun, trained  the last training that a process of the command has begun, and has finished
-    trains.123      the process with this number has rounds
-    signalled.123   its own handler has been called
-    error.123       the error with which it has ended
+    trains.123      the process with this ID has rounds
+    signalled.123   that process's own signal handler has been called
+    error.123       the error with which that process ended
 
-The launcher alone writes and reads heartbeats in the run's store, so rounds send nothing for them.
+Only the launcher writes and reads heartbeats in the run's store, so rounds carry no heartbeats.
 """
 
 from __future__ import annotations
@@ -70,11 +70,11 @@ class Transfer(NamedTuple):
     done: int
     total: int
     seconds_left: float
-    """0 if that is not known."""
+    """The estimated seconds until the transfer ends; 0 if unknown."""
 
     @property
     def catches_up(self) -> bool:
-        """Whether its machine is on its way to the run's newest model."""
+        """Whether the transfer brings its machine closer to the run's newest model."""
         return self.kind in ("model", "frozen", "rounds")
 
     def __str__(self) -> str:
@@ -87,7 +87,7 @@ class Transfer(NamedTuple):
 
 
 def transfer_of(data: Sequence[Any] | None) -> Transfer | None:
-    """Returns the transfer in plain data; None for none."""
+    """Builds a `Transfer` from plain data; returns None if the data is empty."""
     return Transfer(*data) if data else None
 
 
@@ -95,12 +95,12 @@ class ExchangeStatus(NamedTuple):
     """How a machine exchanges its gradients. The names of its fields are keys of `status --json`.
 
     Args:
-        bits: of each entry.
-        owners: how many machines sum shards; 0 if two swap their gradients.
-        is_owner: 1 if this is one of them.
-        relayed: how many machines it reaches only through the listener.
-        gradients_on_link: those that the busiest link carries each way in a step.
-        overlap: the share of the transfer that runs during the backward pass.
+        bits: the number of bits per gradient element.
+        owners: the number of machines that sum shards; 0 if two machines swap their gradients.
+        is_owner: 1 if this machine sums a shard.
+        relayed: the number of machines that this machine reaches only through the listener.
+        gradients_on_link: the number of gradients that the busiest link carries each way per step.
+        overlap: the fraction of the transfer that runs during the backward pass.
     """
 
     bits: float
@@ -123,23 +123,24 @@ class ExchangeStatus(NamedTuple):
 
 
 class Peer(NamedTuple):
-    """What the rounds need of another machine's heartbeat.
+    """The parts of another machine's heartbeat that the rounds need.
 
     Args:
-        state: what it is doing.
-        incarnation: a random number that names this start of its command.
-        is_old: whether it had ended a while before this machine started.
-        first_step: the steps that its script had when it began; -1 before that.
-        holds: the folders of the phases whose model it has.
-        has_rounds: whether it has taken part in a round since its start.
-        idle_at: the step at which its script has paused for long; else 0.
-        steps: at which its script is expected to end; 0 if that is not known.
-        listens: whether the run's store is on its own disk.
-        is_transferring: whether a call of its rounds has been moving bytes for a while.
-        transfer: the progress of that, if it is known.
-        uploads: whether it stores the model in the background.
+        state: what the machine is doing.
+        incarnation: a random number that identifies this start of the machine's command.
+        is_old: whether the machine had ended a while before the local machine started.
+        first_step: the step count at which the machine's script began; -1 before it begins.
+        holds: the folders of the phases whose model the machine has.
+        has_rounds: whether the machine has taken part in a round since its start.
+        idle_at: the step at which the script has been paused for a long time; otherwise 0.
+        steps: the step count at which the script is expected to end; 0 if unknown.
+        listens: whether the run's store is on the machine's own disk.
+        is_transferring: whether a store call of the machine's rounds has been moving bytes for a
+            while.
+        transfer: the progress of that transfer, if it is known.
+        uploads: whether the machine is storing the model in the background.
         trains, alone, unpublished_step: see `Status`.
-        is_hung: whether its script has made no progress for minutes.
+        is_hung: whether the script has made no progress for minutes.
     """
 
     state: State
@@ -166,8 +167,9 @@ class ClusterView(NamedTuple):
     Args:
         peers: the other machines that have a heartbeat.
         stop: whether `thinwire stop` was called.
-        store_was_lost: whether the store has lost the run, and has its name again.
-        is_connected: False while the store does not answer, and the rest is out of date.
+        store_was_lost: whether the store has lost the run, and a machine has since restored the
+            run's name there.
+        is_connected: False while the store does not answer; the other fields are then out of date.
         wants_model: whether `thinwire export` waits for a model that the store lacks.
     """
 
@@ -180,36 +182,37 @@ class ClusterView(NamedTuple):
 
 @dataclass
 class Status:
-    """How far a script is.
+    """The progress of a script, as reported to its launcher.
 
     Args:
-        first_step: the steps that it had when it began; -1 before that.
-        step: those that it has now.
-        steps: at which it is expected to end; 0 if that is not known.
-        taken: the steps that this process has taken itself.
-        step_weight: what each adds to `step`; above 1 if the script keeps up on a slower machine.
-        round: the run's, after its last one.
-        rounds: in how many this process has taken part.
-        holds: the folders of the phases whose model it has.
-        loss_sum, losses: the sum of the losses of so many steps.
-        waited: seconds for which rounds have held it up.
-        waits_since: the monotonic clock when the current wait began; else 0.
-        has_open_round: whether a round of its own has begun, and not ended.
+        first_step: the step count at which the script began; -1 before it begins.
+        step: the script's current step count.
+        steps: the step count at which the script is expected to end; 0 if unknown.
+        taken: the number of steps that this process has taken itself.
+        step_weight: the amount that each taken step adds to `step`; above 1 if the script keeps up
+            with the run on a slower machine.
+        round: the run's round number after the script's latest round.
+        rounds: the number of rounds in which this process has taken part.
+        holds: the folders of the phases whose model this process has.
+        loss_sum, losses: a sum of step losses, and the number of steps in that sum.
+        waited: the total seconds for which rounds have blocked the script.
+        waits_since: the monotonic time at which the current wait began; 0 if there is no wait.
+        has_open_round: whether one of the script's rounds has begun, and not yet ended.
         moving_since: like `waits_since`, for a store call that may move many bytes.
-        transfer_since: the same for `transfer`.
-        transfer: a `Transfer` for which its rounds wait; empty if there is none.
-        upload: one in the background.
-        activity: counts its evaluations' batches and its transfers, which show that it is alive.
-        H: the local steps of its rounds.
-        traffic: the bytes that its machine has sent and received.
-        left_out: the share of the data so far that machines which were away have not trained on.
+        transfer_since: like `waits_since`, for `transfer`.
+        transfer: the `Transfer` that the script's rounds wait for; empty if there is none.
+        upload: the `Transfer` that runs in the background; empty if there is none.
+        activity: a count of evaluation batches and transfers, which shows that the script is alive.
+        H: the number of local steps per round.
+        traffic: the bytes that this machine has sent and received.
+        left_out: the fraction of the data so far that absent machines have not trained on.
         trains: if steps are split, the folder of each optimizer that trains or is about to.
-        alone: those of them whose newest model is on this machine only.
+        alone: the folders of the optimizers whose newest model is only on this machine.
         unpublished_step: while the run has dropped all other machines and the store lacks this
-            machine's model, the steps in that model; else 0.
-        share: the fraction of each step that it computes; -1 unless steps are split.
-        behind: the steps by which the run is ahead of it.
-        exchange: an `ExchangeStatus`; empty unless it takes synchronous steps with others.
+            machine's model, that model's step count; otherwise 0.
+        share: the fraction of each step that this machine computes; -1 unless steps are split.
+        behind: the number of steps by which the run is ahead of the script.
+        exchange: an `ExchangeStatus`; empty unless the script takes synchronous steps with others.
     """
 
     first_step: int = -1
@@ -242,7 +245,7 @@ class Status:
 
 
 class Channel(ABC):
-    """What launcher and command share: flags, the launcher's view, and the script's status."""
+    """The state that a launcher shares with its command: flags, its view, and a script's status."""
 
     @abstractmethod
     def mark(self, flag: str, text: str = "") -> None:
@@ -273,19 +276,19 @@ class Channel(ABC):
         """Gives the launcher the script's status."""
 
     def report_soon(self, status: Status) -> None:
-        """Like `report`, for what changes in every step. It may arrive a little later."""
+        """Like `report`, for changes in every step. The status may arrive a little later."""
         self.report(status)
 
     @abstractmethod
     def status(self) -> Status | None:
-        """Returns the script's status; None if it has none, or is just writing it."""
+        """Returns the script's status; None if there is none, or it is just being written."""
 
     def is_stopping(self) -> bool:
         """Returns whether this machine was told to stop."""
         return self.has(STOPPING)
 
     def is_notified(self) -> bool:
-        """Returns whether it has just had a signal that may mean "save and exit"."""
+        """Returns whether this machine has just received a signal that may mean "save and exit"."""
         return self.has(NOTIFIED)
 
     def was_signalled(self) -> bool:
@@ -299,7 +302,7 @@ class Channel(ABC):
 
 
 class FolderChannel(Channel):
-    """The private folder. A full disk only makes its content stale."""
+    """A `Channel` that uses a private folder. A full disk only makes its content stale."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -354,7 +357,7 @@ class FolderChannel(Channel):
                 os.close(file)
 
     def traffic(self) -> tuple[int, int]:
-        """Returns what `publish_traffic` was last given."""
+        """Returns the bytes sent and received, as last passed to `publish_traffic`."""
         with suppress(ValueError):
             sent, received = map(int, self.text_of("traffic").split())
             return sent, received
@@ -372,7 +375,7 @@ class FolderChannel(Channel):
             native.overwrite(self._status_file, text.ljust(STATUS_BYTES))
 
     def close(self) -> None:
-        """Closes the file of the status."""
+        """Closes the status file."""
         if self._status_file is not None:
             os.close(self._status_file)
         self._status_file = None

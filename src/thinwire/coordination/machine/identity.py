@@ -1,4 +1,4 @@
-"""Which machine of a run this is."""
+"""The identity of this machine within a run."""
 
 from __future__ import annotations
 
@@ -8,19 +8,20 @@ from typing import Any
 
 KEEPS_SCRIPT_RNG = 1 << 31
 """This bit of a run's seed says that the run keeps the script's own random numbers. Runs of earlier
-releases lack it, and resume in their own order. Only the seed outlives the loss of a store."""
+releases lack it, and resume in their original order. The flag is part of the seed because only the
+seed survives the loss of a store."""
 
 
 @dataclass(frozen=True)
 class MachineId:
-    """Which machine of a run this is.
+    """The identity of this machine within a run.
 
     Args:
-        machine: its number.
-        machines: how many the run has; if it is elastic, how many it can have.
-        incarnation: the number by which its launcher names this start.
-        listens: whether it is the listener.
-        is_elastic: whether the run numbers its machines itself, as they come.
+        machine: this machine's number.
+        machines: the number of machines in the run; for an elastic run, the maximum number.
+        incarnation: the number by which the launcher identifies this start of the machine.
+        listens: whether this machine is the listener.
+        is_elastic: whether the run assigns numbers to its machines as they arrive.
         awaits_all: whether a new run waits for all its machines, however long that takes.
     """
 

@@ -1,8 +1,8 @@
-"""The script's side of the channel, whose steps touch no file.
+"""The script's side of the channel, which keeps file access out of the training steps.
 
 One thread reads what the launcher writes, and writes the script's status. It polls quickly while
-machines come or go, or the script waits. During steady training each side sees the other's news up
-to `STEADY_POLL_SECONDS` late. `has` and `was_signalled` always look at the folder.
+machines join or leave, or the script waits. During steady training each side sees the other's
+changes up to `STEADY_POLL_SECONDS` late. `has` and `was_signalled` always check the folder itself.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from thinwire.coordination.machine.channel import ClusterView, FolderChannel, St
 POLL_SECONDS = 0.05
 STEADY_POLL_SECONDS = 0.5
 SETTLING_SECONDS = 3.0
-"""After a change of the view or of a flag, polls stay quick for so many seconds."""
+"""After a change of the view or of a flag, polling stays fast for this many seconds."""
 
 
 class _Seen(NamedTuple):
-    """The folder at the last look."""
+    """The folder's contents at the last poll."""
 
     view: ClusterView
     is_stopping: bool
@@ -33,7 +33,10 @@ class _Seen(NamedTuple):
 
 
 class PolledChannel(FolderChannel):
-    """A `FolderChannel` until `start` is called, and in a forked child."""
+    """A `FolderChannel` that a background thread polls.
+
+    Before `start` is called, and in a forked child, it accesses the folder directly.
+    """
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder)
@@ -45,7 +48,7 @@ class PolledChannel(FolderChannel):
         self._seen = _Seen(ClusterView({}), False, False, (0, 0))
 
     def start(self) -> None:
-        """Starts the thread, unless it runs."""
+        """Starts the polling thread, unless it has already been started."""
         if self._polling_process is not None:
             return
         self._poll()
@@ -94,7 +97,7 @@ class PolledChannel(FolderChannel):
 
     def report_soon(self, status: Status) -> None:
         if self._is_polling:
-            self._unwritten.append(status)  # The thread writes what it holds by then.
+            self._unwritten.append(status)  # The thread writes the values as of its next poll.
         else:
             super().report(status)
 

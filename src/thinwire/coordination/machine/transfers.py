@@ -1,4 +1,4 @@
-"""Follows a long transfer: for the log, and through the launcher for the other machines."""
+"""Reports a long transfer's progress to the log, and through the launcher to the other machines."""
 
 from __future__ import annotations
 
@@ -10,19 +10,19 @@ from thinwire.coordination.machine.channel import Transfer, TransferKind
 
 FIRST_LINE = 5.0
 MAX_LINE_INTERVAL = 120.0
-"""Seconds before a transfer's first line in the log. Each further gap is twice as long, up to the
-second number."""
+"""A transfer is first logged after `FIRST_LINE` seconds. The interval then doubles with each line,
+up to `MAX_LINE_INTERVAL`."""
 
 
 class TransferMeter:
-    """Follows the transfers of one thread, one after another.
+    """Tracks the transfers of one thread, one after another.
 
     Args:
-        name: the machine's, for the log.
-        system: has the clock.
+        name: this machine's name in the log.
+        system: provides the clock.
 
     Attributes:
-        on_change: gets the transfer whenever it changes, and None when it has ended.
+        on_change: called with the transfer whenever it changes, and with None when it has ended.
         current: the transfer that is running.
     """
 
@@ -37,7 +37,7 @@ class TransferMeter:
         self._line_interval = FIRST_LINE
 
     def update(self, kind: TransferKind, done: int, total: int) -> None:
-        """Takes the progress of a transfer; the first call begins it."""
+        """Records the progress of a transfer; the first call starts the transfer."""
         now = self._system.monotonic()
         if self.current is None:
             self._began = now

@@ -1,1 +1,1 @@
-"""Who is in a run: what heartbeats say, who begins together, and who has left."""
+"""A run's membership: what heartbeats say, which machines begin together, and which have left."""

@@ -1,4 +1,4 @@
-"""Decides at an optimizer's first split step whether it trains alone, or with whom it begins."""
+"""Decides, at an optimizer's first split step, which other machines it begins with, if any."""
 
 from __future__ import annotations
 
@@ -17,21 +17,21 @@ from thinwire.coordination.membership.waits import FIRST_REMINDER, OFFLINE_AFTER
 from thinwire.coordination.store.calls import Pause, StoreCoroutine, now
 
 ASSUMED_LINK = 50e6 / 8
-"""Bytes a second, before any link is measured."""
+"""The assumed link bandwidth in bytes per second, before any link has been measured."""
 MIN_WAIT = 5.0
-"""Seconds by which machines that were started together may differ, with their heartbeats."""
+"""The seconds by which machines that were started together may lag, including heartbeat delays."""
 NO_MODEL_YET = "it has not shared its model yet. If that takes more than one step, its log says why"
 
 
 @dataclass(frozen=True)
 class Arrival:
-    """One optimizer on its way into a run.
+    """The waits and decisions of one optimizer that is joining a run.
 
     Args:
-        identity: its machine's.
-        channel: to the launcher.
-        folder: the optimizer's.
-        has_run: returns whether the store has rounds for it.
+        identity: this machine's identity.
+        channel: the channel to the launcher.
+        folder: the optimizer's folder in the store.
+        has_run: returns whether the store has rounds for the optimizer.
     """
 
     identity: MachineId
@@ -40,7 +40,7 @@ class Arrival:
     has_run: Callable[[], StoreCoroutine[bool]]
 
     def await_first_machine(self) -> StoreCoroutine[None]:
-        """Lets the machine that was started first define the run, though it loads for longer."""
+        """Waits for the machine that was started first to define the run, even if it is slower."""
 
         def earlier(peers: Peers) -> list[int]:
             if partners(peers, self.folder):
@@ -54,13 +54,13 @@ class Arrival:
     def first_members(
         self, step: int, model_bytes: int, known: Collection[int] = (), awaits_models: bool = True
     ) -> StoreCoroutine[list[int]]:
-        """Returns the machines that would begin a new run together; none if this one is alone.
+        """Returns the machines that would begin a new run together; empty if this one is alone.
 
         Args:
-            step: the steps that the script has.
-            model_bytes: the size of the tensors that it trains.
+            step: the script's current step count.
+            model_bytes: the total size of the tensors that the script trains.
             known: the machines that have shared the script's earlier steps.
-            awaits_models: False if machines that train alone give their state on request.
+            awaits_models: False if machines that train alone provide their state on request.
         """
 
         def coming(peers: Peers) -> list[int]:
@@ -70,8 +70,8 @@ class Arrival:
 
         is_new = self.identity.is_elastic and not (yield from self.has_run())
         if is_new:
-            # Machines that begin together need no model from each other. So a further wait pays for
-            # about as long as sending one would take.
+            # Machines that begin together need not send each other a model. So it is worth waiting
+            # for about as long as sending the model would take.
             timeout = min(START_TIMEOUT, MIN_WAIT + model_bytes / ASSUMED_LINK)
             yield from self._wait(coming, timeout, "is about to begin, too")
         if awaits_models:
@@ -79,7 +79,7 @@ class Arrival:
         peers = self.channel.view().peers
         others = partners(peers, self.folder)
         if is_new and not others and not (yield from self.has_run()):
-            # With a later optimizer it has a model, and may finish, too.
+            # With a later optimizer, this machine already has a model, and may finish training too.
             if awaits_models and not self.folder:
                 refuse_after_end(peers)
             return []
@@ -92,7 +92,7 @@ class Arrival:
         def without_stored_model(peers: Peers) -> StoreCoroutine[set[int]]:
             alone = training_alone(peers, self.folder)
             held = {optimizer_folder(each) for machine in alone for each in peers[machine].holds}
-            # One that has just created the run waits for this machine's probe of the link.
+            # A machine that has just created the run waits for this machine's probe of the link.
             if alone and (yield from self.has_run()) and self.folder not in held:
                 return set()
             return alone
@@ -119,7 +119,7 @@ def await_earlier_machines(machine: int, channel: Channel, why: str) -> StoreCor
     Args:
         machine: this machine's number.
         channel: the channel to the launcher.
-        why: the reason for the log.
+        why: the reason for standing by, which is logged.
 
     Raises:
         ConfigError: another machine has finished the training.

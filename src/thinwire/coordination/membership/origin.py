@@ -2,8 +2,8 @@
 
     machines/origins/0/2    the `Origin` with which machine 2 has begun the script's optimizer 0
 
-A checkpoint names its origin: the seed of the run that has trained it from the start. A run that
-begins from a checkpoint inherits that name. The machine with the lowest number defines it.
+A checkpoint records its origin: the seed of the run that trained it from the start. A run that
+begins from a checkpoint inherits that origin. The lowest-numbered machine defines the run's origin.
 """
 
 from __future__ import annotations
@@ -36,8 +36,9 @@ class Origin(NamedTuple):
     """Where a machine's model comes from.
 
     Args:
-        name: in its checkpoint; "" if it has none, or if that names no run.
-        is_plain: whether it has a checkpoint that names no run, as one saved without thinwire.
+        name: the origin in the machine's checkpoint; "" without a checkpoint that names a run.
+        is_plain: whether the machine has a checkpoint that names no run, such as a checkpoint
+            saved without thinwire.
     """
 
     name: str = ""
@@ -46,15 +47,15 @@ class Origin(NamedTuple):
 
 @dataclass(frozen=True)
 class OriginCheck:
-    """The check of one optimizer.
+    """Checks the origin of one optimizer's checkpoint against the run's origin.
 
     Args:
         machine: this machine's number.
-        optimizer: the optimizer's.
-        seed: the run's.
-        channel: to the launcher; None if this host has none.
-        name_in_rounds: returns the origin in the settings of the run's rounds; None without any.
-            Earlier releases have stored it only there, or "" if they did not know it.
+        optimizer: the optimizer's number within the script.
+        seed: the run's seed.
+        channel: the channel to the launcher; None if this host has no launcher.
+        name_in_rounds: returns the origin in the settings of the run's rounds; None if the run has
+            no rounds. Earlier releases stored the origin only there, or "" if it was unknown.
     """
 
     machine: int
@@ -64,22 +65,26 @@ class OriginCheck:
     name_in_rounds: Callable[[], str | None]
 
     def admit(self, own: Origin, may_wait: bool = True) -> StoreCoroutine[str]:
-        """Returns the name for this machine's checkpoints. It `may_wait` for the first machine.
+        """Checks and stores this machine's origin, and returns the name for its checkpoints.
+
+        Args:
+            own: the origin of this machine's model.
+            may_wait: whether to wait, if necessary, for the first machine to store its origin.
 
         Raises:
-            ConfigError: its checkpoint is of another run.
+            ConfigError: this machine's checkpoint belongs to another run.
         """
         is_foreign = own.name not in ("", name_of_run(self.seed))
         stored = yield from self._read(awaits_first=may_wait and (is_foreign or own.is_plain))
         if not stored and (yield Names("states")):
             own = own._replace(is_plain=True)  # An earlier release may have left out the name.
-        # A machine that has been the only one may change its mind.
+        # A machine that has been the run's only machine so far may change the origin.
         is_first = all(each > self.machine for each in stored) or {*stored} == {self.machine}
         names = [] if is_first else [each.name for each in stored.values()]
         if (is_first or is_foreign) and (in_rounds := self.name_in_rounds()) is not None:
             names.insert(0, in_rounds)
         is_of_other = is_foreign and bool(names) and not {"", own.name} & {*names}
-        # A script may save its optimizer in a way that drops our name, and resume from that.
+        # A script may save its optimizer in a way that drops the origin, and resume from that.
         is_new = not is_first and self.machine not in stored
         is_only_plain = own.is_plain and is_new and not any(o.is_plain for o in stored.values())
         if is_of_other or is_only_plain:
@@ -95,7 +100,7 @@ class OriginCheck:
         return name
 
     def _read(self, awaits_first: bool) -> StoreCoroutine[dict[int, Origin]]:
-        """Returns what the machines have stored, in their order."""
+        """Returns the origins that the machines have stored, ordered by machine number."""
         folder = f"{ORIGINS}/{self.optimizer}"
         began = yield from now()
         while True:
@@ -114,7 +119,7 @@ class OriginCheck:
         return stored
 
     def _expects(self, below: int, waited: float) -> bool:
-        """Returns whether a machine with a lower number is yet to store its origin."""
+        """Returns whether a machine with a number under `below` has yet to store its origin."""
         if self.channel is None:
             return below > 0 and waited < DEFAULT_WAIT
         peers = self.channel.view().peers

@@ -12,19 +12,20 @@ Peers = Mapping[int, Peer]
 def excused(peers: Peers, is_early: bool) -> set[int]:
     """Returns the machines whose heartbeats say why they miss a round.
 
-    If a round ends early, the machine that has ended it has read a reason sooner than this one.
+    If a round ends early, the machine that ended it saw a reason that this machine has not read
+    yet. So with `is_early`, machines that still appear to be training are excused, too.
     """
     unexplained = ("silent",) if is_early else ("silent", "training")
     return {m for m, peer in peers.items() if peer.state not in unexplained or peer.idle_at}
 
 
 def at_work(peers: Peers) -> set[int]:
-    """Returns the machines whose scripts train, and do not hang."""
+    """Returns the machines whose scripts are training and not hung."""
     return {m for m, peer in peers.items() if peer.state == "training" and not peer.is_hung}
 
 
 def longest_scripts(peers: Peers) -> set[int]:
-    """Returns the machines whose scripts are not known to end before another's."""
+    """Returns the machines whose scripts are not known to end before another machine's script."""
     most = max((peer.steps for peer in peers.values()), default=0)
     return {machine for machine, peer in peers.items() if peer.steps == most}
 
@@ -41,7 +42,7 @@ def holding(peers: Peers, folder: str) -> list[int]:
 
 
 def optimizer_folder(folder: str) -> str:
-    """Returns the folder of an optimizer's first phase, given that of any."""
+    """Returns the folder of an optimizer's first phase, given the folder of any of its phases."""
     return folder.partition("/phase-")[0]
 
 
@@ -52,24 +53,24 @@ def partners(peers: Peers, folder: str) -> set[int]:
 
 
 def training_alone(peers: Peers, folder: str) -> set[int]:
-    """Returns those `partners` that have a model which the store lacks."""
+    """Returns the `partners` whose newest model is not in the store."""
     return {m for m in partners(peers, folder) if optimizer_folder(folder) in peers[m].alone}
 
 
 def must_join(view: ClusterView, folder: str, was_cut_off: bool) -> bool:
-    """Returns whether a machine that trains alone must now take its model to the store."""
+    """Returns whether a machine that trains alone must now upload its model to the store."""
     is_asked = view.stop or view.wants_model or bool(partners(view.peers, folder))
     return view.is_connected and (is_asked or was_cut_off)
 
 
 def catching_up(peers: Peers) -> set[int]:
-    """Returns the machines that are on their way to the run's newest model."""
+    """Returns the machines that are catching up with the run's newest model."""
     running = {m: peer for m, peer in peers.items() if peer.state in RUNNING}
     return {m for m, peer in running.items() if peer.transfer and peer.transfer.catches_up}
 
 
 def turn_to_store(peers: Peers, folder: str, machine: int, listens: bool) -> int:
-    """Returns how many machines should store the model rather than this one.
+    """Returns how many machines come before this one in the order for storing the model.
 
     A listener comes first, since its store is on its own disk.
 
@@ -87,13 +88,13 @@ def seed_machine_of(
 ) -> int | None:
     """Returns the machine whose model seeds a new run; None if it is too early to tell.
 
-    That is the usual one, unless it has stopped, or it has no checkpoint and another one has.
+    That is `usual`, unless that machine has stopped, or has no checkpoint while another has one.
 
     Args:
-        peers: the heartbeats of the others.
-        machine: this one.
-        usual: the answer if nothing else is known.
-        own: the steps that this script had when it began; None if checkpoints do not matter.
+        peers: the heartbeats of the other machines.
+        machine: this machine's number.
+        usual: the machine to choose if nothing else is known.
+        own: the step count at which this machine's script began; None if checkpoints do not matter.
         must_decide: whether to decide without the machines that are still starting.
 
     Example:

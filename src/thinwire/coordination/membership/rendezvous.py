@@ -1,7 +1,7 @@
 """The barrier at the start of a new run, at which machines learn each other's ranks and batches.
 
     machines/ranks/2    the `MachineShape` of machine 2
-    machines/speeds/2   its `SpeedInfo`
+    machines/speeds/2   the `SpeedInfo` of machine 2
 
 Each object is created once, so a machine that returns finds the shapes with which the run began.
 """
@@ -32,20 +32,20 @@ from thinwire.coordination.store.calls import (
 )
 
 START_TIMEOUT = 600.0
-"""Seconds for which a new run waits for all its machines."""
+"""The seconds for which a new run waits for all its machines."""
 _SHAPE = re.compile(rb"[1-9]\d{0,5}( \d{1,9} [1-9]\d{0,5}( [a-z]+(:\d{1,9}){3})?)?")
-"""Up to format 5, an object holds the number of ranks alone."""
+"""Matches a stored `MachineShape`. Up to format 5, the object holds only the number of ranks."""
 
 
 class SpeedInfo(NamedTuple):
-    """What a machine knows about its speed before its first step; 0 means unknown.
+    """Information about a machine's speed before its first step; 0 means unknown.
 
     It is stored as a JSON list, so the order of the fields must not change.
 
     Args:
-        user_speed: the value of its `--speed`.
-        step_seconds: the time of one step in its last run of this command.
-        hardware: a name that equally fast ranks share.
+        user_speed: the value of the machine's `--speed` option.
+        step_seconds: the time of one step when the machine last ran this command.
+        hardware: a name for the hardware, which is the same for equally fast ranks.
         flops: the floating-point operations per second of one rank.
     """
 
@@ -65,21 +65,21 @@ class SpeedInfo(NamedTuple):
         return SpeedInfo()
 
     def stored(self, machine: int, folder: str = "speeds") -> Create:
-        """Returns the request that writes this to the store."""
+        """Returns the request that writes this information to the store."""
         return Create(f"machines/{folder}/{machine}", json.dumps(self).encode())
 
 
 def exchange_shapes(
     identity: MachineId, own: MachineShape, speed: SpeedInfo, channel: Channel | None, logs: bool
 ) -> StoreCoroutine[list[MachineShape]]:
-    """Returns the shape with which each machine has begun; waits for those of a new run.
+    """Returns the shape with which each machine began; in a new run, waits for all the shapes.
 
     Args:
-        identity: this machine's.
-        own: its shape; it also stands in for those of machines that do not come.
-        speed: what it knows of its speed.
-        channel: to its launcher, which knows of machines that have failed.
-        logs: whether this process says what it waits for.
+        identity: this machine's identity.
+        own: this machine's shape, which also stands in for machines that do not arrive.
+        speed: the information about this machine's speed, which is stored for the other machines.
+        channel: the channel to the launcher, which knows which machines have failed.
+        logs: whether this process logs what it is waiting for.
     """
     names = tuple(f"machines/ranks/{machine}" for machine in range(identity.machines))
     text = " ".join(map(str, own)).strip().encode()
@@ -90,14 +90,14 @@ def exchange_shapes(
         yield Create(names[identity.machine], text)
 
     yield from store_own()
-    if identity.is_elastic:  # It waits for nobody, and refuses a machine of another shape.
+    if identity.is_elastic:  # An elastic run waits for no machine, and refuses other shapes.
         return [own] * identity.machines
     began = yield from now()
     pauses = doubling(MIN_POLL, 1.0)
     next_reminder = FIRST_REMINDER
     while None in (stored := (yield Get(names))):
         missing = [machine for machine, data in enumerate(stored) if data is None]
-        if identity.machine in missing:  # A new listener has replaced the one that had it.
+        if identity.machine in missing:  # A new listener has replaced the one that had the shape.
             yield from store_own()
         may_come = channel is None or not just_ended(channel.view().peers).issuperset(missing)
         waited = (yield Pause(next(pauses))) - began

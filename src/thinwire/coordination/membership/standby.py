@@ -21,13 +21,13 @@ def stand_by(
     log_after: float = 0.0,
     offline_after: float = math.inf,
 ) -> StoreCoroutine[None]:
-    """Returns once no machine is left to wait for.
+    """Waits until `awaited` returns no machines.
 
     Args:
         channel: the channel to the launcher, which reads the heartbeats.
         awaited: returns the machines to wait for, given the heartbeats.
-        why: the reason for the log.
-        log_after: a wait of fewer seconds is not logged.
+        why: the reason for standing by, which is logged.
+        log_after: the seconds after which the wait is logged.
         offline_after: the seconds without the store after which the other machines count as gone.
     """
     began = connected_at = time = yield from now()

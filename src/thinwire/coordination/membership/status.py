@@ -1,4 +1,4 @@
-"""Keeps the `Status` of a script for its launcher: its steps, and the time that it waits."""
+"""Tracks a script's `Status` for its launcher: the script's steps, and its waiting time."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from thinwire.coordination.machine.channel import Channel, Status, Transfer
 from thinwire.coordination.membership.peers import optimizer_folder
 
 MAX_PHASES = 16
-"""The most phases that a status names."""
+"""The maximum number of phases that a status lists."""
 
 
 class StatusTracker:
     """Reports each change of one process's status.
 
     Args:
-        channel: to the launcher.
-        system: has the clock.
+        channel: the channel to the launcher.
+        system: provides the clock.
 
     Attributes:
-        status: its owner adds the steps and losses, and then calls `step_ends`.
+        status: the current status. The caller adds steps and losses to it, then calls `step_ends`.
         reports: whether this process reports; only a machine's first rank does.
     """
 
@@ -33,7 +33,7 @@ class StatusTracker:
         self._lock = RLock()  # An overlapped round ends in a thread of its own.
 
     def begins(self, step: int) -> None:
-        """Records the steps that the script has at its first one."""
+        """Records the script's step count at its first step; later calls do nothing."""
         if self.status.first_step < 0:
             self.status.first_step = step
 
@@ -65,7 +65,7 @@ class StatusTracker:
                 self._channel.report_soon(self.status)
 
     def wait_ends(self) -> None:
-        """Records that the script runs."""
+        """Records that the script is no longer waiting."""
         with self._lock:
             status = self.status
             if status.waits_since:
@@ -75,7 +75,7 @@ class StatusTracker:
                 self._channel.report_soon(status)
 
     def step_ends(self) -> None:
-        """Reports a step. The first one is progress that even a crash right after it must show."""
+        """Reports a step. The first is reported at once, so that it counts even after a crash."""
         if self.status.taken > 1:
             self.wait_ends()
         else:
@@ -87,7 +87,7 @@ class StatusTracker:
             self._report()
 
     def shows_life(self) -> None:
-        """Records that the script works between its steps; each module's forward pass calls it."""
+        """Records that the script is active between steps; each module's forward pass calls it."""
         now = self._system.monotonic()
         if now - self._shown_life_at < 1.0:
             return

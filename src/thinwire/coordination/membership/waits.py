@@ -1,4 +1,4 @@
-"""Tells a machine whose bytes are moving from an absent one, and says what a round waits for."""
+"""Distinguishes machines that are transferring data from absent ones, and logs a round's waits."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from thinwire.coordination.membership.peers import Peers
 from thinwire.coordination.store.calls import REMINDER_INTERVAL
 
 FIRST_REMINDER = 5.0
-"""Seconds after which the log says what a machine waits for."""
+"""The seconds after which a machine logs what it is waiting for."""
 OFFLINE_AFTER = 120.0
-"""Seconds without its store after which a machine with split steps continues alone."""
+"""The seconds without the store after which a machine with split steps continues alone."""
 MAX_LINE_INTERVAL = 600.0
-"""The most seconds between two such lines; each gap is twice as long as the one before."""
+"""The maximum seconds between two log lines about a wait; the interval doubles after each line."""
 
 
 class TransferWaits:
-    """One machine's waits for the transfers of others.
+    """Tracks one machine's waits for the transfers of other machines.
 
     Args:
-        name: the machine's, for the log.
-        system: has the clock.
+        name: this machine's name in the log.
+        system: provides the clock.
     """
 
     def __init__(self, name: str, system: System) -> None:
@@ -35,10 +35,10 @@ class TransferWaits:
         self._line_interval = REMINDER_INTERVAL / 2
 
     def busy(self, peers: Peers, silent: Sequence[int], uploads: bool) -> list[int]:
-        """Returns those of the `silent` machines whose bytes are moving, or are being uploaded.
+        """Returns the `silent` machines that are transferring data, or waiting for an upload.
 
         Args:
-            peers: what the heartbeats say.
+            peers: the heartbeats of the other machines.
             silent: the machines whose updates a round lacks.
             uploads: whether this machine is storing the model.
         """
@@ -53,9 +53,9 @@ class TransferWaits:
         return busy
 
     def log(self, round: int, verb: str, machine: int, peer: Peer, waited: float) -> None:
-        """Says now and then for which transfer a round has been waiting for so many seconds."""
+        """Logs, at growing intervals, the transfer that a round has waited `waited` seconds for."""
         now = self._system.monotonic()
-        # An update without any progress to show is a part of every round.
+        # Every round has update transfers that report no progress, so those are logged later.
         limit = FIRST_REMINDER if peer.transfer else REMINDER_INTERVAL / 2
         if waited <= limit or now < self._next_line:
             return

@@ -1,4 +1,4 @@
-"""Who takes what from which step on, and whom a round waits for.
+"""Plans that divide the work among machines, and decide which machines a round waits for.
 
 A `Plan` gives each machine a share. Its unit says what the shares divide:
 
@@ -9,23 +9,23 @@ A `Plan` gives each machine a share. Its unit says what the shares divide:
     "batch"                    machine 0   |.|.|.|.|.|.|.|.|  round     shares of (4, 1)
                                machine 1   |.......|.......|  round
 
-With the first two, all machines take the script's own steps. With the third, each takes whole steps
-on its shard of the data, and rounds count the steps of the fastest machine.
+With the first two units, all machines take the script's own steps together. With "batch", each
+machine takes whole steps on its shard of the data, and rounds count the fastest machine's steps.
 
-    plan.py       a plan, and the position in the data from which it holds
+    plan.py       a plan, and the position in the data from which it applies
     shape.py      the ranks and batches of a machine's steps
-    planner.py    the one function that changes plans, by arrivals, departures and speeds
-    shares.py     the shares of a split step that fit some speeds
-    ratio.py      the same for whole steps
-    streak.py     when the evidence for other shares is enough
+    planner.py    the one function that changes plans, after arrivals, departures and speed changes
+    shares.py     computes the shares of a split step from the machines' speeds
+    ratio.py      computes the ratio of whole steps from the machines' speeds
+    streak.py     decides when there is enough evidence to change the shares
     slowdown.py   when a run that is slower than one machine drops machines, and tries them again
-    deal.py       which items of a step a share stands for
-    shards.py     which batches of an epoch it stands for
-    dealer.py     one machine's side: its part of each step, and how far it has read
-    timer.py      times the steps that it reports
-    speed_up.py   compares the run's speed with that of one machine
-    log.py        what a new plan changes, in words
+    deal.py       maps a share to the items of a step
+    shards.py     maps a share to the batches of an epoch
+    dealer.py     tracks one machine's part of each step, and how far the machine has read
+    timer.py      times the steps that a machine reports
+    speed_up.py   compares the run's speed with the speed of a single machine
+    log.py        logs what a new plan changes
     stored.py     the plans that a machine reads before it has joined
 
-Every process of a command imports most of these, so they import nothing heavy.
+Every process of a command imports most of these modules, so they import nothing heavy.
 """

@@ -1,4 +1,4 @@
-"""The one rule by which machines divide data: who takes which items of a step.
+"""The single rule that assigns the items of a step to machines.
 
 The items are a step's micro-batches, a batch's samples, or the batches that all machines train on
 in one cycle of their step ratio.
@@ -22,16 +22,17 @@ def dealt(
 ) -> list[int]:
     """Returns the indices of the items that a machine takes in a step.
 
-    The machines that have a share together take each item once. What does not divide evenly
-    rotates, so that any `sum(shares)` steps in a row give each machine exactly its share.
+    Together, the machines that have a share take each item once. The remainder of an uneven
+    division rotates, so any `sum(shares)` consecutive steps give each machine exactly its share.
 
     Args:
-        items: how many the step has.
+        items: the number of items in the step.
         shares: a weight for each machine.
-        machine: its number.
-        step: its number, as all machines count it.
-        least: no machine takes fewer, since a script cannot step on nothing. One without a share
-            repeats so many items of the others. If there are too few, each machine takes all.
+        machine: the number of the machine whose items are returned.
+        step: the step number, which is the same on all machines.
+        least: the minimum number of items per machine, since a script cannot step without data. A
+            machine without a share repeats this many of the other machines' items. If there are
+            too few items, each machine takes all of them.
         shift: the index at which the first machine's items begin.
 
     Example:
@@ -59,7 +60,7 @@ def dealt(
 
 @lru_cache(64)
 def _stride(total: int) -> int:
-    """Returns a stride that visits all offsets, and spreads those of a few steps evenly."""
+    """Returns a stride that visits every offset, and spreads consecutive steps' offsets evenly."""
     candidates = range(round(GOLDEN_RATIO * total), total + 1)
     return next(stride for stride in candidates if math.gcd(stride, total) == 1)
 
@@ -68,11 +69,11 @@ class Cut(NamedTuple):
     """How a step is split.
 
     Args:
-        unit: what is divided; "batch" if the step cannot be split.
-        items: the micro-batches of a full step, or the samples of a full batch.
-        least: the fewest that a machine may take.
-        multiple: they are dealt so many at a time.
-        why: the reason for the unit "batch", or for a step that only one machine can take.
+        unit: the kind of item that is divided; "batch" if the step cannot be split.
+        items: the number of micro-batches in a full step, or of samples in a full batch.
+        least: the minimum number of items that a machine may take.
+        multiple: items are assigned in bundles of this size.
+        why: the reason why the unit is "batch", or why only one machine can take a step.
     """
 
     unit: Unit
@@ -83,25 +84,25 @@ class Cut(NamedTuple):
 
     @property
     def word(self) -> str:
-        """What the machines compare at the start of a run."""
-        # Stored runs name a larger least part only for BatchNorm.
+        """A string that describes the split, which the machines compare at the start of a run."""
+        # Stored runs record a minimum above `multiple` only for BatchNorm.
         least = self.least if self.least > 2 else self.multiple
         return f"{_STORED_UNITS[self.unit]}:{self.items}:{least}:{self.multiple}"
 
     @property
     def capacity(self) -> int:
-        """The most machines that can share a step."""
+        """The maximum number of machines that can share a step."""
         return self.items // self.least
 
     @property
     def in_words(self) -> str:
-        """What is divided, for the log."""
+        """A description of the divided items, for the log."""
         if self.unit == "micro-batch":
             return f"the {self.items} micro-batches of each step"
         return f"the {self.items} samples of each batch"
 
     def taken(self, shares: Sequence[int], machine: int, step: int, items: int) -> list[int]:
-        """Returns the ascending indices that a machine takes of so many items.
+        """Returns the ascending indices that a machine takes from a step with `items` items.
 
         Example:
             >>> [Cut("sample", 6, 2, 2).taken((1, 1), machine, 0, 6) for machine in (0, 1)]
@@ -109,7 +110,7 @@ class Cut(NamedTuple):
         """
         size = 1 if items % self.multiple else self.multiple
         bundles = items // size
-        # A sampler may sort a batch by length or by class, so no machine keeps one end of it.
+        # A sampler may sort a batch by length or class, so rotate which end each machine gets.
         shift = step * bundles // (len(shares) - shares.count(0))
         own = dealt(bundles, shares, machine, step, self.least // size, shift)
         return [bundle * size + index for bundle in sorted(own) for index in range(size)]

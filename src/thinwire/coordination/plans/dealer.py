@@ -1,4 +1,4 @@
-"""One machine's side of the plans: its part of each step, and how its steps count."""
+"""Applies the plans on one machine: its part of each step, and the weight of its steps."""
 
 from __future__ import annotations
 
@@ -11,21 +11,23 @@ from thinwire.coordination.plans.log import log_plan
 from thinwire.coordination.plans.plan import Plan, Slot
 
 MAX_READ_AHEAD = 32
-"""No loader is expected to have cut the batches of more steps."""
+"""The maximum number of steps for which a loader is expected to have split batches in advance."""
 
 
 class Dealer:
-    """Deals this machine its items, and knows how far it has read.
+    """Assigns items to this machine, and tracks how far the machine has read its data.
 
     Args:
         machine: this machine's number.
         logs: returns whether this process logs new plans.
 
     Attributes:
-        cut: how the present training is split.
-        leader: what follows the optimizer whose rounds choose the plans.
-        plans: the run's latest; if a loader is sharded, all of them. Empty before the run's start.
-        skims: whether it runs through steps that need no training, on their smallest parts.
+        cut: how the steps of the current training are split.
+        leader: the planning object of the optimizer whose rounds choose the plans.
+        plans: the run's latest plans, or all its plans if a loader is sharded. Empty before the
+            run starts.
+        skims: whether the machine is passing through steps that need no training, and therefore
+            takes the smallest possible part of each.
     """
 
     def __init__(self, machine: int, logs: Callable[[], bool] = lambda: True) -> None:
@@ -38,20 +40,20 @@ class Dealer:
         self._furthest: Slot | None = None
 
     def follow(self, plans: Sequence[Plan]) -> None:
-        """Takes the run's latest plans, and logs what they change."""
+        """Adopts the run's latest plans, and logs what they change."""
         if self.plans and self.plans[-1] != plans[-1] and self.logs():
             log_plan(self.plans[-1], plans[-1], self.cut, self.machine)
         self.plans = list(plans)
 
     def plan_at(self, epoch: int, at: int) -> Plan:
-        """Returns the plan that holds at a position."""
+        """Returns the plan that applies at a position in the data."""
         begun = [each for each in self.plans if (each.epoch, each.at) <= (epoch, at)]
         return begun[-1] if begun else self.plans[0]
 
     def deal(self, cut: Cut, slot: Slot) -> tuple[Callable[[int], list[int]], Plan]:
         """Returns a function from a slot's size to this machine's indices, and the slot's plan.
 
-        The function can be pickled, since only a worker knows the size of a stream's batch.
+        The function can be pickled, since only a loader worker knows the size of a stream's batch.
         """
         self.cut = cut
         self._furthest = max(self._furthest or slot, slot)
@@ -60,25 +62,28 @@ class Dealer:
             plan = plan.only_for(int(not self.machine))
         shares = list(plan.shares)
         if self.machine not in plan.members and not self.skims:
-            # Its optimizer warms up on a part like the one that it will have.
+            # A newcomer's optimizer warms up on a part about as large as its future share.
             shares[self.machine] = math.ceil(sum(shares) / len(plan.takers))
         step = slot.epoch * (slot.length or 1) + slot.at
         return partial(cut.taken, shares, self.machine, step), plan
 
     def valid_plan(self, plan: Plan | None) -> Plan:
-        """Returns the plan of a part; the newest if it was dealt before the run's were known."""
+        """Returns `plan` if it is one of the run's plans, and otherwise the newest plan.
+
+        A part of a step may have been assigned before the run's plans were known.
+        """
         return plan if plan in self.plans else self.plans[-1]
 
     def is_idle(self, plan: Plan | None) -> bool:
-        """Returns whether other machines train on a part that this plan has dealt."""
+        """Returns whether this machine has no share under `plan`, so others train on its part."""
         return not self.valid_plan(plan).shares[self.machine]
 
     def take_unread(self, late: int, slots_per_step: int) -> tuple[int, ...]:
-        """Returns a report's `unread`; () if nothing was dealt since the previous call.
+        """Returns `StepReport.unread`; () if no items were assigned since the previous call.
 
         Args:
-            late: the steps that the machine takes until it has the round's result.
-            slots_per_step: how many it reads in each.
+            late: the number of steps that the machine takes until it has the round's result.
+            slots_per_step: the number of slots that the machine reads in each step.
         """
         furthest = self._furthest
         self._furthest = None
@@ -88,14 +93,14 @@ class Dealer:
         return first.epoch, first.at
 
     def training_begins(self) -> None:
-        """Applies the newest plan of split steps at once, since slots may be counted anew."""
+        """Applies the newest plan of split steps at once, since slot numbers may start over."""
         if self.plans and self.plans[-1].splits_steps:
             self.plans = [self.plans[-1]._replace(epoch=0, at=0)]
         self._furthest = None
 
 
 class StepWeights:
-    """Counts a machine's whole steps in steps of the fastest machine.
+    """Converts a machine's whole steps into steps of the fastest machine.
 
     Example:
         >>> weights = StepWeights((3, 2), machine=1)
@@ -103,7 +108,7 @@ class StepWeights:
         [2, 1, 2, 1]
 
     Attributes:
-        steps: that each machine takes in the same time.
+        steps: the number of steps that each machine takes in the same time.
     """
 
     def __init__(self, steps: Sequence[int], machine: int) -> None:
@@ -114,12 +119,12 @@ class StepWeights:
         self._remainder = max(0, self._own - 1)
 
     def next(self) -> int:
-        """Returns the weight of a further step. The machine must have a share."""
+        """Returns the weight of the next step. The machine must have a share."""
         self._remainder += max(self.steps)
         weight = max(1, self._remainder // self._own)
         self._remainder -= weight * self._own
         return weight
 
     def take_back(self, steps: int) -> None:
-        """Lets the next steps count for less, after so many were counted too early."""
+        """Lowers the weights of the next steps, to make up for `steps` steps counted too early."""
         self._remainder -= steps * self._own

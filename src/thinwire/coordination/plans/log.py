@@ -12,7 +12,7 @@ from thinwire.coordination.plans.ratio import MAX_SLOWDOWN, relative_times
 
 
 def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
-    """Logs what a plan changes, on the machine with this number."""
+    """Logs how `plan` differs from `before`; `machine` is this machine's number."""
     if plan.how in ("alone", FEWER) or machine not in plan.members:
         return
     takers = plan.takers
@@ -52,7 +52,7 @@ def _why_no_share(plan: Plan, cut: Cut) -> str:
 
 
 def log_stragglers(before: Collection[int], now: Collection[int]) -> None:
-    """Logs which machines with a shard are no longer waited for, and which are again."""
+    """Logs which machines with a shard the rounds stop waiting for, or wait for again."""
     for machine in sorted({*now} - {*before}):
         log_warning(
             "slow-machine",
@@ -65,7 +65,7 @@ def log_stragglers(before: Collection[int], now: Collection[int]) -> None:
 
 
 def log_wrong_ratio(plan: Plan, speeds: Sequence[float], speedup: float, why_fixed: str) -> None:
-    """Logs which `--speed` values a new run should get, since this one's plan cannot change."""
+    """Logs the `--speed` values to use for a new run, since this run's plan cannot change."""
     times = relative_times(plan.steps, speeds)
     flags = [f"--speed {s:.2g} on machine {m}" for m, s in enumerate(speeds) if 0 < s < 1]
     log_warning(

@@ -1,4 +1,4 @@
-"""Says which share each machine takes, from which position in the data on."""
+"""Defines `Plan`: each machine's share of the work, from some position in the data on."""
 
 from __future__ import annotations
 
@@ -8,18 +8,18 @@ from typing import Any, Literal, NamedTuple
 Unit = Literal["batch", "micro-batch", "sample"]
 """What a plan divides: the batches of an epoch, or the micro-batches or samples of each step."""
 KEPT_PLANS = 4
-"""A manifest has so many, since a loader may still be reading under the oldest of them."""
+"""The number of plans in a manifest, since a loader may still be reading under an older plan."""
 FEWER = "fewer"
 """The `how` of a plan that leaves out machines, since the run is faster without them."""
 
 
 class Slot(NamedTuple):
-    """Names a step's micro-batches, or a batch, in the same way on all machines.
+    """Identifies a step's micro-batches, or a batch, in the same way on all machines.
 
     Args:
-        epoch: that of a batch; 0 for micro-batches.
-        at: a batch's index in its epoch, or the step of micro-batches.
-        length: the batches of that epoch; 0 if they are unknown, and for micro-batches.
+        epoch: the batch's epoch; 0 for micro-batches.
+        at: the batch's index in its epoch, or the number of the micro-batches' step.
+        length: the number of batches in the epoch; 0 if it is unknown, and for micro-batches.
     """
 
     epoch: int
@@ -27,7 +27,7 @@ class Slot(NamedTuple):
     length: int = 0
 
     def after(self, slots: int) -> Slot:
-        """Returns the slot that comes so many later."""
+        """Returns the slot that comes `slots` slots after this one."""
         if self.at >= self.length:  # A sampler may repeat itself beyond its length.
             return self._replace(at=self.at + slots)
         epochs, at = divmod(self.at + slots, self.length)
@@ -35,17 +35,20 @@ class Slot(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The shares from some position on. It is stored as a list, so the order of fields must stay.
+    """The machines' shares of the work, from some position in the data on.
+
+    A plan is stored as a list, so the order of the fields must not change.
 
     Args:
         unit: what the shares divide. It is not stored, since all machines agree on it at the start.
-        shares: a weight for each machine's number. Of batches, the steps that each takes in the
-            same time.
-        members: the machines that it has considered; a slow one may have no share.
+        shares: a weight for each machine, indexed by machine number. For the unit "batch", the
+            number of steps that each machine takes in the same time.
+        members: the machines that the plan has considered; a slow member may have no share.
         how: the source of the speeds, such as "measured" or "typed"; "alone" for a machine that
             knows of no others; `FEWER`; or "".
-        epoch, at: where it begins: a `Slot`, or for batches a position in units of `group_size`.
-        number: counts the run's plans.
+        epoch, at: where the plan begins: a `Slot`, or for the unit "batch" a position in the units
+            of `group_size`.
+        number: the plan's index among the run's plans.
     """
 
     unit: Unit
@@ -74,7 +77,10 @@ class Plan(NamedTuple):
 
     @property
     def steps(self) -> tuple[int, ...]:
-        """How many steps each machine takes in the same time. One that is no member keeps pace."""
+        """The number of steps that each machine takes in the same time.
+
+        A machine that is not a member keeps pace with the fastest machine.
+        """
         if self.splits_steps:
             return (1,) * len(self.shares)
         fastest = max(self.shares)
@@ -87,11 +93,11 @@ class Plan(NamedTuple):
 
     @property
     def fractions(self) -> list[float]:
-        """Each machine's fraction of the units."""
+        """Each machine's fraction of the divided items."""
         return [share / sum(self.shares) for share in self.shares]
 
     def only_for(self, machine: int) -> Plan:
-        """Returns the next plan, by which one machine takes whole steps at once."""
+        """Returns the next plan, under which `machine` takes whole steps alone, starting now."""
         plan = Plan.equal(self.unit, [machine], len(self.shares))
         return plan._replace(how="alone", number=self.number + 1)
 
@@ -106,6 +112,6 @@ def stored_plans(plans: Sequence[Plan]) -> list[Any]:
 
 
 def plans_in(stored: Sequence[Any] | None, like: Plan) -> list[Plan]:
-    """Returns the plans in plain data; none if they are for another number of machines."""
+    """Parses the result of `stored_plans`; skips plans for a different number of machines."""
     plans = [Plan(like.unit, tuple(s), tuple(members), *rest) for s, members, *rest in stored or ()]
     return [plan for plan in plans if len(plan.shares) == len(like.shares)]

@@ -1,8 +1,8 @@
-"""The planner: who takes what from which step on, and whom a round waits for.
+"""The planner, which chooses each machine's share and the machines that a round waits for.
 
 `replan` is a pure function of the last assignment and of the machines' reports. A machine that
-reports has arrived, and one that does not has left. The writer of a round's manifest calls it, and
-all others read the result there.
+reports has arrived, and a machine that does not report has left. The writer of a round's manifest
+calls `replan`, and all other machines read the result from the manifest.
 """
 
 from __future__ import annotations
@@ -29,29 +29,30 @@ from thinwire.coordination.plans.shares import shares_for, step_time
 from thinwire.coordination.plans.streak import MIN_ROUNDS, MIN_SPEEDUP, ImbalanceStreak
 
 MIN_REFINEMENT = 1.04
-"""Unequal shares of a step change even for this speedup. A step's fixed cost hides a part of the
-difference between machines, so the first change falls short."""
+"""The minimum speedup for changing shares that are already unequal. A step's fixed cost hides part
+of the difference between machines, so the first change falls short."""
 LARGE_SPEEDUP_IN_LOCKSTEP = 3.0
 MIN_SAVED_MS_IN_LOCKSTEP = 20_000
-"""Replace the usual limits while scripts without a sharded loader take equally many steps. Another
-ratio makes their step counts diverge for good, so that they evaluate and save different models."""
+"""These two limits replace the usual ones while scripts without a sharded loader step in lockstep.
+Any other ratio makes their step counts diverge permanently, so that they evaluate and save
+different models."""
 MAX_DELAY = 1.25
 """A machine with the smallest share of the batches may lengthen the rounds by this factor."""
 SLOW_ROUNDS = 3
-"""After so many rounds in a row in which it was slower, it is not waited for."""
+"""Rounds stop waiting for a machine that has exceeded `MAX_DELAY` in this many rounds in a row."""
 
 Reports = Mapping[int, StepReport]
-"""Those of one round, by machine."""
+"""The step reports of one round, keyed by machine number."""
 
 
 class Review(NamedTuple):
     """What the latest rounds show about the newest plan.
 
     Args:
-        streak: the rounds in a row in which other shares would have been faster.
+        streak: the consecutive rounds in which other shares would have been faster.
         is_balanced: whether all machines were measured, and no other shares are much faster.
-        speeds: each machine's, relative to the fastest, once the evidence for other shares is
-            enough; else empty.
+        speeds: each machine's speed relative to the fastest; empty until there is enough evidence
+            for other shares.
         speedup: the factor by which those shares would be faster.
     """
 
@@ -65,10 +66,11 @@ class Assignment(NamedTuple):
     """The planner's state.
 
     Args:
-        plans: the run's latest, the newest last.
+        plans: the run's latest plans, with the newest last.
         awaited: the machines that a round waits for, unless their heartbeats say otherwise.
-        slow_rounds: for each machine, the rounds in a row in which it was too slow for any ratio.
-        review: of the newest plan.
+        slow_rounds: for each machine, the number of consecutive rounds in which it was too slow
+            for any step ratio.
+        review: the review of the newest plan.
     """
 
     plans: tuple[Plan, ...]
@@ -78,12 +80,12 @@ class Assignment(NamedTuple):
 
     @staticmethod
     def of(plans: Sequence[Plan]) -> Assignment:
-        """Returns the assignment of these plans before any report."""
+        """Returns the initial assignment for these plans, before any machine has reported."""
         return Assignment(tuple(plans), tuple(plans[-1].takers))
 
     @property
     def newest(self) -> Plan:
-        """The plan that holds for all that is unread."""
+        """The plan that applies to all data that has not been read yet."""
         return self.plans[-1]
 
     @property
@@ -92,7 +94,7 @@ class Assignment(NamedTuple):
         return sorted({*self.newest.takers} - {*self.awaited})
 
     def forgetting(self, machines: Collection[int]) -> Assignment:
-        """Returns one in which those of these machines that have no share count as new."""
+        """Returns an assignment in which any of `machines` without a share count as newcomers."""
         plan = self.newest
         members = tuple(m for m in plan.members if plan.shares[m] or m not in machines)
         if members == plan.members:
@@ -105,11 +107,11 @@ class Assignment(NamedTuple):
         return stored_plans(self.plans[-KEPT_PLANS:]), list(self[1:])
 
     def with_stored(self, plans: Sequence[Any] | None, rest: Sequence[Any] | None) -> Assignment:
-        """Returns the assignment that `to_json` has described; this one if that has no plan."""
+        """Restores an assignment from the values of `to_json`; `self` if they have no plan."""
         later = plans_in(plans, self.newest)
         if not later:
             return self
-        if rest is None:  # An earlier release has stored it.
+        if rest is None:  # An earlier release stored only the plans.
             return Assignment.of(later)
         awaited, slow_rounds, (streak, is_balanced, speeds, speedup) = rest
         review = Review(ImbalanceStreak(*streak), is_balanced, tuple(speeds), speedup)
@@ -149,7 +151,7 @@ def only_among(
     The others remain members without a share, and finish what they have already been given.
 
     Returns:
-        None if no report names a position from which a new plan could hold.
+        The assignment, or None if no report names a position at which a new plan could begin.
     """
     plan = before.newest
     unread = max(tuple(each.unread) for each in reports.values())
@@ -185,7 +187,7 @@ def _review_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: in
     streak = before.review.streak.after(H * min(whole_steps) * present, speedup)
     is_small = speedup < MIN_SPEEDUP
     if is_small:
-        # The more plans a run has had, the longer a small gain must last, so shapes change rarely.
+        # The more plans a run has had, the longer a small gain must last, so shapes rarely change.
         is_proven = streak.rounds >= MIN_ROUNDS * (1 + plan.number)
     else:
         is_proven = streak.is_enough_for(speedup)
@@ -223,11 +225,11 @@ def _can_change(reports: Reports) -> bool:
 
 
 def _next_plan(plan: Plan, review: Review, reports: Reports, work: Workload) -> Plan | None:
-    """Returns the plan for other machines, or for other speeds; None if this one stays."""
+    """Returns a new plan if the machines or their speeds have changed; None if `plan` stays."""
     is_typed = any(each.speed for each in reports.values())
     has_same_machines = {*plan.takers} <= reports.keys() <= {*plan.members}
     is_outdated = not has_same_machines or (is_typed and plan.how not in ("typed", FEWER))
-    # A sharded epoch has its length, so nobody can take over the shard of an absent machine.
+    # A sharded epoch has a fixed length, so no machine can take over an absent machine's shard.
     if is_outdated and (plan.splits_steps or work.is_elastic):
         shares = _shares_for(plan, _speeds_of_members(plan, reports), work)
         members = tuple(reports)
@@ -241,19 +243,19 @@ def _next_plan(plan: Plan, review: Review, reports: Reports, work: Workload) -> 
     unread = max(tuple(each.unread) for each in reports.values())
     if plan.splits_steps and not unread:
         return None
-    # Without a loader, a plan holds at once.
+    # Without a loader, a plan applies immediately.
     return beginning_at(plan, shares, unread or (0, 0), work)._replace(members=members, how=how)
 
 
 def beginning_at(
     last: Plan, shares: tuple[int, ...], unread: Sequence[int], work: Workload
 ) -> Plan:
-    """Returns the plan after `last`, which begins as early as it can from an unread position."""
+    """Returns the plan after `last`, which begins at `unread` or as soon after it as possible."""
     epoch, at = unread
     if not last.splits_steps:
         epoch, at = max((epoch, at), (last.epoch, last.at))
-        # It begins where a group of batches ends under both plans, so that a stream which resumes
-        # later finds the boundaries of its groups.
+        # The plan begins where a group of batches ends under both plans, so that a stream which
+        # resumes later finds the boundaries of its groups.
         groups = (group_size(work.samples, each) for each in (last.shares, shares))
         at += -at % math.lcm(*groups)
     return last._replace(shares=shares, epoch=epoch, at=at, number=last.number + 1)
@@ -269,7 +271,7 @@ def _speeds_of_members(plan: Plan, reports: Reports) -> list[float]:
     """Returns the speed of each machine that has reported, and 0 for the others."""
     machines = range(len(plan.shares))
     if not plan.splits_steps or any(each.speed for each in reports.values()):
-        # Whole steps begin in lockstep, which only lasting evidence may end.
+        # Whole steps begin in lockstep, and only lasting evidence may change that ratio.
         return [reports[m].speed or 1.0 if m in reports else 0.0 for m in machines]
     known = {m: each.whole for m, each in reports.items() if each.is_measured}
     for machine, report in reports.items():
@@ -281,14 +283,14 @@ def _speeds_of_members(plan: Plan, reports: Reports) -> list[float]:
     return speeds_of([whole.get(machine, math.inf) for machine in machines], EQUAL_IF_ESTIMATED)
 
 
-# Whom a round waits for.
+# Which machines a round waits for.
 
 
 def _slow_rounds(plan: Plan, before: Sequence[int], reports: Reports) -> tuple[int, ...]:
-    """Counts the rounds in which a machine holds up the others even with a single step."""
+    """Counts each machine's consecutive rounds of delaying the others even with a single step."""
     steps = plan.shares
     seconds = {m: each.seconds for m, each in reports.items() if each.seconds and steps[m]}
-    # With equal steps, the run would lose a whole share of its data.
+    # With equal steps, not waiting for a machine would lose a whole share of the run's data.
     if plan.splits_steps or len(seconds) < 2 or not (any(before) or max(steps) > 1):
         return tuple(before)
     counts = list(before or [0] * len(steps))
@@ -305,7 +307,7 @@ def _awaited(
 ) -> tuple[int, ...]:
     plan = plans[-1]
     stragglers = {machine for machine, count in enumerate(slow_rounds) if count == SLOW_ROUNDS}
-    # A machine that loses its share has samples until the newest plan deals its steps.
+    # A machine that loses its share still has samples until its steps follow the newest plan.
     finishing = {
         machine
         for machine in reports.keys() & {*plan.members}

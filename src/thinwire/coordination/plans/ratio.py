@@ -22,20 +22,20 @@ EQUAL_IF_ESTIMATED = 0.8
 TOLERANCE = 1.03
 """A ratio with smaller terms wins if it is slower by at most this factor.
 
-It needs less padding, and lets H stay as it is.
+Such a ratio needs less padding, and lets H stay unchanged.
 """
 
 
 class Workload(NamedTuple):
-    """What a plan must fit, in addition to the speeds.
+    """The constraints that a plan must fit, in addition to the machines' speeds.
 
     Args:
-        samples: for each machine, the samples of one step.
-        size: the samples of an epoch; 0 if that is unknown.
-        H: the steps of a round; 0 if the run chooses them.
+        samples: for each machine, the number of samples per step.
+        size: the number of samples per epoch; 0 if it is unknown.
+        H: the number of steps per round; 0 if the run chooses it.
         cut: how a step can be split.
         has_shards: whether a loader is sharded, so that all machines end their epochs together.
-        is_elastic: whether machines come and go, although steps may not be split.
+        is_elastic: whether machines may join and leave, even if steps are not split.
     """
 
     samples: Sequence[int]
@@ -80,7 +80,7 @@ def step_ratio_for(
     """Returns how many steps each machine takes in the same time; 0 for an excluded machine.
 
     Args:
-        speeds: relative to the fastest machine; 0 for a machine that is already excluded.
+        speeds: each machine's speed relative to the fastest; 0 if it is already excluded.
         work: the run's workload.
         exclude_slow: whether a machine that is too slow gets no steps. It could then never be
             measured again, so this is only for speeds that the user has set.
@@ -111,6 +111,6 @@ def step_ratio_for(
 
 
 def _steps_at(speed: float, steps_of_fastest: int) -> int:
-    """Returns a machine's steps in the time of the fastest one's; at least 1 unless excluded."""
+    """Returns a machine's steps per `steps_of_fastest`; at least 1 unless it is excluded."""
     steps = min(steps_of_fastest, int(speed * steps_of_fastest * TOLERANCE))
     return max(math.ceil(speed), steps)

@@ -1,4 +1,4 @@
-"""What a machine's steps consist of, as the machines tell each other at the start of a run."""
+"""The shape of a machine's steps, which the machines exchange at the start of a run."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import NamedTuple
 class MachineShape(NamedTuple):
     """A machine's number of ranks, batch size per rank (0 if unknown), and batches per step.
 
-    With `--batch split`, `cut` is the `word` of the `Cut` that it proposes.
+    With `--batch split`, `cut` is the `Cut.word` of the split that the machine proposes.
     """
 
     ranks: int

@@ -19,7 +19,7 @@ from thinwire.coordination.plans.plan import Plan
 MAX_BATCHES_PER_GROUP = 1024
 """The limit on a group's size, since a machine holds a whole group of a stream in memory."""
 EXCLUDED_MACHINE_STEP_RATIO = 64
-"""The script of a machine that takes no part gets one step for about this many of the others."""
+"""The script on an excluded machine takes one step for about this many steps of the others."""
 
 
 def group_size(samples: Sequence[int], steps: Sequence[int]) -> int:
@@ -43,7 +43,7 @@ class Shard:
         batches: this machine's batches per step.
         turn: rotates the shards of all machines within each complete group. So over several epochs,
             each machine also gets the batches of a machine that has stopped.
-        steps: the step ratio of a `Plan`; by default all machines take equally many steps.
+        steps: the step ratio of a `Plan`; by default all machines take the same number of steps.
 
     Example:
         The second machine's batches are twice as large, so these shards do not overlap:
@@ -68,7 +68,7 @@ class Shard:
 
     @property
     def batches_per_unit(self) -> float:
-        """How many batches of this machine's size make one unit of `group_size`."""
+        """The number of this machine's batches in one unit of `group_size`."""
         return self.batches / self._weights[self.machine]
 
     @cached_property
@@ -166,7 +166,7 @@ class Shard:
 
 
 ALL_BATCHES = Shard(0, (1,), steps=(1,))
-"""What each machine reads of a loader whose steps are split."""
+"""The shard with all batches, which each machine reads from a loader whose steps are split."""
 
 
 def groups_fit(samples: Sequence[int], steps: Sequence[int] = ()) -> bool:

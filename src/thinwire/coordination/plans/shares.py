@@ -9,11 +9,11 @@ from thinwire.coordination.plans.deal import Cut
 from thinwire.coordination.plans.ratio import TOLERANCE
 
 CYCLES = (1, 2, 4, 8)
-"""Shares are whole items in so many steps. With 1, a machine's batches keep their shape."""
+"""Shares come to whole items over this many steps. With 1, a machine's batches keep their shape."""
 
 
 def shares_for(speeds: Sequence[float], cut: Cut) -> tuple[int, ...]:
-    """Returns the shares with which steps are quickest; 0 for a machine that would slow them.
+    """Returns the shares that minimize the step time; 0 for a machine that would slow steps down.
 
     Example:
         >>> [shares_for([1, 1 / 3], Cut("micro-batch", items)) for items in (8, 2)]
@@ -25,7 +25,7 @@ def shares_for(speeds: Sequence[float], cut: Cut) -> tuple[int, ...]:
         return tuple(int(speed > 0) for speed in speeds)
     bundles = cut.items // cut.multiple
     least = cut.least // cut.multiple
-    # In this order, more machines come before fewer, and steady shapes before rotating ones.
+    # This order prefers more machines to fewer, and fixed batch shapes to rotating ones.
     candidates = [
         _filled([s if s >= slowest else 0 for s in speeds], cycle * bundles, cycle * least)
         for slowest in sorted(set(speeds) - {0})
@@ -37,7 +37,7 @@ def shares_for(speeds: Sequence[float], cut: Cut) -> tuple[int, ...]:
 
 
 def _filled(speeds: Sequence[float], items: int, least: int) -> list[int]:
-    """Returns the number of items for each machine with which the last one is done soonest."""
+    """Returns the number of items per machine that lets the last machine finish soonest."""
     takers = [machine for machine, speed in enumerate(speeds) if speed]
     spare = (items - least * len(takers)) / sum(speeds)
     counts = [max(least, int(spare * speed)) if speed else 0 for speed in speeds]
@@ -47,5 +47,5 @@ def _filled(speeds: Sequence[float], items: int, least: int) -> list[int]:
 
 
 def step_time(shares: Sequence[int], speeds: Sequence[float]) -> float:
-    """Returns the time of a split step, in whole steps of a machine of speed 1."""
+    """Returns the time of a split step, relative to a whole step on a machine of speed 1."""
     return max(n / speed for n, speed in zip(shares, speeds, strict=True) if n) / sum(shares)

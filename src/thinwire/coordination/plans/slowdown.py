@@ -1,7 +1,7 @@
 """Finds a run that is slower than its fastest machine alone, and chooses a faster subset.
 
 Whether the run is slower is measured. Which smaller group is fastest can only be estimated, so
-that group is then measured in turn. Both kinds of steps use these rules.
+that group is then measured in turn. Synchronous steps and local steps both use these rules.
 """
 
 from __future__ import annotations
@@ -16,23 +16,23 @@ from thinwire.coordination.plans.planner import Reports
 from thinwire.coordination.plans.ratio import speeds_of
 
 MIN_SLOWDOWN = 1.02
-"""A group counts as slower than one machine if its steps take so many times as long."""
+"""A group counts as slower than one machine if its steps take longer by more than this factor."""
 MIN_SECONDS = 30.0
 MIN_REVIEWS = 4
-"""It must be slower in every review for so many seconds, and in so many reviews."""
+"""A group must be slower in `MIN_REVIEWS` consecutive reviews that cover at least `MIN_SECONDS`."""
 MIN_ESTIMATED_GAIN = 1.1
 """A smaller group is tried only if it promises this speedup over one machine."""
 MIN_TRIAL_COST = 6.0
-"""The seconds that a further trial of the dropped machines is assumed to cost at least."""
+"""The minimum assumed cost, in seconds, of trying the dropped machines again."""
 FIRST_RETRY = 30.0
 MAX_RETRY = 3600.0
-"""A machine that stands by is tried again after `FIRST_RETRY` seconds, doubling up to this."""
+"""A standby machine is tried again after `FIRST_RETRY` seconds, doubling up to `MAX_RETRY`."""
 RETRY_SHARE = 0.05
-"""Its tries may hold up the others for this share of their time."""
+"""The fraction of the other machines' time that retries of a standby machine may cost."""
 
 
 class Subset(NamedTuple):
-    """Some machines, and the seconds that their exchange is estimated to add to each step."""
+    """A subset of the machines, and the estimated seconds that their exchange adds to each step."""
 
     machines: Sequence[int]
     overhead: float
@@ -42,10 +42,10 @@ class Slowdown(NamedTuple):
     """The evidence that a group is slower than one machine.
 
     Args:
-        reviews: the consecutive reviews that have found it slower.
-        seconds: the duration of the steps that they cover.
-        period: the seconds of the group's step, at the last of them.
-        alone: the seconds of a step on the fastest machine alone.
+        reviews: the number of consecutive reviews that have found the group slower.
+        seconds: the total duration of the steps that those reviews cover.
+        period: the group's seconds per step at the latest review.
+        alone: the seconds per step on the fastest machine alone.
     """
 
     reviews: int = 0
@@ -54,7 +54,7 @@ class Slowdown(NamedTuple):
     alone: float = 0.0
 
     def after(self, steps: float, period: float, alone: float) -> Slowdown:
-        """Returns the evidence after a further review, which follows the last one by `steps`."""
+        """Returns the evidence after another review, `steps` steps after the previous review."""
         if period <= MIN_SLOWDOWN * alone:
             return Slowdown()
         return Slowdown(self.reviews + 1, self.seconds + steps * period, period, alone)
@@ -71,7 +71,7 @@ class Slowdown(NamedTuple):
         return max(MIN_TRIAL_COST, lost)
 
     def fastest_of(self, subsets: Iterable[Subset], takers: Reports) -> list[int]:
-        """Returns the machines that should train on: one of the `subsets`, or the fastest alone."""
+        """Returns the machines that should keep training: a subset, or just the fastest machine."""
         estimates = [(self.alone / MIN_ESTIMATED_GAIN, fastest_first(takers)[:1])]
         for machines, overhead in subsets:
             computing = _computing_seconds([takers[machine] for machine in machines])
@@ -101,14 +101,14 @@ class Slowdown(NamedTuple):
 
 
 def fastest_first(takers: Reports) -> list[int]:
-    """Sorts machines by speed. Of equal machines the lowest is first, since it usually listens."""
+    """Sorts machines by speed. Ties go to the lowest number, which is usually the listener."""
     rates = [each.seconds / each.fraction for each in takers.values()]
     speeds = dict(zip(takers, speeds_of(rates), strict=True))
     return sorted(takers, key=lambda machine: (-speeds[machine], machine))
 
 
 def seconds_to_retry(tries: int, cost: float = 0.0) -> float:
-    """Returns how long a machine stands by after so many tries, each of which costs these seconds.
+    """Returns the seconds that a machine stands by after `tries` tries of `cost` seconds each.
 
     Example:
         >>> seconds_to_retry(1), seconds_to_retry(3), seconds_to_retry(1, cost=10)
@@ -118,7 +118,7 @@ def seconds_to_retry(tries: int, cost: float = 0.0) -> float:
 
 
 def who_trains(kept: Collection[int], machines: Collection[int]) -> str:
-    """Returns the words for a run that keeps only some of its `machines`."""
+    """Returns a log message that says which of the `machines` keep training and which stand by."""
     dropped = {*machines} - {*kept}
     training = f"Machines {_listed(kept)} train on"
     if len(kept) == 1:
@@ -133,7 +133,10 @@ def _listed(machines: Collection[int]) -> str:
 
 
 def _computing_seconds(steps: Sequence[StepReport]) -> float:
-    """Estimates how long these machines would compute a step, between their share and the whole."""
+    """Estimates the compute time of a step if only these machines share it.
+
+    Each machine's time is interpolated between its current share and a whole step.
+    """
     covered = sum(step.fraction for step in steps)
     seconds = []
     for step in steps:

@@ -1,7 +1,7 @@
-"""Compares a run with the user's own command on one machine.
+"""Compares a run's speed with the speed of the user's command on a single machine.
 
-Each machine times the steps that it takes with others, and sends that `Span` in its reports. All
-log the longest span of the last reports, so they log the same.
+Each machine times the steps that it takes with other machines, and sends that `Span` in its
+reports. All machines log the longest span in the last reports, so they log the same result.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ FASTEST = -1
 
 
 class Span(NamedTuple):
-    """Steps with other machines, by one machine's clock.
+    """The steps taken together with other machines, as timed by one machine.
 
     Args:
-        seconds: that they have taken, with the evaluations and checkpoints between them.
-        alone: the seconds that one machine needs for the same work.
-        machine: that one's number, or `FASTEST`.
+        seconds: the duration of the steps, including the evaluations and checkpoints between them.
+        alone: the seconds that a single machine needs for the same work.
+        machine: the number of that single machine, or `FASTEST`.
     """
 
     seconds: float
@@ -41,10 +41,10 @@ class Clock(NamedTuple):
 
 
 class SpeedUp:
-    """Follows one machine's steps.
+    """Tracks one machine's steps to compute the run's speedup.
 
     Attributes:
-        whole: the seconds of a step alone, as last measured; 0 before that.
+        whole: the latest measured seconds per step on a single machine; 0 before any measurement.
         limit: the speedup that the machines could reach together; no larger one is reported.
     """
 
@@ -59,7 +59,7 @@ class SpeedUp:
         self._longest: Span | None = None
 
     def step_ends(self, now: Clock) -> None:
-        """Takes a step with other machines. The first one only begins the span."""
+        """Records a step taken with other machines. The first call only starts the span."""
         if self._last is not None:
             columns = zip(self._total, now, self._last, strict=True)
             steps, seconds, paused, shared = (total + new - old for total, new, old in columns)
@@ -68,13 +68,13 @@ class SpeedUp:
         self._last = now
 
     def add_first_step(self, seconds: float, alone: float) -> None:
-        """Adds a first step that has taken `seconds`, of which the script itself needs `alone`."""
+        """Adds a first step that took `seconds`, of which the script itself needs `alone`."""
         total = self._total
         paused = total.paused + min(alone, seconds)
         self._total = total._replace(seconds=total.seconds + seconds, paused=paused)
 
     def correct(self, factor: float) -> None:
-        """Multiplies all times of a step alone that it has been given so far."""
+        """Multiplies all single-machine step times recorded so far by `factor`."""
         self._whole_sum *= factor
 
     def is_alone(self) -> None:
@@ -92,12 +92,12 @@ class SpeedUp:
     def take_reports(
         self, reports: Mapping[int, StepReport], covered: float = 1.0, weight: float = 1.0
     ) -> None:
-        """Takes the machines' reports.
+        """Updates the single-machine step time and the longest span from the machines' reports.
 
         Args:
-            reports: by machine.
-            covered: the share of the samples that their machines have trained on.
-            weight: how much they count in the mean time of a step alone.
+            reports: the reports, keyed by machine number.
+            covered: the fraction of the samples that the reporting machines have trained on.
+            weight: the weight of these reports in the mean single-machine step time.
         """
         measured = {m: each.whole for m, each in reports.items() if each.is_measured and each.whole}
         if measured:
@@ -109,16 +109,16 @@ class SpeedUp:
             self._weight += weight
         spans = {m: each.span for m, each in reports.items() if len(each.span) == 4}
         if spans:
-            # Of equally long ones the fastest machine's, since its evaluations are the baseline's.
+            # Ties go to the fastest machine's span, since its evaluations are the baseline.
             best = min(spans, key=lambda m: (-spans[m][0], measured.get(m, math.inf), m))
             self._longest = Span(*spans[best][1:])
 
     def ratio_in_words(self, ratio: float) -> str:
-        """Returns the words for a speed-up that is computed from `whole`."""
+        """Formats a speedup that was computed from `whole`, for the log."""
         return _in_words(min(ratio, self.limit), self._machine)
 
     def in_words(self) -> str:
-        """Returns a sentence on the run; "" if its speed-up is not known."""
+        """Returns a sentence with the run's duration and speedup; "" if the speedup is unknown."""
         if self._longest is None or not self._longest.seconds > 0:
             return ""
         seconds, alone, machine = self._longest
@@ -127,7 +127,7 @@ class SpeedUp:
 
 
 def _is_outpaced(machine: int, reports: Mapping[int, StepReport]) -> bool:
-    """Returns whether a machine without a measured whole step seems faster than this one."""
+    """Returns whether a machine without a measured whole step seems faster than `machine`."""
     own = reports[machine]
     others = (each for each in reports.values() if each.seconds and not each.is_measured)
     rates = (each.seconds / each.fraction for each in others)

@@ -1,10 +1,10 @@
 """The plans that a machine needs for its first batch, before it can read any manifest.
 
     machines/plans/0      the run's first plan, which says whether steps are split
-    machines/plans/1      if a loader is sharded, a copy of each later one
-    machines/plans/voted  in a run of format 10, it may replace the first
+    machines/plans/1      if a loader is sharded, a copy of each later plan
+    machines/plans/voted  in a run of format 10, a plan that replaces the first, if it exists
 
-Each object is created once, so all machines find the same plans, also those that return.
+Each object is created once, so all machines find the same plans, including machines that return.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _SOURCES = ("", "typed", "remembered", "estimated", "measured", "timing")
 
 
 def store_plans(plans: Sequence[Plan]) -> StoreCoroutine[None]:
-    """Stores these plans, unless another machine was first."""
+    """Stores each plan, unless another machine has already stored a plan with its number."""
     for plan in plans:
         fields = [plan.steps, plan.how, plan.epoch, plan.at]
         if plan.splits_steps:
@@ -36,7 +36,7 @@ def read_plans(work: Workload) -> StoreCoroutine[list[Plan]]:
     """Returns all plans that are stored.
 
     Raises:
-        ConfigError: one is damaged.
+        ConfigError: a stored plan is damaged.
     """
     plans: list[Plan] = []
     while True:

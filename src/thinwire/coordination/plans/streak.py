@@ -1,4 +1,4 @@
-"""The evidence that another division of the work would be faster, and when it is enough."""
+"""Decides when there is enough evidence that another division of the work would be faster."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from typing import NamedTuple
 MIN_SPEEDUP = 1.1
 """Another plan is considered only if it is faster by at least this factor."""
 MIN_ROUNDS = 4
-"""The consecutive rounds in which it must have been faster."""
+"""The number of consecutive rounds in which the other plan must have been faster."""
 MIN_SAVED_MS = 2000
-"""The milliseconds that it must have been able to save in these rounds."""
+"""The milliseconds that the other plan must have been able to save in those rounds."""
 LARGE_SPEEDUP = 1.8
-"""From this speedup on, one round is enough evidence."""
+"""At this speedup or above, one round is enough evidence."""
 MIN_SAVED_MS_IF_LARGE = 300
 """Replaces `MIN_SAVED_MS` if the speedup is large."""
 
@@ -23,7 +23,7 @@ class ImbalanceStreak(NamedTuple):
     saved_ms: int = 0
 
     def after(self, seconds: float, speedup: float) -> ImbalanceStreak:
-        """Returns it after a further round, whose steps have taken so many seconds."""
+        """Returns a streak that is one round longer; that round's steps took `seconds`."""
         return ImbalanceStreak(
             self.rounds + 1, self.saved_ms + int(1e3 * seconds * (1 - 1 / speedup))
         )

@@ -1,11 +1,12 @@
-"""Times this machine's steps, and derives how long the script would need for a whole one.
+"""Times this machine's steps, and estimates how long the script would need for a whole step.
 
 Half of a step takes more than half of the time: the optimizer's work stays, and a small batch may
-not fill a GPU. Micro-batches are timed by themselves. Of a batch that is cut, only whole steps tell
-the time: those that the machine has taken alone, or a training's first ones. If the parts later
-become slower or faster, with the data or with the host, a whole step is assumed to do the same.
+not fill a GPU. Micro-batches are timed separately. If a batch is split, the time of a whole step
+can only be measured on whole steps, which the machine takes when it is alone or at the start of a
+training. If the partial steps later become slower or faster, because of the data or the host, a
+whole step is assumed to change by the same factor.
 
-Machines on one computer slow each other down. Steps in which they take turns show by how much.
+Machines on one computer slow each other down. Steps in which they take turns measure by how much.
 """
 
 from __future__ import annotations
@@ -23,30 +24,31 @@ from thinwire.base.system import REAL
 
 KEPT_STEPS = 32
 MIN_STEPS = 3
-"""Fewer steps say too little."""
+"""The minimum number of steps for a meaningful timing."""
 MIN_STEPS_OF_MEAN = 8
-"""Among fewer, one step with a cost that comes only once would spoil the mean."""
+"""The minimum number of steps for a mean. With fewer, a one-time cost would distort it."""
 PAUSE_FACTOR = 2.5
-"""A step that takes so many times as long as usual has had a pause, as for a checkpoint."""
+"""A step that is longer than usual by this factor contains a pause, such as for a checkpoint."""
 NEARLY_WHOLE = 0.9
 MIN_SECONDS = 1e-6
 STALE_SECONDS = 1.0
-"""The usual time of a step, which tells pauses from steps, is renewed after so many seconds."""
+"""The seconds after which the usual step time, which is the baseline for pauses, is recomputed."""
 KEPT_SOLO_STEPS = 5
 
 
 class TimedStep(NamedTuple):
-    """One step, without the round that may follow it.
+    """The timing of one step, excluding the round that may follow it.
 
     Args:
-        fraction: of the whole step that this machine has computed.
-        plan: the number of its plan.
-        has_evaluated: whether the script has evaluated since the step before.
-        is_beside_round: whether an overlapped round may have slowed it.
-        is_exclusive: whether no other machine of the run has used this computer meanwhile.
-        seconds: what it has taken.
-        in_micro_batches: the seconds of its passes, if it has a window.
-        own, own_in_micro_batches: the seconds of thinwire's work in these two.
+        fraction: the fraction of the whole step that this machine computed.
+        plan: the number of the step's plan.
+        has_evaluated: whether the script has evaluated since the previous step.
+        is_beside_round: whether an overlapped round may have slowed the step down.
+        is_exclusive: whether no other machine of the run used this computer during the step.
+        seconds: the duration of the step.
+        in_micro_batches: the seconds spent in micro-batches, if the step accumulates gradients.
+        own, own_in_micro_batches: the seconds of thinwire's own work within `seconds` and within
+            `in_micro_batches`.
     """
 
     fraction: float
@@ -64,10 +66,11 @@ class StepTimes:
     """The times of the latest steps.
 
     Attributes:
-        steps: those under the latest plan.
-        paused: the seconds of all evaluations and other pauses, which one machine has, too.
-        shared: the seconds by which other machines have shortened those.
-        alone: the script's seconds for the last whole steps that preceded parts; else 0.
+        steps: the timed steps under the latest plan.
+        paused: the total seconds of evaluations and other pauses, which a single machine also has.
+        shared: the seconds by which other machines have shortened those pauses.
+        alone: the script's seconds per step in the last whole steps before partial steps began;
+            0 if there were none.
     """
 
     def __init__(self) -> None:
@@ -79,7 +82,7 @@ class StepTimes:
         self._pauses_in_a_row = 0
         self._summary: _Summary | None = None
         self._stale_seconds = 0.0
-        # The seconds of the first parts after `alone` was timed, over their fraction.
+        # The seconds of the first partial steps after `alone` was timed, divided by their fraction.
         self._first_rate = 0.0
         self._was_alone_exclusive = False
         self._solo_steps: deque[_SoloTime] = deque(maxlen=KEPT_SOLO_STEPS)
@@ -91,13 +94,13 @@ class StepTimes:
         self._first_rate = 0.0
 
     def add(self, step: TimedStep) -> None:
-        """Takes a step whose times are known."""
+        """Records a timed step."""
         has_new_plan = bool(self.steps) and self.steps[-1].plan != step.plan
         if (has_new_plan or step.fraction < 1) and self._has_only_whole_steps():
             self.alone = self.seconds_alone()
             self._was_alone_exclusive = all(each.is_exclusive for each in self.steps)
             self._first_rate = 0.0
-            self.steps.clear()  # They would make this machine seem faster at its part.
+            self.steps.clear()  # Whole steps would make this machine seem faster at its part.
         elif has_new_plan:
             self.alone = self._alone_now()
             self._first_rate = 0.0
@@ -108,7 +111,7 @@ class StepTimes:
         is_pause = len(self.steps) >= MIN_STEPS and (step.has_evaluated or is_long)
         is_pause |= step.has_evaluated and self.alone > 0
         self._pauses_in_a_row = self._pauses_in_a_row + 1 if is_pause else 0
-        if self._pauses_in_a_row == 1:  # More of them mean that the machine has become slower.
+        if self._pauses_in_a_row == 1:  # Repeated pauses mean that the machine has become slower.
             self.paused += max(0.0, step.seconds - usual)
             return
         count = len(self.steps)
@@ -127,12 +130,12 @@ class StepTimes:
             self._first_rate = self._rate()
 
     def _rate(self) -> float:
-        """Returns the script's seconds for its usual part, over the fraction of that part."""
+        """Returns the script's seconds for a usual partial step, divided by its fraction."""
         usual = self._summarized().usual
         return usual.seconds / usual.fraction
 
     def _alone_now(self) -> float:
-        """Returns `alone`, changed by as much as the parts have changed since."""
+        """Returns `alone`, scaled by how much the partial steps' time has changed since then."""
         return self.alone * self._rate() / self._first_rate if self._first_rate else self.alone
 
     def _has_only_whole_steps(self) -> bool:
@@ -143,7 +146,7 @@ class StepTimes:
 
     @property
     def solo_steps(self) -> int:
-        """The number of steps on which `contention` rests."""
+        """The number of steps from which `contention` is computed."""
         return len(self._solo_steps)
 
     def contention(self) -> float:
@@ -153,17 +156,17 @@ class StepTimes:
 
     @property
     def is_contention_clear(self) -> bool:
-        """Whether most solo steps were quicker than all the steps that preceded them."""
+        """Whether most solo steps were faster than all the non-solo steps that preceded them."""
         return 2 * sum(each.is_quickest for each in self._solo_steps) > len(self._solo_steps)
 
     @property
     def was_timed_alone(self) -> bool:
-        """Whether `whole` rests on steps without other machines, so `contention` does not apply."""
+        """Whether `whole` was timed with the computer to itself, so `contention` does not apply."""
         is_timed_alone = bool(self.alone) and self._was_alone_exclusive
         return is_timed_alone and not self.steps[-1].in_micro_batches
 
     def seconds_alone(self) -> float:
-        """Returns the script's seconds for its last whole steps; 0 if it has had too few."""
+        """Returns the script's seconds per step in its last whole steps; 0 if there are too few."""
         if not self._has_only_whole_steps():
             return self.alone
         if len(self.steps) < MIN_STEPS_OF_MEAN:
@@ -171,22 +174,22 @@ class StepTimes:
         return self.usual_seconds()
 
     def quick(self) -> tuple[float, float]:
-        """Returns the seconds of a step that no other program holds up, and its fraction."""
+        """Returns the seconds of a step that no other program delays, and that step's fraction."""
         return self._summarized().quick
 
     def usual_seconds(self) -> float:
-        """Returns the script's mean time for those steps from which `whole` is derived."""
+        """Returns the script's mean seconds over the steps from which `whole` is derived."""
         return self._summarized().usual.seconds
 
     def whole(self) -> tuple[float, bool]:
-        """Returns the seconds of a whole step, and False if those are only extrapolated."""
+        """Returns the seconds of a whole step, and whether they are measured, not extrapolated."""
         usual = self._summarized().usual
         fraction = usual.fraction
         seconds = usual.seconds
         if usual.in_micro_batches:
             return seconds + usual.in_micro_batches * (1 / fraction - 1), True
         if self.alone and fraction < NEARLY_WHOLE:
-            # Warm-up may have lengthened the few whole steps, but parts cannot be that much faster.
+            # Warm-up may have lengthened the few whole steps, so cap them at the extrapolated time.
             return min(self._alone_now(), seconds / fraction), True
         return seconds / fraction, fraction >= NEARLY_WHOLE
 
@@ -200,33 +203,33 @@ class StepTimes:
 
 
 class _SoloTime(NamedTuple):
-    """A solo step's time over that of a usual step, and whether no other step was as quick."""
+    """A solo step's time relative to a usual step, and whether it beat all non-solo steps."""
 
     ratio: float
     is_quickest: bool
 
 
 def _rate_of(step: TimedStep) -> float:
-    """Returns the script's seconds in a step, over the fraction that it has computed."""
+    """Returns the script's seconds in a step, divided by the fraction of the step it computed."""
     return (step.seconds - step.own) / step.fraction
 
 
 class _Summary(NamedTuple):
-    """`StepTimes.quick`, and the mean of the script's typical steps."""
+    """The result of `StepTimes.quick`, and the mean of the script's typical steps."""
 
     quick: tuple[float, float]
     usual: TimedStep
 
 
 def _typical(steps: Iterable[TimedStep]) -> list[TimedStep]:
-    """Returns the steps that one machine alone might have had, without the outliers."""
+    """Returns the steps that are typical of a machine training alone, without outliers."""
     quiet = [each for each in steps if not each.is_beside_round] or list(steps)
     usual = median(each.seconds / each.fraction for each in quiet)
     return [each for each in quiet if each.seconds <= 2 * usual * each.fraction]
 
 
 def _mean_of(steps: Sequence[TimedStep]) -> TimedStep:
-    """Returns it without thinwire's work."""
+    """Returns the mean of the steps, excluding the time of thinwire's own work."""
     inner = [each.in_micro_batches - each.own_in_micro_batches for each in steps]
     return TimedStep(
         fraction=fmean([each.fraction for each in steps]),
@@ -246,44 +249,44 @@ class _Marked(NamedTuple):
 
 
 class StepTimer:
-    """Times steps on a device, and gives each to `take`. It never waits for a GPU."""
+    """Times steps on a device, and passes each timed step to `take`. It never waits for a GPU."""
 
     def __init__(self, device: torch.device, take: Callable[[TimedStep], None]) -> None:
         self._device = device
         self._take = take
         self._has_events = has_streams(device)
-        # The start of the present step, and the points between its micro-batches.
+        # The start of the current step, and the points between its micro-batches.
         self._marks: list[Any] = []
-        self._own: list[float] = []  # `OWN_TIME` at each.
+        self._own: list[float] = []  # The `OWN_TIME` total at each mark.
         self._waited = 0.0
-        # The start and the end of each exchange amid the step.
+        # The start and the end of each exchange during the step.
         self._gaps: list[Any] = []
         self._queued: deque[_Marked] = deque(maxlen=KEPT_STEPS)
 
     def step_begins(self) -> None:
-        """Notes that the script has control again."""
+        """Marks the start of a step, when the script has control again."""
         self._marks = [self._now()]
         self._own = [OWN_TIME.total()]
         self._waited = 0.0
         self._gaps = []
 
     def mark_exchange(self) -> None:
-        """Notes the start or the end of a gap that does not count, such as an exchange."""
+        """Marks the start or the end of a gap that is not timed, such as an exchange."""
         if self._marks:
             self._gaps.append(self._now())
 
     def leave_out(self, seconds: float) -> None:
-        """Takes a wait for other machines amid the step."""
+        """Excludes a wait for other machines from the current step's time."""
         self._waited += seconds
 
     def mark_micro_batch(self) -> None:
-        """Notes the start of a window's first micro-batch, or the end of any."""
+        """Marks the start of a step's first micro-batch, or the end of any micro-batch."""
         if self._marks:
             self._marks[2:] = [self._now()]
             self._own[2:] = [OWN_TIME.total()]
 
     def step_ends(self, step: TimedStep) -> None:
-        """Notes the end of a step, before its round."""
+        """Marks the end of a step, before its round."""
         if self._marks:
             marks = [*self._marks, self._now()]
             own = [*self._own, OWN_TIME.total()]
@@ -309,8 +312,8 @@ class StepTimer:
         )
 
     def _cost_of(self, own: float, seconds: float) -> float:
-        """Returns what thinwire's work on the host has added to so many seconds."""
-        # A GPU computes meanwhile, so there it may have cost no time.
+        """Returns how much of `seconds` is due to `own` seconds of thinwire's work on the host."""
+        # A GPU keeps computing during that work, so there the work may have cost no time.
         return max(0.0, min(own, seconds / 2 if self._has_events else seconds - MIN_SECONDS))
 
     def _now(self) -> Any:

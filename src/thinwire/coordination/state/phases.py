@@ -1,7 +1,7 @@
 """A run's phases. A new one starts when more tensors train, or the script replaces the weights.
 
-Updates carry neither change to a machine that is away. So each phase is a run of its own, in a
-folder such as `phase-2`. The object `machines/phases/0/2` announces that phase of optimizer 0.
+Updates cannot carry either change to an absent machine. So each phase is a run of its own, in a
+folder such as `phase-2`. The object `machines/phases/0/2` announces phase 2 of optimizer 0.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ class Phase(NamedTuple):
     """One phase of an optimizer's run.
 
     Args:
-        optimizer: which of the script's optimizers it serves.
-        number: counted from 0.
-        step: the steps that the script had taken before it.
+        optimizer: the number of the script's optimizer that the phase belongs to.
+        number: the phase's number, counted from 0.
+        step: the number of steps that the script had taken before the phase began.
         seed_machine: the machine that seeds the phase with its model.
         trained: the optimizer's indices of the tensors that rounds synchronize; empty if unknown.
-        training: which of the command's trainings it belongs to. Its folder shows that, so it is
-            not stored.
+        training: the number of the command's training that the phase belongs to. It is not stored,
+            since the phase's folder shows it.
     """
 
     optimizer: int = 0
@@ -36,7 +36,7 @@ class Phase(NamedTuple):
 
     @property
     def folder(self) -> str:
-        """Its path inside the run's folder.
+        """The phase's path inside the run's folder.
 
         Example:
             >>> Phase().folder, Phase(1, 2).folder

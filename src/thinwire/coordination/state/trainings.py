@@ -1,10 +1,10 @@
 """Tells a command's trainings apart, as in `python pretrain.py && python finetune.py`.
 
-A process that starts after another one has trained to its end is a new training, with a folder of
-its own in the run, such as `training-1`. After a failure or a signal it is the same one again.
+A process that starts after another process has finished training is a new training, with its own
+folder in the run, such as `training-1`. After a failure or a signal, it resumes the same training.
 
-A machine that restarts may leave out the trainings that it has finished. So the store remembers a
-checksum of each one's arguments:
+A machine that restarts may skip the trainings that it has finished. So the store keeps a checksum
+of each training's arguments:
 
     machines/trainings/2/1.40961.600    training 1 of machine 2, its checksum, and the steps before
 """
@@ -26,9 +26,10 @@ class Training(NamedTuple):
     """One training of a command.
 
     Args:
-        number: counted from 0.
-        arguments: a checksum of its process's arguments, too short to reveal a token.
-        steps: those of all trainings before it; once it has finished, with its own.
+        number: the training's number, counted from 0.
+        arguments: a checksum of the process's arguments, too short to reveal a token.
+        steps: the total steps of all earlier trainings, plus this training's steps once it has
+            finished.
     """
 
     number: int = 0
@@ -40,7 +41,7 @@ class Training(NamedTuple):
 
     @staticmethod
     def read(text: str) -> Training | None:
-        """Returns the training that `str` has described; None for any other text."""
+        """Parses the result of `str(training)`; returns None for any other text."""
         is_valid = re.fullmatch(r"\d{1,9}\.\d{1,9}\.\d{1,18}", text)
         return Training(*map(int, text.split("."))) if is_valid else None
 
@@ -51,7 +52,10 @@ def last_finished(channel: Channel | None) -> Training | None:
 
 
 def begin_training(channel: Channel, training: Training, script_steps: int) -> None:
-    """Logs what a later process of the command is taken for, given the steps of its checkpoint."""
+    """Records that a training begins, and logs whether it is new or continues an earlier training.
+
+    `script_steps` is the step count of the script's checkpoint.
+    """
     before = Training.read(channel.text_of(BEGUN)) or training
     channel.mark(BEGUN, str(training))
     is_other_script = before.arguments != training.arguments and not script_steps
@@ -67,13 +71,13 @@ def begin_training(channel: Channel, training: Training, script_steps: int) -> N
 
 
 def checksum_of_arguments(arguments: Sequence[str]) -> int:
-    """Returns a number that is the same on all ranks of a machine."""
+    """Returns a checksum of a process's arguments that is the same on all ranks of a machine."""
     shared = [each for each in arguments if not re.match(r"--local[-_]rank", each)]
     return zlib.crc32(repr(shared).encode(errors="replace")) & 0xFFFFF
 
 
 def find_training(machine: int, arguments: int, last: Training | None) -> StoreCoroutine[Training]:
-    """Returns the training of a process with these arguments, which follows `last`."""
+    """Returns the training for a process with this `arguments` checksum that runs after `last`."""
     folder = f"machines/trainings/{machine}"
     following = Training(0, arguments)
     if last is not None:

@@ -1,4 +1,4 @@
-"""A run's store, as the protocols of both kinds of steps use it.
+"""A run's store, as used by the protocols of both synchronous steps and local steps.
 
 layout.py       the names and contents of the stored objects
 calls.py        the requests that a protocol yields

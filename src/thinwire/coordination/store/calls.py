@@ -1,6 +1,6 @@
-"""The requests that a bucket's coroutines yield: one store call at a time, which a driver makes.
+"""The requests that a protocol's coroutines yield. A driver executes each as one store call.
 
-So a simulation that interrupts them at any yield runs the code of a real worker.
+A simulation can thus interrupt a coroutine at any yield, and still runs the code of a real worker.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ MAX_POLL = 5.0
 VISIBILITY_TIMEOUT = 10.0
 """Seconds after which an object that should be there counts as missing."""
 REMINDER_INTERVAL = 60.0
-"""Seconds between two warnings of one wait."""
+"""The seconds between two warnings about the same wait."""
 
 
 class Stopped(TransportError):
-    """Is raised in a coroutine, in place of an answer, once its machine was told to stop."""
+    """Raised in a coroutine, in place of an answer, once its machine has been told to stop."""
 
 
 class Offline(Stopped):
-    """The same, for a machine that trains on without its store."""
+    """Raised like `Stopped`, when the machine continues training without its store."""
 
 
 @dataclass(frozen=True)
 class Create:
-    """Asks for an object to be made; the answer is whether there was none of that name."""
+    """Requests that an object be created; the answer is False if that name already exists."""
 
     name: str
     data: bytes | tuple[Bytes, ...]
@@ -43,35 +43,35 @@ class Create:
 
 @dataclass(frozen=True)
 class Get:
-    """Asks for objects; the answer is a list with None for each that is not there."""
+    """Requests objects by name; the answer is a list, with None for each missing object."""
 
     names: tuple[str, ...]
 
 
 @dataclass(frozen=True)
 class Names:
-    """Asks for the names of what is in a folder."""
+    """Requests the names of the entries in a folder."""
 
     folder: str
 
 
 @dataclass(frozen=True)
 class Remove:
-    """Asks for objects to be removed, as `Store.remove` does; the answer is whether they were."""
+    """Requests the removal of objects, as in `Store.remove`; the answer is whether it succeeded."""
 
     names: tuple[str, ...]
 
 
 @dataclass(frozen=True)
 class Probe:
-    """Asks whether the store refuses to create an object twice; it is tried with this name."""
+    """Requests a test of whether the store refuses to create an object twice, using `name`."""
 
     name: str
 
 
 @dataclass(frozen=True)
 class Bind:
-    """Asks that encrypted objects are valid in this run alone; see `Store.bind`."""
+    """Requests that encrypted objects be valid only in this run; see `Store.bind`."""
 
     run: str
     but: tuple[str, ...]
@@ -79,12 +79,12 @@ class Bind:
 
 @dataclass(frozen=True)
 class FreeBytes:
-    """Asks for the room on the store's disk; the answer is None if that is not known."""
+    """Requests the free space on the store's disk, in bytes; the answer is None if unknown."""
 
 
 @dataclass(frozen=True)
 class Pause:
-    """Asks to sleep for `seconds`; the answer is the current time, in seconds."""
+    """Requests a sleep of `seconds`; the answer is the current time, in seconds."""
 
     seconds: float
 
@@ -94,7 +94,7 @@ StoreCoroutine = Generator[StoreOp, Any, R]
 
 
 def unless_stopped(coroutine: StoreCoroutine[R]) -> StoreCoroutine[R | None]:
-    """Returns the result of a coroutine; None if the machine stops before it has one."""
+    """Returns the result of a coroutine; None if the machine stops before the coroutine ends."""
     try:
         return (yield from coroutine)
     except Stopped:
@@ -115,7 +115,7 @@ def get(name: str) -> StoreCoroutine[bytes | None]:
 
 def replace_object(name: str, data: bytes) -> StoreCoroutine[None]:
     """Stores an object that only this machine writes, in place of any earlier one."""
-    # Between the two calls a reader finds nothing, so a text that is there already must stay.
+    # A reader finds nothing between `Remove` and `Create`, so an identical object is left alone.
     if not (yield Create(name, data)) and (yield from get(name)) != data:
         yield Remove((name,))
         yield Create(name, data)

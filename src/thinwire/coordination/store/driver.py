@@ -1,4 +1,4 @@
-"""Makes the store calls that a bucket's coroutines yield, and retries those that fail."""
+"""Executes the store calls that a protocol's coroutines yield, and retries the calls that fail."""
 
 from __future__ import annotations
 
@@ -35,27 +35,28 @@ from thinwire.transport.listener.messages import Follow
 
 R = TypeVar("R")
 PARALLEL_CALLS = 8
-"""Objects that are read or removed at the same time."""
+"""The maximum number of objects that are read or removed at the same time."""
 MIN_BACKOFF = 0.5
 MAX_BACKOFF = 30.0
 """The range of seconds before a failed call is retried."""
 MAX_BACKOFF_OF_PORT = 2.0
-"""A listener that returns must soon have its clients back: rounds continue without absent ones."""
+"""The maximum backoff for a listener's store, in seconds. Clients must reconnect soon after a
+listener returns, since rounds continue without absent machines."""
 RENEWAL_TIMEOUT = 5.0
 """Seconds for which a call that the store refuses is retried with renewed credentials."""
 NOT_RETRIED = (ConfigError, AttributeError, LookupError, NameError, ArithmeticError)
-"""Errors that mean a mistake, not an outage."""
+"""Errors that indicate a mistake rather than an outage."""
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 STOP_GRACE = 1.0
 """Seconds that a coroutine may still take once its machine was told to stop."""
 MAX_SILENCE = 30.0
-"""Seconds for which a store may have been away when a call first fails."""
+"""The maximum seconds for which a store is assumed to have been down when a call first fails."""
 MAY_BE_LARGE = ("rounds/", "pieces/", "frozen/", "state/", "rest/", "ends/", "states/")
 STOPPED = "this machine was told to stop while it waited for the run"
 
 
 class Signals(Protocol):
-    """What a driver asks the launcher of its machine."""
+    """The queries that a driver makes to its machine's launcher."""
 
     def is_stopping(self) -> bool:
         """Returns whether the machine was told to stop."""
@@ -73,7 +74,7 @@ def followed(N: int) -> Follow:
 
 
 def followed_steps(N: int) -> Follow:
-    """Returns the same for synchronous steps."""
+    """Returns what a listener pushes to each of N workers that take synchronous steps."""
     return Follow(("steps",), ("steps",), 3 * (N + 1))
 
 
@@ -87,7 +88,7 @@ class _StopDeadline:
         self._stopping_since = math.inf
 
     def seconds_left(self) -> float:
-        """Returns infinity while the machine has not been told to stop."""
+        """Returns the seconds until the deadline; infinity until the machine is told to stop."""
         now = self._system.monotonic()
         if self._launcher.is_stopping():
             self._stopping_since = min(self._stopping_since, now)
@@ -109,19 +110,20 @@ class Driver:
     """Runs coroutines over a store.
 
     Args:
-        store: where the objects are.
-        timeout: seconds for which a failing call is retried.
+        store: the store that holds the objects.
+        timeout: the seconds for which a failing call is retried.
         launcher: if given, a signal to stop ends every wait with `Stopped`.
-        system: has the clock and the threads.
+        system: provides the clock and the threads.
 
     Attributes:
         has_joined: whether the worker has joined. Until then a refused call is not retried.
         offline_after: the seconds of failures after which a call ends with `Offline`.
-        is_offline: whether every call does so at once.
+        is_offline: whether every call raises `Offline` immediately.
         stop_grace: the seconds that a coroutine may still take once its machine was told to stop.
         failed: whether the last call has ended with an error.
-        outages: how often the store has answered again after it had failed.
-        on_transfer: is told when a call begins that may move many bytes, and when it ends or fails.
+        outages: the number of times that the store has answered again after failing.
+        on_transfer: called with True when a call that may move many bytes begins, and with False
+            when that call ends or fails.
     """
 
     def __init__(
@@ -138,9 +140,9 @@ class Driver:
         self.outages = 0
         self.on_transfer: Callable[[bool], None] = lambda is_moving: None
         self._launcher = launcher
-        self._has_reached_store = launcher is not None  # A launcher has, before its command began.
+        self._has_reached_store = launcher is not None  # A launcher reaches the store first.
         self._warned_of_removal = False
-        # Shared by all calls, since those of several threads meet the same outage.
+        # Shared by all calls, since calls from several threads run into the same outage.
         self._warned_of_outage_at: float | None = None
         self._pool = system.thread_pool(PARALLEL_CALLS, "thinwire-bucket")
 
@@ -148,10 +150,10 @@ class Driver:
         """Makes the store calls that a coroutine yields, and returns its result.
 
         Raises:
-            ConfigError: the store refuses a call, or cannot be reached at the first one.
-            TransportError: it has failed for `timeout` seconds.
+            ConfigError: the store refuses a call, or cannot be reached on the first call.
+            TransportError: the store has failed for `timeout` seconds.
         """
-        if sys.is_finalizing():  # A finalizer has called. It would wait for threads that are gone.
+        if sys.is_finalizing():  # A call from a finalizer would wait for threads that are gone.
             coroutine.close()
             raise Stopped("Python is shutting down")
         answer_to: Callable[[StoreOp], Any] = self._answer
@@ -174,7 +176,7 @@ class Driver:
             coroutine.close()
 
     def close(self) -> None:
-        """Ends its threads, and the store's connections."""
+        """Shuts down the driver's threads, and closes the store's connections."""
         self.store.close()
         self._pool.shutdown(wait=False, cancel_futures=True)
 
@@ -193,7 +195,7 @@ class Driver:
                 assert changes is not None
                 changes.clear()
             return self.system.monotonic()
-        # Half of all calls list a folder that a listener pushes, and a thread costs far more.
+        # Half of all calls list a folder that a listener pushes, which is cheaper without a thread.
         if isinstance(request, Names) and not (self.is_offline or self.failed):
             names = self.store.names_at_hand(request.folder)
             if names is not None:
@@ -209,7 +211,7 @@ class Driver:
             done.set()
 
         try:
-            # No client can be interrupted amid a transfer, so the call is left behind in a thread.
+            # No client can be interrupted mid-transfer, so use a thread that can be abandoned.
             self.system.start_thread(call, "thinwire-store")
         except RuntimeError:  # Python is shutting down.
             call()
@@ -266,14 +268,14 @@ class Driver:
             self.on_transfer(False)
 
     def _pause(self, seconds: float) -> None:
-        """Waits for so many seconds, or until the store reports a new object."""
+        """Waits for `seconds`, or until the store reports a new object."""
         changes = self.store.changes
         if seconds and self.system.wait(changes, seconds):
             assert changes is not None
             changes.clear()
 
     def _read(self, names: tuple[str, ...], objects: dict[str, bytes | None]) -> None:
-        """Adds to `objects` those of these names that are not in it yet.
+        """Reads the named objects that are not yet in `objects`, and adds them to it.
 
         Only the caller retries, so that no thread of the pool keeps a program from ending.
         """
@@ -300,7 +302,7 @@ class Driver:
             self.store.remove([name for name in names if name.endswith("/")])
         except Exception as error:
             if self.store.restarts and isinstance(error, ConnectionError):
-                return False  # The next call reports it, and the next clean-up removes them.
+                return False  # The next call reports the outage; the next clean-up removes them.
             if not self._warned_of_removal:
                 log_warning(
                     "cannot-write",
@@ -373,7 +375,7 @@ class Driver:
         return result
 
     def _is_unusable(self, refused_since: float | None, now: float) -> bool:
-        """Returns whether a failed call shows a wrong place or wrong credentials."""
+        """Returns whether a failed call indicates a wrong location or wrong credentials."""
         if not (self._has_reached_store or self.store.restarts):
             return True
         if refused_since is None:

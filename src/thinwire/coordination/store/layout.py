@@ -26,8 +26,8 @@ The format of a new run depends on the features that it needs:
   markers by which machines connect to each other, which no later start needs.
   If steps are split, each machine's shape names its cut, and `run.json` has the first step and
   the first shares. Each manifest has the latest plans, and the planner's state.
-  A run with synchronous steps has none of these but `machines/`, and keeps its weights and its
-  optimizer state in `states/`; see sync/state/states.py. `notes/` holds a few numbers of
+  A run with synchronous steps has only `machines/` of these folders, and keeps its weights and its
+  optimizer state in `states/`; see sync/state/states.py. `notes/` holds a few numbers from
   the latest steps, which no later start reads; see sync/group/stored_notes.py.
 - Format 5 is used if the run's first worker has several ranks. From this format on, an update may
   consist of one part for each rank, and large objects may be stored in pieces.
@@ -101,7 +101,7 @@ def incarnations_in(names: Iterable[str]) -> list[tuple[int, str]]:
 
 
 def markers_in(names: Iterable[str]) -> dict[int, tuple[int, bool]]:
-    """Returns for each rank the number of its last marker in a round, and whether it has left.
+    """Returns, for each rank, the number of its last marker in a round and whether it has left.
 
     Example:
         >>> markers_in(["0", "1.left", "2.2.here", "2.1.left"])
@@ -148,8 +148,8 @@ class RoundManifest:
         stages: the schedule that H="auto" has chosen so far.
         total: in join mode, the bytes of all updates that have counted so far, with this round's.
         shares: in join mode, the latest `Plan`s.
-        base: the first round that can be replayed. In the one before it, a machine's whole model
-            has replaced the run's, and no update was posted.
+        base: the first round that can be replayed. In the round before it, one machine's whole
+            model replaced the run's model, and no update was posted.
         planner: the rest of the `Assignment` to which those plans belong.
     """
 
@@ -169,7 +169,7 @@ class RoundManifest:
 
     @staticmethod
     def read(text: bytes | None, run: int, round: int, place: str) -> RoundManifest | None:
-        """Returns the manifest in an object; None if the object is missing or corrupt.
+        """Parses a manifest from a stored object; returns None if that is missing or corrupt.
 
         Raises:
             ConfigError: the manifest belongs to another run or round.

@@ -1,4 +1,4 @@
-"""Measures a machine's link to a store, by objects of growing size that it removes again."""
+"""Measures a machine's link to a store, by transferring temporary objects of growing size."""
 
 from __future__ import annotations
 
@@ -19,14 +19,15 @@ def probe_link(
     connections: Callable[[], int],
     seconds: float = PROBE_SECONDS,
 ) -> StoreCoroutine[MeasuredLink]:
-    """Returns the round trip, and the speed in each direction.
+    """Measures the link's round-trip time, and its speed in each direction.
 
     Args:
-        prefix: for the names of its objects; no other process may have it.
-        sizes: of the objects, ascending; at least two. On a slow link it leaves out the last ones.
-        noise: returns so many random bytes, which no tunnel can compress.
-        connections: returns how often the store has connected.
-        seconds: it ends after a transfer that has taken so much longer than the one before it.
+        prefix: the prefix of the probe objects' names; no other process may use it.
+        sizes: at least two object sizes, in ascending order. On a slow link the largest sizes are
+            skipped.
+        noise: returns the given number of random bytes, which no tunnel can compress.
+        connections: returns the number of times that the store has connected.
+        seconds: the probe ends once a transfer takes this much longer than the previous transfer.
     """
     trips = []
     for _ in range(PINGS):
@@ -45,7 +46,8 @@ def probe_link(
             began = yield from now()
             yield Create(names[-1], data)
             written = yield from now()
-            # A port opens more connections for its first large object, which takes many trips.
+            # A `PortStore` opens more connections for its first large object, which takes many
+            # round trips.
             if connections() == connected:
                 break
         yield from get(names[-1])

@@ -1,7 +1,7 @@
-"""One port: a listener serves a folder on gRPC, and other machines use it as their store.
+"""The listener, which serves a folder over gRPC on one port, as the store of the other machines.
 
-messages.py defines what travels, and access.py who may connect. listener.py is one end. The other
-is store.py, with its connection.py and the view.py from which it answers most calls.
+messages.py defines the messages, and access.py decides who may connect. listener.py is the server.
+store.py is the client, which uses connection.py, and answers most calls from the names in view.py.
 
 switchboard.py shares that port with the connections between training processes, whose encryption
 is in stream.py.
@@ -27,10 +27,10 @@ from thinwire.transport.listener.messages import Follow
 @contextmanager
 def loading_grpc() -> Iterator[None]:
     """Prepares the import of gRPC in a `with` block; raises a ConfigError if it is missing."""
-    # gRPC reads these once. base/forks.py does what a fork needs, and we report failures ourselves.
+    # gRPC reads these variables once. base/forks.py handles forks, and thinwire reports failures.
     os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
     os.environ.setdefault("GRPC_VERBOSITY", "NONE")
-    # Its own resolver, c-ares, knows nothing of nsswitch.conf, and so of names such as `pc.local`.
+    # gRPC's own resolver, c-ares, ignores nsswitch.conf, so it misses names such as `pc.local`.
     os.environ.setdefault("GRPC_DNS_RESOLVER", "native")
     try:
         yield
@@ -46,18 +46,18 @@ def open_place(
     traffic: Traffic | None = None,
     is_own: bool = False,
 ) -> Store:
-    """Returns the store at "thinwire://host:port", or else what `open_store` returns.
+    """Opens a listener's store for "thinwire://host:port", and otherwise acts like `open_store`.
 
     Args:
         where: a folder or a URL.
-        options: for fsspec.
-        key: a key file; a port needs one.
-        follow: what a listener sends without being asked.
+        options: the storage options for fsspec.
+        key: the path of a key file, which is required for a listener's store.
+        follow: the changes and objects that a listener pushes without being asked.
         traffic: counts the bytes of all calls.
         is_own: whether the listener runs on this machine, so that no byte crosses a link.
 
     Raises:
-        ConfigError: it cannot be opened, or the key is missing.
+        ConfigError: the store cannot be opened, or the key is missing.
     """
     place = locate(where)
     if not (isinstance(place, str) and place.startswith(SCHEME)):

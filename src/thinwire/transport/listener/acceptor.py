@@ -1,4 +1,4 @@
-"""A listening TCP port, which gives each connection a thread."""
+"""A listening TCP port that serves each connection in its own thread."""
 
 from __future__ import annotations
 
@@ -18,16 +18,16 @@ class Acceptor:
     """Accepts connections until `close`.
 
     Args:
-        host: a name, or an address of this machine. "0.0.0.0" stands for all, also those of IPv6.
-        port: 0 takes a free one.
-        serve: gets each socket, which is closed when it returns or raises an OSError.
-        limit: further connections are closed at once.
+        host: a name or an address of this machine. "0.0.0.0" means all addresses, including IPv6.
+        port: the port to listen on; 0 picks a free port.
+        serve: called with each socket, which is closed when the call returns or raises an OSError.
+        limit: the maximum number of open connections; further connections are closed immediately.
 
     Attributes:
-        port: on which it listens.
+        port: the port on which the acceptor listens.
 
     Raises:
-        OSError: it cannot listen there.
+        OSError: listening on this host and port has failed.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class Acceptor:
                 for ready in (key.data for key, _ in selector.select() if key.data):
                     try:
                         self._start(ready.accept()[0])
-                    except (OSError, RuntimeError):  # This process has no file or thread left.
+                    except (OSError, RuntimeError):  # Out of file descriptors or threads.
                         self._is_closed.wait(RETRY_INTERVAL)
 
     def _start(self, accepted: socket.socket) -> None:
@@ -93,7 +93,7 @@ class Acceptor:
 
 
 def _listen(host: str, port: int) -> list[socket.socket]:
-    """Returns a socket for each address of a host that this machine has."""
+    """Returns a listening socket for each address of `host` that belongs to this machine."""
     if host in ("0.0.0.0", "::") and socket.has_dualstack_ipv6():
         return [socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True)]
     found = socket.getaddrinfo("0.0.0.0" if host == "::" else host, port, type=socket.SOCK_STREAM)

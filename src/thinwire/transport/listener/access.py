@@ -1,8 +1,9 @@
-"""Who may open a session: a client proves that it has the key, before any message is read.
+"""Authenticates sessions: a client proves that it has the key before any message is read.
 
-The listener refuses a first call, and gives it a challenge. The second call carries that challenge,
-encrypted. Both travel in gRPC's headers, whose size is limited: a message is held in memory whole
-before gRPC checks its size. The proof has random bytes of both sides, and names the session.
+The listener refuses a client's first call, and returns a challenge. The second call carries that
+challenge, encrypted, as the proof. Both travel in gRPC's headers, whose size is limited, whereas a
+whole message is held in memory before gRPC checks its size. The proof contains random bytes from
+both sides, and identifies the session.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def prove(challenge: bytes, key: SharedKey) -> bytes:
 
 
 class Gate:
-    """Makes challenges and checks proofs; it stores nothing for a caller without the key."""
+    """Issues challenges and checks proofs. It keeps no state for a caller without the key."""
 
     def __init__(self, key: SharedKey) -> None:
         self._key, self._secret = key, os.urandom(32)
@@ -41,7 +42,7 @@ class Gate:
         return self._signed(_ISSUED.pack(now, os.urandom(16)))
 
     def admits(self, proof: bytes, now: float) -> bool:
-        """Returns whether this is the first answer to a recent challenge of this gate."""
+        """Returns whether `proof` is the first answer to a recent challenge from this gate."""
         try:
             challenge = bytes(self._key.decrypt(proof, _PLACE))
         except FrameError:

@@ -1,4 +1,4 @@
-"""Where a listener is, and which names its folder can hold."""
+"""A listener's address, and the names that are valid in its folder."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _NAME = re.compile(r"(\w[\w.-]{0,199}(/|\Z)){0,8}", re.ASCII)
 
 
 def checked_name(name: str) -> str:
-    """Returns the name of an object or a folder; raises a ConfigError if it could lead elsewhere.
+    """Returns an object or folder name unchanged; raises a ConfigError if it could lead elsewhere.
 
     Example:
         >>> checked_name("rounds/12/0.first")
@@ -31,7 +31,7 @@ def checked_name(name: str) -> str:
 
 @dataclass(frozen=True)
 class Address:
-    """A listener's host and port, and a subfolder there: empty, or with a slash at its end."""
+    """A listener's host and port, and a subfolder that is either empty or ends with a slash."""
 
     host: str
     port: int
@@ -39,7 +39,7 @@ class Address:
 
     @staticmethod
     def of(text: str) -> Address:
-        """Reads HOST:PORT or a URL; raises a ConfigError if it is neither.
+        """Parses HOST:PORT or a URL; raises a ConfigError if the text is neither.
 
         Example:
             >>> Address.of("thinwire://[::1]:7077/second")
@@ -55,7 +55,7 @@ class Address:
 
     @property
     def target(self) -> str:
-        """HOST:PORT."""
+        """The address as HOST:PORT, without the subfolder."""
         return f"{self.host}:{self.port}"
 
     def __str__(self) -> str:

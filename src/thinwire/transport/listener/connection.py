@@ -49,7 +49,7 @@ DIALLING = (
 
 
 class _Answer:
-    """An answer that is on its way; `kind` stays None if the session ends before it."""
+    """A pending answer; `kind` stays None if the session ends before the answer arrives."""
 
     def __init__(self) -> None:
         self.kind: Kind | None = None
@@ -60,20 +60,20 @@ class Connection:
     """A session that several threads may use. Once it has ended, calls raise a ConnectionError.
 
     Args:
-        address: of the listener.
-        key: the listener's.
-        follow: what it is to send without being asked.
-        changes: is set whenever a name is added to the view.
-        lanes: how many connections it has.
-        traffic: counts its messages; None if the listener must not count them either.
+        address: the listener's address.
+        key: the listener's shared key.
+        follow: the changes and objects that the listener should push without being asked.
+        changes: an event that is set whenever a name is added to the view.
+        lanes: the number of TCP connections that the session uses.
+        traffic: counts the session's messages; None if neither side should count them.
 
     Attributes:
-        trip: seconds that its first request took.
-        receiver: its thread.
+        trip: the seconds that the session's first request took.
+        receiver: the thread that receives the listener's messages.
 
     Raises:
         ConnectionError: the listener cannot be reached.
-        ConfigError: it has another key, or another protocol.
+        ConfigError: the listener has a different key, or a different protocol.
     """
 
     def __init__(
@@ -155,7 +155,7 @@ class Connection:
         return bytes(headers[CHALLENGE])
 
     def is_open(self) -> bool:
-        """Returns whether the session lasts; it ends one whose listener has fallen silent."""
+        """Returns whether the session is open, after closing it if the listener has gone silent."""
         if time.monotonic() - self._heard > SILENCE:
             self.close(f"the listener has been silent for {SILENCE:g} s")
         return self._ended is None
@@ -182,10 +182,10 @@ class Connection:
         return self._wait(answer)
 
     def mute(self, muted: Muted) -> None:
-        """Tells the listener what not to push in this session."""
+        """Tells the listener which objects not to push in this session."""
         if muted != self._muted and Kind.MUTE in self._known_kinds:
             self._muted = muted
-            # As a transfer, since it must not come between the pieces of another request.
+            # Queued as a transfer, since it must not come between the pieces of another request.
             stems = " ".join(muted.stems).encode()
             self._outbox.transfer(pieces(Message(Kind.MUTE, 0, muted.folder, stems)))
 
@@ -195,7 +195,7 @@ class Connection:
             return self._view.names(folder)
 
     def followed_object(self, name: str) -> tuple[bool, bytes]:
-        """Returns the answer to GET in a followed folder; asks only for what was not sent."""
+        """Returns the answer to GET in a followed folder; requests only objects not yet pushed."""
         with self._lock:
             if name not in self._view:
                 return False, b""
@@ -254,15 +254,18 @@ class Connection:
 
 
 def _is_this_machine(host: str) -> bool:
-    """Returns whether a proxy must be left out: it may not reach this machine, or means itself."""
+    """Returns whether `host` is this machine, so that proxies must be bypassed.
+
+    A proxy may be unable to reach this machine, or may take a loopback address to mean itself.
+    """
     if host == "localhost" or is_loopback(host):
         return True
-    # Only then, since a name costs a lookup.
+    # Check only if a proxy is set, since a host name costs a lookup.
     return any(name.lower().endswith("_proxy") for name in os.environ) and is_own(host)
 
 
 def _reason(failed: grpc.Call) -> str:
-    """Returns the end of gRPC's long account of a failure, such as "Connection refused"."""
+    """Returns the last part of gRPC's long error message, such as "Connection refused"."""
     if failed.code() == grpc.StatusCode.DEADLINE_EXCEEDED:
         return "no answer"
     details = failed.details() or failed.code().name

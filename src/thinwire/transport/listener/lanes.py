@@ -1,7 +1,7 @@
-"""One session on several connections, its lanes, which messages take in turn.
+"""Spreads the messages of one session round-robin over several connections, called lanes.
 
 TCP starts slowly after each pause, and carries at most its send buffer in a round trip. So on a
-long line several connections move a large frame sooner than one.
+high-latency link, several connections move a large frame faster than a single connection.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from queue import SimpleQueue
 
 LANES = 4
 SESSION, LANE = "session-bin", "lane-bin"
-"""Headers: random bytes that a session's lanes share; and the lane's number, then their count."""
+"""Header names: the random ID that a session's lanes share; a lane's index and the lane count."""
 IS_OWN = "own-bin"
 """A header whose one byte says whether the client runs on the listener's own machine."""
 
 
 class Turns:
-    """Deals messages out to lanes, each of which has a thread of its own."""
+    """Distributes messages round-robin to lanes, each of which has its own thread."""
 
     def __init__(self, messages: Iterator[bytes], lanes: int) -> None:
         self._messages = messages
@@ -39,7 +39,7 @@ class Turns:
 
 
 def in_turn(lanes: Sequence[Iterator[bytes]]) -> Iterator[bytes]:
-    """Yields the messages of all lanes in the order in which they were dealt out.
+    """Yields the messages of all lanes in the order in which `Turns` distributed them.
 
     Example:
         >>> list(in_turn([iter([b"a", b"c"]), iter([b"b"])]))

@@ -1,4 +1,4 @@
-"""`Listener`: serves a folder on a port, to those who have the key."""
+"""`Listener`: serves a folder on a port, to clients that have the key."""
 
 from __future__ import annotations
 
@@ -42,11 +42,11 @@ from thinwire.transport.listener.stream import prepare
 from thinwire.transport.listener.switchboard import Switchboard
 
 CONNECTIONS = 512
-"""The most at one time."""
+"""The maximum number of simultaneous connections."""
 SERVING = (
     ("grpc.max_allowed_incoming_connections", CONNECTIONS),
     ("grpc.max_concurrent_streams", 2),
-    # A connection without a session does not keep its place.
+    # A connection without a session is closed, so that it does not count against the limit.
     ("grpc.server_handshake_timeout_ms", 20_000),
     ("grpc.max_connection_idle_ms", 20_000),
     # These detect a client that is gone without notice.
@@ -63,16 +63,16 @@ class Listener:
     """Serves a folder from threads of this process, until `close`.
 
     Args:
-        folder: holds the objects; it is made if it is missing.
-        address: where to listen; port 0 takes a free one.
-        key: what a client must have.
-        traffic: counts what it exchanges with other machines.
+        folder: the folder that holds the objects; it is created if it is missing.
+        address: the address to listen on; port 0 picks a free port.
+        key: the shared key that clients must have.
+        traffic: counts the bytes that the listener exchanges with other machines.
 
     Attributes:
-        port: on which it listens.
+        port: the port on which the listener accepts connections.
 
     Raises:
-        ConfigError: the port or the folder cannot be used, or another listener has it.
+        ConfigError: the port or the folder cannot be used, or another listener is using it.
     """
 
     def __init__(
@@ -112,7 +112,7 @@ class Listener:
             self._held = held.pop_all()
 
     def close(self) -> None:
-        """Ends all sessions, and frees port and folder."""
+        """Ends all sessions, and releases the port and the folder."""
         self._held.close()
 
     def _call(self, received: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
@@ -133,7 +133,7 @@ class Listener:
 
 
 class _Session:
-    """Serves one client, once all its lanes are there."""
+    """Serves one client, once all its lanes have connected."""
 
     def __init__(self, folder: ServedFolder, key: SharedKey, lanes: int, traffic: Traffic) -> None:
         self._traffic = traffic
@@ -145,7 +145,7 @@ class _Session:
     def enter(
         self, lane: int, proof: bytes, received: Iterator[bytes], context: grpc.ServicerContext
     ) -> Iterator[bytes]:
-        """Adds a lane, and yields what it carries to the client."""
+        """Adds a lane, and yields the messages that the lane carries to the client."""
         self._lanes[lane] = proof, received
         if not context.add_callback(self._close):
             self._close()
@@ -198,7 +198,7 @@ def _take(store: FolderStore, held: ExitStack) -> None:
 
 
 def _bind_privately(server: grpc.Server) -> Callable[[], socket.socket]:
-    """Lets gRPC listen where no other machine can call; returns what connects to it."""
+    """Binds gRPC to an address that no other machine can reach; returns a function to connect."""
     if linux.IS_PRESENT:
         name = f"thinwire-{os.urandom(16).hex()}"
         server.add_insecure_port(f"unix-abstract:{name}")

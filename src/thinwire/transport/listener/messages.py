@@ -1,9 +1,9 @@
-"""What travels between a listener and a client: a stream of messages in each direction.
+"""The protocol between a listener and a client: a stream of messages in each direction.
 
     kind 1 | number 8 | length of the name 2 | name | at most `PIECE` bytes of data
 
 Each message is encrypted for its session, its direction and its place in the stream. So nobody
-without the key can make, repeat, drop or reorder one. An answer has the number of its request.
+without the key can forge, repeat, drop or reorder a message. An answer has its request's number.
 Longer data travels in messages of kind MORE, and the last piece has the real kind.
 """
 
@@ -19,27 +19,27 @@ from typing import NamedTuple
 from thinwire.base.encryption import SharedKey
 
 SERVICE, METHOD = "thinwire.Port1", "Session"
-"""Another format gets another service, so that releases which differ can say so."""
+"""A new message format gets a new service name, so that incompatible releases can be detected."""
 PIECE = 1 << 16
 LIMIT = PIECE + (1 << 12)
-"""Bytes of the longest message."""
+"""The maximum size of a message, in bytes."""
 PING = 5.0
-"""Seconds after which a side with nothing to send shows that it is there."""
+"""The seconds after which a side with nothing to send sends a ping."""
 OPTIONS = (
     ("grpc.max_receive_message_length", LIMIT),
     # No compression: a small message could unpack to a large one.
     ("grpc.compression_enabled_algorithms_bitset", 1),
-    # A forwarder may hold megabytes before the answer to a ping, which take minutes on a slow line.
+    # A forwarder may queue megabytes ahead of a ping's answer, which takes minutes on a slow link.
     ("grpc.http2.ping_timeout_ms", 3_600_000),
     ("grpc.http2.settings_timeout", 3_600_000),
 )
 ENVELOPE = 140
-"""About what encryption, gRPC and a packet of its own add to a message."""
+"""The approximate bytes that encryption, gRPC and a separate packet add to a message."""
 _HEAD = struct.Struct("<BqH")
 
 
 class Kind(IntEnum):
-    """What a message asks or says."""
+    """The kind of a message: a request, an answer, or a change notification."""
 
     PING = 0
     MORE = 1
@@ -51,7 +51,7 @@ class Kind(IntEnum):
     FOLLOW = 6
     FREE_BYTES = 13
     MUTE = 14
-    """Has no answer. A listener that knows it says so in its answer to FOLLOW."""
+    """A request without an answer. A listener that supports it says so in its answer to FOLLOW."""
     # Answers.
     YES = 7
     NO = 8
@@ -61,7 +61,7 @@ class Kind(IntEnum):
     """If the name is a folder, each line of the data names an object in it."""
     GONE = 11
     COMING = 12
-    """An object was added, and follows as the answer with this message's number, below zero."""
+    """An object was added, and follows as an answer with this message's (negative) number."""
 
 
 class Message(NamedTuple):
@@ -74,18 +74,19 @@ class Message(NamedTuple):
 
     @property
     def size(self) -> int:
-        """Its bytes on a link."""
+        """The message's approximate size on the link, in bytes."""
         return ENVELOPE + len(self.name) + len(self.data)
 
 
 class Follow(NamedTuple):
-    """What a listener sends to a client without being asked.
+    """The changes and objects that a listener pushes to a client without being asked.
 
     Attributes:
-        names: the top folders in which it reports each change.
-        objects: those of them whose new objects it sends, unless this client has created them.
-        ahead: how many objects it sends after the client's last `create`, and how many unread ones
-            the client keeps. So a client that has stopped working costs little.
+        names: the top-level folders in which the listener reports each change.
+        objects: the folders among `names` whose new objects the listener pushes, unless this
+            client has created them.
+        ahead: the number of objects that the listener pushes after the client's last `create`, and
+            the number of unread objects that the client keeps. So a stalled client costs little.
     """
 
     names: tuple[str, ...] = ()
@@ -94,7 +95,7 @@ class Follow(NamedTuple):
 
 
 class Muted(NamedTuple):
-    """The followed objects that a client gets in another way.
+    """The followed objects that a listener should not push, since the client gets them elsewhere.
 
     Example:
         >>> [Muted("rounds", ("2",)).has(name) for name in ("rounds/7/2.a1-0", "rounds/2/7")]
@@ -105,18 +106,18 @@ class Muted(NamedTuple):
     stems: tuple[str, ...] = ()
 
     def has(self, name: str) -> bool:
-        """Returns whether an object is one of them."""
+        """Returns whether the object with this name is muted."""
         stem = name.rpartition("/")[2].partition(".")[0]
         return stem in self.stems and name.startswith(f"{self.folder}/")
 
 
 def is_piece(name: str) -> bool:
-    """Returns whether an object is a piece of a larger one; `Follow.ahead` does not count those."""
+    """Returns whether an object is a piece of a larger one; `Follow.ahead` counts no pieces."""
     return "-" in name.rpartition("/")[2]
 
 
 def counted(messages: Iterable[Message], count: Callable[[int], None]) -> Iterator[Message]:
-    """Yields the messages, and gives `count` the size of each."""
+    """Yields the messages, and calls `count` with the size of each."""
     for message in messages:
         count(message.size)
         yield message
@@ -125,27 +126,27 @@ def counted(messages: Iterable[Message], count: Callable[[int], None]) -> Iterat
 def pieces_read(
     last: Message, read_at: Callable[[int, int], bytes | memoryview], size: int
 ) -> Iterator[Message]:
-    """Yields the messages that carry so many bytes; each piece is read when it is asked for."""
+    """Yields the messages that carry `size` bytes; each piece is read only when it is needed."""
     for at in range(0, max(1, size), PIECE):
         kind = Kind.MORE if at + PIECE < size else last.kind
         yield last._replace(kind=kind, data=read_at(at, min(size, at + PIECE)))
 
 
 def pieces(whole: Message) -> Iterator[Message]:
-    """Yields the messages that carry one with data of any length."""
+    """Splits a message with data of any length into messages of at most `PIECE` bytes of data."""
     data = memoryview(whole.data)
     return pieces_read(whole, lambda low, high: data[low:high], len(data))
 
 
 def encrypted(messages: Iterable[Message], key: SharedKey, stream: bytes) -> Iterator[bytes]:
-    """Yields the bytes of each message; `stream` names session and direction."""
+    """Yields each message encrypted; `stream` identifies the session and the direction."""
     for count, (kind, number, name, data) in enumerate(messages):
         plain = b"".join((_HEAD.pack(kind, number, len(name)), name.encode("ascii"), data))
         yield bytes(key.encrypt(plain, b"port %b %d" % (stream, count)))
 
 
 def decrypted(received: Iterable[bytes], key: SharedKey, stream: bytes) -> Iterator[Message]:
-    """Yields what `encrypted` was given; raises a FrameError at anything else."""
+    """Yields the messages that were passed to `encrypted`; raises a FrameError on other input."""
     for count, sealed in enumerate(received):
         plain = key.decrypt(sealed, b"port %b %d" % (stream, count))
         kind, number, length = _HEAD.unpack_from(plain)
@@ -154,12 +155,12 @@ def decrypted(received: Iterable[bytes], key: SharedKey, stream: bytes) -> Itera
 
 
 class Outbox:
-    """Messages that wait to be sent: any thread adds some, and one iterates until `close`."""
+    """A queue of messages to send. Any thread may add to it, and one iterates until `close`."""
 
     def __init__(self) -> None:
         self._short: deque[Message] = deque()
         self._long: deque[Iterator[Message]] = deque()
-        # No Event: a finalizer may call `close` in a thread that holds its lock.
+        # Not an Event: a finalizer may call `close` in a thread that holds the Event's lock.
         self._wake: SimpleQueue[None] = SimpleQueue()
         self._closed = False
 
@@ -167,17 +168,17 @@ class Outbox:
         return len(self._short) + len(self._long)
 
     def send(self, message: Message) -> None:
-        """Adds a message, which passes all transfers."""
+        """Queues a single message, which is sent ahead of all pending transfers."""
         self._short.append(message)
         self._wake.put(None)
 
     def transfer(self, messages: Iterator[Message]) -> None:
-        """Adds messages, which are made when the transfers before them have been sent."""
+        """Queues a transfer, whose messages are produced once earlier transfers have been sent."""
         self._long.append(messages)
         self._wake.put(None)
 
     def close(self) -> None:
-        """Ends the iteration; what still waits is not sent."""
+        """Ends the iteration; messages that are still queued are not sent."""
         self._closed = True
         self._wake.put(None)
 

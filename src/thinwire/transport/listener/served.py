@@ -1,7 +1,7 @@
-"""What a listener does with its folder: answers requests, and reports changes to its clients.
+"""Serves a listener's folder: answers requests, and reports changes to the clients.
 
-A change is reported before its request is answered. So a client's view holds its own changes, and
-all that were answered before them.
+A change is reported before its request is answered. So a client's view contains the client's own
+changes, and all changes that were answered before them.
 """
 
 from __future__ import annotations
@@ -35,13 +35,14 @@ from thinwire.transport.listener.messages import (
 from thinwire.transport.listener.volatile import VolatileObjects, is_ephemeral, is_volatile
 
 BACKLOG = 1 << 16
-"""Messages that may wait for one client; then its session ends, and it connects again."""
+"""The maximum number of messages queued for a client. Beyond it, the session ends, and the client
+connects again."""
 NAMES_AT_ONCE = PIECE // 256
-"""How many names of files fit into one message."""
+"""The number of file names that fit into one message."""
 
 
 class _Client:
-    """One session, and what it follows."""
+    """The state of one client's session, including the folders that the client follows."""
 
     def __init__(self, outbox: Outbox, traffic: Traffic) -> None:
         self.traffic = traffic
@@ -60,7 +61,7 @@ class ServedFolder:
         self._lock = threading.Lock()
 
     def serve(self, received: Iterator[Message], outbox: Outbox, traffic: Traffic) -> None:
-        """Answers one client's requests, in order, until they end; counts the objects it sends."""
+        """Answers one client's requests in order, until they end; `traffic` counts sent objects."""
         client = _Client(outbox, traffic)
         requests = (message for message in received if message.kind != Kind.PING)
         try:
@@ -108,7 +109,7 @@ class ServedFolder:
         elif self._create(client, name, data):
             client.outbox.send(yes)
         else:
-            # By its first bytes a client knows its own object, if an earlier answer was lost.
+            # If an earlier answer was lost, the client recognizes its object by the first bytes.
             with self._holder_of(name).reading(name) as (read_at, _):
                 client.outbox.send(Message(Kind.NO, request.number, data=read_at(0, START)))
 
@@ -135,7 +136,7 @@ class ServedFolder:
     def _object(self, client: _Client, number: int, name: str) -> Iterator[Message]:
         try:
             with self._holder_of(name).reading(name) as (read_at, size):
-                # At once: the listener's script may end, and log the bytes, during the transfer.
+                # Count up front: the listener's script may end and log its traffic mid-transfer.
                 client.traffic.add(sent=size)
                 yield from pieces_read(Message(Kind.YES, number), read_at, size)
         except (FileNotFoundError, NotADirectoryError):
@@ -144,7 +145,7 @@ class ServedFolder:
             yield _failure(number, error)
 
     def _follow(self, client: _Client, inside: str, asked: Follow) -> None:
-        """Sends a client the names that are there now; `_report` sends all later changes."""
+        """Sends a client the names that currently exist; `_report` sends all later changes."""
         names, objects = (tuple(checked_name(f"{inside}{f}/") for f in of) for of in asked[:2])
         client.follow, root = Follow(names, objects, asked.ahead), self._store.path
         with self._lock:
@@ -159,9 +160,9 @@ class ServedFolder:
                     client.outbox.send(Message(Kind.ADDED, 0, folder, lines))
 
     def _report(self, name: str, creator: _Client | None = None) -> None:
-        """Tells the followers whether a name exists, and sends them an object that is new."""
+        """Tells the followers whether a name exists, and pushes a newly created object to them."""
         with self._lock:
-            # The disk is asked under the lock: of two reports on one name the later one is right.
+            # Check the disk under the lock, so that the later of two reports on a name is correct.
             if is_volatile(name):
                 there = self._volatile.has(name)
             else:

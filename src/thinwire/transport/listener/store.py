@@ -19,24 +19,25 @@ from thinwire.transport.listener.lanes import LANES
 from thinwire.transport.listener.messages import PIECE, Follow, Kind, Muted
 
 FAR, LARGE = 0.01, PIECE
-"""Seconds of a round trip and bytes of an object; above both, a client opens lanes."""
+"""A client opens lanes if a round trip exceeds `FAR` seconds and an object `LARGE` bytes."""
 CLOSE_TIMEOUT = 2.0
 NARROW = 1 << 17
-"""Bytes a second. On a slower link, lanes would only drop each other's packets, and stall."""
+"""A bandwidth in bytes per second. Below it, lanes would drop each other's packets, and stall."""
 
 
 class PortStore(Store):
-    """Connects at its first call, and again after a failure. `EncryptedStore` goes around it.
+    """A `Store` that accesses a listener's folder. It is used inside an `EncryptedStore`.
 
-    While the listener is away, calls raise a ConnectionError and may be repeated. In followed
-    folders `names` and `get` cost no round trip, and lag by the delay of the line.
+    It connects on its first call, and again after a failure. While the listener is unreachable,
+    calls raise a ConnectionError and may be repeated. In followed folders, `names` and `get` cost
+    no round trip, but lag behind by the link's latency.
 
     Args:
-        address: of the listener.
-        key: the listener's.
-        follow: what it is to send without being asked.
+        address: the listener's address.
+        key: the listener's shared key.
+        follow: the changes and objects that the listener should push without being asked.
         traffic: counts the messages.
-        is_own: whether the listener runs on this machine; neither side then counts them.
+        is_own: whether the listener runs on this machine; neither side then counts the messages.
     """
 
     restarts = True
@@ -62,7 +63,7 @@ class PortStore(Store):
         self._unanswered: dict[str, set[bytes]] = {}
 
     def __str__(self) -> str:
-        if self._traffic is None:  # The listener's script calls it at a loopback address.
+        if self._traffic is None:  # The listener's own script connects to a loopback address.
             return f"this machine's own folder {self._address.folder}".rstrip("/ ")
         return str(self._address)
 
@@ -77,7 +78,7 @@ class PortStore(Store):
         try:
             created, there = connection.ask(Kind.CREATE, self._at(name), data)
         except OSError:
-            # Each try is encrypted anew, and so begins with random bytes that no other object has.
+            # Each attempt is encrypted anew, so it begins with random bytes that identify it.
             self._unanswered.setdefault(name, set()).add(data[:START])
             raise
         finally:

@@ -4,8 +4,8 @@
     then records       length 4 | its complement 4 | AES-GCM of at most `MAX_RECORD` bytes
 
 Each direction has its own key, derived from the run's key, from the random bytes of both sides, and
-from the connection's purpose. A record's nonce is its number. So nobody without the key can make,
-repeat, drop or reorder a record, and a length is checked before its bytes are read.
+from the connection's purpose. A record's nonce is its number. So nobody without the key can forge,
+repeat, drop or reorder a record. A record's length is checked before its bytes are read.
 
 Nothing is read ahead, so another process can take over the socket between two records.
 """
@@ -21,19 +21,21 @@ from thinwire.base.encryption import PIECE_TAG, SECRET, SharedKey
 MAGIC = b"twPeers1"
 MAX_RECORD = 1 << 18
 MAX_WORD = 256
-"""Bytes of a record by which a connection is set up."""
+"""The maximum size in bytes of a record that is sent while a connection is being set up."""
 HANDSHAKE_TIMEOUT = 20.0
 _LENGTH = struct.Struct("<ii")
 OVERHEAD = _LENGTH.size + PIECE_TAG
 
 
 class Stream:
-    """One thread may send while another receives. Every failure is an OSError.
+    """An encrypted stream of records over a socket.
+
+    One thread may send while another receives. Every failure raises an OSError.
 
     Args:
-        connected: the socket, with a timeout.
-        key: the run's.
-        purpose: the same on both sides.
+        connected: the connected socket, which has a timeout.
+        key: the run's shared key.
+        purpose: a label from which the stream's keys are derived; both sides must pass the same.
         is_first: True on exactly one side.
     """
 
@@ -68,7 +70,7 @@ class Stream:
         return len(record)
 
     def receive(self, room: memoryview) -> memoryview:
-        """Decrypts the next record into the start of some memory, and returns that part."""
+        """Decrypts the next record into the start of `room`, and returns the filled part."""
         from cryptography.exceptions import InvalidTag
 
         limit = min(len(room), MAX_RECORD)
@@ -88,17 +90,17 @@ class Stream:
         self.send(word.encode())
 
     def hear(self) -> str:
-        """Returns what the other side has given to `say`."""
+        """Receives the text that the other side has passed to `say`."""
         return str(self.receive(memoryview(bytearray(MAX_WORD))), errors="replace")
 
     def _write(self, data: memoryview) -> None:
         while data:
-            # Only the receiving thread can tell a slow link from a dead one, and then shuts down.
+            # Only the receiving thread can tell a slow link from a dead one, which it shuts down.
             with suppress(TimeoutError):
                 data = data[self.socket.send(data) :]
 
     def _read(self, count: int) -> memoryview:
-        """Returns bytes that the next call overwrites."""
+        """Reads `count` bytes into a buffer that the next call overwrites."""
         if len(self._arriving) < count:
             self._arriving = bytearray(count)
         data = rest = memoryview(self._arriving)[:count]
@@ -111,12 +113,12 @@ class Stream:
 
 
 def prepare(connected: socket.socket, timeout: float | None) -> None:
-    """Sets a TCP socket's timeout, and lets small records leave at once."""
+    """Sets a TCP socket's timeout, and makes it send small records without delay."""
     connected.settimeout(timeout)
     connected.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
 
 def shut_down(connected: socket.socket) -> None:
-    """Ends a connection, also for threads that wait on it, and for forked children."""
+    """Shuts a connection down, even for threads that are blocked on it and for forked children."""
     with suppress(OSError):
         connected.shutdown(socket.SHUT_RDWR)

@@ -1,9 +1,10 @@
 """Shares the listener's one port between its store and the connections of training processes.
 
-A connection that begins like a `Stream` is one of two that name the same pair. If the other one
-comes from the listener's own training process, that process gets the socket itself, so that its
-gradients pass through no other. Otherwise, and on systems other than Linux, the switchboard relays
-the pair's bytes as they are. All other connections are passed on to the store's gRPC server.
+A connection that begins like a `Stream` is one of a pair of connections that give the same name. If
+one of them comes from the listener's own training process, that process receives the other socket
+itself, so that its gradients pass through no other process. Otherwise, and on systems other than
+Linux, the switchboard relays the pair's bytes unchanged. All other connections are forwarded to the
+store's gRPC server.
 
     caller         "own NAME" or "far NAME"
     switchboard    "": the other side follows on this connection. Or a local socket's name
@@ -26,7 +27,8 @@ from thinwire.transport.listener.stream import HANDSHAKE_TIMEOUT, MAGIC, Stream,
 PURPOSE = "switchboard"
 PAIRING_TIMEOUT = 30.0
 DEAD_AFTER = 120.0
-"""Seconds without an acknowledgement. Retransmissions take half a minute on a congested link."""
+"""The seconds without an acknowledgement after which a connection counts as dead. Retransmissions
+take half a minute on a congested link."""
 RELAYED_BYTES = 1 << 17
 
 
@@ -43,9 +45,9 @@ class Switchboard:
     """Serves the connections of an `Acceptor`.
 
     Args:
-        key: the run's.
+        key: the run's shared key.
         connect_store: returns a new connection to the gRPC server.
-        traffic: counts what is relayed between other machines.
+        traffic: counts the bytes that are relayed between other machines.
     """
 
     def __init__(
@@ -59,7 +61,7 @@ class Switchboard:
         self._lock = threading.Lock()
 
     def serve(self, accepted: socket.socket) -> None:
-        """Returns when a connection has ended, or belongs to another process."""
+        """Serves a connection until it ends, or until it is handed over to another process."""
         linux.limit_retransmissions(accepted, DEAD_AFTER)
         if accepted.recv(1, socket.MSG_PEEK) != MAGIC[:1]:
             with self._connect_store() as store:
@@ -83,7 +85,7 @@ class Switchboard:
             earlier.is_served.set()
 
     def close(self) -> None:
-        """Sends away the callers that wait for their other side."""
+        """Disconnects the callers that are still waiting for the other side of their pair."""
         with self._lock:
             self._is_closed = True
             for caller in self._waiting.values():
@@ -118,12 +120,12 @@ class Switchboard:
 
 
 def call(connected: socket.socket, key: SharedKey, name: str, is_own: bool) -> socket.socket:
-    """Returns a socket that leads to the other caller of this name: the given one, or a new one.
+    """Returns a socket to the other caller with this name: either `connected`, or a new socket.
 
     Args:
-        connected: to the listener's port.
-        key: the run's.
-        name: of the pair.
+        connected: a socket that is connected to the listener's port.
+        key: the run's shared key.
+        name: the name that both callers of the pair give.
         is_own: whether the listener runs on this machine.
     """
     stream = Stream(connected, key, PURPOSE, is_first=True)
@@ -143,7 +145,7 @@ def call(connected: socket.socket, key: SharedKey, name: str, is_own: bool) -> s
 
 
 def _relay(first: socket.socket, second: socket.socket, traffic: Traffic | None) -> None:
-    """Copies bytes in both directions, until one of them has ended."""
+    """Copies bytes in both directions, until either connection ends."""
     first.settimeout(None)
     second.settimeout(None)
     back = threading.Thread(None, _copy, "thinwire-relay", (second, first, traffic), daemon=True)

@@ -6,7 +6,7 @@ from collections import defaultdict
 
 
 class _Folder:
-    """A set of names. A run keeps a list for each round, so "0", "1", "2", ... are only counted."""
+    """A set of names. A run has a manifest per round, so "0", "1", "2", ... are kept as a count."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -34,7 +34,7 @@ class _Folder:
 
 
 class View:
-    """Names of objects, and of folders, which end in a slash.
+    """A set of object names and folder names; folder names end in a slash.
 
     Example:
         >>> view = View()

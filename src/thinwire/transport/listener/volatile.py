@@ -1,7 +1,7 @@
 """The objects that a listener keeps in its memory: those in `steps`, `notes` and `step-probes`.
 
-They say who takes synchronous steps with whom, which no later start of the run needs to know.
-A probe of the link takes the same way as these, and so needs no room on the disk.
+They record which machines take synchronous steps together, which no later start of the run needs.
+Link probes are kept in memory in the same way, so they need no disk space.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from thinwire.base.units import format_size
 from thinwire.errors import ConfigError
 
 MAX_BYTES = 1 << 30
-"""The most that a listener holds."""
+"""The maximum number of bytes that a listener keeps in memory."""
 _VOLATILE = re.compile(r"([^/]+/)?(steps|notes|step-probes)(/.*)?")
 
 
@@ -35,17 +35,17 @@ def is_ephemeral(name: str) -> bool:
 
 
 class VolatileObjects:
-    """Objects by name, for any threads."""
+    """A thread-safe collection of in-memory objects, keyed by name."""
 
     def __init__(self) -> None:
         self._objects: dict[str, bytes] = {}
         self._lock = threading.Lock()
 
     def create_of(self, name: str, pieces: Iterable[bytes | memoryview]) -> bool:
-        """Makes an object; returns False if there is one of that name.
+        """Creates an object from its pieces; returns False if the name already exists.
 
         Raises:
-            ConfigError: there is no room for it.
+            ConfigError: the object does not fit within `MAX_BYTES`.
         """
         with self._lock:
             room = MAX_BYTES - sum(map(len, self._objects.values()))
@@ -66,14 +66,14 @@ class VolatileObjects:
 
     @contextmanager
     def reading(self, name: str) -> Iterator[tuple[Callable[[int, int], memoryview], int]]:
-        """Gives a function that returns a range of an object, and its size."""
+        """Yields a function that reads a byte range of an object, and the object's size."""
         data = self._objects.get(name)
         if data is None:
             raise FileNotFoundError(name)
         yield lambda low, high: memoryview(data)[low:high], len(data)
 
     def under(self, folder: str) -> list[str]:
-        """Returns the whole names of all objects below a folder, whose name ends in a slash."""
+        """Returns the full names of all objects below `folder`, which must end in a slash."""
         with self._lock:
             return [name for name in self._objects if name.startswith(folder)]
 
@@ -83,11 +83,11 @@ class VolatileObjects:
         return sorted({name[len(start) :].partition("/")[0] for name in self.under(start)})
 
     def has(self, name: str) -> bool:
-        """Returns whether there is such an object."""
+        """Returns whether an object with this name exists."""
         return name in self._objects
 
     def remove(self, name: str) -> list[str]:
-        """Removes an object, or a folder with all that is in it; returns all that is gone."""
+        """Removes an object, or a folder with all its contents; returns the removed names."""
         names = self.under(name) if name.endswith("/") else []
         with self._lock:
             for each in (*names, name):

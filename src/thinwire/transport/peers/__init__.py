@@ -1,1 +1,4 @@
-"""Connections between training processes. messages.py is the interface, and the rest is TCP."""
+"""Connections between training processes.
+
+messages.py defines the interface, and the other modules implement it over TCP.
+"""

@@ -1,12 +1,13 @@
-"""Relates another machine's clock to this one's, to tell how long its messages were on the link.
+"""Relates another machine's clock to the local clock, to measure its messages' time on the link.
 
-The two clocks differ by an unknown offset. The least difference between a message's arrival and its
-departure is that offset plus the latency. Any more is time that the message has spent on the link,
-and the least differences of both directions add up to the round trip.
+The two clocks differ by an unknown offset. The minimum delay from a message's departure time to its
+arrival time is that offset plus the latency. Any further delay is time that the message has spent
+on the link, and the minimum delays of both directions add up to the round-trip time.
 
-Clocks drift, under WSL by several percent. One side's least difference then falls, which a minimum
-follows. The other side's rises, which looks like a link that gets ever slower. So each side tells
-the other its least difference, and the other side's may rise by as much as that has fallen.
+Clocks drift, under WSL by several percent. One side's minimum delay then falls, which a running
+minimum tracks. The other side's minimum delay rises, which looks like a link that keeps getting
+slower. So each side sends its minimum delay to the other, and may raise its own minimum by as much
+as the other side's minimum has fallen.
 """
 
 from __future__ import annotations
@@ -14,29 +15,36 @@ from __future__ import annotations
 import math
 
 USUAL_DRIFT = 2e-4
-"""The share of the time by which a least difference may always rise."""
+"""The fraction of the elapsed time by which a minimum delay may always rise."""
 MAX_DRIFT = 0.1
-"""The share by which it may rise at most."""
+"""The largest fraction of the elapsed time by which a minimum delay may rise to follow a drift."""
 
 
 class ClockOffset:
-    """One side's view of a connection's clocks.
+    """One side's estimate of the offset between the two clocks of a connection.
 
     Attributes:
-        least_delay: the seconds from a departure by the other clock to an undelayed arrival here.
-        trip: the seconds of a round trip.
+        least_delay: the minimum seconds from a message's departure, by the remote clock, to its
+            arrival, by the local clock.
+        trip: the round-trip time, in seconds.
     """
 
     def __init__(self) -> None:
         self.least_delay = math.inf
         self.trip = 0.0
         self._heard_at = -math.inf
-        # The other side's least delay, and when that has last changed.
+        # The other side's minimum delay, and the time at which it last changed.
         self._least_delay_there = math.inf
         self._changed_there_at = -math.inf
 
     def message_arrives(self, now: float, departed: float, least_delay_there: float) -> None:
-        """Takes a message's arrival by this clock, and what the other side has written into it."""
+        """Updates the estimates from a message that has arrived.
+
+        Args:
+            now: the arrival time, by the local clock.
+            departed: the departure time, by the remote clock.
+            least_delay_there: the sender's `least_delay`, which the message carries.
+        """
         rise = USUAL_DRIFT * (now - self._heard_at)
         if least_delay_there != self._least_delay_there:
             fall = self._least_delay_there - least_delay_there

@@ -1,8 +1,8 @@
 """Sets up a stream between two training processes.
 
-Both call the listener's port, which always works. If neither runs on the listener's machine, they
-tell each other there where they listen, and try both directions. The first direct connection
-replaces the relayed one.
+Both processes connect to the listener's port, which always works. If neither runs on the listener's
+machine, they exchange their own addresses over that relayed connection, and try to connect directly
+in both directions. The first direct connection replaces the relayed one.
 """
 
 from __future__ import annotations
@@ -29,17 +29,18 @@ from thinwire.transport.peers.messages import Call
 
 DIRECT_TIMEOUT = 3.0
 RECALL_AFTER = 3600.0
-"""Seconds for a direct call, and until an address that has never answered is called again."""
+"""`DIRECT_TIMEOUT` is the timeout of a direct connection attempt. An address that has never
+answered is tried again after `RECALL_AFTER`. Both are in seconds."""
 MAX_HANDSHAKES = 64
 _PURPOSE = "peer"
 _LISTENER = "listener"
 
 Hold = Callable[[socket.socket], socket.socket]
-"""Takes a socket that is to be closed with the connection, and returns it."""
+"""Registers a socket to be closed with the connection, and returns the socket."""
 
 
 class Dialed(NamedTuple):
-    """A stream to another member; see `Connection` for the rest."""
+    """A stream to another member; see `Connection` for the other fields."""
 
     stream: Stream
     is_relayed: bool = False
@@ -47,13 +48,13 @@ class Dialed(NamedTuple):
 
 
 class Dialer:
-    """Dials for one process, from any threads.
+    """Opens streams from one process to other members. Any thread may use it.
 
     Args:
-        listener: its address.
-        key: the run's.
-        is_listener: whether that runs on this machine.
-        may_listen: False if the user has forbidden a further port.
+        listener: the listener's address.
+        key: the run's shared key.
+        is_listener: whether the listener runs on this machine.
+        may_listen: False if the user has forbidden opening an additional port.
     """
 
     def __init__(
@@ -71,7 +72,7 @@ class Dialer:
         self._lock = threading.Lock()
 
     def dial(self, call: Call, hold: Hold) -> Dialed:
-        """Returns a stream to the member that makes the same call; else raises an OSError."""
+        """Returns a stream to the member that makes the same call; raises an OSError on failure."""
         to_port = hold(self._connect_to_listener())
         prepare(to_port, switchboard.PAIRING_TIMEOUT + HANDSHAKE_TIMEOUT)
         connected = hold(switchboard.call(to_port, self._key, call.name, self._is_listener))
@@ -111,7 +112,7 @@ class Dialer:
 
     def _connect_to_listener(self) -> socket.socket:
         address = self._listener.host.strip("[]"), self._listener.port
-        proxies = getproxies()  # gRPC, which reaches the same port, obeys these.
+        proxies = getproxies()  # gRPC, which connects to the same port, also uses these proxies.
         proxy = next((proxies[name] for name in ("grpc", "https", "http") if name in proxies), "")
         try:
             return socket.create_connection(address, DIRECT_TIMEOUT if proxy else HANDSHAKE_TIMEOUT)
@@ -121,7 +122,10 @@ class Dialer:
         return _through_proxy(proxy, *address)
 
     def _own_address(self, call: Call, host: str) -> str:
-        """Returns where others may call, given the address by which it reaches the listener."""
+        """Returns the address at which other members can connect to this process.
+
+        `host` is the local address from which this process reaches the listener.
+        """
         if self._is_listener:
             return _LISTENER
         with self._lock, suppress(OSError):

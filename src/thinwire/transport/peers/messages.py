@@ -1,4 +1,4 @@
-"""What members send to each other, and what a network must do. A simulator gives its own."""
+"""The messages between members, and the network interface, which the simulator also implements."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from thinwire.base.host import Bytes
 
 
 class Kind(IntEnum):
-    """What a message holds."""
+    """The kind of content in a message."""
 
     PING = 0
     ROUTES = 1
-    """The members to which its sender has no direct connection."""
+    """The members to which the sender has no direct connection."""
     SHARD = 2
-    """The sender's gradient of one shard of a bucket."""
+    """The sender's gradient for one shard of a gradient bucket."""
     SUM = 3
     """The sum of all gradients of the shard that the sender owns."""
     FRAME = 4
-    """All else that a member says in an exchange."""
+    """Everything besides gradients that a member sends in an exchange."""
     NOTE = 5
     WEIGHTS = 6
     LEAVING = 7
@@ -30,17 +30,17 @@ class Kind(IntEnum):
     """The sender's update in a round of local steps."""
     FLUSH = 10
     FLUSHED = 11
-    """The answer to FLUSH, which arrives after all that was sent before it."""
+    """The answer to FLUSH, which arrives after everything that was sent before it."""
 
 
 class Tag(NamedTuple):
-    """Names a message in the same way on all members.
+    """Identifies a message in the same way on all members.
 
     Args:
         kind: a `Kind`.
-        exchange: the index of the one that it belongs to, or precedes.
-        view: the number of the view in which it counts; 0 if it counts in any.
-        key, number: tell apart the messages of one kind.
+        exchange: the index of the exchange that the message belongs to, or precedes.
+        view: the number of the view in which the message is valid; 0 if it is valid in any view.
+        key, number: values that distinguish messages of the same kind.
     """
 
     kind: int
@@ -51,14 +51,15 @@ class Tag(NamedTuple):
 
 
 class Message(NamedTuple):
-    """One message.
+    """A message from one member to another.
 
     Args:
-        tag: its name.
-        author: the machine that has made it; after a fault, another one may pass it on.
-        data: its bytes.
-        due: when it would have arrived over a link without a limit, by the receiver's clock.
-        arrived: when it has.
+        tag: the message's identifier.
+        author: the machine that created the message; after a fault, another machine may forward it.
+        data: the payload.
+        due: the time at which the message would have arrived over a link of unlimited bandwidth,
+            by the receiver's clock.
+        arrived: the time at which the message actually arrived.
     """
 
     tag: Tag
@@ -69,17 +70,18 @@ class Message(NamedTuple):
 
 
 ConnectionState = Literal["connecting", "open", "broken", "failed"]
-"""A connection that has failed was never open."""
+"""The state of a connection: "broken" if it was open before it ended, "failed" if it never was."""
 
 
 class Call(NamedTuple):
-    """Asks for a connection. The other member asks with the same name.
+    """A request for a connection. The other member makes a request with the same name.
 
     Args:
-        name: is used once.
+        name: the connection's name, which is used only once.
         is_first: True on exactly one side.
-        may_listen: whether this machine may open a port for it.
-        on_message, on_change: are called from any thread: with each message, and at a new state.
+        may_listen: whether this machine may open a port for the connection.
+        on_message: called with each received message, from any thread.
+        on_change: called when the connection's state changes, from any thread.
     """
 
     name: str
@@ -90,14 +92,14 @@ class Call(NamedTuple):
 
 
 class Connection(Protocol):
-    """Carries messages in order. Once it has lost one, it carries no more.
+    """Delivers messages in order. After losing a message, it delivers no further messages.
 
     Attributes:
-        state: how far it is.
-        is_relayed: whether its bytes cross the link of a third machine, the listener.
+        state: the connection's current state.
+        is_relayed: whether the traffic crosses the link of a third machine, the listener.
         leads_to_listener: whether the other member runs on the listener's machine.
-        trip: the seconds of a round trip.
-        host_delay: the seconds for which this machine's threads have lately waited to run.
+        trip: the round-trip time, in seconds.
+        host_delay: the seconds for which this machine's threads have recently waited to run.
     """
 
     state: ConnectionState
@@ -110,14 +112,17 @@ class Connection(Protocol):
         """Queues a message; any thread may call this."""
 
     def close(self, flushes: bool = False) -> None:
-        """Ends it at once, or in the background after the messages that are queued."""
+        """Closes the connection at once, or with `flushes` after sending the queued messages.
+
+        The queued messages are sent in the background.
+        """
 
 
 class Network(Protocol):
     """Connects one training process to others."""
 
     def connect(self, call: Call) -> Connection:
-        """Returns at once."""
+        """Starts connecting, and returns the connection without waiting for it to open."""
 
     def close(self) -> None:
-        """Leaves no connection, port or thread behind."""
+        """Closes all of the network's connections and ports, and ends its threads."""

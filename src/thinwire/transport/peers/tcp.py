@@ -1,9 +1,9 @@
-"""Messages on TCP. Each connection has one thread that sends, and one that receives.
+"""Messages over TCP. Each connection has one thread that sends, and one that receives.
 
     a message's first record    its tag, author, length and timing | its first bytes
-    further records             the rest
+    further records             the rest of its bytes
 
-A message's timing is its departure, and the sender's `ClockOffset.least_delay`.
+A message's timing consists of its departure time and the sender's `ClockOffset.least_delay`.
 """
 
 from __future__ import annotations
@@ -29,20 +29,21 @@ from thinwire.transport.peers.messages import Call, Connection, ConnectionState,
 MAX_MESSAGE = 1 << 34
 PING_INTERVAL = 2.0
 SILENCE_TIMEOUT = 30.0
-"""An idle connection carries a ping after so many seconds, and a silent one is broken."""
+"""An idle connection sends a ping after `PING_INTERVAL` seconds. A connection that receives nothing
+for `SILENCE_TIMEOUT` seconds counts as broken."""
 HOST_DELAY_RATE = 1 / 8
 """The weight of the latest wake-up in `host_delay`."""
 FIRST_RECORD = 1 << 14
-"""Its bytes are copied on both sides, and those of the others are not."""
+"""The maximum size in bytes of a message's first record, which is the only one that gets copied."""
 REUSED = range(1 << 17, 1 << 26)
-"""The memory of a message of so many bytes serves later ones."""
+"""The message sizes, in bytes, for which the receive buffer is reused for later messages."""
 CLOSE_TIMEOUT = 1.0
 _HEAD = struct.Struct("<BQIIIHQdd")
 _PING = Message(Tag(Kind.PING, 0), 0)
 
 
 class TcpNetwork:
-    """The `Network` of a real process; `traffic` counts its bytes, and caps them."""
+    """The `Network` of a real process; `traffic` counts its bytes, and limits their rate."""
 
     def __init__(self, dialer: Dialer, traffic: Traffic) -> None:
         self._dialer = dialer
@@ -66,7 +67,7 @@ class TcpNetwork:
 
 
 class TcpConnection:
-    """A `Connection`; its `thread` dials, receives, and ends last."""
+    """A `Connection` over TCP. Its `thread` connects, receives, and outlives the sending thread."""
 
     def __init__(self, call: Call, dialer: Dialer, traffic: Traffic) -> None:
         self.state: ConnectionState = "connecting"
@@ -139,7 +140,7 @@ class TcpConnection:
                     ready_at = woken_at
                 self._write(stream, message, max(departed, ready_at))
                 idle_since = REAL.monotonic()
-        # The receiver reads on: to close with unread bytes would discard those under way.
+        # Keep receiving: closing a socket with unread bytes would discard the bytes in flight.
         with suppress(OSError):
             stream.socket.shutdown(socket.SHUT_WR)
 
@@ -154,7 +155,7 @@ class TcpConnection:
         head = _HEAD.pack(
             *message.tag, message.author, len(data), departed, self._clocks.least_delay
         )
-        # Under a cap, all connections wait their turn, and none may fall silent meanwhile.
+        # Under a rate limit connections take turns, so keep records small or one would fall silent.
         size = min(MAX_RECORD, self._traffic.up.bytes_in(PING_INTERVAL / 8))
         first = min(size, FIRST_RECORD) - len(head)
         self._traffic.send(stream.send(head + data[:first]))
@@ -176,7 +177,7 @@ class TcpConnection:
             return bytes(start)
         if not len(start) < length <= MAX_MESSAGE:
             raise ConnectionError(f"a message claims to have {length:,} bytes")
-        # Its pages cost nothing until they are written.
+        # The buffer's pages cost nothing until they are written.
         data = (host.large(length) if length in REUSED else np.empty(length, np.uint8)).data
         filled = len(start)
         data[:filled] = start
