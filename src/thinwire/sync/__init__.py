@@ -5,11 +5,11 @@ and then read manager.py. Each part imports only those above it:
 
     gradients/    the codec, and the DDP hook
     reducer/      from each machine's gradient to the mean
-    costs/        how fast the links are, and how many bits they afford
+    costs/        how fast the links are, and how many bits per element they can carry
     group/        the members' exchanges, and how they agree on a new view after a fault
     state/        weights and optimizer state: stores, compares and repairs them
-    membership/   how machines find each other, who gives whom its state, and who stays
-    manager.py    composes these for one machine
+    membership/   how machines find each other, hand over the training state, and stay or leave
+    manager.py    combines the parts above for one machine
     shared_map.py shares out work that needs no gradient
     stepper/      times a loop's steps, builds its frames, compares its weights, and logs
     common/       the options and the memory placement that both callers share

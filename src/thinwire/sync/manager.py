@@ -1,13 +1,13 @@
-"""One machine's synchronous steps.
+"""Runs one machine's synchronous steps.
 
 `Stepper` and the simulator take each step like this:
 
     catch_up = manager.meet()                  if `is_needed`; a newcomer gets a state to load
     manager.backward_begins(mean, own)         optional: buckets leave during the backward pass
     manager.backward_ends()
-    frames = manager.all_reduce(mean, ...)     if it has a group: the gradients become the mean
+    frames = manager.all_reduce(mean, ...)     in a group: the gradients become the mean
     optimizer.step()
-    manager.repair(occasion, weights)          if `repairs` says that one is due
+    manager.repair(occasion, weights)          if `repairs` says that a repair is due
 
 No fault of another machine or of the listener raises an error here. This machine then continues
 with the members that are left, or alone, and meets the others again before a later step.
@@ -47,19 +47,19 @@ R = TypeVar("R")
 OFFLINE_AFTER = 120.0
 """Seconds without the listener after which a machine continues alone."""
 MEETING_INTERVAL = 0.5
-"""A machine with shorter steps looks for newcomers and requests only after so many seconds."""
+"""The seconds between two checks for newcomers and requests, if steps are shorter than that."""
 
 
 class Manager:
-    """Serves all optimizers of one training process.
+    """Manages the group and the gradient exchanges for all optimizers of one training process.
 
     Args:
-        setup: its surroundings.
-        plans: those that it has followed so far.
+        setup: the machine's identity, connections, training state and options.
+        plans: the work plans that the machine has followed so far.
 
     Attributes:
-        member: its group, the shares, and whether the run has turned to local steps.
-        repairs: knows when weights are to be compared, and to be repaired.
+        member: the machine's group, the shares, and whether the run has switched to local steps.
+        repairs: decides when the members' weights are compared and repaired.
     """
 
     def __init__(self, setup: Setup, plans: Sequence[Plan]) -> None:
@@ -87,12 +87,12 @@ class Manager:
 
     @property
     def group(self) -> StepGroup | None:
-        """None while it is alone."""
+        """This machine's group, or None while the machine trains alone."""
         return self.member.group
 
     @property
     def is_newcomer(self) -> bool:
-        """Whether it has been admitted, and has yet to come to its first exchange."""
+        """Whether this machine has been admitted, but has not completed its first exchange."""
         return self.group is not None and self.member.machine in self.group.newcomers
 
     @property
@@ -102,17 +102,17 @@ class Manager:
 
     @property
     def bits(self) -> float:
-        """The number of bits in the next exchange. A group's first ones may take more."""
+        """The bits per element in the next exchange. A group's first exchanges may use more."""
         group = self.member.group
         return width_of_step(self.chosen_bits, group.index if group else 0)
 
     @property
     def why_local(self) -> str:
-        """Why the run takes local steps from now on; "" if it does not."""
+        """The reason why the run has switched to local steps, or "" if it has not."""
         return self.member.fallback.why if self.member.fallback else ""
 
     def exchange_status(self) -> Sequence[float]:
-        """Returns what `Status.exchange` takes."""
+        """Returns the value for `Status.exchange`, which is empty without a group or routes."""
         group = self.group
         if group is None or group.routes is None:
             return ()
@@ -138,10 +138,10 @@ class Manager:
         return is_wanted(channel.view()) and not channel.is_stopping()
 
     def meet(self) -> CatchUp | None:
-        """Finds this machine's group for the step under way, and admits newcomers to it.
+        """Finds this machine's group for the current step, and admits newcomers to the group.
 
         Raises:
-            ConfigError: this machine is new, and the run cannot take it.
+            ConfigError: this machine is new, and the run cannot admit it.
         """
         member = self.member
         if self._has_only_standby():
@@ -163,7 +163,7 @@ class Manager:
         period: int = 0,
         timeout: float = math.inf,
     ) -> Mapping[int, Bytes]:
-        """Returns the data of this member, and of these others if they make the same call.
+        """Returns the data of this member, and of all `authors` that make the same call.
 
         Calls are matched by their order since the last exchange, or since `period` has last grown.
         """
@@ -175,7 +175,7 @@ class Manager:
         return self._run(group.swap_note(data, authors, period, timeout)) or {}
 
     def backward_begins(self, mean: GradientMean, own: Contribution) -> None:
-        """Lets a backward pass send its buckets, since it should complete a step's gradient."""
+        """Lets a backward pass that should complete a step's gradient send its buckets early."""
         group = self.member.group
         if group is None or self.is_newcomer or len(mean.buckets) < 2 or not own.factor:
             return
@@ -183,7 +183,7 @@ class Manager:
             self._overlap.pass_begins(reduction, own)
 
     def backward_ends(self) -> None:
-        """Sends those buckets while a GPU computes the pass. Call it before any wait for that."""
+        """Sends buckets while the GPU finishes the backward pass. Call it before any GPU sync."""
         self._overlap.drain_device()
 
     def all_reduce(
@@ -194,17 +194,18 @@ class Manager:
         measurements: Measurements,
         is_sum: bool = False,
     ) -> Exchanged | None:
-        """Gives some tensors the mean of all members' gradients, or NaN after an overflow.
+        """Replaces the gradients by the mean over all members, or by NaN after an overflow.
 
         Args:
-            mean: has the tensors.
-            frame: this machine's, with the divisor of its loss.
-            loss_scale: the factor in its gradients, which the mean gets, too.
-            measurements: are taken if this exchange is a review.
+            mean: holds the parameters whose gradients are reduced.
+            frame: this machine's frame, which includes the divisor of its loss.
+            loss_scale: the factor by which the gradients are scaled. The mean is scaled by it, too.
+            measurements: provides this machine's measurements if the exchange is a review.
             is_sum: whether the gradients have not been divided by the divisor.
 
         Returns:
-            None if the others are gone; the gradients are then unchanged.
+            The completed exchange, or None if all other members are gone. In that case the
+            gradients are unchanged.
 
         Raises:
             ConfigError: this machine keeps needing a new state.
@@ -225,14 +226,14 @@ class Manager:
         return exchanged
 
     def request_review(self) -> None:
-        """Has the members exchange their measurements soon, as before the last step."""
+        """Makes the members exchange their measurements soon, for example before the last step."""
         self._reviewer.request()
 
     def await_turn(self) -> bool:
         """Waits for another machine on this computer, if they take turns in the next step.
 
         Returns:
-            Whether this machine is the only one there that computes in that step.
+            Whether this machine is the only one on the computer that computes in that step.
         """
         solo = self._reviewer.solo_step
         if solo is None:
@@ -245,14 +246,14 @@ class Manager:
         return solo.is_exclusive
 
     def repair(self, occasion: Occasion, weights: Weights) -> Weights:
-        """Returns the leader's tensors, if they are to replace these; see state/repair.py."""
+        """Returns the leader's tensors if they should replace `weights`; see state/repair.py."""
         if self.group is None or self.is_newcomer:
             return {}
         per_byte = self.member.costs.link.per_byte
         return self._run(self.repairs.repair(self.group, occasion, weights, per_byte)) or {}
 
     def store_trained_model(self, always: bool = False) -> None:
-        """Stores the weights after a training: for machines that are behind, and for an export."""
+        """Stores the weights after training, for machines that are behind and for an export."""
         member = self.member
         view = self._setup.channel.view()
         if member.leads and view.is_connected and (always or member.has_met or is_wanted(view)):
@@ -334,7 +335,7 @@ class Manager:
                 exchanged = yield from group.exchange(mean, bits, frame_of_attempt, own)
                 break
             except Mismatch as error:
-                # Where local steps are no way out, the members that agree with the leader train on.
+                # If local steps are impossible, the members that agree with the leader train on.
                 if self._setup.local_steps != "impossible" or group.leader in error.machines:
                     raise
                 log_warning("refused", "training continues without a machine, since %s", error)
@@ -354,7 +355,7 @@ class Manager:
         time = self._clock()
         if is_typical:
             self._reviewer.exchange_ends(time)
-        # It is decided now, so that a machine's ranks learn it with the result of the exchange.
+        # Decide on the next meeting now, so that all ranks learn of it with the exchange's result.
         next_step_at = time + (time - self._exchanged_at)
         self._is_meeting_due = next_step_at >= self._met_at + MEETING_INTERVAL
         self._exchanged_at = time
@@ -362,7 +363,7 @@ class Manager:
     def _completed(
         self, report: Report, group: StepGroup, mean: GradientMean, frame: StepFrame
     ) -> Report:
-        """Adds to a training's report what only the manager knows."""
+        """Completes the training loop's report with the fields that only the manager knows."""
         replica = self._setup.replica
         exchanges = replica.outlook().exchanges
         costs = replica.costs(2)
@@ -401,7 +402,7 @@ class Manager:
         )  # fmt: skip
 
     def _run(self, coroutine: StoreCoroutine[R]) -> R | None:
-        """Returns a coroutine's result; None if this machine has lost its group meanwhile."""
+        """Runs a coroutine, and returns its result; None if this machine has lost its group."""
         member = self.member
         drive = self._setup.driver.drive
         try:

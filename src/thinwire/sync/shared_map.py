@@ -1,7 +1,7 @@
 """Shares out items that need no gradient, such as the batches of an evaluation.
 
-Each member computes some items, and sends their results to all. A caller computes itself whatever
-it has not got, so the members need not agree on anything, and any of them may fail.
+Each member computes some items, and sends the results to all others. A caller computes any missing
+results itself, so the members need not agree on anything, and any of them may fail.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from thinwire.sync.manager import Manager
 
 
 class Task(NamedTuple):
-    """What the members compute: its name, and how many items it has."""
+    """A job that the members share, identified by its name and its number of items."""
 
     name: str
     items: int
@@ -34,7 +34,7 @@ class OtherTask(Exception):
 
 
 def own_items(manager: Manager, items: int, turn: int = 0) -> list[int]:
-    """Returns the indices that this member computes; what is left over rotates with `turn`."""
+    """Returns the indices of this member's items. Leftover items rotate with `turn`."""
     member = manager.member
     present = manager.group.members if manager.group else [member.machine]
     shares = [share * (m in present) for m, share in enumerate(member.assignment.newest.shares)]
@@ -48,10 +48,12 @@ def swap_results(
     period: int = 0,
     timeout: float = math.inf,
 ) -> dict[int, Any]:
-    """Sends plain data by the index of its item, and returns that of the other members.
+    """Sends this member's results, and returns the other members' results.
+
+    Results are plain data, keyed by the index of their item.
 
     Raises:
-        OtherTask: some member has made another call.
+        OtherTask: another member has made a different call.
     """
     if manager.group is None:
         return {}

@@ -1,4 +1,4 @@
-"""Cuts a collated batch: tensors, arrays and lists of samples, in tuples, lists and mappings."""
+"""Splits a collated batch: tensors, arrays and lists of samples, in tuples, lists and mappings."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ def select(batch: Any, rows: Sequence[int]) -> Any:
 
 
 def checksum_of_data(data: Any) -> int:
-    """Returns a number above 0 that differs if machines have other batches."""
+    """Returns a positive checksum that differs if machines have different batches."""
     fields = list(_fields(data))
     tensors = [each for each in fields if isinstance(each, Tensor)]
     # Two kinds of processors may round a transformed image differently, but not its label.

@@ -18,15 +18,15 @@ from thinwire.local_steps.worker.devices import GpuBudget, bytes_on_cards
 from thinwire.sync.reducer.mean import GradientMean
 
 BUFFER_BYTES = 12
-"""What a `GradientMean` keeps for each parameter."""
+"""The bytes that a `GradientMean` keeps per parameter."""
 SCRATCH_BYTES = 8
-"""The bodies and the temporaries of a bucket, which one large tensor may fill."""
+"""The bytes per parameter for a bucket's bodies and temporaries; one large tensor may fill it."""
 FIRST_STEP_COPIES = 3
-"""A first step of Adam adds so many copies of the weights: two of state, and one temporary."""
+"""Adam's first step allocates this many copies of the weights: two of state, and one temporary."""
 
 
 def compile_kernels(params: Sequence[Tensor], asked: object) -> None:
-    """Compiles a GPU's kernels while no other machine waits for this one."""
+    """Compiles the GPU kernels early, while no other machine is waiting for this machine."""
     if asked != "cpu":
         kernels.usable(common_device(params[:1]))
 
@@ -52,12 +52,13 @@ class MeanPlacement:
         self._largest_fraction = max(self._largest_fraction, fraction)
 
     def new_mean(self, params: Sequence[Tensor], number: int, has_stepped: bool) -> GradientMean:
-        """Returns the mean of an optimizer's gradients.
+        """Creates the `GradientMean` for an optimizer's gradients.
 
         Args:
-            params: the tensors that it trains.
-            number: its own.
-            has_stepped: whether it has taken two steps in this process, so that its peak is known.
+            params: the tensors that the optimizer trains.
+            number: the number of the mean.
+            has_stepped: whether the optimizer has taken two steps in this process, so that the
+                peak memory use is known.
         """
         asked = self._asked
         new = partial(GradientMean, params, number, modules=self._modules_of(number))
@@ -68,7 +69,7 @@ class MeanPlacement:
         has_fitted = needed <= self._granted.pop(number, 0)
         free = self._free(params, has_stepped)
         if asked == "model" or has_fitted or needed <= free:
-            empty_cache()  # Else they would split the free blocks that activations need again.
+            empty_cache()  # Else the buffers would split free blocks that activations need again.
             with suppress(torch.cuda.OutOfMemoryError):  # Another program may have been quicker.
                 mean = new()
                 self._granted[number] = needed
@@ -86,7 +87,7 @@ class MeanPlacement:
         budget = GpuBudget(params[:1])
         budget.step_ends()
         memory = memory_of(params[0].device)
-        # Its share grows when another machine leaves.
+        # This machine's share grows when another machine leaves.
         unseen = int((memory.peak - memory.used) * (1 / (self._largest_fraction or 1) - 1))
         if not has_stepped:
             unseen += FIRST_STEP_COPIES * bytes_on_cards(list(params))

@@ -1,10 +1,10 @@
 """The objects that `connect` was given, as the entries of a state.
 
-model/0/NAME     a tensor of the first module that trains; a frozen one only for an export
-export/0         what `thinwire export` needs beside those
-object/2         the `state_dict` of the third object, without what the next line has
-object/2/KEY     an entry of any other module, or an optimizer's state of one tensor
-signature        what the objects are
+    model/0/NAME     a tensor of the first module that trains; a frozen one only for an export
+    export/0         the metadata that `thinwire export` needs in addition to those tensors
+    object/2         the `state_dict` of the third object, except for the entries of the next line
+    object/2/KEY     an entry of any other module, or an optimizer's state of one tensor
+    signature        the kinds of the objects, and the shapes of their parameters
     trains           the `requires_grad` of each parameter
 """
 
@@ -28,19 +28,19 @@ from thinwire.local_steps.worker.model_files import files_beside
 from thinwire.local_steps.worker.statistics import layers_of
 
 OF_MACHINE = ("fused", "foreach", "capturable")
-"""These say how a machine computes a step, and so are not taken from another one."""
+"""Optimizer options that choose an implementation, and so are not copied from another machine."""
 _FROZEN = "frozen "
 
 
 class Objects:
-    """Checks, reads and loads them.
+    """Validates the objects that `connect` was given, and reads and loads their state.
 
     Attributes:
-        optimizers: at least one.
-        device: of the first tensor that trains.
+        optimizers: the objects that are optimizers; there is at least one.
+        device: the device of the first trained tensor.
 
     Raises:
-        ConfigError: one of them cannot be sent, or they cannot take synchronous steps.
+        ConfigError: an object cannot be sent, or the objects cannot take synchronous steps.
     """
 
     def __init__(self, objects: Sequence[Any]) -> None:
@@ -48,7 +48,7 @@ class Objects:
         self._modules = {n: each for n, each in enumerate(objects) if isinstance(each, nn.Module)}
         self.optimizers = [each for each in objects if isinstance(each, Optimizer)]
         self._scalers = [each for each in objects if isinstance(each, torch.amp.GradScaler)]
-        # By id; a loop may freeze them later.
+        # The ids of the parameters that have changed or may change; a loop may freeze them later.
         self._changing: set[int] = set()
         self._check()
         self.device = self.trained()[0].device
@@ -56,7 +56,7 @@ class Objects:
         trains = {n: any(id(p) in held for p in m.parameters()) for n, m in self._modules.items()}
         self._main = next(number for number in trains if trains[number])
         self._layers = [e for n, m in self._modules.items() if trains[n] for e in layers_of(m)]
-        # Such as an EMA.
+        # A module that no optimizer trains, such as an EMA, may change as well.
         others = (module for number, module in self._modules.items() if not trains[number])
         self._changing |= {id(p) for module in others for p in module.parameters()}
 
@@ -76,12 +76,12 @@ class Objects:
         return [t for layer in self._layers for t in layer.tensors() if t.is_floating_point()]
 
     def buffers(self) -> list[Tensor]:
-        """Returns all that belong to a module's state."""
+        """Returns all persistent buffers of the modules."""
         named = (pair for module in self._modules.values() for pair in persistent_buffers(module))
         return [each for _, each in named if isinstance(each, Tensor)]
 
     def weights(self) -> dict[str, Tensor]:
-        """Returns the parameters that have changed, or may, by their place among all."""
+        """Returns the parameters that have changed or may change, keyed by their overall index."""
         every = self._parameters()
         return {str(place): p for place, p in enumerate(every) if id(p) in self._changing}
 
@@ -91,7 +91,7 @@ class Objects:
         return self._scalers[0] if self._scalers else None
 
     def loss_scale(self) -> float:
-        """Returns the factor in the gradients."""
+        """Returns the factor by which the gradients are scaled."""
         return float(self._scalers[0].get_scale()) if self._scalers else 1.0
 
     def outline(self) -> dict[str, str]:
@@ -114,7 +114,10 @@ class Objects:
         return found
 
     def mismatch(self, signature: Mapping[str, str], here: str, there: str) -> str:
-        """Returns how other objects differ from these, with words for both sides; or ""."""
+        """Describes how `signature` differs from these objects' signature; "" if it does not.
+
+        `here` and `there` are the phrases that name the two sides in the description.
+        """
         own = self.signature()
         for name in {**own, **signature}:
             ours = own.get(name, "missing")
@@ -130,7 +133,7 @@ class Objects:
         return ""
 
     def entries(self, with_frozen: bool = False) -> dict[str, Any]:
-        """Returns their state; tensors are not copied."""
+        """Returns the objects' state as named entries. Tensors are not copied."""
         entries: dict[str, Any] = {"signature": self.outline()}
         entries["trains"] = [p.requires_grad for p in self._parameters()]
         for number, each in enumerate(self._objects):
@@ -145,7 +148,7 @@ class Objects:
         return entries
 
     def load(self, entries: Mapping[str, Any], with_optimizers: bool = True) -> None:
-        """Loads what `entries` has returned; raises a ConfigError if that is of other objects."""
+        """Loads the result of `entries`; raises a ConfigError if it is from different objects."""
         if why := self.mismatch(entries.get("signature", {}), "here", "in the run's stored state"):
             raise ConfigError(f"{why}. For a new run, name another folder")
         for p, trains in zip(self._parameters(), entries["trains"], strict=False):
@@ -188,7 +191,7 @@ class Objects:
 
     def _entries_of_module(self, number: int, with_frozen: bool) -> dict[str, Any]:
         module = self._modules[number]
-        # An export of adapters needs no base.
+        # An export of adapters does not need the base model.
         with_frozen &= number == self._main and not hasattr(module, "peft_config")
         entries: dict[str, Any] = {}
         first_names: dict[int, str] = {}
@@ -219,7 +222,7 @@ class Objects:
             state[name] = entries[key]
             is_frozen = isinstance(own, nn.Parameter) and id(own) not in self._changing
             if is_frozen and not own.equal(entries[key].to(own)):
-                self._changing.add(id(own))  # It has trained before this machine came.
+                self._changing.add(id(own))  # The run trained it before this machine joined.
         module.load_state_dict(state, strict=False)
 
     def _check(self) -> None:

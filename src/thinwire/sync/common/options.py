@@ -1,4 +1,4 @@
-"""What a launcher tells the training process of its machine."""
+"""The options that a launcher passes to the training process of its machine."""
 
 from __future__ import annotations
 
@@ -22,13 +22,13 @@ class MachineOptions:
     """The options of a machine that reaches its run through a listener.
 
     Args:
-        identity: which machine it is.
-        listener: that one's address.
+        identity: this machine's number and incarnation.
+        listener: the listener's address.
         key: the run's key file.
-        channel: the folder that it shares with its launcher.
-        seed: the run's.
+        channel: the folder that the training process shares with its launcher.
+        seed: the run's random seed.
         speed, max_bandwidth, log, peer_port: the options of `thinwire run` with these names.
-        settings: those of `--set`.
+        settings: the values given with `--set`.
         keeps_machines: whether the command has `--sync`, so that no machine is dropped for speed.
         min_bits: the value of `--min-bits`; 0 without one.
     """
@@ -48,7 +48,7 @@ class MachineOptions:
 
     @staticmethod
     def of(options: Mapping[str, Any]) -> MachineOptions:
-        """Reads what `command_options` returns."""
+        """Builds the options from the result of `command_options`."""
         join = options["join"]
         return MachineOptions(
             identity=MachineId.of(join),
@@ -66,11 +66,11 @@ class MachineOptions:
         )
 
     def step_log(self, parameters: int) -> StepLog | None:
-        """Returns what writes the file of `--log`, for a model with so many trained parameters."""
+        """Returns the writer of the `--log` file, if any. `parameters` counts trained elements."""
         return StepLog(Path(self.log), parameters) if self.log else None
 
     def network(self, traffic: Traffic) -> TcpNetwork:
-        """Returns what connects this process to those of other machines."""
+        """Returns the network that connects this process to the other machines' processes."""
         key = read_key_file(self.key)
         dialer = Dialer(self.listener, key, self.identity.listens, self.peer_port)
         return TcpNetwork(dialer, traffic)

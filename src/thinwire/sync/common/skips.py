@@ -19,13 +19,13 @@ from thinwire.trainers.rollouts import tensors_in
 
 @contextmanager
 def without_effect(optimizer: Optimizer) -> Iterator[None]:
-    """Surrounds a step that must change neither weights nor state. It leaves gradients of 0."""
+    """Keeps a step in this context from changing weights or state. It leaves gradients of 0."""
     grads = {p: p.grad for p in params_of(optimizer) if p.grad is not None}
     for grad in grads.values():
         grad.detach().zero_()
     with ExitStack() as stack:
         if type(optimizer).__module__.startswith("torch.optim."):
-            # These leave out a tensor without a gradient. Others may fail, or count the step.
+            # These optimizers skip a tensor without a gradient. Others may fail, or count the step.
             for p, grad in grads.items():
                 p.grad = None
                 stack.callback(setattr, p, "grad", grad)

@@ -66,7 +66,7 @@ class StepLog:
             )
 
     def close(self) -> None:
-        """Ends the log with how the script has ended."""
+        """Closes the log, and records how the script has ended."""
         if self._log is not None and not self._is_closed:
             with suppress(OSError):  # A report then calls the run unfinished.
                 if self._latest != self._at_point:
@@ -75,7 +75,7 @@ class StepLog:
         self._is_closed = True
 
     def make_way(self) -> None:
-        """Leaves the file's name to the log of the rounds that follow."""
+        """Closes and renames the file, so that the log of the following rounds can use its name."""
         log = None if self._is_closed else self._log
         self.close()
         if log is not None and log.file.is_file() and not log.file.is_symlink():

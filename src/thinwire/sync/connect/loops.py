@@ -1,7 +1,7 @@
 """The loops over steps and over a loader. A machine that gets a state continues at its position.
 
-A program may have several loops. Those that the run has left behind yield nothing on a newcomer,
-and its state is loaded again when it comes to the loop in which the others are.
+A program may have several loops. On a newcomer, the loops that the run has completed yield nothing,
+and the state is loaded again when the newcomer reaches the loop that the other machines are in.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ _END = object()
 
 
 class Loops:
-    """Those of one program; `session` is None if it trains without a listener.
+    """The training loops of one program. `session` is None if it trains without a listener.
 
     Attributes:
         was_stopped: whether a request to stop has ended a loop.
-        epochs_left: after the present one of `epochs`.
+        epochs_left: the number of epochs that follow the current one in `epochs`.
     """
 
     def __init__(self, replica: LoopReplica, session: Session | None) -> None:
@@ -40,7 +40,7 @@ class Loops:
         self._session = session
         self._loops = 0
         self._calls_of_epochs = 0
-        # They count only once the program goes on, since an interrupt ends a loop, too.
+        # These epochs count only once the program continues, since an interrupt also ends a loop.
         self._ended_epochs: dict[int, tuple[int, int]] = {}
         self._skipped = 0
         self.epochs_left = 0
@@ -76,7 +76,7 @@ class Loops:
             if not (is_at_end or self._meet()):
                 return
             at = self._replica.at
-            if at is not opened_at:  # It has got a state.
+            if at is not opened_at:  # A state has been loaded.
                 batches = self._open(loader, at)
                 opened_at = at
             if (batch := next(batches, _END)) is _END:
@@ -114,7 +114,7 @@ class Loops:
             self._session.step_ends(self._left)
 
     def program_ends(self) -> None:
-        """Lets a machine that loads the final state take no step, even after an early stop."""
+        """Marks all loops as complete, even after an early stop, so a resume takes no step."""
         self._replica.epochs |= self._ended_epochs
         at = self._replica.at
         self._replica.at = LoopPosition(at.steps, max(at.loop, self._loops + 1))
@@ -135,7 +135,7 @@ class Loops:
             self._state = None
 
     def _meet(self) -> bool:
-        """Returns False if the loop must end."""
+        """Meets the other machines, and loads any new state. Returns False if the loop must end."""
         session = self._session
         if session is None:
             return True

@@ -1,11 +1,11 @@
 """A user's loop as the `Replica` of thinwire/sync/.
 
-Beside the entries of objects.py, a state has:
+In addition to the entries of common/objects.py, a state has:
 
     position    a `LoopPosition`
     epochs      see `LoopReplica`
     rng         the shared state of the global generators
-    sizes/0     those of a codec: 0 for all optimizers together, and else 1 + an optimizer's place
+    sizes/0     a codec's sizes: 0 for all optimizers together, or else 1 + an optimizer's index
 """
 
 from __future__ import annotations
@@ -32,18 +32,18 @@ from thinwire.sync.state.replica import Content
 from thinwire.sync.state.states import Steps
 
 UNTIMED_STEP = 3600.0
-"""Seconds that a step is assumed to take before any is timed, so that no guess costs bits."""
+"""The seconds assumed for a step before any is timed; long, so that no guess lowers the bits."""
 
 
 @dataclass
 class LoopPosition:
-    """Where a program is.
+    """A program's position in its training loops.
 
     Args:
-        steps: that it has taken in all.
-        loop: counts its calls of `steps` and `batches`.
-        index: of the next step in that loop.
-        epoch_rng: with which the loader has begun that loop; empty before.
+        steps: the total number of steps taken.
+        loop: the number of calls of `steps` and `batches` so far.
+        index: the index of the next step in the current loop.
+        epoch_rng: the RNG state with which the loader began the current loop; empty until then.
     """
 
     steps: int = 0
@@ -58,14 +58,14 @@ class LoopPosition:
 
 
 class LoopReplica:
-    """Has the user's objects, and what synchronous steps keep for them.
+    """Holds the user's objects, and the state that synchronous steps keep for them.
 
     Attributes:
-        at: the position of their state.
-        epochs: for each call of `Run.epochs`, its latest epoch and the loops before that.
-        times: of the latest steps.
-        means: of the gradients, with the numbers in "sizes/".
-        placement: chooses the device of their buffers.
+        at: the loop position that the objects' state belongs to.
+        epochs: for each call of `Run.epochs`, the latest epoch and the number of loops before it.
+        times: the durations of the latest steps.
+        means: the gradient means, numbered as in the "sizes/" entries.
+        placement: chooses the device for the means' buffers.
     """
 
     can_skip = True
@@ -127,7 +127,7 @@ class LoopReplica:
         return are_finite(self.objects.weights().values())
 
     def load(self, entries: Mapping[str, Any], loop: int) -> None:
-        """Continues from the state of another machine, or a stored one, in the program's loop."""
+        """Loads another machine's state, or a stored one. `loop` is the program's current loop."""
         # On its way to a later loop, the program may add parameter groups.
         self.objects.load(
             entries, with_optimizers=entries.get("position", {}).get("loop", 0) <= loop
@@ -140,7 +140,7 @@ class LoopReplica:
 
 
 class _Checksum:
-    """A file that only hashes. A CRC would not do, since each tensor is followed by its own."""
+    """A file that only hashes its data. A CRC would not do: each tensor is followed by its CRC."""
 
     def __init__(self) -> None:
         self.hasher = hashlib.sha256()

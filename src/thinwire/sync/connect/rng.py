@@ -1,7 +1,7 @@
 """The global generators of torch, NumPy and Python.
 
-All machines must draw the same batches, but other dropout masks, and unequally many. So a machine
-computes its share with a seed of its own, and the shared state returns afterwards.
+All machines must draw the same batches, but different dropout masks, and different numbers of them.
+So a machine computes its share with its own seed, and restores the shared RNG state afterwards.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ RngState = dict[str, Any]
 
 
 def rng_state(device: torch.device) -> RngState:
-    """Returns that of the host, and of this device."""
+    """Returns the RNG state of the host and of the given device."""
     state = {
         "cpu": torch.get_rng_state(),
         "numpy": np.random.get_state(),
@@ -32,7 +32,7 @@ def rng_state(device: torch.device) -> RngState:
 
 
 def set_rng_state(state: RngState, device: torch.device) -> None:
-    """Continues from what `rng_state` has returned, perhaps for another device."""
+    """Restores a state that `rng_state` has returned, possibly for another device."""
     torch.set_rng_state(state["cpu"])
     np.random.set_state(state["numpy"])
     random.setstate(state["python"])
@@ -42,11 +42,11 @@ def set_rng_state(state: RngState, device: torch.device) -> None:
 
 @contextmanager
 def own_rng(device: torch.device, *name: int) -> Iterator[None]:
-    """Seeds all generators during a block, by their state and by these numbers."""
+    """Reseeds all generators during a block, from the shared state and the numbers in `name`."""
     shared = rng_state(device)
     seed = crc32(repr(name).encode(), crc32(shared["cpu"].numpy()))
     torch.default_generator.manual_seed(seed)
-    np.random.seed(seed + 1 & 0xFFFFFFFF)  # With torch's seed it would draw the same.
+    np.random.seed(seed + 1 & 0xFFFFFFFF)  # With torch's seed it would draw the same numbers.
     random.seed(seed)
     if device.type != "cpu":
         own = torch.Generator(device).manual_seed(seed).get_state()

@@ -1,4 +1,4 @@
-"""`connect` and `Run`. A call in the wrong order is an error on one machine, too."""
+"""`connect` and `Run`. Calls in the wrong order raise an error, even on a single machine."""
 
 from __future__ import annotations
 
@@ -66,11 +66,11 @@ def connect(
             is a `torch.Generator`. A machine that joins later gets their state.
         listen: the PORT or "HOST:PORT" at which other machines join this one.
         invitation: the listener's `Run.invitation`.
-        machines: the first step waits until so many are connected. More can join at any time.
+        machines: the number of machines that the first step waits for. More can join at any time.
         folder: where a listener stores the run; by default `thinwire-run-PORT`.
         peer_port: False keeps a machine that joins from opening a port for other machines.
         min_bits: the fewest bits per gradient element that the run may choose: 16, 8, 4, 2, 1,
-            0.5 or 0.25. By default it is 0.5. If the machines name several, the highest holds.
+            0.5 or 0.25. By default it is 0.5. If the machines' values differ, the highest applies.
 
     Raises:
         ConfigError: an argument is wrong, the port is in use, or the listener cannot be reached.
@@ -139,14 +139,14 @@ def connect(
 
 @dataclass
 class _Step:
-    """The step under way.
+    """The state of the current step.
 
     Args:
-        share: None until its data is split.
+        share: this machine's share of the step; None until the step's data is split.
         is_splitting: whether the loop over `split` has yet to end.
-        is_left: whether a `break` or an error has left its loop.
-        reduced: the optimizers whose gradients are the whole step's.
-        uncleared: those that still had a reduced gradient when `split` was called.
+        is_left: whether a `break` or an error has left the loop over the steps.
+        reduced: the optimizers whose gradients have been reduced in this step.
+        uncleared: the optimizers that still had a reduced gradient when `split` was called.
     """
 
     share: Share | None = None
@@ -203,7 +203,7 @@ class Run:
 
     @property
     def invitation(self) -> str | None:
-        """What other machines give to `connect`. It holds the run's key, so keep it secret.
+        """The string that other machines pass to `connect`. Keep it secret: it holds the run's key.
 
         It is None without a listener, and under `thinwire run`, which prints it.
         """
@@ -243,10 +243,10 @@ class Run:
     def split(self, micro_batches: Iterable[T]) -> Iterator[T]:
         """Yields this machine's share of a step's micro-batches, which is at least one.
 
-        If another machine fails before it has finished its share, the loop continues with that.
+        If another machine fails before it has finished its share, the loop also yields that work.
 
         Args:
-            micro_batches: those of the whole step, the same on all machines. They can be any
+            micro_batches: all micro-batches of the step, the same on all machines. They can be any
                 objects, such as indices from which the loop loads its data.
         """
         step = self._step_of("run.split()")
@@ -287,18 +287,18 @@ class Run:
         weight: float | Tensor | None = None,
         optimizer: Optimizer | None = None,
     ) -> dict[str, float]:
-        """Replaces the gradients by those of the whole step. Call it before you clip or unscale.
+        """Replaces the gradients by the whole step's gradients. Call it before you clip or unscale.
 
         After `split`, the machines' gradients are added, as accumulation adds them. In `batches`,
         they are averaged by the number of samples, which suits a loss that is a mean. If a gradient
         is not finite on any machine, it becomes NaN on all, and `optimizer.step()` has no effect.
 
         Args:
-            metrics: numbers of this machine's share, which are reduced like the gradients.
+            metrics: values computed on this machine's share, which are reduced like the gradients.
                 `thinwire status` shows the one that is named "loss".
-            weight: what this machine's loss is a mean over, such as its number of tokens. The
+            weight: the count that this machine's loss averages over, such as its tokens. The
                 result is then the weighted mean of all machines.
-            optimizer: reduces only the gradients of this one; by default those of all.
+            optimizer: the optimizer whose gradients are reduced; by default all optimizers.
 
         Returns:
             The metrics of the whole step, the same on all machines.
@@ -340,12 +340,12 @@ class Run:
     def map(self, function: Callable[[T], R], items: Iterable[T]) -> list[R]:
         """Returns `[function(item) for item in items]`, of which each machine computes a share.
 
-        All machines get all results, in order. They compute those of a machine that is gone.
+        All machines get all results, in order. If a machine is gone, the others compute its items.
 
         Args:
             function: returns numbers, strings or tensors, also in lists, tuples and dicts. Tensors
                 are moved to the CPU.
-            items: the same on all machines, such as the batches of an evaluation.
+            items: the inputs, the same on all machines, such as the batches of an evaluation.
         """
         if self._step is not None and self._step.is_left:
             self._leave_loop()
@@ -392,7 +392,7 @@ class Run:
                 self._session.step_begins()
             try:
                 yield item
-            except GeneratorExit:  # It may be an error, so the next call ends the step.
+            except GeneratorExit:  # The cause may be an error, so the next call ends the step.
                 step.is_left = True
                 if self._step is step:
                     self._own_rng.close()
@@ -493,7 +493,7 @@ def _ending(error: BaseException | None) -> Ending:
 
 
 def _experiment(objects: Objects, file_or_cell: str) -> list[str]:
-    """Returns words that change with the training, so that no other's state is resumed."""
+    """Returns strings that identify the training, so that no other training's state is resumed."""
     settings = [sorted(each.defaults.items()) for each in objects.optimizers]
     checksum = crc32(repr((objects.outline(), settings, linecache.getlines(file_or_cell))).encode())
     is_script = hasattr(sys.modules["__main__"], "__file__")  # A kernel's arguments always differ.
@@ -513,7 +513,7 @@ def _number(name: str, value: Any) -> float:
 
 
 def _as_sent(result: Any) -> Any:
-    """Returns a result as other machines would get it."""
+    """Returns a result after serializing it, as other machines would receive it."""
     if not tensor_file.is_plain(result):
         raise ConfigError(
             f"run.map() cannot send this {type(result).__name__}. Return numbers, strings or "

@@ -1,4 +1,4 @@
-"""What the calls of a `Run` do once there is a listener."""
+"""Implements the calls of a `Run` that has a listener."""
 
 from __future__ import annotations
 
@@ -62,13 +62,13 @@ OPTIMIZER = 0
 
 @dataclass
 class Share:
-    """What this machine computes of a step.
+    """The part of a step that this machine computes.
 
     Args:
-        items: the micro-batches or samples of the whole step.
-        own: the indices of its own.
+        items: the number of micro-batches or samples in the whole step.
+        own: the indices of this machine's items.
         adds_up: whether the gradients of the items are summed; else they are averaged.
-        counts: False if it only repeats an item, since a loop cannot step on nothing.
+        counts: False if the machine only repeats an item, since a loop cannot step on no data.
     """
 
     items: int
@@ -82,18 +82,18 @@ class Share:
 
 
 class Session:
-    """One machine's place in a run.
+    """Connects one machine's loop to the stepper, the launcher and the listener's store.
 
     Args:
-        options: its launcher's.
-        replica: its training.
-        machines: for which its first step waits.
-        check_launcher: raises an error if that has ended.
+        options: the options from this machine's launcher.
+        replica: the loop's training state.
+        machines: the number of machines that the first step waits for.
+        check_launcher: raises an error if the launcher has ended.
 
     Attributes:
         manager: meets the other machines.
         tracker: keeps the status for the launcher.
-        is_skipped: whether some gradient of the step under way is not finite.
+        is_skipped: whether some gradient of the current step is not finite.
     """
 
     def __init__(
@@ -194,7 +194,7 @@ class Session:
             self.tracker.status.share = self._plan.fractions[self._machine]
 
     def step_ends(self, left: int | None) -> None:
-        """Runs after it, given the steps that the loop has left."""
+        """Runs after the loop's body. `left` is the number of remaining steps, if known."""
         steps = self._replica.position
         status = self.tracker.status
         status.taken += 1
@@ -211,7 +211,7 @@ class Session:
         self._stepper.repair(Occasion(OPTIMIZER, "end", is_final=is_last))
 
     def store_interrupted(self, repeats_step: bool) -> None:
-        """Lets a listener continue here when its cell runs again, and not from an older state."""
+        """Stores a listener's state, so that a rerun of its notebook cell resumes from here."""
         if self._options.identity.listens and self.tracker.status.taken:
             if repeats_step:
                 set_rng_state(self._rng_of_step, self._objects.device)
@@ -239,7 +239,7 @@ class Session:
         steps = self._replica.position
         trained = self._objects.trained()
         compile_kernels(trained, self._options.settings.get("outer_on"))
-        # A launcher takes a store without any shape for one that has lost the run.
+        # A launcher assumes that a store without any `MachineShape` has lost the run.
         alone = replace(self._options.identity, is_elastic=True)
         shapes = exchange_shapes(alone, MachineShape(1, 0, 1), SpeedInfo(), channel, logs=False)
         self._driver.drive(unless_stopped(shapes))
@@ -264,7 +264,7 @@ class Session:
         running = [peer for peer in self._channel.view().peers.values() if peer.state in RUNNING]
         return 1 + len(running) < self._machines and not any(peer.trains for peer in running)
 
-    # What the stepper asks for.
+    # The stepper's callbacks; see `Caller`.
 
     def workload(self) -> Workload:
         return Workload([1] * len(self._plan.shares), cut=self._dealer.cut, is_elastic=True)
@@ -290,7 +290,7 @@ class Session:
     # In a step.
 
     def own_rng(self) -> AbstractContextManager[None]:
-        """Returns the context in which this machine computes a share."""
+        """Returns a context that gives this machine its own random numbers for its share."""
         if self.manager.group is None:
             return nullcontext()
         self._own_seeds += 1
@@ -323,7 +323,7 @@ class Session:
             self._stepper.timer.mark_micro_batch()
 
     def left_over(self, share: Share) -> list[int] | None:
-        """Returns its part of the micro-batches that nobody has computed; None if all are done."""
+        """Returns this machine's part of the uncomputed micro-batches; None if all are done."""
         if not share.counts or self._plan.takers == [self._machine]:
             return None
         own = json.dumps([share.items, share.own]).encode()
@@ -351,7 +351,7 @@ class Session:
         weight: float | None,
         metrics: dict[str, float],
     ) -> dict[str, float]:
-        """Gives some tensors the whole step's gradient, and returns its metrics; see `Run`."""
+        """Reduces the gradients of `params`, and returns the whole step's metrics; see `Run`."""
         stepper = self._stepper
         replica = self._replica
         # A sum over a fraction of the items, divided by that fraction, estimates the whole sum.
@@ -401,7 +401,7 @@ class Session:
         return metrics
 
     def map(self, name: str, items: int, compute: Callable[[int], Any]) -> list[Any]:
-        """Returns the results for all indices; it computes those that no other machine sends."""
+        """Returns the results for all indices, and computes any that no other machine sends."""
         own = own_items(self.manager, items)
         times = self._replica.times
         began = REAL.monotonic()

@@ -27,7 +27,7 @@ END_TIMEOUT = 10.0
 
 
 class Request(NamedTuple):
-    """The arguments of `connect`; `experiment` has words that change with the training."""
+    """The arguments of `connect`. `experiment` holds strings that identify the training."""
 
     listen: str | None
     invitation: str | None
@@ -43,11 +43,11 @@ class Ending(NamedTuple):
 
 
 class Sidecar:
-    """Returns once the launcher has admitted this machine.
+    """A launcher subprocess. The constructor returns once the launcher has admitted this machine.
 
     Attributes:
         options: what `command_options` would return under `thinwire run`.
-        invitation: the run's.
+        invitation: the invitation with which other machines join the run.
 
     Raises:
         ConfigError: the launcher has refused.
@@ -79,7 +79,7 @@ class Sidecar:
             raise ConfigError(self._error)
 
     def close(self, ending: Ending) -> None:
-        """Ends the launcher. After a complete training, a listener first serves the others."""
+        """Ends the launcher. After a complete training, a listener first serves other machines."""
         try:
             self._write(ending)
             timeout = END_TIMEOUT if ending.error else math.inf

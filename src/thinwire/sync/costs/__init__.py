@@ -1,1 +1,1 @@
-"""What a step costs on the members' links, and what follows from that. Read choice.py first."""
+"""Estimates the cost of a step on the members' links, and decides by it. Read choice.py first."""

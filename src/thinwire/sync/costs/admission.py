@@ -1,4 +1,4 @@
-"""Says what a machine on a slow link is worth to a run, and when it is asked again."""
+"""Estimates what a machine on a slow link is worth to a run, and when it should try again."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from thinwire.sync.costs.choice import (
 from thinwire.sync.reducer.frames import LinkReport, Report, Reports
 
 PROBE_ERROR = 2.0
-"""A link may be so many times as fast as its probe, which TCP's start slows down."""
+"""The factor by which a link may be faster than its probe, which suffers from TCP's slow start."""
 MIN_SLOW_PROBES = 3
-"""So many probes of a newcomer in a row, which span 90 seconds, tell a slow link from a spell."""
+"""This many slow probes in a row, which span 90 seconds, tell a slow link from a brief slowdown."""
 FIRST_STEP_ERROR = 2.0
-"""A machine may be so many times as fast as its first step suggests."""
+"""The factor by which a machine may be faster than its first step suggests."""
 MIN_PROGRESS = 0.25
 """A newcomer gains on the run if one pass through its missed steps closes this share of the gap."""
 WEIGHT_BYTES = 4
 STATE_BYTES = 16
-"""What a newcomer receives for each parameter: with local steps, and with synchronous ones."""
+"""The bytes per parameter that a newcomer receives: with local and with synchronous steps."""
 NO_GAIN = (
     "with local steps the run would end no sooner than without this machine. To take them anyway, "
     "start it with --sync updates"
@@ -36,12 +36,12 @@ NO_GAIN = (
 
 
 class Outlook(NamedTuple):
-    """What a machine knows of its training.
+    """A machine's estimates about its training.
 
     Args:
-        first_step: the seconds of its first backward pass, from the batch on; 0 if unknown.
-        steps_left: None if the script does not show its end.
-        exchanges: in each step.
+        first_step: the seconds from the first batch to the end of its backward pass; 0 if unknown.
+        steps_left: the number of remaining steps; None if the script does not show its end.
+        exchanges: the number of exchanges in each step.
     """
 
     first_step: float = 0.0
@@ -56,7 +56,7 @@ def is_too_slow(probed: StepCosts) -> bool:
 
 
 def relative_speed(first_step: float, leader: Outlook) -> float:
-    """Returns a newcomer's speed over the leader's, up to 1, by their first steps."""
+    """Estimates a newcomer's speed relative to the leader's, at most 1, from their first steps."""
     if not (first_step and leader.first_step):
         return 1.0
     return min(1.0, FIRST_STEP_ERROR * leader.first_step / first_step)
@@ -66,9 +66,9 @@ def local_steps_gain(costs: StepCosts, without: StepCosts, steps_left: int | Non
     """Returns whether local steps with a machine clearly beat synchronous ones without it.
 
     Args:
-        costs: with it.
-        without: without it.
-        steps_left: in which they must make up for the model's transfer; None for no limit.
+        costs: the costs of a step with the machine.
+        without: the costs of a step without the machine.
+        steps_left: the steps in which the model's transfer must be made up for; None for no limit.
 
     Example:
         >>> two = StepCosts(0.5, Wait(0.05, 8 / 10e6), 50_000_000)
@@ -86,10 +86,10 @@ def local_steps_gain(costs: StepCosts, without: StepCosts, steps_left: int | Non
 
 
 def needs_a_pause(gap: int, gap_before: float, optimizers: int) -> bool:
-    """Returns whether a newcomer that is so many steps behind can join only if the run waits.
+    """Returns whether a newcomer that is `gap` steps behind can join only if the run waits.
 
-    Its last `MAX_READ_AHEAD` steps have parts of the usual size. If it is half as fast as the run,
-    those take as long as the run's new steps, so that it would stay behind for ever.
+    The newcomer's last `MAX_READ_AHEAD` steps have parts of the usual size. If it is half as fast
+    as the run, those steps take as long as the run's new steps, so it would stay behind forever.
 
     Example:
         >>> needs_a_pause(34, 36, 1), needs_a_pause(17, 34, 1), needs_a_pause(900, 900, 1)
@@ -99,8 +99,8 @@ def needs_a_pause(gap: int, gap_before: float, optimizers: int) -> bool:
 
 
 def log_slow_link(machine: int, why: str, slow_probes: int = MIN_SLOW_PROBES) -> None:
-    """Says that a machine stands by after so many slow probes."""
-    if slow_probes in (1, MIN_SLOW_PROBES):  # The others bring no news.
+    """Logs that a machine stands by, after `slow_probes` slow probes in a row."""
+    if slow_probes in (1, MIN_SLOW_PROBES):  # The other probes bring no news.
         log_warning(
             "slow-machine",
             "machine %d stands by, and measures its link again later, since %s",

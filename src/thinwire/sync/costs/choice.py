@@ -1,7 +1,7 @@
 """Chooses the bits of a gradient's elements, or local steps, from the link and the step.
 
-Four bits end at the loss of exact gradients. Fewer are taken only where they are clearly faster,
-and more where they cost little, since the weights then stay nearer to one machine's.
+4-bit gradients reach the same final loss as exact ones. Fewer bits are used only if clearly faster,
+and more bits if they cost little time, since the weights then stay closer to a single machine's.
 """
 
 from __future__ import annotations
@@ -29,31 +29,31 @@ FACTORING_ON_GPU = 2e-10
 MAX_FACTORING_THREADS = 4
 LITTLE_SHARE = 0.01
 LITTLE_SECONDS = 0.002
-"""More bits cost little if they add this share of a step, or these seconds."""
+"""More bits count as cheap if they add at most this fraction of a step, or this many seconds."""
 MIN_GAIN = 1.15
-"""Fewer bits, and then local steps, are taken only if the better way is so many times slower."""
+"""Fewer bits, and then local steps, are used only if the more exact way is this much slower."""
 LOCAL_SLOWDOWN = 1.05
 LOCAL_SECONDS = 0.005
-"""A local step takes so much longer than a plain one: by waits for rounds, and by its hooks."""
+"""The factor and the seconds by which waits for rounds, and hooks, lengthen a local step."""
 STEPS_OF_ROUND = 8
 MIN_STEPS = 4
-"""So many steps in a row must call for other bits."""
+"""The number of steps in a row that must call for another width before the width changes."""
 MIN_SAVED_SECONDS = 0.01
-"""Fewer bits must also save so much in a step. Less than that may be the work of a busy host."""
+"""Fewer bits must also save this many seconds per step. Less may be the noise of a busy host."""
 MIN_RECOVERY = 1.5
-"""A run that has fallen below four bits rises once its link is so many times as fast as it was."""
+"""A run that has fallen below four bits rises again once its link has sped up by this factor."""
 BACKWARD_SHARE = 2 / 3
-"""Of the time of a forward and a backward pass."""
+"""The backward pass's fraction of the time of a forward and a backward pass."""
 MIN_SLOW_SECONDS = 600.0
-"""Local steps are for good. So they must have been faster in every step of so many seconds."""
+"""The switch to local steps is final, so they must have been faster throughout this duration."""
 
 
 class HiddenTransfer(NamedTuple):
-    """What a backward pass hides of a gradient's transfer.
+    """The part of a gradient's transfer that overlaps the backward pass.
 
     Args:
-        seconds: from its first bucket to its end.
-        share: of the transfer that has run in that time.
+        seconds: the time from the first bucket to the end of the backward pass.
+        share: the fraction of the transfer that has run in that time.
     """
 
     seconds: float = 0.0
@@ -61,14 +61,14 @@ class HiddenTransfer(NamedTuple):
 
 
 class StepCosts(NamedTuple):
-    """What decides the time of a step.
+    """The quantities that determine the duration of a step.
 
     Args:
         step: the seconds in which the slowest machine computes its part.
-        link: the time of an exchange, for each byte of one body.
-        entries: of a gradient.
+        link: the latency of an exchange, and its time per byte of one body.
+        entries: the number of elements of a gradient.
         round: the seconds for which a round of local steps would compute.
-        overlap: with the backward pass.
+        overlap: the part of the transfer that overlaps the backward pass.
         factoring: the seconds that low-rank factors would add to a step.
         min_bits: the fewest bits that the user and the model's shapes allow.
     """
@@ -83,16 +83,16 @@ class StepCosts(NamedTuple):
 
     @property
     def load(self) -> float:
-        """The time of an exchange of four bits, as a share of the step's."""
+        """The duration of a 4-bit exchange, as a fraction of the step's compute time."""
         return (self.link.latency + self.transfer(SAFE_BITS)) / max(self.step, LITTLE_SECONDS)
 
     @property
     def safe_bits(self) -> float:
-        """The bits that a run takes unless it has a reason for others."""
+        """The width that a run uses unless it has a reason for another."""
         return max(SAFE_BITS, self.min_bits)
 
     def transfer(self, bits: float) -> float:
-        """Returns the seconds for which a gradient of so many bits is on the link."""
+        """Returns the seconds for which a gradient of the given width is on the link."""
         return self.link.per_byte * gradient_bytes(self.entries, bits)
 
     def is_cheap(self, bits: float, slack: float = 1.0) -> bool:
@@ -101,14 +101,14 @@ class StepCosts(NamedTuple):
         return self.transfer(bits) <= self.transfer(self.safe_bits) + slack * little
 
     def seconds(self, bits: float) -> float:
-        """Returns the time of a step with so many bits, or with `LOCAL`."""
+        """Returns the duration of a step at the given width, or of a local step for `LOCAL`."""
         if bits == LOCAL:
             return LOCAL_SLOWDOWN * self.step + LOCAL_SECONDS + self.round / STEPS_OF_ROUND
         computing = self.step + (self.factoring if is_low_rank(bits) else 0.0)
         return computing + self.link.latency + self.transfer(bits) - self.hidden(bits)
 
     def hidden(self, bits: float) -> float:
-        """Returns the seconds of that transfer that overlap the backward pass."""
+        """Returns the seconds of a transfer at this width that overlap the backward pass."""
         return min(self.overlap.seconds, self.overlap.share * self.transfer(bits))
 
     def seconds_by_width(self) -> dict[float, float]:
@@ -118,14 +118,16 @@ class StepCosts(NamedTuple):
 
 
 def factoring_seconds(entries: int, device: torch.device) -> float:
-    """Estimates `StepCosts.factoring` for a gradient with so many elements on a device."""
+    """Estimates `StepCosts.factoring` for a gradient with `entries` elements on a device."""
     if device.type == "cuda":
         return entries * FACTORING_ON_GPU
     return entries * FACTORING_ON_CPU / min(MAX_FACTORING_THREADS, torch.get_num_threads())
 
 
 def gradients_on_link(machines: int, owners: int | None = None) -> float:
-    """Returns how many the busiest link carries each way in a step; by default all own shards.
+    """Returns how many gradients the busiest link carries in each direction per step.
+
+    By default, all machines own shards.
 
     Example:
         >>> gradients_on_link(2), gradients_on_link(8), gradients_on_link(8, owners=1)
@@ -135,13 +137,13 @@ def gradients_on_link(machines: int, owners: int | None = None) -> float:
 
 
 def expected_wait(link: MeasuredLink, machines: int) -> Wait:
-    """Returns that of an exchange before any is measured, given the slowest link."""
+    """Estimates an exchange's wait time from the slowest link, before any exchange is timed."""
     per_byte = max(link.up, link.down) + TWO_WAY * min(link.up, link.down)
     return Wait(link.trip, gradients_on_link(machines) * per_byte)
 
 
 def expected_overlap(last_pass: float, entries: int) -> HiddenTransfer:
-    """Returns the overlap before any is measured, given the seconds of the last micro-batch."""
+    """Estimates the overlap from the last micro-batch's seconds, before any overlap is measured."""
     buckets = min(MAX_BUCKETS, entries // MIN_BUCKET)
     # The last bucket is complete only at the end, and the one before it is still being summed.
     share = max(0, buckets - 2) / max(1, buckets)
@@ -166,7 +168,7 @@ def best_bits(costs: StepCosts, may_be_local: bool = True) -> float:
 
 
 class Choice(NamedTuple):
-    """The bits of a group's next step, and the evidence against them.
+    """The width of a group's next step, and the evidence for changing it.
 
     Times are noisy, so a link near a limit would cross it again and again. But a run rises above
     four bits only once, and takes back a fall below four only if the link has really changed. So
@@ -174,11 +176,11 @@ class Choice(NamedTuple):
 
     Args:
         bits: one of `WIDTHS`.
-        steps: in a row that have called for other bits.
-        slow_steps: in a row in which local steps would have been clearly faster.
-        slow_seconds: what these have taken.
-        may_rise: whether it may still choose more than four bits.
-        load_at_fall: the `StepCosts.load` at which its bits have last changed.
+        steps: the number of steps in a row that have called for another width.
+        slow_steps: the number of reviews in a row at which local steps were clearly faster.
+        slow_seconds: the total duration of the steps that those reviews cover.
+        may_rise: whether the run may still choose more than four bits.
+        load_at_fall: the `StepCosts.load` at which the width has last changed.
     """
 
     bits: float
@@ -194,13 +196,13 @@ class Choice(NamedTuple):
         return self.slow_steps >= 2 * MIN_STEPS and self.slow_seconds >= MIN_SLOW_SECONDS
 
     def afresh(self) -> Choice:
-        """Returns the same bits without any evidence against them, for other members."""
+        """Returns the same width with the evidence cleared, for a group with other members."""
         return self._replace(steps=0, slow_steps=0, slow_seconds=0.0)
 
     def after_step(
         self, costs: StepCosts, may_be_local: bool, seconds: float, is_host_busy: bool = False
     ) -> Choice:
-        """Returns the choice after a further review, so many seconds after the last one.
+        """Returns the choice after another review, which comes `seconds` after the last one.
 
         On a busy host the link may only seem slow, and fewer than four bits would gain nothing.
         """
@@ -226,13 +228,13 @@ class Choice(NamedTuple):
             return self.bits
         if best < safe_bits or (self.may_rise and best > self.bits):
             return best
-        # Bits that have cost little may cost up to twice that.
+        # A width that was chosen as cheap is kept until it costs twice the limit.
         stays = self.bits > safe_bits and costs.is_cheap(self.bits, slack=2)
         return self.bits if stays else safe_bits
 
 
 def sizes_of_probe(entries: int) -> list[int]:
-    """Returns the bytes of a probe's transfers, which grow up to those of a gradient.
+    """Returns the sizes in bytes of a probe's transfers, which grow up to a gradient's size.
 
     Example:
         >>> sizes_of_probe(2_560_000)
@@ -250,7 +252,7 @@ def sizes_of_probe(entries: int) -> list[int]:
 
 
 def why_local(costs: StepCosts) -> str:
-    """Returns why a link does not afford synchronous steps."""
+    """Returns a message that explains why a link is too slow for synchronous steps."""
     seconds = costs.seconds_by_width()
     bits = min(seconds, key=seconds.__getitem__)
     return (

@@ -12,13 +12,13 @@ from typing import NamedTuple
 from thinwire.sync.reducer.frames import Report, Reports
 
 FIRST_SOLO_STEP = 24
-"""Machines that share a kernel take their first solo step after so many steps."""
+"""Machines that share a kernel take their first solo step after this many steps."""
 FIRST_SOLO_STEP_IF_VIRTUAL = 100
-"""The same for virtual machines. A solo step costs about one step, so at most 1% of their time."""
+"""The first solo step of virtual machines. It costs about one step, so at most 1% of their time."""
 SOLO_STEP_GROWTH = 3
-"""The number of each later solo step is so many times that of the one before."""
+"""The factor by which the step number grows from one solo step to the next."""
 SOLO_TIMEOUT_STEPS = 3
-"""A machine waits for its turn for at most the time of so many steps."""
+"""A machine waits for its turn for at most the duration of this many steps."""
 
 
 class SoloStep(NamedTuple):
@@ -50,8 +50,8 @@ def solo_step_of(machine: int, reports: Reports, period: float) -> SoloStep | No
     """Returns a machine's part in a solo step; None if it cannot have a neighbour.
 
     Args:
-        machine: its number.
-        reports: of all members.
+        machine: the machine's number.
+        reports: the reports of all members.
         period: the seconds of a usual step.
     """
     own = reports[machine]
@@ -76,8 +76,8 @@ def whole_steps_alone(reports: Reports, min_solo_steps: int = 1) -> dict[int, fl
     """Returns each machine's seconds for a whole step, if no other machine used its computer.
 
     Args:
-        reports: of all members.
-        min_solo_steps: a machine that has had fewer solo steps has measured nothing.
+        reports: the reports of all members.
+        min_solo_steps: a machine's own measurement counts only after this many solo steps.
     """
     measured = [each for each in reports.values() if each.solo_steps >= min_solo_steps]
 

@@ -23,19 +23,19 @@ from thinwire.transport.peers.messages import Connection, Kind, Message
 PROBES = "step-probes"
 TURNS = "steps/probing"
 TURN_TIMEOUT = 10.0
-"""Machines probe in turn, since they share the listener's link. A turn lasts so many seconds."""
+"""The maximum seconds of a turn. Machines probe in turn, since they share the listener's link."""
 KEPT_TIMES = 5
 KEPT_SECONDS = 5.0
-"""The recent transfers are at least so many, and cover at least so many seconds."""
+"""The recent transfers number at least `KEPT_TIMES`, and cover at least `KEPT_SECONDS`."""
 MIN_TIMED_BYTES = 1 << 16
 MIN_TIMED_SECONDS = 0.1
-"""The time of a smaller body shows how busy the hosts are, unless it is longer than this."""
+"""A transfer below both of these limits shows how busy the hosts are, not how fast the link is."""
 WAKE_UPS_OF_MESSAGE = 2
-"""A message may wait for a core so many times: once on each host."""
+"""The number of times that a message may wait for a core: once on each host."""
 
 
 class TimedTransfer(NamedTuple):
-    """One exchange, and when it has ended; see `LinkReport` for the rest."""
+    """The timing of one exchange, which began at `time`; see `LinkReport` for the other fields."""
 
     per_byte: float
     time: float = 0.0
@@ -46,16 +46,16 @@ class TimedTransfer(NamedTuple):
 
 
 class LinkTimer:
-    """The links of one machine.
+    """Measures the speed of one machine's links.
 
     Args:
-        is_listener: if so, there is nothing to probe.
-        random_bytes: returns so many.
+        is_listener: whether this machine is the listener, which has nothing to probe.
+        random_bytes: returns the given number of random bytes.
         connections: returns how often the store has connected.
 
     Attributes:
         probed: the result of the last probe.
-        has_failed_steps: whether real steps have shown it to be too slow.
+        has_failed_steps: whether real steps have shown the link to be too slow.
     """
 
     def __init__(
@@ -70,17 +70,17 @@ class LinkTimer:
         self._random_bytes = random_bytes
         self._connections = connections
         self._exchanges = 0
-        # With the count of exchanges at each; a transfer goes once a later one was quicker.
+        # Pairs of an exchange count and a transfer, which is dropped once a later one is quicker.
         self._quickest: deque[tuple[int, TimedTransfer]] = deque()
 
     @property
     def promised(self) -> MeasuredLink:
-        """What a leader is told. A link that has failed loses the benefit of the doubt."""
+        """The link speed reported to a leader. A failed link loses the benefit of the doubt."""
         factor = PROBE_ERROR if self.has_failed_steps else 1.0
         return self.probed._replace(up=factor * self.probed.up, down=factor * self.probed.down)
 
     def report(self, connections: Mapping[int, Connection], trips: int) -> LinkReport:
-        """Returns the measured part of a report, for a step with so many round trips."""
+        """Returns the measured part of a report, for a step with `trips` round trips."""
         quickest = self._quickest[0][1] if self._quickest else TimedTransfer(self.probed.up)
         others = [each for machine, each in connections.items() if machine != quickest.slowest]
         return LinkReport(
@@ -95,7 +95,7 @@ class LinkTimer:
         )
 
     def probe(self, entries: int) -> StoreCoroutine[None]:
-        """Measures the link to the listener anew, for a gradient of so many entries."""
+        """Measures the link to the listener again, for a gradient with `entries` elements."""
         self._quickest.clear()
         if self._is_listener:
             return
@@ -112,7 +112,7 @@ class LinkTimer:
         began: float,
         body_bytes: int,
     ) -> None:
-        """Takes the messages of an exchange, and when this machine's gradient was complete."""
+        """Times an exchange by its messages. `began` is when this machine's gradient was ready."""
         if not any(each.tag.kind != Kind.FRAME and len(each.data) > 1 for each in received):
             return
         seconds = _busy_seconds(received)
@@ -130,7 +130,7 @@ class LinkTimer:
         per_byte = seconds / body_bytes
         if body_bytes < MIN_TIMED_BYTES and seconds < MIN_TIMED_SECONDS:
             per_byte = min(per_byte, self.probed.up)
-        # The connections wait side by side, and the messages of each one after the other.
+        # Connections wait in parallel, but the messages of one connection wait in sequence.
         messages = len(received) / max(1, len(connections))
         host_delay = max((each.host_delay for each in connections.values()), default=0.0)
         is_busy = seconds < WAKE_UPS_OF_MESSAGE * messages * host_delay
@@ -151,7 +151,7 @@ class LinkTimer:
 
 
 def _busy_seconds(messages: Iterable[Message], until: float = math.inf) -> float:
-    """Returns for how long any of these was on a link; a wait for its author does not count."""
+    """Returns the seconds for which any message was on a link, excluding waits for its author."""
     seconds = 0.0
     free_at = -math.inf
     for due, arrived in sorted((each.due, min(until, each.arrived)) for each in messages):
@@ -161,7 +161,7 @@ def _busy_seconds(messages: Iterable[Message], until: float = math.inf) -> float
 
 
 def _await_turn() -> StoreCoroutine[str]:
-    """Takes a ticket, and returns its name once those before it are gone."""
+    """Takes a ticket, and returns its name once all earlier tickets are gone."""
     while True:
         own = 1 + max(numbers((yield Names(TURNS))), default=0)
         if (yield Create(f"{TURNS}/{own}", b"")):

@@ -10,7 +10,7 @@ from thinwire.sync.costs.choice import gradients_on_link
 
 
 class Routes(NamedTuple):
-    """The owners, and the gradients that the busiest link then carries each way in a step."""
+    """The shard owners, and how many gradients the busiest link then carries each way per step."""
 
     owners: Sequence[int] = ()
     load: float = 1.0
@@ -20,7 +20,7 @@ def best_routes(members: Sequence[int], relayed: Collection[tuple[int, int]]) ->
     """Takes shards away from members that others cannot reach, while that helps.
 
     Args:
-        members: three or more.
+        members: the group's members, at least three.
         relayed: the pairs whose messages cross the listener's link twice.
 
     Example:

@@ -1,7 +1,7 @@
-"""The codec of one bucket at one width. The reducer and the DDP hook use both kinds alike.
+"""Dense and low-rank codecs for one bucket. The reducer and the DDP hook use them interchangeably.
 
     encode       u = factor * gradient + residual, and u's body
-    apply        the mean of some bodies replaces u, and the error of one of them is the residual
+    apply        the mean of the bodies replaces u, and the own body's error becomes the residual
     encode_sum   an owner adds the other machines' bodies to its shard of u, and encodes the sum
     keep_error   the residual becomes u - decode(body)
 
@@ -30,8 +30,8 @@ class DenseBucket:
 
     Args:
         u: (entries,) float32, the bucket's buffer, of whole blocks.
-        codec: has the residual and the sizes of those elements.
-        bits: the bits of each element.
+        codec: holds the residual and the sizes of those elements.
+        bits: the number of bits per element.
 
     Attributes:
         blocks: the number of blocks in a body.
@@ -44,7 +44,7 @@ class DenseBucket:
         self.blocks = len(u) // BLOCK
 
     def shard(self, blocks: range) -> DenseBucket:
-        """Returns the codec of some blocks of a body, which shares this one's state."""
+        """Returns a codec for a range of a body's blocks, which shares this codec's state."""
         entries = slice(BLOCK * blocks.start, BLOCK * blocks.stop)
         return DenseBucket(self.u[entries], self.codec.part(entries), self.bits)
 
@@ -75,7 +75,7 @@ class LowRankBucket:
 
     Args:
         u, codec: as for `DenseBucket`.
-        layout: says how each tensor is sent.
+        layout: describes how each tensor is sent.
         step: seeds the power iterations.
     """
 
@@ -159,7 +159,7 @@ class LowRankBucket:
             torch.where(skip, residual, error, out=residual)
 
     def _joined(self, dense_body: Tensor | None) -> Tensor:
-        """Encodes the tiles, and returns their body behind that of the rounded tensors."""
+        """Encodes the tiles, and appends them to the body of the rounded tensors."""
         if not self._tiles:
             assert dense_body is not None
             return dense_body
@@ -176,7 +176,7 @@ class LowRankBucket:
         return torch.cat([dense_codes, codes, dense_scales, scales])
 
     def _decode(self, bodies: Sequence[Tensor]) -> list[tuple[FactoredTiles | TableRows, Tensor]]:
-        """Returns each stack with its decoded numbers of all bodies."""
+        """Returns each stack, paired with its decoded numbers from all bodies."""
         if not self._tiles:
             return []
         blocks = range(self._dense.blocks, self.blocks)
@@ -198,7 +198,7 @@ class LowRankBucket:
         apply((numbers, zeros, zeros), [body], FACTOR_BITS, -1, 1.0, self.codec.never)
 
     def _by_stack(self, numbers: Tensor) -> list[Tensor]:
-        """Returns each stack's view (tiles, machines, tile_numbers) of (machines, all numbers)."""
+        """Splits (machines, all numbers) into a (tiles, machines, tile_numbers) view per stack."""
         stacks = self._layout.stacks
         parts = torch.split(numbers, [BLOCK * stack.blocks for stack in stacks], 1)
         return [
@@ -217,11 +217,11 @@ class LowRankBucket:
         return len(self._dense.u) + in_tiles < len(self.u)
 
     def _zeros(self) -> Tensor:
-        """Returns a zero for each number of the tiles. As sizes, they give all equal weights."""
+        """Returns a zero for each number of the tiles. Used as sizes, they give equal weights."""
         return host.zeros(BLOCK * (self.blocks - self._dense.blocks), self.u.device)
 
     def _in_float32(self) -> torch.autocast:
-        """A backward pass may run inside the script's autocast, which would round the products."""
+        """Disables autocast, which may surround a backward pass and would round the products."""
         return torch.autocast(self.u.device.type, enabled=False)
 
 

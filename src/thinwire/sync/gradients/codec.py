@@ -1,4 +1,4 @@
-"""The gradient codec: few bits for each entry, with error feedback, on flat buffers.
+"""The gradient codec: quantizes flat buffers to a few bits per element, with error feedback.
 
     u        = factor * gradient + residual             encode, on each worker
     body     = quantize(u / weights(sizes)), block by block
@@ -6,11 +6,11 @@
     gradient = factor * sum of decode(body)
     sizes    = moving average of |gradient|
 
-Adam divides each entry by its recent size, and so lengthens the errors of small entries. So entries
-of a small size are rounded in finer steps. The sizes come from the mean gradients, so all workers
-know them alike, and they cost no bytes.
+Adam divides each element by its recent magnitude (its *size*), which amplifies the errors of small
+elements. So small elements are rounded in finer steps. The sizes come from the mean gradients, so
+they are identical on all workers, and need not be sent.
 
-Biased, with the bias carried in the residual. An entry of u that is 0 decodes to 0 at every width.
+The codec is biased, and the residual carries the bias. A 0 in u decodes to 0 at every width.
 Magnitudes below 2**-80 count as 0. `thinwire/algorithm/serialization/FORMAT.md` describes a body.
 
 Source: Qsparse-local-SGD (arXiv 1906.02367) with H = 1.
@@ -34,13 +34,13 @@ from thinwire.errors import ConfigError, FrameError
 from thinwire.kernels import gradient_format as form
 
 BITS = form.BITS
-"""The bits that an entry may take. A block's scales add a quarter of a bit."""
+"""The supported numbers of bits per element. A block's scales add a quarter of a bit."""
 _MOST_ENTRIES = 1 << 62
 
 
 @lru_cache(256, typed=True)
 def encoded_bytes(entries: int, bits: int) -> int:
-    """Returns the exact size of a body.
+    """Returns the exact size in bytes of a body, which is an encoded gradient.
 
     Example:
         >>> encoded_bytes(1280, 4)
@@ -54,16 +54,16 @@ class GradientCodec:
     """Encodes one worker's gradients, and turns the bodies of all workers into their sum.
 
     Args:
-        entries: the length of a gradient.
-        device: where gradients, bodies and the state are.
+        entries: the number of elements of a gradient.
+        device: the device of the gradients, the bodies and the codec's state.
 
     Attributes:
-        residual: (entries,) float32, what this worker's bodies have left out, in the unit of u.
-        sizes: (entries,) float32, each entry's recent size. It must be bit-identical on all
+        residual: (entries,) float32, the accumulated compression error, in the unit of u.
+        sizes: (entries,) float32, each element's recent magnitude. It must be bit-identical on all
             workers, and stays so if all apply the same bodies with the same factor. A new worker
             takes a copy of it, and keeps its residual of zeros.
-        device: where gradients, bodies and the state are.
-        never: one False on that device, for kernels that take a `skip`.
+        device: the device of the gradients, the bodies and the codec's state.
+        never: a tensor with a single False on that device, for kernels that take a `skip` flag.
     """
 
     def __init__(self, entries: int, device: torch.device) -> None:
@@ -75,7 +75,7 @@ class GradientCodec:
         self.never = torch.zeros(1, dtype=torch.bool, device=device)
 
     def part(self, entries: slice) -> GradientCodec:
-        """Returns the codec of a range of whole blocks, which shares this one's state."""
+        """Returns a codec for a range of whole blocks, which shares this codec's state."""
         part = copy(self)
         part.residual = self.residual[entries]
         part.sizes = self.sizes[entries]
@@ -83,7 +83,7 @@ class GradientCodec:
         return part
 
     def copy_of_blocks(self, blocks: Tensor) -> GradientCodec:
-        """Returns the codec of the blocks with these indices, which has a copy of their state."""
+        """Returns a codec for the blocks with the given indices, with a copy of their state."""
         part = copy(self)
         part.residual = self.residual.view(-1, form.BLOCK).index_select(0, blocks).view(-1)
         part.sizes = self.sizes.view(-1, form.BLOCK).index_select(0, blocks).view(-1)
@@ -96,27 +96,27 @@ class GradientCodec:
         Args:
             gradient: (entries,) float32; it is overwritten with u, which `apply` needs.
             bits: one of `BITS`; it may differ from step to step.
-            factor: such as the number of tokens over the loss scale.
+            factor: multiplies the gradient, such as the number of tokens divided by the loss scale.
 
         Returns:
-            (encoded_bytes,) uint8 on the device, or None if an entry of u is not finite. An entry
-            above 2**96 may count as not finite, too.
+            (encoded_bytes,) uint8 on the device, or None if an element of u is not finite. An
+            element above 2**96 may count as not finite, too.
         """
         body = self.encode_marked(gradient, bits, factor)
         return None if self.has_overflow(body).item() else body
 
     def encode_marked(self, gradient: Tensor, bits: int, factor: float = 1.0) -> Tensor:
-        """Like `encode`, but an overflow is marked in the body, so the host waits for no device."""
+        """Like `encode`, but marks an overflow in the body, which avoids a device sync."""
         self._check_arguments(gradient, bits, factor)
         encode = kernels.active(self.device).encode_gradient
         return encode(gradient.detach(), self.residual, self.sizes, bits, factor)
 
     def has_overflow(self, body: Tensor) -> Tensor:
-        """Returns whether a body of `encode_marked` has the mark, as one bool on its device."""
+        """Returns whether a body from `encode_marked` has overflowed, as a bool on its device."""
         return form.has_overflow(body, form.blocks_of(self.entries))
 
     def check(self, body: Tensor, bits: int) -> None:
-        """Checks a received body, on any device. One that passes decodes to finite numbers.
+        """Validates a received body, on any device. A valid body decodes to finite numbers.
 
         Raises:
             FrameError: the body has the wrong size, or an invalid scale.
@@ -142,9 +142,10 @@ class GradientCodec:
             gradient: (entries,) float32, which holds u from `encode`; anything if `own` is None.
             bodies: one or more, on the device, in the same order on all workers. Each is from
                 this worker's `encode`, or has passed `check`.
-            bits: with which all of them were encoded.
-            own: the place of this worker's body. None if it sent none: its residual then stays.
-            factor: such as 1 over the tokens of all workers; the same on all of them.
+            bits: the number of bits per element with which all bodies were encoded.
+            own: the index of this worker's body in `bodies`. If None, the worker has sent no body,
+                and its residual does not change.
+            factor: multiplies the sum, such as 1 / total tokens. It must be equal on all workers.
             skip: one bool on the device, for bodies of `encode_marked`. If it is set, the gradient
                 becomes NaN, and the codec does not change.
 
@@ -175,7 +176,7 @@ class GradientCodec:
     def encode_sum(self, u: Tensor, bodies: Sequence[Tensor], bits: int) -> Tensor:
         """Adds the bodies of other workers to u, and returns the marked body of that sum.
 
-        The codec does not change. With `keep_error`, this serves the owner of a shard.
+        The codec does not change. The owner of a shard uses this together with `keep_error`.
         """
         total = torch.zeros_like(u)
         if bodies:
@@ -189,7 +190,7 @@ class GradientCodec:
         self._with_own_sizes().apply(u, [body], bits, 0, skip=skip)
 
     def _with_own_sizes(self) -> GradientCodec:
-        """Returns a codec whose `apply` leaves the sizes alone: they follow the rounded mean."""
+        """Returns a codec with a scratch copy of the sizes, which only the mean may update."""
         scratch = copy(self)
         scratch.sizes = self.sizes.clone()
         return scratch
@@ -199,17 +200,17 @@ class GradientCodec:
         return {"residual": self.residual, "sizes": self.sizes}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Copies what `state_dict` has returned, from any device.
+        """Copies a state that `state_dict` has returned, from any device.
 
         Raises:
-            ConfigError: the state is not that of such a codec; nothing has changed.
+            ConfigError: the state does not fit this codec; nothing has changed.
         """
         check_state(state, self.entries, "GradientCodec")
         self.residual.copy_(state["residual"])
         self.sizes.copy_(state["sizes"])
 
     def _check_arguments(self, gradient: Tensor, bits: int, factor: float) -> None:
-        # Each bucket of each step comes here, so usual arguments skip the general checks.
+        # This runs for each bucket in each step, so typical arguments skip the general checks.
         if type(bits) is not int or bits not in BITS:
             check_bits(self, bits)
         if type(factor) is not float or not -host.LARGEST <= factor <= host.LARGEST:

@@ -1,9 +1,9 @@
 """Reduces one bucket among the ranks that send for their machines, without leaving its device.
 
-The equations are those of sync/reducer/reduction.py. Two ranks swap their bodies. From three on, a
-reduce-scatter and an all-gather follow each other, and each rank sends 2 (N - 1) / N bodies.
+The equations are in sync/reducer/reduction.py. Two ranks swap their bodies. Three or more ranks
+run a reduce-scatter and then an all-gather, and each rank sends 2 (N - 1) / N bodies.
 
-Each of the three classes begins to send a body when it is made. All ranks must then call
+Each of the three reduction classes starts to send a body in its constructor. All ranks then call
 `sum_shard`, `wait` and `apply` in the same order. With NCCL only the current stream waits for a
 collective. With Gloo the calling thread does.
 """
@@ -23,17 +23,17 @@ from thinwire.sync.gradients.bucket import BucketCodec, DenseBucket, LowRankBuck
 
 
 class BlockOwners:
-    """Deals a bucket's blocks to N ranks in turn.
+    """Assigns a bucket's blocks to N ranks, round-robin.
 
     Args:
-        numbers: (blocks,) the number of each block in the whole model. So its owner, and with that
+        numbers: (blocks,) the index of each block in the whole model. A block's owner, and thus
             its rounding, stays the same when DDP builds other buckets.
         N: the number of ranks.
-        device: of the bucket.
+        device: the device of the bucket.
 
     Attributes:
-        shards: (N, width) each rank's blocks, filled up with block 0.
-        counts: how many each rank owns.
+        shards: (N, width) each rank's blocks, padded with block 0.
+        counts: the number of blocks that each rank owns.
     """
 
     def __init__(self, numbers: Tensor, N: int, device: torch.device) -> None:
@@ -70,9 +70,9 @@ class Swap:
     """Sends a body to the other rank.
 
     Args:
-        bucket: holds u.
+        bucket: the bucket's codec, which holds u.
         body: the body of u.
-        group: the ranks.
+        group: the process group of the sending ranks.
     """
 
     def __init__(self, bucket: BucketCodec, body: Tensor, group: dist.ProcessGroup) -> None:
@@ -95,7 +95,7 @@ class Swap:
 
 
 class BlockReduction:
-    """Reduces a dense body, whose blocks are dealt by `owners`. See `Swap` for the rest."""
+    """Reduces a dense body, whose blocks `owners` assigns to ranks. See `Swap` for the methods."""
 
     def __init__(
         self, bucket: DenseBucket, body: Tensor, group: dist.ProcessGroup, owners: BlockOwners

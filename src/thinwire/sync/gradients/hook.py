@@ -1,10 +1,10 @@
 """A communication hook for torch's DDP that sends gradients in few bits, with error feedback.
 
-A bucket passes through up to three stages, and each later bucket moves it on by one:
+A bucket passes through up to three stages, and advances by one stage with each later bucket:
 
-    1. the ranks of a machine add their gradients exactly, on the first of them
+    1. the ranks of a machine sum their uncompressed gradients on the machine's first rank
     2. the first ranks encode that sum, and send it
-    3. from three machines on, each sums its shard, and sends that; see collectives.py
+    3. with three or more machines, each sums its shard, and sends the sum; see collectives.py
 
 So all stages run during the backward pass, and on a GPU in a stream of their own. The means are
 applied after the last bucket, since an overflow in any bucket must leave all state as it was.
@@ -62,13 +62,13 @@ _HAS_NO_BUCKETS = (
 
 
 class _Bucket(NamedTuple):
-    """What the state keeps for one of DDP's buckets.
+    """The hook's persistent state for one of DDP's buckets.
 
     Args:
-        names: the names of its parameters, in DDP's order.
-        padded: its buffer and its codec.
-        layout: how it is sent at a low-rank width.
-        owners: who sums its blocks at another width; None if the senders swap their bodies.
+        names: the names of the bucket's parameters, in DDP's order.
+        padded: the bucket's buffer and codec.
+        layout: how the bucket is sent at a low-rank width.
+        owners: the rank that sums each block at a dense width; None if the senders swap bodies.
     """
 
     names: list[str]
@@ -79,13 +79,13 @@ class _Bucket(NamedTuple):
 
 @dataclass
 class _SentBucket:
-    """A bucket in the present step.
+    """A bucket that is being reduced in the current step.
 
     Args:
-        bucket: has its float32 buffer.
+        bucket: the bucket's persistent state, which includes its float32 buffer.
         buffer, gradients: DDP's buffer, and the views of it.
         result: the future that DDP waits for.
-        reduction: None until it is encoded, and on a rank that does not send.
+        reduction: None until the bucket is encoded, and on a rank that does not send.
         norms: the norm of each gradient, if unused parameters must be found.
     """
 
@@ -98,13 +98,13 @@ class _SentBucket:
 
 
 class _RankInfo(NamedTuple):
-    """What the ranks tell each other before their first step.
+    """The information that the ranks exchange before their first step.
 
     Args:
         width: the index of the rank's bits in `WIDTHS`.
-        steps, tensors: how many its loaded state has.
+        steps, tensors: the number of steps and of tensors in the rank's loaded state.
         checksum: a checksum of that state's sizes.
-        machine: its `machine_id`.
+        machine: the rank's `machine_id`.
         token: a random number, to name new process groups.
     """
 
@@ -121,14 +121,15 @@ class GradientHookState:
 
     Args:
         model: the `DistributedDataParallel` model, or the module that it wraps.
-        process_group: DDP's. By default that of `model` if it has one, and else the default group.
+        process_group: DDP's process group. Defaults to the group of `model` if it has one, and
+            otherwise to the default group.
         bits: the bits for each element of a gradient, the same on all ranks: 16, 8, 4 or 2, or
             1, 0.5 or 0.25 to send matrices as low-rank factors.
         scaler: the `torch.amp.GradScaler` that scales the loss, if there is one. The residual is
             kept without that scale, so it stays right when the scale changes.
 
     Raises:
-        ConfigError: an argument is wrong, or the hook cannot serve this model.
+        ConfigError: an argument is wrong, or the hook does not support this model.
     """
 
     def __init__(
@@ -148,7 +149,7 @@ class GradientHookState:
         self._scaler = scaler
         self._params = dict(model.named_parameters())
         self._names = {id(param): name for name, param in self._params.items()}
-        # By name, since DDP deals the parameters to other buckets after the first step.
+        # Keyed by name, since DDP assigns the parameters to new buckets after the first step.
         self._feedback: dict[str, TensorFeedback] = {}
         self._buckets: dict[int, _Bucket] = {}
         shapes = shapes_of(self._params.values(), [model])
@@ -158,10 +159,10 @@ class GradientHookState:
         reduced = [self._shapes[name] for name in trained if name not in ignored]
         self._budget = Budget.of(reduced, min(1, self._bits))
         self._steps = 0
-        # These two are known from the first step on.
+        # These two attributes are set in the first step.
         self._groups = RankGroups(None, None)
         self._side = SideStream(host.CPU)
-        # The present step.
+        # The state of the current step.
         self._sent: list[_SentBucket] = []
         self._stages: list[Iterator[None]] = []
         self._owner_loads: dict[int, int] = {}
@@ -177,15 +178,15 @@ class GradientHookState:
         return {"format": STATE_FORMAT, "rank": rank, "steps": self._steps, "tensors": tensors}
 
     def load_state_dict(self, state: Mapping[str, Any], residual: bool = True) -> None:
-        """Continues from what `state_dict` has returned. All ranks must load the same step.
+        """Loads a state that `state_dict` has returned. All ranks must load the same step.
 
         Args:
-            state: this rank's own, or with `residual=False` that of any rank.
+            state: the state that this rank has saved or, with `residual=False`, any rank's state.
             residual: False begins with a residual of zeros. Use it if only one rank has saved, or
                 if the number of ranks has changed.
 
         Raises:
-            ConfigError: the state is of another rank or model, or damaged; nothing has changed.
+            ConfigError: the state is from another rank or model, or damaged; nothing has changed.
         """
         self._check_stored(state, residual)
         self._buckets.clear()
@@ -232,7 +233,7 @@ class GradientHookState:
         self._stages.append(self._stages_of(sent))
         self._side.follow()
         with self._side():
-            # Not when messages arrive: all ranks must begin their collectives in the same order.
+            # Advance here, not on message arrival: all ranks must order their collectives alike.
             self._advance_buckets()
             if ddp_bucket.is_last():
                 self._average()
@@ -242,7 +243,7 @@ class GradientHookState:
 
     def _begin_step(self, device: torch.device) -> None:
         self._side.join()
-        self._sent = []  # A backward pass that has failed may have left some.
+        self._sent = []  # A failed backward pass may have left buckets behind.
         self._stages = []
         if not self._buckets:
             self._meet_ranks(device)
@@ -253,7 +254,7 @@ class GradientHookState:
             self._loss_scale = self._scaler.scale(torch.ones(1, dtype=torch.float32, device=device))
 
     def _advance_buckets(self) -> None:
-        """Runs the next stage of each bucket, the newest first, since its stage needs no wait."""
+        """Runs the next stage of each bucket. The newest goes first, since it need not wait."""
         ended = [stages for stages in reversed(self._stages) if next(stages, stages) is stages]
         self._stages = [stages for stages in self._stages if stages not in ended]
 
@@ -307,16 +308,19 @@ class GradientHookState:
             self._keep_unused_residuals()
 
     def _share_means(self, local: dist.ProcessGroup) -> None:
-        """Gives all ranks of a machine the means of its first."""
+        """Broadcasts the means from a machine's first rank to its other ranks."""
         for sent in self._sent:
             padded = sent.bucket.padded
             dist.broadcast(padded.vector, dist.get_global_rank(local, 0), local)
             if sent.reduction is None:
-                # Its sizes stay equal to the senders', so that its state loads on any rank.
+                # Keep the sizes equal to the senders', so that this rank's state loads on any rank.
                 padded.codec.apply_decoded(padded.vector, 1.0, skip=padded.vector[:1].isnan())
 
     def _keep_unused_residuals(self) -> None:
-        """DDP discards the mean of an unused parameter, which consists of earlier gradients."""
+        """Moves the means of unused parameters back into their residuals.
+
+        Such a mean consists of earlier gradients, and DDP would discard it.
+        """
         norms = torch.cat([sent.norms for sent in self._sent if sent.norms is not None])
         dist.all_reduce(norms, group=self._group)
         is_skipped = self._sent[0].bucket.padded.vector[0].isnan()
@@ -335,13 +339,13 @@ class GradientHookState:
         for sent in buckets:
             padded = sent.bucket.padded
             if self._loss_scale is not None:
-                # Not a part of the factor: the sizes must agree even if the ranks' scalers do not.
+                # Applied separately: the sizes must agree even if the ranks' scalers do not.
                 padded.vector.mul_(self._loss_scale)
             padded.write(sent.gradients)
             sent.result.set_result(sent.buffer)
 
     def _bucket_for(self, ddp_bucket: GradBucket) -> _Bucket:
-        """Returns what it keeps for a bucket. A new one takes over the state of its parameters."""
+        """Returns the `_Bucket` of a DDP bucket. A new one inherits its parameters' state."""
         params = ddp_bucket.parameters()
         names = [self._name_of(param) for param in params]
         bucket = self._buckets.get(ddp_bucket.index())
@@ -390,7 +394,7 @@ class GradientHookState:
         return self._names[id(param)]
 
     def _meet_ranks(self, device: torch.device) -> None:
-        """Finds the machines, and raises on all ranks unless they would decode alike."""
+        """Groups the ranks by machine. Raises on all ranks if their bits or states differ."""
         group = self._group or dist.group.WORLD
         assert group is not None
         checksum = sum(int(own.sizes.view(torch.int32).sum()) for own in self._feedback.values())
@@ -410,7 +414,7 @@ class GradientHookState:
             self._add_up_residuals(self._groups.local, device)
 
     def _add_up_residuals(self, local: dist.ProcessGroup, device: torch.device) -> None:
-        """Moves the loaded residuals of a machine's ranks to the first, which alone uses one."""
+        """Sums the loaded residuals of a machine's ranks on its first rank, the only sender."""
         for name in sorted(self._feedback):
             residual = self._feedback[name].residual
             total = residual.to(device, copy=True)
@@ -421,15 +425,15 @@ class GradientHookState:
 
 
 def gradient_hook(state: GradientHookState, bucket: GradBucket) -> Future[Tensor]:
-    """Averages DDP's gradients in `state`'s bits for each entry, with error feedback.
+    """Averages DDP's gradients, compressed to `state`'s bits per element, with error feedback.
 
     Register it with `ddp.register_comm_hook(tw.GradientHookState(ddp), tw.gradient_hook)`. All
-    ranks get bit-identical gradients. If a rank's gradient is not finite, those of all ranks become
-    NaN, and the state stays as it was, so a `GradScaler` skips the step everywhere.
+    ranks get bit-identical gradients. If any rank's gradient is not finite, all ranks' gradients
+    become NaN, and the state is unchanged, so a `GradScaler` skips the step everywhere.
 
     Args:
-        state: this rank's.
-        bucket: DDP's gradients of some parameters.
+        state: the hook's settings, and this rank's residual.
+        bucket: the gradient bucket that DDP passes to the hook.
 
     Returns:
         A future of the bucket's mean. It completes when the step's last bucket has been exchanged.

@@ -27,25 +27,25 @@ NUMBER_BITS = FACTOR_BITS + 8 * SCALE_BYTES / BLOCK
 DENSE_SHARE = 0.25
 """The smallest tensors, such as a new classifier, are rounded for up to this share of the bits."""
 MAX_EXCESS = 1.5
-"""A model reaches a width if its bodies are at most so many times as large as that allows."""
+"""A model reaches a width if its bodies exceed that width's budget by at most this factor."""
 MIN_SIDE = 4
 """A thinner matrix is rounded, since even one pair of factors would take over a bit per element."""
 MAX_ALIGNED_ROWS = 1 << 23
-"""A matrix is rounded unless whole rows fill whole blocks after at most so many elements."""
+"""A matrix is rounded unless its row and block boundaries coincide within this many elements."""
 TILE_ROWS = 1024
 TILE_ENTRIES = 1 << 21
-"""A tile has at most so many rows, or more if it has at most so many elements. That bounds its
-rank, and thereby the arithmetic for each element."""
+"""A tile has at most `TILE_ROWS` rows, or more rows if it stays within `TILE_ENTRIES` elements.
+That bounds its rank, and thereby the arithmetic per element."""
 MIN_TABLE_ROWS = 2100
-"""A smaller embedding is treated as a matrix. It may hold positions, which a step uses all of."""
+"""A smaller embedding is treated as a matrix: it may embed positions, and a step uses them all."""
 
 
 class TensorShape(NamedTuple):
     """A tensor, viewed as a matrix.
 
     Args:
-        rows, columns: the sides of that matrix.
-        is_table: whether it is an embedding of which a step uses few rows.
+        rows, columns: the dimensions of that matrix.
+        is_table: whether the tensor is an embedding of which a step uses few rows.
     """
 
     rows: int
@@ -66,23 +66,23 @@ class TensorShape(NamedTuple):
 
     @property
     def entries(self) -> int:
-        """The number of its elements."""
+        """The number of elements in the tensor."""
         return self.rows * self.columns
 
     @property
     def is_matrix(self) -> bool:
-        """Whether it can be sent in fewer bits than by rounding each element."""
+        """Whether the tensor can be sent in fewer bits than by rounding each element."""
         is_wide_enough = min(self.rows, self.columns) >= MIN_SIDE
         return is_wide_enough and math.lcm(self.columns, BLOCK) <= MAX_ALIGNED_ROWS
 
     @property
     def alignment(self) -> int:
-        """The tensor can be divided among buckets at each multiple of so many elements."""
+        """The tensor can be split between buckets at each multiple of this number of elements."""
         return math.lcm(self.columns, BLOCK) if self.is_matrix else BLOCK
 
 
 def shapes_of(params: Iterable[Tensor], modules: Iterable[nn.Module] = ()) -> list[TensorShape]:
-    """Returns the shapes of some parameters; `modules` tell which of them are embedding tables."""
+    """Returns the shapes of `params`. `modules` is used to find the embedding tables."""
     layers = {layer for module in modules for layer in module.modules()}
     tables: set[int] = set()
     others: set[int] = set()
@@ -103,7 +103,7 @@ class Budget(NamedTuple):
     """How a model spends the bits of a width.
 
     Args:
-        max_dense: matrices with up to so many elements are rounded element by element.
+        max_dense: matrices with at most this many elements are rounded element by element.
         bits: the bits for each element of the other matrices.
     """
 
@@ -122,7 +122,7 @@ class Budget(NamedTuple):
                 break
             dense += count * entries
             max_dense = entries
-        # A model with many vectors exceeds the width, and does not starve its matrices.
+        # A model with many vectors exceeds the width rather than starve its matrices of bits.
         for_matrices = max(bits * total - NUMBER_BITS * dense, (1 - DENSE_SHARE) * bits * total)
         return Budget(max_dense, min(1.0, for_matrices / max(1, total - dense)))
 
@@ -134,7 +134,7 @@ class Budget(NamedTuple):
         """Returns the rank of a tile's factors, or the number of rows that a table sends."""
         numbers = self.bits * tile.entries / NUMBER_BITS
         if tile.is_table:
-            # Each row also has a number that marks it. Very short rows exceed the width for that.
+            # Each row also costs one number as its mark, so very short rows exceed the width.
             return max(1, round(max(numbers - tile.rows, numbers / 2) / tile.columns))
         sides = tile.rows + tile.columns
         lower = max(1, int(numbers / sides))
@@ -148,7 +148,7 @@ class Stack(NamedTuple):
 
     Args:
         start: the offset of the first tile.
-        tiles: their number.
+        tiles: the number of tiles.
         stride: the distance from one tile to the next.
         shape: the shape of each tile.
         kept: see `Budget.kept`.
@@ -170,12 +170,12 @@ class Stack(NamedTuple):
 
     @property
     def tile_blocks(self) -> int:
-        """The blocks of a body that each tile takes."""
+        """The number of blocks that each tile takes in a body."""
         return blocks_of(self.tile_numbers)
 
     @property
     def blocks(self) -> int:
-        """The blocks of a body that all tiles take."""
+        """The number of blocks that all tiles take in a body."""
         return self.tiles * self.tile_blocks
 
     def view(self, vector: Tensor) -> Tensor:
@@ -187,7 +187,7 @@ class Stack(NamedTuple):
 
 
 class BucketLayout(NamedTuple):
-    """What a bucket's body holds: the blocks of its rounded tensors, and then those of its stacks.
+    """The layout of a bucket's body: the blocks of the rounded tensors, followed by the stacks.
 
     Args:
         dense: the blocks of the buffer that are rounded element by element.
@@ -211,7 +211,7 @@ class BucketLayout(NamedTuple):
 
     @staticmethod
     def of_piece(shape: TensorShape, entries: range, budget: Budget) -> BucketLayout:
-        """Returns the layout of a bucket that holds only these elements of one large tensor."""
+        """Returns the layout of a bucket that holds only a range of one large tensor's elements."""
         if budget.is_dense(shape):
             return BucketLayout(range(blocks_of(len(entries))), ())
         rows = (min(entries.stop, shape.entries) - entries.start) // shape.columns
@@ -225,7 +225,7 @@ class BucketLayout(NamedTuple):
         return len(self.dense) + sum(stack.blocks for stack in self.stacks)
 
     def nearest_cut(self, block: float) -> int:
-        """Returns the block nearest to this one at which a body can be divided between owners."""
+        """Returns the cut nearest to `block`. A body can be split between owners at a cut."""
         if block <= len(self.dense):
             return max(0, round(block))
         for first, stack in self._with_first_blocks():
@@ -234,7 +234,7 @@ class BucketLayout(NamedTuple):
         return self.blocks
 
     def next_cut(self, cut: int) -> int:
-        """Returns the cut that follows another one, or the end of the body."""
+        """Returns the next cut after `cut`, or the end of the body."""
         if cut < len(self.dense):
             return cut + 1
         for first, stack in self._with_first_blocks():
@@ -259,7 +259,7 @@ class BucketLayout(NamedTuple):
 
 
 def _add_matrix(stacks: list[Stack], start: int, shape: TensorShape, budget: Budget) -> None:
-    """Adds a matrix's tiles to the last stack while they fit it, and else to new stacks."""
+    """Appends a matrix's tiles to the last stack if they fit it, or else to new stacks."""
     # A table is not cut further than into buckets, since its rows are not used evenly.
     max_rows = shape.rows if shape.is_table else max(TILE_ROWS, TILE_ENTRIES // shape.columns)
     tile_rows = _rows_of_tile(shape.rows, max_rows)
@@ -276,7 +276,7 @@ def _add_matrix(stacks: list[Stack], start: int, shape: TensorShape, budget: Bud
 
 
 def _rows_of_tile(rows: int, max_rows: int) -> int:
-    """Returns a divisor of `rows` if one is near `max_rows`, so that all tiles are equal."""
+    """Returns the rows per tile: a divisor of `rows` near `max_rows`, if any, for equal tiles."""
     fewest = -(-rows // max_rows)
     tiles = next((count for count in range(fewest, 2 * fewest) if rows % count == 0), fewest)
     return -(-rows // tiles)
@@ -287,7 +287,7 @@ def deal_tiles(layout: BucketLayout, loads: dict[int, int]) -> dict[int, range]:
 
     Args:
         layout: the bucket's layout.
-        loads: the blocks that each owner has in earlier buckets; this bucket's are added.
+        loads: the number of blocks that each owner has in earlier buckets. It is updated in place.
     """
     shards = {}
     owners = sorted(loads, key=lambda owner: (loads[owner], owner))
@@ -317,7 +317,7 @@ def fewest_bits(shapes: Sequence[TensorShape]) -> float:
 
 
 def planned_bits(shapes: Sequence[TensorShape], bits: float) -> float:
-    """Returns the bits for each element that a model really takes at a low-rank width, at most."""
+    """Returns an upper bound on the bits per element that a model takes at a low-rank width."""
     ordered = [shapes[index] for index in buffer_order(shapes, range(len(shapes)))]
     blocks = BucketLayout.of(ordered, Budget.of(shapes, bits)).blocks
     return NUMBER_BITS * blocks / max(1, sum(blocks_of(each.entries) for each in shapes))

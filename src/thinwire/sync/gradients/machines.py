@@ -16,7 +16,7 @@ class RankGroups(NamedTuple):
     """The process groups in which one rank averages its gradients.
 
     Args:
-        local: the ranks of its machine, which add their gradients exactly on the first of them.
+        local: the ranks on this machine, which sum their uncompressed gradients on the first rank.
             None if each rank sends its own compressed gradient.
         senders: the ranks that exchange compressed gradients; None if this rank is not among them.
     """
@@ -26,7 +26,7 @@ class RankGroups(NamedTuple):
 
 
 _GROUPS: WeakKeyDictionary[dist.ProcessGroup, RankGroups] = WeakKeyDictionary()
-"""Each communicator takes GPU memory, so all hooks on one process group share theirs."""
+"""Each communicator takes GPU memory, so all hooks on one process group share their subgroups."""
 
 
 def machine_id() -> int:
@@ -37,7 +37,7 @@ def machine_id() -> int:
 def first_ranks(machine_ids: Sequence[int]) -> list[int]:
     """Returns the ranks that send compressed gradients, given the `machine_id` of each rank.
 
-    If all ranks share one machine, then all send: there the link between its devices is the limit.
+    If all ranks share one machine, all of them send, since the link between devices is the limit.
 
     Example:
         >>> first_ranks([7, 7, 9, 9, 9]), first_ranks([7, 7])
@@ -51,9 +51,9 @@ def rank_groups(group: dist.ProcessGroup, machine_ids: Sequence[int], token: int
     """Returns this rank's groups. All ranks must call this together.
 
     Args:
-        group: all ranks.
+        group: the process group of all ranks.
         machine_ids: the `machine_id` of each rank.
-        token: a number that is the same on all ranks, and that no earlier call has had.
+        token: a number that is the same on all ranks, and that no earlier call has used.
     """
     firsts = first_ranks(machine_ids)
     if len(firsts) == len(machine_ids):

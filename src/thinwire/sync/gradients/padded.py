@@ -15,7 +15,7 @@ from thinwire.sync.gradients.codec import GradientCodec
 
 
 class TensorFeedback(NamedTuple):
-    """One tensor's part of a codec's state; both are flat."""
+    """One tensor's part of a codec's state, as flat vectors."""
 
     residual: Tensor
     sizes: Tensor
@@ -29,12 +29,12 @@ class PaddedGradients:
 
     Args:
         shapes: the shapes of the tensors.
-        device: where they are.
+        device: the device of the vector.
         order: the indices of the tensors, in the order in which the vector holds them.
 
     Attributes:
         vector: the working buffer, for the methods of `codec`.
-        codec: has the vector's length.
+        codec: the codec for `vector`.
     """
 
     def __init__(
@@ -45,7 +45,7 @@ class PaddedGradients:
         for index in range(len(shapes)) if order is None else order:
             self._spans[index] = slice(end, end + shapes[index].numel())
             end += BLOCK * blocks_of(shapes[index].numel())
-        # A codec needs an entry, even if all tensors are empty.
+        # A codec needs at least one element, even if all tensors are empty.
         self.vector = host.zeros(max(BLOCK, end), device)
         self._views = [
             self.vector[span].view(shape) for span, shape in zip(self._spans, shapes, strict=True)
@@ -81,7 +81,7 @@ class PaddedGradients:
         return norm_each(self._views)
 
     def span(self, tensors: range) -> slice:
-        """Returns the entries of some tensors that are adjacent, with the zeros after each."""
+        """Returns the slice of the vector that holds some adjacent tensors and their padding."""
         spans = self._spans[tensors.start : tensors.stop]
         start = min(span.start for span in spans)
         return slice(start, BLOCK * blocks_of(max(start + 1, *(span.stop for span in spans))))
@@ -90,7 +90,7 @@ class PaddedGradients:
         """Copies gradients of any floating-point dtype into the vector; None counts as zeros.
 
         Args:
-            gradients: those of all tensors, or of consecutive ones.
+            gradients: the gradients of all tensors, or of consecutive tensors.
             first: the index of the first of those tensors.
         """
         places = slice(first, first + len(gradients))

@@ -1,4 +1,4 @@
-"""The arithmetic on a stack of tiles: matrices become two factors, and tables their changed rows.
+"""Compresses a stack of tiles: matrices become two factors, and tables their changed rows.
 
 Both classes write the numbers that a tile sends, and add the decoded numbers of several machines.
 Only the adding must give the same bits on every processor. Nothing here waits for a device.
@@ -17,18 +17,18 @@ from thinwire.sync.gradients.layout import Stack
 
 POWER_ITERATIONS = 2
 MAX_CHEAP_RANK = 16
-"""Up to this rank a tile gets a further iteration: it costs little, and few vectors miss most."""
+"""Up to this rank, a tile gets an extra iteration: it is cheap, and low ranks miss the most."""
 SCALE_LEVELS = 1024
-"""The scale of a row or a column is one of so many levels, which makes their sum exact."""
+"""The number of levels to which row and column scales are quantized, so their sum is exact."""
 SCALE_FLOOR = 8
 """The mean scale over this number is added to each scale, so that no row's noise is magnified."""
 RIDGE = 1e-4
-"""Is added to the Gram matrix of a basis, whose vectors may depend on each other."""
+"""The value added to the diagonal of a Gram matrix, since its vectors may be linearly dependent."""
 TINY = 1e-30
 MAX_FACTOR = 2.0**50
 """No valid factor is larger. The factors of a damaged body are clamped, and so stay finite."""
 MIN_ROW_CHANGE = 0.25
-"""A table's row is sent only if its norm in u is at least so many times the norm of its sizes."""
+"""A table's row is sent only if its norm in u is at least this multiple of its sizes' norm."""
 
 
 class FactoredTiles:
@@ -40,14 +40,14 @@ class FactoredTiles:
         u ~ (P * row scales)^T (Q * column scales)
 
     Adam divides each element by its recent size, so errors count relative to the scales. These come
-    from the codec's sizes, which all machines know alike.
+    from the codec's sizes, which are identical on all machines.
 
     Source: PowerSGD (arXiv 1905.13727).
     Differs: each machine factors its own matrix, the factors are quantized, rows and columns are
     scaled, and the iterations start from new random numbers in each step.
 
     Args:
-        stack: the tiles.
+        stack: the tiles to compress.
         sizes: the codec's sizes for the whole bucket. They must not change while this is in use.
     """
 
@@ -58,7 +58,10 @@ class FactoredTiles:
 
     @cached_property
     def _scales(self) -> Tensor:
-        """(tiles, 1, rows + columns). Maxima and sums of integers are equal on all devices."""
+        """The row and column scales, of shape (tiles, 1, rows + columns).
+
+        They are computed from maxima and integer sums, which are equal on all devices.
+        """
         largest = torch.cat([self._sizes.amax(2), self._sizes.amax(1)], 1)[:, None]
         top = largest.amax(2, keepdim=True).clamp_(min=TINY)
         levels = largest.div_(top).mul_(SCALE_LEVELS).long()
@@ -99,7 +102,7 @@ class FactoredTiles:
         self.stack.view(u).baddbmm_(P.mT, Q, alpha=sign)
 
     def write(self, decoded: Tensor, u: Tensor) -> None:
-        """Overwrites the tiles in `u` with the sum of those matrices."""
+        """Overwrites the tiles in `u` with the sum of the decoded matrices."""
         P, Q = torch.split(decoded.flatten(1, 2), self._sides, 2)
         torch.bmm(P.mT, Q, out=self.stack.view(u))
 

@@ -1,4 +1,4 @@
-"""The widths of a gradient: how many bits of the link each of its elements may take."""
+"""Gradient widths: the number of bits that each gradient element may take on the link."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ LOW_RANK_WIDTHS = (1, 0.5, 0.25)
 WIDTHS = (*DENSE_WIDTHS, *LOW_RANK_WIDTHS)
 """All widths, in descending order."""
 FACTOR_BITS = 4
-"""The bits of each number in a low-rank body."""
+"""The number of bits per value in a low-rank body."""
 DENSE_STEPS = 4
-"""So many first steps take `FACTOR_BITS` instead of a low-rank width. They show the sizes of the
-rows and columns, and give Adam its first moments."""
+"""The number of initial steps that use `FACTOR_BITS` instead of a low-rank width. These steps
+measure the magnitudes of the rows and columns, and initialize Adam's state."""
 LOW_RANK_COST = (
     "Matrices are sent as low-rank factors, which can raise the final loss by a few percent, and "
     "by far more in precise regression or with SGD at a high learning rate. A minimum of 2 bits "
     "(--min-bits 2) rules that out"
 )
-"""What the log and `thinwire plan` say of a low-rank width."""
+"""The note that the log and `thinwire plan` print for a low-rank width."""
 
 
 def is_low_rank(bits: float) -> bool:
@@ -33,7 +33,7 @@ def is_low_rank(bits: float) -> bool:
 
 
 def code_bits(bits: float) -> int:
-    """Returns the bits of each number in a body of a width."""
+    """Returns the number of bits per encoded value in a body of the given width."""
     return FACTOR_BITS if is_low_rank(bits) else int(bits)
 
 
@@ -44,7 +44,7 @@ def width_of_step(bits: float, step: int) -> float:
 
 @lru_cache(256)
 def gradient_bytes(entries: int, bits: float) -> int:
-    """Returns the bytes of a gradient's bodies; for a low-rank width, the budget for them.
+    """Returns the size of a gradient's bodies in bytes; for a low-rank width, their budget.
 
     Example:
         >>> gradient_bytes(1280, 4), gradient_bytes(1280, 0.5)
@@ -56,10 +56,10 @@ def gradient_bytes(entries: int, bits: float) -> int:
 
 
 def checked_width(name: str, bits: object) -> float:
-    """Returns the member of `WIDTHS` that equals `bits`, the argument with this name.
+    """Returns the member of `WIDTHS` that equals `bits`. `name` names the argument in an error.
 
     Raises:
-        ConfigError: there is none.
+        ConfigError: `bits` is not a supported width.
     """
     if isinstance(bits, int | float) and not isinstance(bits, bool) and bits in WIDTHS:
         return WIDTHS[WIDTHS.index(bits)]

@@ -1,8 +1,8 @@
 """One member's exchanges with the others, and its waits for them.
 
-While nothing fails, a member only sends messages and waits for messages. It turns to the listener
-when a connection has ended, when a heartbeat gives up a member, or when another member has voted.
-All then agree on a new view, as view.py describes, and continue in that.
+While nothing fails, a member only sends messages and waits for messages. It contacts the listener
+when a connection has ended, when the heartbeats show a member as gone, or when a member has voted.
+All members then agree on a new view, as view.py describes, and continue in that view.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from thinwire.sync.reducer.reduction import Contribution, Reduction, Roles
 from thinwire.transport.peers.messages import Kind, Message, Network, Tag
 
 LOOK_INTERVAL = 0.1
-"""Seconds between two looks at the listener and the heartbeats, while messages keep arriving."""
+"""The seconds between two polls of the listener and the heartbeats, while messages keep coming."""
 DEVICE_POLL = 1e-4
-"""Seconds between two looks at a GPU. To wait for it would leave arriving shards unsummed."""
+"""The seconds between two polls of a GPU. A blocking wait would leave arriving shards unsummed."""
 MAX_FAILED_CALLS = 5
-"""In so many views in a row, a member that answers may be out of reach."""
+"""A member counts as unreachable once connections to it have failed in this many views in a row."""
 
 
 class Exchanged(NamedTuple):
-    """A complete exchange: all frames, the view that has made it, and the messages received."""
+    """A completed exchange: all frames, the number of its view, and the messages received."""
 
     frames: Frames
     view: int
@@ -44,19 +44,19 @@ class StepGroup:
     """One machine's side of a group. Any coroutine may raise `Dropped`.
 
     Args:
-        machine: its number.
-        view: its first one.
-        quorum: agrees on later ones.
-        network: connects it to the other members.
-        driver: has the clock, and the listener's store.
+        machine: this machine's number.
+        view: this machine's first view of the group.
+        quorum: agrees on later views with the other members.
+        network: connects this machine to the other members.
+        driver: provides the clock and the listener's store.
 
     Attributes:
-        view: the present one.
-        members: those of the view that its exchanges have left, in order.
-        newcomers: those that have had no exchange yet.
-        routes: None until the members have compared their connections.
-        notes: how many it has swapped since the last exchange.
-        mailbox: has the connections.
+        view: the current view.
+        members: the view's members that no exchange has dismissed, in order.
+        newcomers: the members that have not completed an exchange yet.
+        routes: the owners of shards; None until the members have compared their connections.
+        notes: the number of notes that this machine has swapped since the last exchange.
+        mailbox: holds the connections and the received messages.
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class StepGroup:
         self._machine = machine
         self._quorum = quorum
         self._system = driver.system
-        self._wake = driver.store.changes  # So a pause of the driver ends at a message, too.
+        self._wake = driver.store.changes  # A message then also wakes a paused driver.
         self._failed_calls = 0
         self._ahead: Reduction | None = None
         self.routes: Routes | None = None
@@ -77,7 +77,7 @@ class StepGroup:
 
     @property
     def index(self) -> int:
-        """The index of its next exchange."""
+        """The index of this member's next exchange."""
         return self.mailbox.exchange
 
     @property
@@ -88,7 +88,7 @@ class StepGroup:
     # An exchange.
 
     def begin_early(self, mean: GradientMean, bits: float) -> Reduction | None:
-        """Returns the next exchange's reduction, for a backward pass; at most once."""
+        """Returns the next exchange's reduction for a backward pass, at most once per exchange."""
         if self._ahead is not None or self.routes is None or len(self.members) < 2:
             return None
         self._ahead = self._new_reduction(mean, bits)
@@ -97,7 +97,7 @@ class StepGroup:
     def exchange(
         self, mean: GradientMean, bits: float, frame: Callable[[], StepFrame], own: Contribution
     ) -> StoreCoroutine[Exchanged | None]:
-        """Writes the mean of all members into `mean.flat`; returns None if no other is left.
+        """Writes the mean of all members into `mean.flat`; returns None if no other member is left.
 
         `frame` is called for each attempt, since other members may need another frame.
 
@@ -122,7 +122,7 @@ class StepGroup:
         return None
 
     def dismiss(self, machines: Collection[int]) -> None:
-        """Removes the members that all have found unfit in the last exchange."""
+        """Removes members that the whole group has decided to drop in the last exchange."""
         for machine in {*machines} & {*self.members}:
             self.members.remove(machine)
             self.mailbox.dismiss(machine)
@@ -137,7 +137,7 @@ class StepGroup:
     def _attempt(
         self, reduction: Reduction, frame: StepFrame, own: Contribution
     ) -> StoreCoroutine[Frames | None]:
-        """Returns None if the members of a new view must reduce again."""
+        """Runs a reduction, and returns its frames; None if it must be repeated in a new view."""
         running = reduction.run(frame, own)
         index = self.index
         frames: Frames | None = None
@@ -178,22 +178,22 @@ class StepGroup:
     def swap_note(
         self, data: Bytes, authors: Collection[int], period: int, timeout: float = math.inf
     ) -> StoreCoroutine[dict[int, Bytes]]:
-        """Sends a note; returns it, with the equally numbered ones of these members."""
+        """Sends a note, and returns it together with the equally numbered notes of `authors`."""
         tag = max(self._next_note, Tag(Kind.NOTE, self.index, key=period))
         self._next_note = tag._replace(number=tag.number + 1)
         self.notes += 1
         self.mailbox.announce(tag, data)
         notes = yield from self.collect(tag, authors, timeout)
-        # An evaluation has many large notes, and those who have sent this one need no earlier one.
+        # An evaluation has many large notes. A member that has sent this note needs no earlier one.
         self.mailbox.forget(tag._replace(number=tag.number - 1))
         return {self._machine: data, **notes}
 
     def collect(
         self, tag: Tag, authors: Collection[int], timeout: float = math.inf
     ) -> StoreCoroutine[Mapping[int, Bytes]]:
-        """Returns what these members announce, unless they go on without that or are gone.
+        """Returns the `authors`' messages with a tag, except from members that moved on or left.
 
-        So scripts that differ in their calls cannot wait for each other for ever.
+        Scripts that make different calls therefore cannot wait for each other forever.
         """
         deadline = (yield from now()) + timeout
 
@@ -231,7 +231,7 @@ class StepGroup:
         yield from self._change_view(0.0)
 
     def leave(self) -> StoreCoroutine[None]:
-        """Returns once no member can need this one's messages."""
+        """Leaves the group, and returns once no other member can need this member's messages."""
         mailbox = self.mailbox
         mailbox.announce(Tag(Kind.LEAVING, self.index), b"")
         began = yield from now()
@@ -255,11 +255,11 @@ class StepGroup:
             mailbox.close(flushes=True)
 
     def _wait(self, awaited: Callable[[], set[int]]) -> StoreCoroutine[bool]:
-        """Waits until a function names no member; returns False if the view has changed first."""
+        """Waits until `awaited` returns no member; returns False if the view has changed first."""
         mailbox = self.mailbox
         began = looked_at = self._system.monotonic()
         while True:
-            # Before the messages: a connection delivers all of those before it ends.
+            # Check this before the messages, since a connection delivers them all before it ends.
             lost = mailbox.lost()
             if not (missing := awaited()):
                 return True
@@ -287,7 +287,8 @@ class StepGroup:
             if self.view.exchange <= self.index:
                 return
         connected = list(filter(mailbox.is_connected, mailbox.connections))
-        if admitted and len(self.view.members) == 2:  # A pair has opened no port, but now may.
+        # A pair has opened no ports, but a larger group may, so a relayed connection is made anew.
+        if admitted and len(self.view.members) == 2:
             connected = [m for m in connected if not mailbox.connections[m].is_relayed]
         failed = {m for m, each in mailbox.connections.items() if each.state == "failed"}
         vote = Vote(self.index, self.members, connected, sorted(self.newcomers), admitted)

@@ -15,18 +15,18 @@ _ALIVE = ("connecting", "open")
 
 
 class Mailbox:
-    """One thread at a time may call it.
+    """Holds a member's connections and messages. Only one thread at a time may call it.
 
     Args:
-        machine: this one's number.
+        machine: this machine's number.
         network: makes the connections.
-        exchange: the index of its first one.
-        wake: is set at each message, and when a connection changes its state.
+        exchange: the index of this machine's first exchange.
+        wake: an event that is set at each message, and when a connection changes its state.
 
     Attributes:
-        exchange: the index of the next one.
-        connections: to the other members.
-        leaving: the exchange before which each member leaves that has said so.
+        exchange: the index of the next exchange.
+        connections: the connections to the other members, by machine.
+        leaving: for each member that has announced to leave, the first exchange that it misses.
     """
 
     def __init__(self, machine: int, network: Network, exchange: int, wake: Event) -> None:
@@ -41,11 +41,11 @@ class Mailbox:
         self._held: dict[Tag, dict[int, Bytes]] = {}
         self._timed: list[Message] = []
         self._dismissed: dict[int, Connection] = {}
-        # What it has told all members since the last exchange; a new connection gets that again.
+        # The messages announced since the last exchange, which are resent on each new connection.
         self._announced: list[Message] = []
 
     def connect(self, view: View) -> None:
-        """Makes the connections that a view lacks, and ends the others."""
+        """Opens the connections that a view needs, and closes those that it does not keep."""
         self._dismissed = {}
         kept = {m for pair in view.connected if self._machine in pair for m in pair}
         for machine in self.connections.keys() - kept:
@@ -65,7 +65,7 @@ class Mailbox:
             connection = self.connections[machine] = self._network.connect(call)
             for message in self._announced:
                 connection.send(message)
-        # Each begins with its right neighbour, so that not all send to the same member first.
+        # Each member starts with its right neighbour, so that not all send to the same one first.
         self._sending_order = sorted(self.connections, key=lambda m: (m < self._machine, m))
         self._release_leaving()
 
@@ -82,7 +82,7 @@ class Mailbox:
         return lost
 
     def send(self, tag: Tag, data: Bytes, to: Collection[int]) -> None:
-        """Sends a message to these members, of which this one may be one."""
+        """Sends a message to the members in `to`, which may include this member."""
         message = Message(tag, self._machine, data)
         if self._machine in to:
             self._held.setdefault(tag, {})[self._machine] = data
@@ -91,7 +91,7 @@ class Mailbox:
                 self.connections[machine].send(message)
 
     def announce(self, tag: Tag, data: Bytes) -> None:
-        """Sends a message to all members, also to those of later views before the next exchange."""
+        """Sends a message to all members, including any that connect before the next exchange."""
         self._announced.append(Message(tag, self._machine, data))
         self.send(tag, data, [self._machine, *self.connections])
 
@@ -107,7 +107,7 @@ class Mailbox:
         self._announced = [each for each in self._announced if each.tag != tag]
 
     def tags(self, kind: Kind) -> list[Tag]:
-        """Returns those of the messages of one kind."""
+        """Returns the tags of all held messages of one kind."""
         self._sort()
         return [tag for tag in self._held if tag.kind == kind]
 
@@ -120,7 +120,7 @@ class Mailbox:
                     self._timed.append(message)
 
     def pass_on(self, to: Collection[int]) -> None:
-        """Gives these members what they need to complete the last exchange."""
+        """Forwards the messages that the members in `to` need to complete the last exchange."""
         last = {tag: each for tag, each in self._held.items() if tag.exchange < self.exchange}
         for machine in to:
             for tag, by_author in last.items():
@@ -128,7 +128,7 @@ class Mailbox:
                     self.connections[machine].send(Message(tag, author, by_author[author]))
 
     def exchange_ends(self, view: int, kept: Collection[Kind]) -> list[Message]:
-        """Keeps these kinds of an exchange's messages; returns those that it has received."""
+        """Ends an exchange, frees all but the `kept` kinds, and returns the received messages."""
         ended = self.exchange
         self.exchange += 1
         self._held = {
@@ -145,14 +145,14 @@ class Mailbox:
         return received
 
     def dismiss(self, machine: int) -> None:
-        """Forgets a member that leaves. It ends the connection itself, once it has read all."""
+        """Forgets a leaving member, which closes the connection once it has read all messages."""
         if (connection := self.connections.pop(machine, None)) is not None:
             connection.send(Message(Tag(Kind.RELEASE, self.exchange), self._machine))
             self._dismissed[machine] = connection
         self.leaving.pop(machine, None)
 
     def still_reading(self) -> set[int]:
-        """Returns the members dismissed from this view that may yet lack its messages."""
+        """Returns the members dismissed from this view that may still be reading messages."""
         return {machine for machine, each in self._dismissed.items() if each.state == "open"}
 
     def close(self, flushes: bool) -> None:
@@ -161,7 +161,7 @@ class Mailbox:
             connection.close(flushes)
 
     def _take(self, message: Message) -> None:
-        """Runs in a connection's thread, so that nobody who leaves waits for this script."""
+        """Queues a message in the connection's thread, so no leaving member awaits this script."""
         self._arrived.append(message)
         if message.tag.kind == Kind.LEAVING and message.author in self.connections:
             self.leaving[message.author] = message.tag.exchange

@@ -1,8 +1,8 @@
-"""Notes: a few numbers that machines tell each other amid a step.
+"""Notes: a few numbers that machines send each other during a step.
 
-They serve a part whose loss needs the divisors of the other parts, and a script that reads its loss
-before the backward pass. The k-th notes of all machines belong together if they have one topic.
-Scripts that differ in that take the rest of the step without notes.
+They are needed if a machine's loss depends on the other machines' divisors, or if a script reads
+its loss before the backward pass. The k-th notes of all machines belong together if they have the
+same topic. If the topics differ, the machines take the rest of the step without notes.
 """
 
 from __future__ import annotations
@@ -13,15 +13,15 @@ from collections.abc import Callable, Mapping, Sequence
 from thinwire.base.host import Bytes
 
 MAX_NOTES = 1024
-"""In one step. A script may read a loss for each of its samples."""
+"""The maximum number of notes in one step. A script may read a loss for each of its samples."""
 
 Carrier = Callable[[bytes], Mapping[int, Bytes]]
-"""Sends a note, and returns those of all machines that have one: `Manager.all_gather`, or for ranks
-without a connection of their own `NoteFolder.all_gather`."""
+"""Sends a note, and returns the notes of all machines that have one: `Manager.all_gather`, or
+`NoteFolder.all_gather` for ranks without a connection of their own."""
 
 
 class Notes:
-    """Those of one rank of the machine with this number."""
+    """Swaps the notes of one rank. `machine` is the number of the rank's machine."""
 
     def __init__(self, machine: int) -> None:
         self._machine = machine
@@ -31,13 +31,13 @@ class Notes:
     def swap(
         self, step: object, topic: str, numbers: Sequence[float], carrier: Carrier
     ) -> list[list[float]]:
-        """Returns the numbers of each machine that has some, in order; none if no other has.
+        """Returns the numbers of each machine that sent some, in order; empty if no other did.
 
         Args:
-            step: changes with each step.
+            step: a value that changes with each step.
             topic: says what the numbers mean.
-            numbers: this rank's.
-            carrier: moves the notes.
+            numbers: the numbers that this rank sends.
+            carrier: the function that sends and receives the notes.
         """
         if step != self._step:
             self._step = step
@@ -54,7 +54,7 @@ class Notes:
 
 
 def _numbers_in(note: Bytes, topic: str) -> list[float]:
-    """Returns those of a note; none if it has another topic, or is damaged."""
+    """Returns the numbers in a note; empty if the note has another topic, or is damaged."""
     try:
         theirs, *numbers = json.loads(bytes(note))
         return [float(each) for each in numbers] if theirs == topic else []

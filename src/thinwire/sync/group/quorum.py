@@ -21,27 +21,27 @@ from thinwire.coordination.store.calls import (
 from thinwire.sync.group.view import LEFT, PRESENT, VIEW, View, Vote, next_view
 
 RECONNECT_SECONDS = 5.0
-"""A member that has lost its connections, also that to the listener, gets so long to return."""
+"""The seconds that a member gets to return after it has also lost its listener connection."""
 VOTE_TIMEOUT = 60.0
-"""One that has lost only its connection to this member gets so many seconds to vote."""
+"""The seconds that a member gets to vote if it has lost only its connection to this member."""
 HEARTBEAT_LAG = 10.0
 """Seconds by which a heartbeat may lag, and in which a script that stops may take a last step."""
 MAX_POLL = 1.0
 
 
 class Dropped(Exception):
-    """This machine is no member of its group any more, or the listener has lost the group."""
+    """This machine is no longer a member of its group, or the listener has lost the group."""
 
 
 class _Ballot(NamedTuple):
-    """The exchange of each member that has voted, and those that have left."""
+    """The exchange at which each member has voted, and the members that have left."""
 
     voted: Mapping[int, int]
     left: Collection[int]
 
 
 class Quorum:
-    """Speaks to the listener for this machine; `channel` has the others' heartbeats."""
+    """Votes in the listener's store for this machine. `channel` provides the others' heartbeats."""
 
     def __init__(self, identity: MachineId, channel: Channel) -> None:
         self._machine = identity.machine
@@ -49,7 +49,7 @@ class Quorum:
         self._channel = channel
 
     def show_presence(self) -> StoreCoroutine[list[str]]:
-        """Shows that this machine is connected, and returns the names of all that are."""
+        """Marks this machine as connected, and returns the names of all connected machines."""
         present: list[str] = yield Names(PRESENT)
         if self._name not in present:
             yield Create(f"{PRESENT}/{self._name}", b"")
@@ -61,17 +61,17 @@ class Quorum:
         """Returns whether a member that waits at this exchange must vote.
 
         Raises:
-            Dropped: the view is no more.
+            Dropped: the view no longer exists in the store.
         """
         yield from self.show_presence()
         ballot = yield from self._ballot(view)
-        # A member that is ahead has sent all that this exchange needs.
+        # A member that is ahead has already sent everything that this exchange needs.
         has_votes = any(at <= exchange for at in ballot.voted.values())
         is_over = VIEW in (yield Names(view.folder(1)))
         return has_votes or is_over or any(machine in ballot.left for machine in awaited)
 
     def gone(self, view: View, awaited: Collection[int], waited: float) -> set[int]:
-        """Returns those of these members that their heartbeats give up after so many seconds."""
+        """Returns the `awaited` members whose heartbeats show them gone after `waited` seconds."""
         peers = self._channel.view().peers
 
         def is_gone(machine: int, incarnation: int) -> bool:
@@ -80,7 +80,7 @@ class Quorum:
                 return waited > HEARTBEAT_LAG
             if peer.state not in RUNNING or peer.is_hung:
                 return True
-            # Its trainer has ended, although its script goes on.
+            # The machine's training has ended, although its script is still running.
             return waited > VOTE_TIMEOUT and not peer.trains
 
         return {m for m, incarnation in view.members if m in awaited and is_gone(m, incarnation)}
@@ -88,7 +88,7 @@ class Quorum:
     def agree(
         self, view: View, vote: Vote, is_connected: Callable[[int], bool], waited: float
     ) -> StoreCoroutine[View]:
-        """Returns the next view, after this member has waited for so many seconds already.
+        """Votes, and returns the next view. This member has already waited `waited` seconds.
 
         Raises:
             Dropped: that view lacks this machine, or the listener has lost the group.

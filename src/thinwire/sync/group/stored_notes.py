@@ -1,10 +1,10 @@
 """Carries notes through the store, for ranks that have no connection to other machines.
 
-    notes/0/2.81723.0.120.1    of rank 0 of an incarnation of machine 2: its second note after
+    notes/0/2.81723.0.120.1    from rank 0 of an incarnation of machine 2: its second note after
                                step 120 of optimizer 0
 
-They serve local steps, and machines with several ranks. No frame ends a step here, so a wait is
-bounded: a machine whose note has not come is left out until it is at the same step again.
+Local steps and machines with several ranks use these notes. No frame ends a step here, so waits are
+bounded: a machine whose note has not arrived is left out until it is at the same step again.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from thinwire.sync.group.quorum import MAX_POLL
 
 NOTES = "notes"
 KEPT_NOTES = 16
-"""A rank keeps at least so many of its notes, and at most twice as many."""
+"""A rank keeps at least this many of its notes in the store, and at most twice as many."""
 _NAME = re.compile(r"(\d{1,5})\.(\d{1,12})\.(\d{1,9})\.(\d{1,18})\.(\d{1,9})")
 
 
@@ -43,15 +43,15 @@ class Turn(NamedTuple):
 
 
 class NoteFolder:
-    """That of the equally numbered ranks of all machines.
+    """The store folder in which the ranks with the same number on all machines swap notes.
 
     Args:
-        identity: of its machine.
-        rank: its number there.
+        identity: the identity of this rank's machine.
+        rank: this rank's number on its machine.
         view: returns what the launcher knows of the other machines.
 
     Attributes:
-        missed: the machines that have not come in time, and are not waited for.
+        missed: the machines whose notes have not arrived in time, and are no longer waited for.
     """
 
     def __init__(self, identity: MachineId, rank: int, view: Callable[[], ClusterView]) -> None:
@@ -68,10 +68,10 @@ class NoteFolder:
         """Returns the note of each machine that has one.
 
         Args:
-            step: the first turn of the step under way.
-            takers: the machines that have a share in it.
-            note: this rank's.
-            timeout: the seconds for which it waits.
+            step: the first turn of the current step.
+            takers: the machines that have a share in that step.
+            note: the note that this rank sends.
+            timeout: the maximum number of seconds to wait.
         """
         previous = self._turn
         is_new_step = step != previous._replace(number=0)

@@ -1,4 +1,4 @@
-"""A view says who is in a group. The members agree on each next one at the listener.
+"""A view lists the members of a group. The members agree on each new view in the listener's store.
 
     steps/5e0c1d2f/3/view    view 3 of that group
     steps/5e0c1d2f/3/2.17    the `Vote` by which machine 2 has given up that view, at exchange 17
@@ -8,8 +8,8 @@
 A member that has voted completes no further exchange in that view. Once all have voted or are gone,
 each proposes the next view. The listener creates an object only once, so the first proposal holds.
 
-An exchange needs a frame of every member, so two votes differ by at most one exchange. If they do,
-a member that has completed it passes its messages on. Otherwise all reduce it again.
+An exchange needs a frame from every member, so two votes differ by at most one exchange. If they
+differ, a member that has completed the exchange forwards its messages. Otherwise all repeat it.
 """
 
 from __future__ import annotations
@@ -23,21 +23,21 @@ PRESENT = "steps/present"
 VIEW = "view"
 LEFT = "left"
 Members = Sequence[Sequence[int]]
-"""The number and the incarnation of each."""
+"""The machine number and the incarnation of each member."""
 
 
 class View(NamedTuple):
     """The members of a group from some exchange on.
 
     Args:
-        group: a random name.
+        group: the group's random name.
         number: counts the group's views, from 1.
-        members: all of them.
-        exchange: the index of the first one in this view.
-        newcomers: the members for which that is their first.
-        behind: those that have not completed the exchange before it.
-        donor: the one that passes its messages on to these.
-        connected: the pairs that keep their connection.
+        members: the machine number and the incarnation of each member.
+        exchange: the index of the first exchange in this view.
+        newcomers: the members for which that exchange is their first.
+        behind: the members that have not completed the previous exchange.
+        donor: the member that forwards its messages to the members in `behind`.
+        connected: the pairs of members that keep their connection.
     """
 
     group: str
@@ -50,23 +50,23 @@ class View(NamedTuple):
     connected: Sequence[Sequence[int]] = ()
 
     def folder(self, later: int = 0) -> str:
-        """Returns its folder at the listener, or that of a later view."""
+        """Returns the store folder of this view, or of the view that comes `later` views after."""
         return f"steps/{self.group}/{self.number + later}"
 
     def to_bytes(self) -> bytes:
-        """Returns it as a JSON list."""
+        """Returns the view as a JSON list."""
         return json.dumps(self).encode()
 
 
 class Vote(NamedTuple):
-    """What a member knows when it gives up a view.
+    """The state that a member reports when it gives up a view.
 
     Args:
-        exchange: the index of the first one that it has not completed.
-        members: those that its exchanges have left.
-        connected: those to which it still has a connection.
-        newcomers: those that have had no exchange yet.
-        admitted: the machines that it adds, as their leader.
+        exchange: the index of the first exchange that the voter has not completed.
+        members: the members that the voter has not dismissed.
+        connected: the members to which the voter still has a connection.
+        newcomers: the members that have not completed an exchange yet.
+        admitted: the machines that the voter adds, if it is the leader.
     """
 
     exchange: int
@@ -77,7 +77,7 @@ class Vote(NamedTuple):
 
 
 def next_view(view: View, votes: Mapping[int, Vote]) -> View:
-    """Returns the view of those who have voted.
+    """Returns the next view, which consists of the members that have voted and any they admit.
 
     Example:
         >>> view = View("5e0c1d2f", 1, [[0, 70], [1, 71], [2, 72]])

@@ -1,4 +1,4 @@
-"""How machines come together.
+"""How machines find each other and form a group.
 
     alone --- a machine with a worse bid asks ------> leads a group <---+
       |                                                                 | the leader has left
@@ -6,6 +6,6 @@
       ^                                                        |
       +-- it was dropped, or all others are gone, or the listener has lost its memory
 
-meeting.py has the objects at the listener, and member.py one machine's state. candidate.py is the
-side that asks, and leader.py the one that answers.
+meeting.py defines the objects in the listener's store, and member.py holds one machine's state.
+candidate.py asks to be admitted to a group, and leader.py answers such requests.
 """

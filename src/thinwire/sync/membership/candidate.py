@@ -1,7 +1,7 @@
-"""A machine without a group: it trains on if it has the best bid, and else asks to be admitted.
+"""A machine without a group keeps training if it has the best bid, or else asks to be admitted.
 
-One that is too slow for a share stands by, with its state. It asks again from time to time, and
-takes over if the others are gone. It must keep bidding meanwhile, so it waits in `find_group`.
+A machine that is too slow for a share stands by, and keeps its state. It asks again periodically,
+and takes over if the others are gone. It must keep bidding meanwhile, so it waits in `find_group`.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from thinwire.sync.state.states import Steps, TrainingState, read_newest_state, 
 
 BID_TIMEOUT = 60.0
 FIRST_BID_TIMEOUT = 600.0
-"""Seconds for which it waits for the bid of a machine that runs: later, and before any step."""
+"""The seconds to wait for a running machine's bid: after the first step, and before it."""
 HAS_ROUNDS = "the run has taken local steps before"
 MAX_STALLS = 2
 STAYS_BEHIND = (
@@ -55,11 +55,11 @@ STAYS_BEHIND = (
 
 
 class CatchUp(NamedTuple):
-    """What a machine must do before it trains on.
+    """What a machine must do before it continues to train.
 
     Args:
-        steps: its script must run through its steps up to these, without training.
-        state: that it loads; None if it keeps its own.
+        steps: the step counts up to which the script must run without training.
+        state: the state to load; None if the machine keeps its own state.
     """
 
     steps: Steps
@@ -70,12 +70,12 @@ class Freshness(Enum):
     """How a machine's weights compare with the run's."""
 
     UNKNOWN = auto()
-    """It has just started."""
+    """The machine has just started."""
     CURRENT = auto()
     OUTDATED = auto()
-    """Another machine's are better, whatever their steps."""
+    """Another machine's weights are better, regardless of the step counts."""
     RECEIVED = auto()
-    """It has been given a state, and its script is on the way there."""
+    """The machine has been given a state, and its script is catching up to that state's step."""
 
 
 @dataclass
@@ -83,13 +83,13 @@ class Retry:
     """When a machine that was turned away asks again.
 
     Args:
-        tries: so far.
-        at: the time of the next.
-        stands_by_for: while all of these machines train, it waits until then.
-        trains_meanwhile: whether it has been refused, and keeps a model of its own.
-        slow_probes: the tries in a row that its link has failed.
-        gap: the steps by which its script was behind at the last offer.
-        stalls: the offers in a row at which that gap had not shrunk.
+        tries: the number of tries so far.
+        at: the time of the next try.
+        stands_by_for: this machine waits until `at` as long as all of these machines train.
+        trains_meanwhile: whether the machine has been refused, and keeps training its own model.
+        slow_probes: the number of tries in a row at which the link was too slow.
+        gap: the number of steps by which the script was behind at the last offer.
+        stalls: the number of offers in a row at which that gap had not shrunk.
     """
 
     tries: int = 0
@@ -102,7 +102,7 @@ class Retry:
 
 
 class Candidate:
-    """The asking side of one machine."""
+    """Asks for one machine's admission to a group, and follows the leader's answer."""
 
     def __init__(self, member: Member) -> None:
         self.freshness = Freshness.UNKNOWN
@@ -117,7 +117,7 @@ class Candidate:
         """Returns when this machine has the best bid, or has got an answer to its want.
 
         Raises:
-            ConfigError: this machine is new, and the run cannot take it.
+            ConfigError: this machine is new, and the run cannot admit it.
         """
         member = self._member
         retry = self.retry
@@ -131,7 +131,7 @@ class Candidate:
         want = ""
         has_waited = self.freshness is not Freshness.CURRENT
         while member.fallback is None:
-            yield from self._probe()  # Before its bid, from which on a leader waits for its want.
+            yield from self._probe()  # Probe before bidding: a bid makes a leader wait for a want.
             bids = yield from member.read_bids()
             if not retry.stands_by_for <= bids.keys() or (yield from now()) >= retry.at:
                 retry.stands_by_for = set()
@@ -148,7 +148,7 @@ class Candidate:
             if not (is_outbid or self._awaits_bids(bids, (yield from now()) - began, is_new)):
                 if not want or (yield Create(f"{OFFERS}/{want}", WITHDRAWN)):
                     break
-                continue  # It has just been admitted.
+                continue  # This machine has just been admitted.
             has_waited = True
             if self._channel.view().stop:
                 self._channel.halt()
@@ -167,8 +167,8 @@ class Candidate:
         """Sets the time at which this machine asks to be admitted again.
 
         Args:
-            others: the machines that train meanwhile. It asks sooner if one of them is gone.
-            cost: the seconds for which a further try holds them up.
+            others: the machines that train meanwhile. This machine asks sooner if one is gone.
+            cost: the seconds for which another try delays those machines.
         """
         self.freshness = Freshness.OUTDATED
         self._needs_probe = True
@@ -177,13 +177,16 @@ class Candidate:
         self.retry.at = (yield from now()) + seconds_to_retry(self.retry.tries, cost)
 
     def listener_is_lost(self) -> None:
-        """Lets it train on with the weights that it has."""
+        """Lets this machine continue to train with its current weights."""
         self.retry.stands_by_for = set()
         if self.freshness is not Freshness.RECEIVED:
             self.freshness = Freshness.CURRENT
 
     def _resume(self, is_new: bool) -> StoreCoroutine[CatchUp | None]:
-        """The machines that it has waited for may have finished, or the run starts again."""
+        """Resumes from the newest stored state, if that is ahead of this machine.
+
+        The awaited machines may have finished, or the run may be starting again.
+        """
         progress = partial(self._member.transfers.update, "model")
         state = yield from read_newest_state(self._replica.position, progress)
         self.freshness = Freshness.CURRENT
@@ -203,15 +206,15 @@ class Candidate:
 
     def _is_outbid(self, bids: Mapping[int, Bid]) -> StoreCoroutine[bool]:
         bidder = self._member.bidder
-        # One that has only been given a state must not take over from the giver.
+        # A machine that has only received a state must not take over from the sender.
         standing = Standing.ALONE if self._has_own_model else Standing.STANDS_BY
-        # A machine that trains alone renews its bid only when that would lose.
+        # A machine that trains alone renews its bid only when the old bid would lose.
         if bidder.own is None or bidder.own.standing != standing or bidder.is_outbid(bids):
             yield from self._member.bid(standing)
         return bidder.is_outbid(bids)
 
     def _awaits_bids(self, bids: Mapping[int, Bid], waited: float, is_new: bool) -> bool:
-        """Returns whether a machine is yet to say how far it is."""
+        """Returns whether to keep waiting for a machine that has not posted its bid yet."""
         peers = self._channel.view().peers
         running = {m for m, peer in peers.items() if peer.state in RUNNING}
         awaited = self._member.expected & running
@@ -248,7 +251,7 @@ class Candidate:
         return name
 
     def _accept(self, want: str, offer: Offer) -> StoreCoroutine[CatchUp | None]:
-        """Follows an offer; returns None if it must ask again, or if its state cannot be read."""
+        """Follows an offer; returns None if the machine must ask again or cannot read the state."""
         member = self._member
         yield Remove((f"{WANTS}/{want}",))
         yield Remove((f"{OFFERS}/{want}",))
@@ -261,7 +264,7 @@ class Candidate:
         if offer.why_later or self._falls_behind(offer):
             yield from self.schedule_retry({offer.leader})
             return None
-        if offer.view:  # Before the download, since the members are calling.
+        if offer.view:  # Enter before the download, since the members are already connecting.
             yield from member.enter(View(*offer.view))
         state = None
         if offer.state:
@@ -288,7 +291,10 @@ class Candidate:
         return retry.tries > 0 and has_stalled
 
     def _be_refused(self, offer: Offer) -> StoreCoroutine[None]:
-        """Ends a newcomer. A machine that has trained keeps its model, which may be the better."""
+        """Handles a refusal by the leader.
+
+        A newcomer raises an error. A machine that has trained keeps its model, which may be better.
+        """
         why = offer.why_refused
         if self._member.has_trained and not self._has_own_model:
             log_warning("refused", "this machine stands by, and asks again later, since %s", why)

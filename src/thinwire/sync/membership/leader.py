@@ -39,23 +39,23 @@ from thinwire.sync.reducer.frames import Orders
 from thinwire.sync.state.writer import StoredState
 
 ASK_TIMEOUT = 30.0
-"""Seconds for which the machine with the best bid waits for another one to ask."""
+"""The seconds for which the machine with the best bid waits for another machine to ask."""
 MIN_GAP = 4
 MAX_GAP_SECONDS = 10.0
-"""A group waits for a script that must run through so many steps, or steps of so many seconds."""
+"""A group waits for a script that is at most this many steps, or seconds of steps, behind."""
 SMALL_GRADIENT = 1 << 16
-"""Entries."""
+"""Up to this many gradient elements, a new group may start above the safe number of bits."""
 OTHER_CALLER = "only one of the two programs calls thinwire.connect. Run the same on all machines"
 _GROUP_NAME = re.compile("[0-9a-f]{8}")
 Wants = dict[str, Want]
-"""By the name of their object."""
+"""Wants, keyed by the name of their object in the store."""
 
 
 class Leader:
-    """The answering side of one machine.
+    """Answers other machines' requests to be admitted, and stores the run's state.
 
     Attributes:
-        standing_by: the machines that stood by when it last read the bids.
+        standing_by: the machines that were standing by when the bids were last read.
     """
 
     def __init__(self, member: Member) -> None:
@@ -64,7 +64,7 @@ class Leader:
         self._setup = member.setup
         self._channel = member.setup.channel
         self._replica = member.setup.replica
-        # The bids that it has waited for in vain.
+        # The bids of machines whose wants are no longer waited for.
         self._ignored: set[Bid] = set()
         self._has_served_export = False
         # The steps by which each newcomer was behind when it last asked.
@@ -89,7 +89,7 @@ class Leader:
         return Orders(stop, why)
 
     def _await_wants(self) -> StoreCoroutine[Wants | None]:
-        """Returns the wants to answer, once all that will come are there; None if it is outbid."""
+        """Returns the wants to answer once all expected ones have arrived; None if outbid."""
         member = self._member
         began = yield from now()
         while True:
@@ -120,7 +120,7 @@ class Leader:
         }
 
     def _answer(self, wants: Wants) -> StoreCoroutine[str]:
-        """Returns why the run takes local steps with these machines; else answers each of them."""
+        """Answers each want and returns "", or returns why these machines need local steps."""
         for name, want in list(wants.items()):
             if want.has_local_steps == (self._setup.local_steps == "impossible"):
                 yield from self._refuse(name, wants.pop(name), OTHER_CALLER)
@@ -161,12 +161,12 @@ class Leader:
         return (yield from why_not_local(why, self._channel.view().peers))
 
     def _why_later(self, wants: Sequence[Want], costs: StepCosts) -> str:
-        """Returns why the run does not turn to local steps for machines on slow links; or ""."""
+        """Returns why machines on slow links must stand by; "" to switch to local steps instead."""
         member = self._member
         if not (member.has_trained or member.has_resumed):
-            return ""  # They begin together. Later they would need the model, over that link.
+            return ""  # They start together. Later, the model would have to cross that link.
         if any(want.slow_probes + 1 < admission.MIN_SLOW_PROBES for want in wants):
-            return why_local(costs)  # It may be a bad moment.
+            return why_local(costs)  # The link may be slow only for the moment.
         outlook = self._replica.outlook()
         machines = member.machines
         is_measured = member.group is not None and member.costs.step > 0
@@ -183,7 +183,7 @@ class Leader:
 
     def _turn_away(self, name: str, want: Want, offer: Offer) -> StoreCoroutine[None]:
         bids = yield from self._member.read_bids()
-        # Its bid may outlast the next step, which must not wait for a further want.
+        # The machine's bid may outlast the next step, which must not wait for another want.
         self._ignored = {
             bid for m, bid in bids.items() if m == want.machine or bid in self._ignored
         }
@@ -196,7 +196,7 @@ class Leader:
         position = sum(replica.steps.values())
         near = {name: want for name, want in wants.items() if self._waits_for(want, costs)}
         self._gaps |= {want.machine: position - want.position for want in wants.values()}
-        # Machines that begin together are equal, and need nothing.
+        # Machines that start together have equal states, and need no transfer.
         digest = replica.digest() if member.group is None else None
         equal = {n for n, w in near.items() if (w.position, w.digest) == (position, digest)}
         waiting = {n for n, w in wants.items() if w.has_state and n not in near}
@@ -211,7 +211,7 @@ class Leader:
         if member.group is None:
             bids = yield from member.read_bids()
             if any(bid.standing == Standing.IN_GROUP for bid in bids.values()):
-                return  # Another machine has founded a group meanwhile, which a second would end.
+                return  # Another machine has founded a group meanwhile; a second would end it.
         offer = Offer(replica.steps, stored.path, *member.assignment.to_json(), member.machine)
         for name in sorted(wants.keys() - near.keys()):
             yield from post_offer(name, offer._replace(state="") if name in waiting else offer)
@@ -222,11 +222,11 @@ class Leader:
         offer = offer._replace(view=group.view, choice=member.choice or ())
         for name, want in near.items():
             own = offer._replace(state="") if name in equal else offer
-            if not (yield from post_offer(name, own)):  # It has withdrawn.
+            if not (yield from post_offer(name, own)):  # The machine has withdrawn its want.
                 yield Create(f"{group.view.folder()}/{want.machine}.{LEFT}", b"")
 
     def _waits_for(self, want: Want, costs: StepCosts) -> bool:
-        """Returns whether the run pauses while a newcomer's script comes to its step."""
+        """Returns whether the run pauses while a newcomer's script catches up to the run's step."""
         steps = self._replica.steps
         gap = sum(steps.values()) - want.position
         if want.can_skip or gap <= max(MIN_GAP, MAX_GAP_SECONDS / max(costs.step, 1e-3)):
@@ -242,7 +242,7 @@ class Leader:
         # A probe is short, so a large gradient gets more bits only once steps have shown the link.
         if costs.entries > SMALL_GRADIENT:
             bits = min(bits, costs.safe_bits)
-        # A machine that comes back finds the bits that steps have chosen.
+        # A machine that has been in a group before keeps the bits that real steps have chosen.
         member.choice = member.choice.afresh() if member.choice else Choice(bits)
         name = self._setup.driver.system.random_bytes(4).hex()
         view = View(name, 1, [[member.machine, self._setup.identity.incarnation]])

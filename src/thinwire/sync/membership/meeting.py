@@ -36,7 +36,7 @@ _BID_NAME = re.compile(r"(\d{1,5})\.(\d{1,12})\.([0-2])\.(\d{1,18})")
 
 
 class Standing(IntEnum):
-    """What a machine is doing; a later one is the better bid."""
+    """What a machine is doing. A higher value makes a better bid."""
 
     STANDS_BY = 0
     ALONE = 1
@@ -47,9 +47,9 @@ class Bid(NamedTuple):
     """A machine's claim to have the run's state.
 
     Args:
-        machine, incarnation: who makes it.
+        machine, incarnation: identify the bidder.
         standing: see `Standing`.
-        position: the steps in its state, when it made the bid.
+        position: the number of steps in the machine's state when it made the bid.
     """
 
     machine: int
@@ -59,17 +59,17 @@ class Bid(NamedTuple):
 
     @property
     def name(self) -> str:
-        """That of its object."""
+        """The name of the bid's object in the store."""
         return f"{BIDS}/{self.machine}.{self.incarnation}.{self.standing:d}.{self.position}"
 
     @property
     def strength(self) -> tuple[int, int, int]:
-        """The largest wins."""
+        """The key by which bids are compared. The largest key wins."""
         return self.standing, self.position, -self.machine
 
 
 class Bidder:
-    """Keeps one machine's bid at the listener; `own` is None while that has none."""
+    """Maintains one machine's bid in the store. `own` is None while the store has no such bid."""
 
     def __init__(self, identity: MachineId, channel: Channel) -> None:
         self.own: Bid | None = None
@@ -78,12 +78,12 @@ class Bidder:
         self._protocols: dict[tuple[int, int], bytes] = {}
 
     def read(self) -> StoreCoroutine[dict[int, Bid]]:
-        """Returns the best bid of each other machine that runs."""
+        """Returns the best bid of each other running machine."""
         matches = map(_BID_NAME.fullmatch, (yield Names(BIDS)))
         bids = [Bid(*map(int, found.groups())) for found in matches if found]
         if self.own not in bids:
             self.own = None
-        # An outage may have kept it from removing an earlier one.
+        # An outage may have kept this machine from removing an earlier bid.
         machine = self._identity.machine
         if stale := [bid.name for bid in bids if bid.machine == machine and bid != self.own]:
             yield Remove(tuple(stale))
@@ -110,7 +110,7 @@ class Bidder:
                 yield Remove((old.name,))
 
     def is_outbid(self, bids: Mapping[int, Bid]) -> bool:
-        """Returns whether one of these is better than this machine's."""
+        """Returns whether any of the given bids is better than this machine's bid."""
         own = self.own
         return own is not None and any(bid.strength > own.strength for bid in bids.values())
 
@@ -122,18 +122,18 @@ class Bidder:
 
 
 class Want(NamedTuple):
-    """What a machine that waits to be admitted tells the leader.
+    """A machine's request to be admitted, which the leader answers with an `Offer`.
 
     Args:
-        machine, incarnation: who it is.
-        position: the steps that its script has taken.
+        machine, incarnation: identify the machine that asks.
+        position: the number of steps that the machine's script has taken.
         digest: a checksum of its weights and its optimizers' state.
         signature: see `Replica`.
         can_skip: whether its script can skip steps; else it must run through them.
-        has_state: whether it has been given a state before.
+        has_state: whether the machine has already been given a state.
         link: a `MeasuredLink` to the listener.
         first_step: see `Outlook`.
-        slow_probes: how often in a row it has had to stand by for its link.
+        slow_probes: how many times in a row the machine has had to stand by for a slow link.
         has_local_steps: False for a program that calls `thinwire.connect`.
         min_bits: see `Setup`.
     """
@@ -153,18 +153,18 @@ class Want(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """The leader's answer.
+    """The leader's answer to a `Want`.
 
     Args:
-        steps: those that the leader has; the machine's script must catch up with them.
-        state: the path of the state to load; "" if it needs none.
+        steps: the leader's step counts, which the machine's script must catch up with.
+        state: the path of the state to load; "" if the machine needs no state.
         plans, planner: the group's `Assignment`.
-        leader: its number.
+        leader: the leader's machine number.
         view: the `View` in which the machine takes part; empty if its script is too far behind,
             and must ask again.
         choice: the group's `Choice`.
-        why_refused: why it cannot be given the state; else "".
-        why_later: why it must stand by, and ask again; else "".
+        why_refused: the reason why the machine cannot be given the state; otherwise "".
+        why_later: the reason why the machine must stand by and ask again; otherwise "".
     """
 
     steps: Steps
@@ -179,7 +179,7 @@ class Offer(NamedTuple):
 
 
 def read_wants(bids: Mapping[int, Bid]) -> StoreCoroutine[dict[str, Want]]:
-    """Returns the wants without an answer, by name, of the machines that have these bids."""
+    """Returns the unanswered wants of the machines that have these bids, keyed by name."""
     names = yield Names(WANTS)
     answered = (yield Names(OFFERS)) if names else []
     wants = {}
@@ -207,7 +207,7 @@ def post_offer(name: str, offer: Offer) -> StoreCoroutine[bool]:
 
 
 def insist(identity: MachineId) -> StoreCoroutine[None]:
-    """Tells later machines that local steps would end this one."""
+    """Tells machines that join later that this machine cannot continue with local steps."""
     yield Create(f"{INSISTING}/{identity.machine}.{identity.incarnation}", b"")
 
 

@@ -1,4 +1,4 @@
-"""What one machine knows of its place in a run. The candidate and the leader share it."""
+"""One machine's membership state in a run, which `Candidate` and `Leader` share."""
 
 from __future__ import annotations
 
@@ -30,16 +30,16 @@ from thinwire.transport.peers.messages import Network
 
 @dataclass(frozen=True)
 class Setup:
-    """All that a machine's synchronous steps are given.
+    """Everything that a machine's synchronous steps depend on.
 
     Args:
-        identity: this machine's.
-        channel: to its launcher, which reads the others' heartbeats.
-        driver: has the listener's folder, and follows steps/ in it.
-        network: connects it to the others.
-        replica: its training.
-        local_steps: whether the run may turn to those: "forbidden" by the user, or "impossible"
-            for this caller.
+        identity: this machine's number and incarnation.
+        channel: the channel to this machine's launcher, which reads the others' heartbeats.
+        driver: accesses the listener's store, and follows the folder steps/ in it.
+        network: connects this machine to the others.
+        replica: the callbacks for this machine's training state.
+        local_steps: whether the run may switch to local steps: "allowed", "forbidden" by the user,
+            or "impossible" for this caller.
         keeps_machines: whether the user's `--sync` forbids dropping machines that slow the run.
         min_bits: the fewest bits per gradient element that the user allows; 0 for the default.
     """
@@ -61,18 +61,19 @@ class Fallback(NamedTuple):
 
 
 class Member:
-    """One machine, given the plans that it has followed so far.
+    """One machine's membership state. `plans` are the work plans that it has followed so far.
 
     Attributes:
-        group: None while it is alone.
-        assignment: who takes what.
-        choice: of the bits; None before its first group.
-        costs: of a step, as of the last exchange.
-        fallback: once it is set, it stays.
-        expected: the machines for which it waits before its next step.
+        group: the machine's group; None while it trains alone.
+        assignment: each machine's share of the work.
+        choice: the chosen bit width; None before the machine's first group.
+        costs: the costs of a step, as of the last review.
+        fallback: the decision to take local steps, if any. Once it is set, it never changes.
+        expected: the machines to wait for before the next step.
         can_share: False if only one machine can take the script's steps.
-        has_met: whether it has been in a group, or has given its state to another machine.
-        has_trained, has_resumed: whether it has taken a step, and has loaded a stored state.
+        has_met: whether the machine has been in a group, or has given its state to another one.
+        has_trained: whether the machine has taken a step.
+        has_resumed: whether the machine has loaded a stored state.
     """
 
     def __init__(self, setup: Setup, plans: Sequence[Plan]) -> None:
@@ -99,19 +100,19 @@ class Member:
 
     @property
     def leads(self) -> bool:
-        """Whether it is alone, or its group's leader."""
+        """Whether this machine trains alone, or is its group's leader."""
         return self.group is None or self.group.leader == self.machine
 
     @property
     def machines(self) -> int:
-        """How many train together."""
+        """The number of machines that train together."""
         return len(self.group.members) if self.group else 1
 
     def read_bids(self) -> StoreCoroutine[dict[int, Bid]]:
-        """Returns the bids of the machines with which it can take synchronous steps.
+        """Returns the bids of the machines with which this machine can take synchronous steps.
 
         Raises:
-            ConfigError: it is new, and could train with the others only by local steps.
+            ConfigError: this machine is new, and could train with the others only by local steps.
         """
         bids = yield from self.bidder.read()
         for machine in (yield from self.bidder.of_other_releases(bids)):
@@ -126,7 +127,7 @@ class Member:
         return bids
 
     def bid(self, standing: Standing) -> StoreCoroutine[None]:
-        """Tells the others what it is doing, and how far it is."""
+        """Posts a bid that tells the other machines this machine's standing and step count."""
         yield from self.bidder.post(standing, self.setup.replica.position)
 
     def enter(self, view: View) -> StoreCoroutine[StepGroup]:
@@ -139,13 +140,13 @@ class Member:
         return group
 
     def drop_group(self) -> None:
-        """Is alone from now on, without a word to the others."""
+        """Drops out of the group without notifying the other members."""
         if self.group is not None:
             self.group.mailbox.close(flushes=False)
         self.group = None
 
     def leave_group(self) -> StoreCoroutine[None]:
-        """Is alone from now on, and lets the others continue at once."""
+        """Leaves the group, and notifies the other members so that they can continue at once."""
         group = self.group
         self.group = None
         if group is not None:
@@ -153,7 +154,7 @@ class Member:
                 yield from group.leave()
 
     def fall_back(self, why: str) -> None:
-        """Turns to local steps, if there is a reason; the first one stays."""
+        """Switches to local steps unless `why` is empty. The first reason given is kept."""
         if not why or self.fallback is not None:
             return
         self.fallback = Fallback(why)
@@ -164,7 +165,7 @@ class Member:
 
     @property
     def shares_steps(self) -> bool:
-        """Whether its plan leaves samples of synchronous steps to other machines."""
+        """Whether the current plan assigns samples of synchronous steps to other machines."""
         return self.fallback is None and self.assignment.newest.takers != [self.machine]
 
     def take_whole_steps(self) -> None:

@@ -27,11 +27,11 @@ from thinwire.sync.reducer.frames import Frames, Report, Reports
 
 MAX_INTERVAL = 16
 INTERVAL_SECONDS = 2.0
-"""A steady group has a review after so many steps, or after so many seconds if that is sooner."""
+"""A steady group has a review after this many steps or seconds, whichever comes first."""
 LINK_SAMPLES = 3
-"""The link is timed in so many exchanges before each review."""
+"""The number of exchanges before each review in which the link is timed."""
 KEPT_PERIODS = 48
-"""The duration of a step is the median over so many recent exchanges."""
+"""The duration of a step is the median over this many recent exchanges."""
 MIN_PERIODS = 3
 """With fewer steps than this, that duration is unknown."""
 
@@ -41,7 +41,7 @@ class Measurements(NamedTuple):
 
     Args:
         report: returns this machine's `Report`, to which the manager adds the link and the period.
-        workload: returns what the next shares must fit.
+        workload: returns the workload that the next shares must fit.
     """
 
     report: Callable[[], Report]
@@ -52,7 +52,7 @@ class Reviewer:
     """Schedules and runs one member's reviews.
 
     Attributes:
-        solo_step: is set by a review if the next step is one.
+        solo_step: this member's part in the next step, if a review has made that a solo step.
     """
 
     def __init__(self, member: Member) -> None:
@@ -82,7 +82,7 @@ class Reviewer:
         return group.index + LINK_SAMPLES > self._next
 
     def request(self) -> None:
-        """Makes this member report in its next frame. The others then follow in the one after."""
+        """Makes this member report in its next frame. The others then report one frame later."""
         self._next = 0
 
     def exchange_ends(self, time: float) -> None:
@@ -92,7 +92,7 @@ class Reviewer:
             self.request()
 
     def period(self, exchanges: int) -> float:
-        """Returns the seconds of a step that has so many exchanges; 0 if too few are timed."""
+        """Returns the seconds of a step with `exchanges` exchanges; 0 if too few were timed."""
         ends = [*self._exchange_ends][::exchanges]
         periods = [later - earlier for earlier, later in pairwise(ends)]
         return median(periods) if len(periods) >= MIN_PERIODS else 0.0
@@ -136,7 +136,7 @@ class Reviewer:
         return transfer + MIN_STEPS * own.step.seconds
 
     def _begin(self, group: StepGroup, exchanged: Exchanged) -> int:
-        """Returns the exchanges since the last review, and makes the next exchange one, too."""
+        """Returns the number of exchanges since the last review, and schedules the next at once."""
         index = group.index
         membership = group.view.group, exchanged.view, [*exchanged.frames]
         if membership != self._membership:
@@ -166,7 +166,7 @@ class Reviewer:
             return set()
         costs = member.costs = admission.costs_in(reports)
         elapsed = steps * costs.seconds(member.choice.bits)
-        # A host that is busy delays the messages that others receive from it, too.
+        # A busy host also delays the messages that others receive from it.
         is_host_busy = any(each.link.is_host_busy for each in reports.values())
         member.choice = member.choice.after_step(
             costs, may_be_local(reports), elapsed, is_host_busy
@@ -196,7 +196,7 @@ class Reviewer:
     def _drop_if_slower(
         self, assignment: Assignment, reports: Reports, steps: float, work: Workload
     ) -> Assignment:
-        """Returns an assignment for fewer machines, once these have long been slower than one."""
+        """Returns an assignment with fewer machines if the group has long been slower than one."""
         member = self._member
         if not self._is_measured(reports) or member.choice is None:
             return assignment

@@ -22,7 +22,7 @@ from thinwire.sync.state.repair import Repairs
 
 MAX_BREAKS = 4
 BREAK_SECONDS = 3600.0
-"""A machine that needs a new state so often in so many seconds leaves the run."""
+"""A machine leaves the run if it needs a new state `MAX_BREAKS` times within `BREAK_SECONDS`."""
 WRITES_BUFFERS = "the model's forward pass writes buffers that depend on its samples"
 MISSED_STEP = (
     "it has missed a step that the others have taken. Its script has skipped optimizer.step() "
@@ -46,7 +46,7 @@ class Verdicts:
         self._broken_at: deque[float] = deque(maxlen=MAX_BREAKS)
 
     def follow(self, orders: Orders | None) -> None:
-        """Obeys the leader."""
+        """Carries out the leader's orders: to switch to local steps, or to stop."""
         if orders is not None:
             self._member.fall_back(orders.why_local)
             if orders.stop:
@@ -65,7 +65,7 @@ class Verdicts:
     def exchange_ends(
         self, exchanged: Exchanged, measurements: Measurements
     ) -> StoreCoroutine[None]:
-        """Completes any other exchange.
+        """Completes an exchange that is not routine; see `is_routine`.
 
         Raises:
             ConfigError: this machine keeps needing a new state.
@@ -97,7 +97,7 @@ class Verdicts:
             yield from member.leave_group()
             yield from declare_local(member.fallback.why)
         elif member.machine not in staying or len(staying) < 2:
-            # Its bid first, or the others would ask it for its state.
+            # Update the bid first, or the others would ask this machine for its state.
             yield from member.bid(
                 Standing.ALONE if member.machine in staying else Standing.STANDS_BY
             )

@@ -1,1 +1,1 @@
-"""From each machine's gradient to their mean. reduction.py is the algorithm; read it first."""
+"""Reduces the machines' gradients to their mean. reduction.py is the algorithm; read it first."""

@@ -20,9 +20,9 @@ from thinwire.errors import FrameError
 from thinwire.kernels.gradient_format import BLOCK, LEAST_SCALE, MOST_SCALE, SCALE_BYTES
 
 MAX_ZERO_SHARE = 1 / 64
-"""Up to this share of zero blocks is sent with its codes, since leaving them out costs a copy."""
+"""Up to this fraction of zero blocks, their codes are sent, since omitting them costs a copy."""
 MIN_REUSED = 1 << 17
-"""The system provides memory of so many bytes one page at a time, so it is better reused."""
+"""Buffers of at least this many bytes are reused, since the system maps them page by page."""
 
 
 def _new_memory(size: int) -> Memory:
@@ -30,7 +30,7 @@ def _new_memory(size: int) -> Memory:
 
 
 def _row_bytes(bits: int) -> int:
-    """Returns the bytes of one block's codes."""
+    """Returns the size in bytes of one block's codes."""
     return BLOCK * bits // 8
 
 
@@ -57,10 +57,10 @@ class Body:
 
     @staticmethod
     def unpacked(data: Bytes, blocks: int, bits: int) -> Body:
-        """Returns the body of which `packed` has made these bytes, without a copy if possible.
+        """Rebuilds a body from the bytes that `packed` has returned, without a copy if possible.
 
         Raises:
-            FrameError: the bytes are no valid body.
+            FrameError: the bytes are not a valid body.
         """
         given = np.frombuffer(data, np.uint8)
         # torch warns of read-only memory, which only small messages have.
@@ -89,7 +89,7 @@ class Body:
             raise FrameError("a gradient's body is damaged: it has an invalid scale")
 
     def packed(self, blocks: range | None = None, tail: bytes = b"") -> Bytes:
-        """Returns the bytes that travel for some blocks, or for all, followed by `tail`."""
+        """Returns the bytes to send for some blocks (by default all), followed by `tail`."""
         first, last = (0, self._blocks) if blocks is None else (blocks.start, blocks.stop)
         scales = self._scales[first:last]
         kept = int(np.count_nonzero(scales))
@@ -140,7 +140,7 @@ class DeviceBody:
     Args:
         tensor: (body_bytes,) uint8 on the device.
         bits: the number of bits per element.
-        side: runs a copy that could not begin at once.
+        side: the stream for a copy that could not begin at once.
 
     Attributes:
         pinned_bytes: the size of the copy that is under way, if that uses pinned memory; else 0.
@@ -155,10 +155,12 @@ class DeviceBody:
         self._encoded: Callable[[], bool] | None = None
 
     def on_host(self, has_room: bool = True) -> Body | None:
-        """Begins or continues the copy, and returns it once it is complete; then call no more.
+        """Starts or polls the copy to the host, and returns the body once the copy is complete.
+
+        Do not call this again after it has returned the body.
 
         Args:
-            has_room: whether a copy may take pinned memory now. If not, a later call begins it.
+            has_room: whether pinned memory is available now. If not, a later call starts the copy.
         """
         if self._copy is None:
             self._begin_copy(has_room)

@@ -9,9 +9,9 @@ from thinwire.kernels.gradient_format import BLOCK, blocks_of
 MAX_BUCKETS = 8
 """A gradient has about this many buckets, unless they would exceed `MAX_BUCKET`."""
 MIN_BUCKET = 1 << 16
-"""The fewest elements of a bucket. A smaller one costs more in calls than it saves on a link."""
+"""The minimum number of elements in a bucket. A smaller one costs more in calls than it saves."""
 MAX_BUCKET = 15_000_000
-"""The most elements of a bucket. At each width from 4 bits on, its body then just fits into a block
+"""The maximum number of elements in a bucket. At 4 bits or more, its body then just fits a block
 of pinned memory, whose size is a power of two."""
 
 

@@ -1,4 +1,4 @@
-"""Summarizes many tensors on their own device."""
+"""Computes checksums and finiteness checks of many tensors on their own device."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from torch import Tensor, nn
 from thinwire.base import piecewise
 
 PIECE_ENTRIES = 1 << 18
-"""The elements that a check reads at once on the host, so that its temporaries stay in a cache."""
+"""The number of elements that a check reads at once on the host, so temporaries stay in cache."""
 GPU_PIECE_ENTRIES = 1 << 22
-"""The same on a GPU, where each piece costs several launches, but the memory may be full."""
+"""The piece size on a GPU, where each piece costs several launches, but memory may be scarce."""
 
 
 def checksum_of_tensors(tensors: Iterable[Tensor]) -> int:
-    """Returns a number that changes with any bit of these tensors. Their device computes it."""
+    """Returns a checksum that changes with any bit of the tensors, computed on their device."""
     dense = [*filter(is_dense, tensors)]
     owners = []
     sums = []
@@ -47,19 +47,19 @@ def _pieces_on_device(tensor: Tensor) -> Iterable[Tensor]:
 
 
 def is_dense(tensor: Tensor) -> bool:
-    """Returns whether a tensor has entries that can be read as they lie."""
+    """Returns whether a tensor is a plain, non-empty, strided tensor whose data can be read."""
     is_strided = type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
     return is_strided and tensor.numel() > 0 and not tensor.is_meta
 
 
 def small_pieces(tensors: Iterable[Tensor]) -> list[Tensor]:
-    """Returns views of all entries of the dense tensors."""
+    """Returns views of at most `PIECE_ENTRIES` elements that cover all dense tensors."""
     plain = filter(is_dense, tensors)
     return [piece for tensor in plain for piece in piecewise.pieces(tensor, PIECE_ENTRIES)]
 
 
 def entries_of(tensors: Sequence[Tensor]) -> list[float]:
-    """Returns all entries of small tensors, with a single wait for their GPU."""
+    """Returns all elements of some small tensors as a list, with a single GPU sync."""
     if not tensors:
         return []
     return torch.cat([each.reshape(-1).to(tensors[0].device) for each in tensors]).tolist()

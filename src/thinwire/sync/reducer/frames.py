@@ -38,7 +38,7 @@ class GradientInfo(NamedTuple):
 
     Args:
         layout: a checksum of the optimizer's number and of its tensors' shapes.
-        divisor: what the loss is a mean over, such as the number of samples; 0 without a share.
+        divisor: the count that the loss averages over, such as the samples; 0 without a share.
         overflows: whether the gradient has an element that is not finite.
         missing: the indices of the tensors that have no gradient.
         rates: the learning rate of each parameter group.
@@ -67,14 +67,14 @@ class GradientInfo(NamedTuple):
 
 
 class ReplicaCheck(NamedTuple):
-    """What machines compare now and then. It is taken between two steps; see drift.py.
+    """The data that machines compare periodically, taken between two steps; see drift.py.
 
     Args:
         step: the number of steps that the optimizer had taken.
         optimizer: the number of that optimizer.
-        is_finite: whether all trained weights are.
+        is_finite: whether all trained weights are finite.
         codec: a checksum of the codec's sizes.
-        model: one of the trained weights, and of the buffers that are no running statistics.
+        model: a checksum of the trained weights, and of all buffers except running statistics.
         weights: a sample of those weights.
         buffers: a sketch of each of those buffers.
         data: a checksum of the dataset's size and classes, and of the latest batch.
@@ -95,7 +95,7 @@ class Orders(NamedTuple):
 
     Args:
         stop: whether `thinwire stop` was called, and the state is stored.
-        why_local: why all take local steps after this one; "" if they do not.
+        why_local: the reason for switching to local steps after this step; "" if there is none.
     """
 
     stop: bool = False
@@ -103,14 +103,16 @@ class Orders(NamedTuple):
 
 
 class LinkReport(NamedTuple):
-    """What decides the bits. All members take the largest of each, and so choose alike.
+    """The measurements from which the bit width is chosen.
+
+    All members take the maximum of each field over all reports, and so choose the same width.
 
     Args:
-        latency, per_byte: a `Wait`, for each byte of one body.
+        latency, per_byte: the fields of an exchange's `Wait`; `per_byte` is per byte of one body.
         round_seconds, entries: see `StepCosts`.
         is_fixed: whether the user has ruled out local steps.
-        overlap_seconds, overlap_share: a `HiddenTransfer`; that of the slowest link counts.
-        exchanges: in a step; one for each optimizer.
+        overlap_seconds, overlap_share: a `HiddenTransfer`; only the slowest link's value counts.
+        exchanges: the number of exchanges in a step, one for each optimizer.
         slowest: the other member whose link seems slowest, if that is not the listener; or -1.
         latency_without, per_byte_without: the same `Wait` without that member.
         is_host_busy: whether threads that wait for a core could explain `per_byte`.
@@ -140,16 +142,16 @@ class Report(NamedTuple):
     """A member's measurements, from which the group reviews its bits, shares and size.
 
     Args:
-        step: the time in which the member computes its share, and a whole step.
-        link: the speed of its links.
-        has_share: whether its gradient counts in this exchange.
+        step: the times that the member needs for its share, and for a whole step.
+        link: the measured speed of the member's links.
+        has_share: whether the member's gradient counts in this exchange.
         period: the seconds from one step to the next, with all waits; 0 if not known yet.
-        contention: the factor by which its step shrinks if the other machines are idle.
-        host: is equal for machines that share a kernel; 0 if unknown.
+        contention: the factor by which the member's step shrinks if the other machines are idle.
+        host: an identifier that is equal for machines that share a kernel; 0 if unknown.
         keeps_machines: whether `--sync` forbids dropping machines that slow the run down.
-        solo_steps: the number of steps by which `contention` is known.
+        solo_steps: the number of solo steps from which `contention` was measured.
         shared_work: the seconds that one machine would add to a usual step, as for `run.map`.
-        may_be_virtual: whether it may share its computer with machines that have another `host`.
+        may_be_virtual: whether the member may share a computer with machines of another `host`.
         is_contention_clear: whether its solo steps stand out from the noise of its other steps.
         was_timed_alone: whether `step.whole` was timed while no other machine was at work.
     """
@@ -173,17 +175,17 @@ Reports = Mapping[int, Report]
 
 
 class BatchLabel(NamedTuple):
-    """Names the batch of a frame, since a script may skip one on some machines only.
+    """Identifies the batch of a frame, since a script may skip a batch on some machines only.
 
     Args:
-        place: the epoch and the index of its last batch; empty if that is not known.
-        batches: how many are in its gradient.
-        step: the steps that its optimizer has taken.
+        place: the epoch and the index of the gradient's last batch; empty if that is not known.
+        batches: the number of batches in the gradient.
+        step: the total number of steps that the script's optimizers have taken.
         may_drop: False if dropping batches would not bring the machines together.
-        is_empty: whether it has no gradient, and only says that all before `place` is skipped.
-        schedule: in such a frame, the steps of the script's schedulers.
-        terms: those in its loss, unless the machines have told each other theirs; else 0.
-        is_repeat: whether its optimizer has had an exchange of this batch, and no step since.
+        is_empty: whether the frame has no gradient, and only skips all batches before `place`.
+        schedule: in an empty frame, the number of steps of the script's schedulers.
+        terms: the number of terms in the loss; 0 if the machines have already exchanged theirs.
+        is_repeat: whether the optimizer has already exchanged this batch, and not stepped since.
     """
 
     place: tuple[int, ...] = ()
@@ -214,7 +216,7 @@ class StepFrame(NamedTuple):
     statistics: Bytes = b""
 
     def with_info(self, info: GradientInfo) -> StepFrame:
-        """Returns the same frame for another gradient."""
+        """Returns a copy of this frame with another `GradientInfo`."""
         return StepFrame(self.header._replace(gradient=info), self.statistics)
 
     def to_bytes(self) -> bytes:
@@ -241,14 +243,14 @@ def _lists(rates: int, losses: int, missing: int, changed: int) -> str:
 
 
 class Frames(dict[int, StepFrame]):
-    """The frames of one exchange in the order of their machines, and what follows from them.
+    """The frames of one exchange, ordered by machine, and the facts derived from them.
 
     Attributes:
-        headers, infos: these parts of each frame, by machine.
+        headers, infos: the `StepHeader` and the `GradientInfo` of each frame, by machine.
         have_same_label: whether all members are at the same batch and step, as they usually are.
         is_void: whether the exchange changes no gradient, since some machine has skipped a batch.
         overflows: whether some member's gradient is not finite.
-        counted: the machines whose parts make up the step.
+        counted: the machines whose gradients count in the mean.
         reports: the members' reports if all have sent one; otherwise empty.
     """
 
@@ -308,7 +310,7 @@ class Frames(dict[int, StepFrame]):
 
 
 def read_frame(data: Bytes, machine: int, own: StepFrame) -> StepFrame:
-    """Returns another machine's frame, given this machine's frame of the same exchange.
+    """Parses another machine's frame, and checks it against `own`, this machine's frame.
 
     Raises:
         FrameError: the frame is invalid, or belongs to another model.
@@ -379,7 +381,7 @@ def _parse(data: Bytes) -> StepFrame:
 
 
 def _report_in(parsed: Sequence[Any]) -> Report:
-    """Raises a ValueError or a TypeError unless all times and sizes are valid."""
+    """Builds a `Report` from JSON; raises ValueError or TypeError for an invalid time or size."""
     step_fields, link_fields, *rest = parsed
     step = StepReport(*step_fields)
     link = LinkReport(*link_fields)
@@ -395,7 +397,7 @@ def _report_in(parsed: Sequence[Any]) -> Report:
 
 
 def _check_in(parsed: ReplicaCheck) -> ReplicaCheck:
-    """Raises a ValueError or a TypeError unless it consists of numbers."""
+    """Converts a parsed check's fields; raises ValueError or TypeError unless all are numbers."""
     return ReplicaCheck(
         step=int(parsed.step),
         optimizer=int(parsed.optimizer),
@@ -416,9 +418,9 @@ def _are_apart(headers: Sequence[StepHeader]) -> bool:
 
 
 def furthest_batch(headers: Sequence[StepHeader]) -> BatchLabel:
-    """Returns the label before which all batches are dropped; one without a place if none are."""
+    """Returns the label before which all batches are dropped; an empty label if none are."""
     if not all(header.batch.may_drop for header in headers):
         return BatchLabel()
-    # A running training gives up no data for a machine that joins it.
+    # A run that is already training drops no batches for a machine that joins it.
     labels = (each.batch for each in headers if not (each.is_newcomer and each.batch.step))
     return max(labels, default=BatchLabel())

@@ -1,8 +1,8 @@
-"""The buffers and the arithmetic by which some tensors get the mean of all machines' gradients.
+"""The buffers and the arithmetic that average some tensors' gradients over all machines.
 
     mean = sum of (divisor * gradient) / sum of divisors
 
-It keeps 12 bytes for each parameter: a flat buffer, the residual, and the entries' sizes.
+This takes 12 bytes per parameter: a flat buffer, the residual, and the elements' sizes.
 """
 
 from __future__ import annotations
@@ -34,20 +34,20 @@ from thinwire.sync.reducer.buckets import MAX_BUCKET, MIN_BUCKET, buckets_of, pi
 from thinwire.sync.reducer.checksums import checksum_of_tensors
 
 MAX_CHANGES = 2
-"""A bucket that has changed after so many backward passes in a row waits for the exchange."""
+"""A bucket that changed after this many backward passes in a row is no longer sent early."""
 CHECKED_PASSES = 2
-"""After so many, checksums show whether the script writes `grad.data`, which has no version."""
+"""In this many initial passes, checksums detect writes to `grad.data`, which bump no version."""
 
 
 class _Bucket(NamedTuple):
     """What a bucket's encoding needs, prepared once.
 
     Args:
-        tensors: the indices of its tensors.
-        span: its elements in the flat buffer.
+        tensors: the indices of the bucket's tensors.
+        span: the bucket's slice of the flat buffer.
         u: that part of the buffer.
         codec: the codec of that part.
-        piece_of: the index of the tensor of which it covers only a part; otherwise None.
+        piece_of: the tensor's index if the bucket covers only part of one tensor; otherwise None.
     """
 
     tensors: range
@@ -63,9 +63,9 @@ class GradientMean:
     Args:
         params: the tensors that train, in the same order on all machines.
         optimizer: the number of their optimizer.
-        least, most: the fewest and the most elements of a bucket.
+        least, most: the minimum and the maximum number of elements in a bucket.
         on_host: whether the buffers must stay off the tensors' GPU.
-        modules: hold the tensors, and show which of them are embedding tables.
+        modules: the modules that hold the tensors, used to find the embedding tables.
 
     Attributes:
         layout: see `GradientInfo`.
@@ -74,7 +74,7 @@ class GradientMean:
         buckets: the indices of each bucket's tensors. A very large tensor is in several buckets.
         entries: the number of elements of each bucket.
         accumulations: how often autograd was seen to write a gradient of each bucket.
-        codec: has the residual, and the recent magnitudes of the elements.
+        codec: holds the residual, and the recent magnitudes of the elements.
     """
 
     def __init__(
@@ -116,7 +116,7 @@ class GradientMean:
         self._early_passes = 0
         self._side = SideStream(self._device)
         self._steps = 0
-        # These three are for the latest width. Low-rank codecs also serve only one step.
+        # These three caches hold only the latest width. Low-rank codecs last only one step.
         self._codecs: dict[float, list[BucketCodec]] = {}
         self._layouts: dict[float, list[BucketLayout]] = {}
         self._shards: dict[tuple[float, ...], list[dict[int, range]]] = {}
@@ -131,7 +131,7 @@ class GradientMean:
         return [each.sizes for each in self._padded.feedback()]
 
     def load_sizes(self, sizes: Sequence[Tensor] | Tensor) -> None:
-        """Copies what `sizes` has returned, unless that belongs to other tensors.
+        """Loads the tensors that `sizes` has returned, unless their lengths do not match.
 
         Earlier releases have stored one vector, in which each tensor begins a new block.
         """
@@ -158,12 +158,12 @@ class GradientMean:
         return codecs
 
     def step_ends(self, bits: float, unused: Iterable[int], weight: float) -> None:
-        """Notes that all buckets have been applied.
+        """Records that all buckets of a step have been applied.
 
         Args:
-            bits: their width.
+            bits: the width at which the buckets were sent.
             unused: the indices of the tensors for which no member has had a gradient.
-            weight: the sum of all divisors, over the number of members.
+            weight: the sum of all divisors, divided by the number of members.
         """
         self._steps += 1
         if is_low_rank(bits):
@@ -222,7 +222,7 @@ class GradientMean:
 
     def encode(self, bucket: int, bits: float, factor: float | DeviceNumber) -> DeviceBody:
         """Returns the body of u = factor * gradients + residual, and keeps u in `flat`."""
-        self._side.join()  # An attempt that was given up may still be summing.
+        self._side.join()  # An abandoned attempt may still be summing.
         tensors, span, u, _, piece_of = self._buckets[bucket]
         with torch.no_grad():
             if piece_of is None:
@@ -287,7 +287,7 @@ class GradientMean:
         Args:
             bucket: the bucket's index.
             total: the sums of all its shards.
-            own: the body of u, if that is in the sums. It is overwritten.
+            own: the body of u, if it is included in the sums. It is overwritten.
             owned: the blocks that this machine has summed.
             bits: the number of bits per element.
             factor: 1 over the sum of all divisors.
@@ -326,7 +326,7 @@ def _in_float32(factor: float) -> float:
 
 
 def prepare_gradients(params: Sequence[Tensor], missing: Collection[int]) -> None:
-    """Gives each tensor a gradient to be overwritten, but none to those of these indices."""
+    """Allocates a `grad` for each tensor, but sets it to None for the indices in `missing`."""
     for index, p in enumerate(params):
         if index in missing:
             p.grad = None

@@ -13,20 +13,20 @@ from thinwire.sync.reducer.mean import GradientMean
 SIZES = "sizes/"
 """In a stored state, this prefix and a mean's number name that mean's `GradientMean.sizes`."""
 NewMean = Callable[[Sequence[Tensor], int, bool], GradientMean]
-"""Makes a mean; see `MeanPlacement.new_mean` for the arguments."""
+"""A factory for a `GradientMean`; see `MeanPlacement.new_mean` for the arguments."""
 
 
 class Means:
-    """The means of one machine. It has none while the machine trains alone.
+    """The `GradientMean` objects of one machine. There are none while the machine trains alone.
 
     Attributes:
-        by_number: the means that exist.
+        by_number: the existing means, keyed by their number.
     """
 
     def __init__(self, new_mean: NewMean) -> None:
         self.by_number: dict[int, GradientMean] = {}
         self._new_mean = new_mean
-        # They came with a state, and wait for their mean to be made.
+        # Sizes from a loaded state, kept until their mean is created.
         self._received_sizes: dict[str, Sequence[Tensor] | Tensor] = {}
 
     def is_current(self, number: int, params: Sequence[Tensor]) -> bool:
@@ -37,7 +37,7 @@ class Means:
         return all(map(is_, mean.params, params))
 
     def of(self, number: int, params: Sequence[Tensor], has_stepped: bool) -> GradientMean:
-        """Returns the mean with this number; a new one if other tensors train than before."""
+        """Returns the mean with this number. It is created anew if the trained tensors changed."""
         if not self.is_current(number, params):
             self.release(number)  # The new buffers may need its memory.
             mean = self.by_number[number] = self._new_mean(params, number, has_stepped)
@@ -52,7 +52,7 @@ class Means:
         return dict(sorted((self._received_sizes | own).items()))
 
     def load(self, entries: Mapping[str, Any]) -> None:
-        """Frees all means, and keeps the sizes among a state's entries for the next ones."""
+        """Frees all means, and keeps the sizes in a state's entries for the means created next."""
         self.clear()
         self._received_sizes = {n: each for n, each in entries.items() if n.startswith(SIZES)}
 
@@ -61,6 +61,6 @@ class Means:
         self.by_number.pop(number, None)
 
     def clear(self) -> None:
-        """Frees all means. A later group begins with new ones."""
+        """Frees all means. A later group starts with new means."""
         self.by_number = {}
         self._received_sizes = {}

@@ -20,17 +20,17 @@ from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.reduction import Contribution, Reduction
 
 KEPT_HOOKS = 4
-"""The hooks that a bucket keeps once its order is known. Each also handles arrived messages."""
+"""The number of hooks that a bucket keeps once its order is known. They also handle messages."""
 STEADY_PASSES = 3
-"""A bucket's order is known once its gradients have come in that order in so many passes."""
+"""A bucket's order is known once its gradients have arrived in that order in this many passes."""
 
 
 class _BucketHooks:
     """The hooks on one bucket's tensors.
 
     At first every tensor has a hook. Once the gradients keep arriving in one order, only a few
-    keep theirs, the last one among them. If the order then changes, the bucket may leave too early.
-    The exchange notices that and sends it again, and all hooks return for good.
+    tensors keep their hook, including the last one. If the order then changes, the bucket may be
+    sent too early. The exchange detects that and resends it, and all hooks are restored for good.
 
     Attributes:
         arrived: the tensors whose hooks have run in the present pass, in order.
@@ -63,7 +63,7 @@ class _BucketHooks:
         self.arrived = []
         is_steady = order == self._last_order and not has_changed
         if self._repeats >= STEADY_PASSES:
-            # An optimizer's pass may have served another one, and reached none of these tensors.
+            # The pass may have been for another optimizer, and reached none of these tensors.
             if order and not is_steady:
                 self._may_thin_out = False
                 self._repeats = 0
@@ -99,7 +99,7 @@ class _Pass(NamedTuple):
 
 
 class BackwardOverlap:
-    """Follows one backward pass at a time, by hooks on the parameters."""
+    """Tracks one backward pass at a time, using hooks on the parameters."""
 
     def __init__(self) -> None:
         self._pass: _Pass | None = None
@@ -107,7 +107,7 @@ class BackwardOverlap:
         self._lock = Lock()  # Each GPU has a thread of its own in a backward pass.
 
     def pass_begins(self, reduction: Reduction, own: Contribution) -> None:
-        """Takes a pass that should be its step's last."""
+        """Starts to track a backward pass that is expected to be the last of its step."""
         mean = reduction.mean
         hooks = self._hooks.get(mean) or self._add_hooks(mean)
         for bucket, each in enumerate(hooks):
@@ -115,13 +115,13 @@ class BackwardOverlap:
         self._pass = _Pass(reduction, own, hooks)
 
     def drain_device(self) -> None:
-        """Sends each bucket of a pass that has returned, as soon as its GPU gets there."""
+        """After `backward()` has returned, sends each bucket as soon as the GPU has computed it."""
         if self._pass is not None:
             with suppress(FrameError):
                 self._pass.reduction.drain_device()
 
     def pass_ends(self) -> None:
-        """Sends no further bucket."""
+        """Stops sending buckets."""
         self._pass = None
 
     def close(self) -> None:
@@ -146,13 +146,13 @@ class BackwardOverlap:
             return
         reduction, own, all_hooks = self._pass
         hooks = all_hooks[bucket]
-        # The exchange meets the same error, outside the script's backward pass.
+        # The exchange raises the same FrameError later, outside the script's backward pass.
         with self._lock, OWN_TIME, suppress(FrameError):
             reduction.mean.accumulations[bucket] += 1
             hooks.arrived.append(index)
             if hooks.is_complete and reduction.mean.is_final_after_pass(bucket):
                 reduction.send_bucket(bucket, own)
-            # To handle messages costs more than the backward pass of a small tensor.
+            # Handling messages costs more than the backward pass of a small tensor.
             if hooks.is_turn_for_messages:
                 reduction.advance()
 

@@ -1,7 +1,7 @@
 """One attempt to reduce a gradient among some members. It touches no socket and no clock.
 
 To *round* means to encode at the chosen width: element by element, or as low-rank factors.
-Two members swap their rounded gradients. From three on, each *owner* sums one shard of each bucket:
+Two members swap their rounded gradients. With more, each *owner* sums one shard of each bucket:
 
     u      = factor * gradient + residual      on each member
     SHARD  = round(u)                          to the shard's owner: a reduce-scatter
@@ -10,14 +10,14 @@ Two members swap their rounded gradients. From three on, each *owner* sums one s
     mean   = SUM / sum of the divisors
 
 Each rounding's error stays in the residual of the member that has made it. Nothing is applied until
-all messages are there, so an attempt can be given up at any point.
+all messages have arrived, so an attempt can be abandoned at any point.
 
 Cost: if all N members own shards, each sends and receives 2 (N - 1) / N gradients. A single owner
 sends and receives N - 1.
 
-A bucket may leave during the backward pass. If its gradients change afterwards, that member's frame
-says so, and all reduce the bucket again. That pass only queues work on a GPU: `advance` sends what
-has reached the host, and unpacks what has arrived.
+A bucket may be sent during the backward pass. If its gradients change afterwards, the member's
+frame says so, and all members reduce the bucket again. On a GPU, the backward pass only queues
+work: `advance` sends the bodies that have reached the host, and unpacks those that have arrived.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ from thinwire.sync.reducer.mean import GradientMean
 from thinwire.transport.peers.messages import Kind
 
 MAX_STAGED = ALL_PINNED // 4
-"""The bytes of bodies that may be on their way from a GPU at once. Later buckets wait on the GPU,
+"""The maximum number of bytes being copied from a GPU at once. Later buckets wait on the GPU,
 since the backward pass would stall at a copy for which no pinned memory is left."""
 
 
 class Coverage(IntEnum):
     """How much of a step a gradient covers. Only the gradients with the highest coverage count.
 
-    It is the last byte of a SHARD to an owner, which sums before the frames have arrived.
+    It is sent as the last byte of a SHARD, since an owner sums before the frames have arrived.
     """
 
     NOTHING = 0
@@ -54,7 +54,7 @@ class Coverage(IntEnum):
 
 
 class Contribution(NamedTuple):
-    """How a member's gradient counts: its divisor over its loss scale; see `GradientInfo`.
+    """The weight of a member's gradient: its divisor divided by its loss scale; see `GradientInfo`.
 
     During a backward pass, that factor may still be on a GPU. It then counts as above 0.
     """
@@ -63,7 +63,7 @@ class Contribution(NamedTuple):
     is_whole: bool = False
 
     def is_same(self, other: Contribution) -> bool:
-        """Returns whether both give a gradient the same weight, to float32's precision."""
+        """Returns whether both contributions have the same weight, to float32's precision."""
         if self == other:
             return True
         is_close = isclose(float(self.factor), float(other.factor), rel_tol=1e-6)
@@ -77,17 +77,17 @@ class Contribution(NamedTuple):
 
 
 class Mail(Protocol):
-    """The messages of one attempt."""
+    """Sends and receives the messages of one attempt."""
 
     def send(self, kind: Kind, key: int, number: int, data: Bytes, to: Collection[int]) -> None:
-        """Sends a message to these members, of which this one may be one."""
+        """Sends a message to the members in `to`, which may include this member."""
 
     def received(self, kind: Kind, key: int, number: int) -> Mapping[int, Bytes]:
-        """Returns those that have arrived, by author."""
+        """Returns the matching messages that have arrived, keyed by author."""
 
 
 class Roles(NamedTuple):
-    """This machine, all members in order, and those that own shards; none if two members swap."""
+    """This machine, all members in order, and the shard owners (none if two members swap)."""
 
     machine: int
     members: Sequence[int]
@@ -95,7 +95,7 @@ class Roles(NamedTuple):
 
 
 class _Stage(IntEnum):
-    """What a bucket waits for: the device, the members, the device, the owners, and nothing."""
+    """A bucket's progress. In order, it waits for the device, members, device, and owners."""
 
     ENCODING = 0
     SCATTERING = 1
@@ -110,11 +110,11 @@ class _Sent:
     """A bucket that has been encoded.
 
     Args:
-        number: the number of its messages: twice its index, and one more if it is reduced again.
-        gradient_versions: identifies its gradients at that time; None if they cannot change.
-        own: how those gradients count.
+        number: the bucket's message number: twice its index, plus one if it is reduced again.
+        gradient_versions: the gradients' versions when encoded; None if they cannot change.
+        own: the weight of those gradients in the mean.
         body: the rounded gradient; None on a machine without a share.
-        stage: what it waits for.
+        stage: what the bucket is waiting for.
         shard_sum: the body of the shard that this member owns, until that is sent.
         total: the sums of all owners.
         swapped: without owners, the bodies of the other members that have one.
@@ -134,11 +134,11 @@ class Reduction:
     """One member's part in one attempt.
 
     Args:
-        mean: has the gradients, and gets their mean.
+        mean: holds the gradients, and receives their mean.
         bits: the gradient's width.
         roles: the members, and the owners of shards.
         mail: carries the messages.
-        pause: is called between two polls of a busy device.
+        pause: a function that is called between two polls of a busy device.
     """
 
     def __init__(
@@ -168,14 +168,14 @@ class Reduction:
         self._overflows = False
 
     def send_bucket(self, bucket: int, own: Contribution, may_change: bool = True) -> None:
-        """Encodes a bucket, which leaves once it is on the host, unless its gradients overflow.
+        """Encodes a bucket, which is sent once it is on the host, unless its gradients overflow.
 
         Args:
             bucket: the bucket's index.
-            own: how its gradients count.
+            own: the weight of the bucket's gradients in the mean.
             may_change: whether the script has control again before the exchange.
         """
-        # Before the gradients are read, since another device's thread may be writing one of them.
+        # Read the versions first, since another device's thread may be writing a gradient.
         versions = self._gradient_versions(bucket) if may_change else None
         if may_change:
             self._sent_gradients += self.mean.gradients(bucket)
@@ -188,7 +188,7 @@ class Reduction:
         self._scatter(bucket, sent)
 
     def advance(self) -> set[int]:
-        """Does all that needs no wait; returns the members whose messages are still missing."""
+        """Does all non-blocking work, and returns the members whose messages are still missing."""
         missing: set[int] = set()
         self._waits_for_device = False
         for bucket, sent in [*self._pending.items()]:
@@ -217,10 +217,10 @@ class Reduction:
         """Yields the members that it waits for, applies the mean, and returns all frames.
 
         Raises:
-            FrameError: a message is of another model, or invalid; no residual has changed.
+            FrameError: a message is invalid, or from another model; no residual has changed.
         """
         frame = self._send_rest(frame, own)
-        # Without the layout, so that a member with other tensors is found, and not waited for.
+        # The key omits the layout, so that a member with other tensors is detected, not awaited.
         self._mail.send(Kind.FRAME, 0, 0, frame.to_bytes(), self._members)
         while missing := {*self._members} - (got := self._mail.received(Kind.FRAME, 0, 0)).keys():
             self.drain_device()
@@ -239,7 +239,7 @@ class Reduction:
         return self._apply(frames)
 
     def _send_rest(self, frame: StepFrame, own: Contribution) -> StepFrame:
-        """Sends the remaining buckets, and returns the frame with what the gradients have shown."""
+        """Sends the remaining buckets, and returns the frame with its `GradientInfo` updated."""
         changed: tuple[int, ...] = ()
         if self._sent:
             changed = tuple(

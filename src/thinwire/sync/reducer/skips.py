@@ -1,4 +1,4 @@
-"""Says when all machines skip a step, and when one of them causes too many skips."""
+"""Decides when all machines skip a step, and when one machine causes too many skips."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from thinwire.base.warning import log_warning
 from thinwire.sync.reducer.frames import Frames
 
 MAX_OWN_OVERFLOWS = 8
-"""A machine leaves if it alone overflows so often in a row, and no loss scale is the cause."""
+"""A machine leaves if it alone overflows this many times in a row, without a loss scale."""
 MAX_SKIPS = 32
-"""A scaler needs fewer steps in a row to find its scale."""
+"""A `GradScaler` needs fewer consecutive skipped steps than this to find its scale."""
 
 
 class SkipWatch:
-    """Follows the skipped steps of one optimizer, on the machine with this number."""
+    """Tracks the skipped steps of one optimizer. `machine` is this machine's number."""
 
     def __init__(self, machine: int) -> None:
         self._machine = machine
@@ -47,7 +47,7 @@ class SkipWatch:
 
     @property
     def why_leave(self) -> str:
-        """Why this machine keeps the others from training; "" if it does not."""
+        """The reason why this machine keeps the others from training, or "" if it does not."""
         if self._own_in_a_row < MAX_OWN_OVERFLOWS:
             return ""
         return (

@@ -15,7 +15,7 @@ from thinwire.sync.reducer.frames import Frames
 
 
 def read_statistics(tensors: Sequence[Tensor]) -> Bytes:
-    """Returns their entries in float32."""
+    """Returns the elements of all tensors as float32 bytes."""
     if not tensors:
         return b""
     device = tensors[0].device
@@ -26,13 +26,13 @@ def read_statistics(tensors: Sequence[Tensor]) -> Bytes:
 
 
 def write_statistics(tensors: Sequence[Tensor], frames: Frames) -> bool:
-    """Gives them the mean of the frames; returns False if there is none."""
+    """Overwrites the tensors with the mean of the frames' statistics; False if there is no mean."""
     mean = _mean_in(frames)
     if mean is None:
         return False
     parts = torch.split(host.to_device(mean, tensors[0].device), [t.numel() for t in tensors])
     shaped = [p if t.ndim == 1 else p.view_as(t) for p, t in zip(parts, tensors, strict=True)]
-    # A later backward pass of the step may have saved them, and does not use them.
+    # Write to `.data`: a later backward pass may have saved these tensors, but does not use them.
     copy_each([t.data for t in tensors], shaped)
     return True
 

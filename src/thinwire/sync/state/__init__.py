@@ -1,1 +1,1 @@
-"""Weights and optimizer state: what a caller gives, and how it is stored, compared and repaired."""
+"""Stores, compares and repairs the weights and the optimizer state that a caller provides."""

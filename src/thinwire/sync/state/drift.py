@@ -1,7 +1,7 @@
-"""Takes a `ReplicaCheck`, and says what the checks of a group show.
+"""Computes a `ReplicaCheck`, and compares the checks of a group's members.
 
 All members apply the same gradient, but their optimizers may round differently. So weights are
-compared by distance. Only the codec's sizes need equal bits, since a body is decoded with them.
+compared by distance. Only the codec's sizes must be bit-identical, since they decode the bodies.
 """
 
 from __future__ import annotations
@@ -25,20 +25,21 @@ from thinwire.sync.reducer.frames import ReplicaCheck
 SAMPLE_ENTRIES = 256
 MAX_BUFFERS = 256
 SKETCH_ENTRIES = 8
-"""A check has about so many weights, and of up to so many buffers a sketch of this size."""
+"""A check samples about `SAMPLE_ENTRIES` weights, and sketches up to `MAX_BUFFERS` buffers in
+`SKETCH_ENTRIES` numbers each."""
 LARGEST_ENTRY = 1e30
-"""A larger one belongs to a mask, and counts as 0."""
+"""A larger element belongs to a mask, and counts as 0."""
 
 
 class Drift(NamedTuple):
-    """How the members differ from the first of them that is sound.
+    """How the members differ from the reference, which is the first member with finite weights.
 
     Args:
-        reference: that one's check.
+        reference: the reference member's check.
         broken: the members that need a whole new state, each with the reason.
-        differing: the others whose bits differ.
-        weights: the largest distance between their samples and the reference's.
-        buffers: the same for any one buffer, as a share of its norm.
+        differing: the other members whose tensors are not bit-identical to the reference's.
+        weights: the largest distance between their weight samples and the reference's sample.
+        buffers: the largest such distance for any one buffer, relative to the buffer's norm.
     """
 
     reference: ReplicaCheck
@@ -66,7 +67,7 @@ def check_of(
 
 
 def drift_in(checks: Mapping[int, ReplicaCheck]) -> Drift | None:
-    """Returns what one exchange shows; None unless two checks can be compared."""
+    """Compares the checks of one exchange; returns None unless two checks can be compared."""
     taken = dict(sorted(checks.items()))
     reference = next((check for check in taken.values() if check.is_finite), None)
     if reference is None or len(taken) < 2:
@@ -113,7 +114,7 @@ def _sample(tensor: Tensor, entries: int) -> Tensor:
 
 
 def _sketch(tensor: Tensor) -> Tensor:
-    """Returns sums of all entries with fixed signs: a step may write only a few rows."""
+    """Returns sums of all elements with fixed signs, since a step may write only a few rows."""
     sums = torch.zeros(SKETCH_ENTRIES, dtype=torch.float32, device=tensor.device)
     for piece in small_pieces([tensor]):
         values = _without_masks(piece.reshape(-1))

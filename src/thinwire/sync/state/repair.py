@@ -1,8 +1,8 @@
 """Gives the members of a group the leader's weights, between two steps.
 
 The optimizer state is not sent: it averages the same gradients on all machines, and forgets its
-rounding errors. The leader alone decides, and waits for nobody. The others wait for its word only
-until it has gone on, so scripts that save at different moments do not hold each other up.
+rounding errors. The leader alone decides, and never waits. The others wait for its decision only
+until it has moved on, so scripts that save at different moments do not hold each other up.
 """
 
 from __future__ import annotations
@@ -31,22 +31,24 @@ from thinwire.transport.peers.messages import Kind, Tag
 
 FIRST_CHECKS = (1, 2, 3, 4, 8, 16, 32)
 CHECK_INTERVAL = 64
-"""The steps since a machine has joined after which the members compare, and then the interval."""
+"""The members compare weights at these steps after a machine has joined, then at this interval."""
 TOLERANCE = 0.01
-"""Weights may differ by this share of their move, and a buffer by this share of its norm."""
+"""Weights may differ by this fraction of the distance that they have moved, and a buffer by this
+fraction of its norm."""
 FLOAT32_ROUNDING = 1e-6
 """Weights that have hardly moved may differ by this share of their norm."""
 BEYOND_ROUNDING = 0.1
 """No rounding explains a distance of this share of the norm."""
 SUSPICIOUS = 0.03
-"""Of a buffer's norm: more than bfloat16 explains, as when a few rows of a memory bank differ."""
+"""A relative buffer distance beyond bfloat16 rounding, as when rows of a memory bank differ."""
 TIME_SHARE = 0.02
 SECONDS_FOR_SAVES = 5.0
-"""Transfers take at most this share of the time; those for a save may borrow so many seconds."""
+"""Repairs take at most `TIME_SHARE` of the time. A repair before a save may borrow
+`SECONDS_FOR_SAVES` seconds beyond that."""
 TIMEOUT = 60.0
 """Seconds for which a member waits for the leader's script to come to the same point."""
 MAX_BYTES = 1 << 33
-"""So much is sent between two exchanges at most, since all members hold it in host memory."""
+"""The maximum bytes sent between two exchanges, since all members hold them in host memory."""
 AFTER_STEP = "step"
 Weights = Mapping[str, Tensor]
 
@@ -55,8 +57,8 @@ class Occasion(NamedTuple):
     """A point of the script at which weights may be repaired.
 
     Args:
-        optimizer: the number of the one whose weights are meant.
-        name: `AFTER_STEP`, or one for the place at which the script saves.
+        optimizer: the number of the optimizer whose weights may be repaired.
+        name: `AFTER_STEP`, or a name for the place at which the script saves.
         is_final: whether no training follows, so that a repair is worth any time.
     """
 
@@ -66,7 +68,7 @@ class Occasion(NamedTuple):
 
 
 class _Sent(NamedTuple):
-    """The key of the messages with the leader's weights, how many they are, and a checksum."""
+    """Describes the leader's weights: the key and the number of their messages, and a checksum."""
 
     key: int = 0
     pieces: int = 0
@@ -75,15 +77,15 @@ class _Sent(NamedTuple):
 
 @dataclass
 class _Watch:
-    """What is known of one optimizer's weights.
+    """Tracks the drift of one optimizer's weights.
 
     Args:
-        steps: since a machine has last joined.
-        first: their earliest sample.
-        have_differed: whether any check has found other bits in that time.
-        drift: what a check has found in the step under way.
-        sent: what this machine has last sent since the last exchange.
-        paid_until: by then, its transfers so far have taken only their share of the time.
+        steps: the number of steps since a machine has last joined.
+        first: the earliest sample of the weights.
+        have_differed: whether any check in those steps has found the members' tensors to differ.
+        drift: the drift that a check has found in the current step.
+        sent: the weights that this machine has most recently sent since the last exchange.
+        paid_until: the time by which all transfers so far amount to only `TIME_SHARE` of the time.
     """
 
     steps: int = 0
@@ -105,25 +107,25 @@ class _Watch:
 
 
 class Repairs:
-    """One machine's part in them.
+    """Schedules and carries out one machine's part in weight repairs.
 
     Args:
-        machine: its number.
-        transfers: is told the progress.
+        machine: this machine's number.
+        transfers: receives the progress of each transfer.
     """
 
     def __init__(self, machine: int, transfers: TransferMeter) -> None:
         self._machine = machine
         self._transfers = transfers
         self._watches: defaultdict[int, _Watch] = defaultdict(_Watch)
-        # Both count from the last exchange.
+        # Both counters are reset at each exchange.
         self._occasions: Counter[str] = Counter()
         self._sent_bytes = 0
         self._has_logged = False
         self._has_warned = False
 
     def exchange_ends(self, drift: Drift | None, has_newcomers: bool) -> None:
-        """Takes what an exchange has shown."""
+        """Records the drift that an exchange has found, and whether newcomers took part."""
         self._occasions.clear()
         self._sent_bytes = 0
         if drift is not None:
@@ -135,13 +137,13 @@ class Repairs:
                 watch.drift = drift
         for watch in self._watches.values():
             watch.sent = None
-            if has_newcomers:  # All members must know the same.
+            if has_newcomers:  # All members must have the same history.
                 watch.steps = 0
                 watch.have_differed = False
                 watch.drift = None
 
     def writes_buffers(self, drift: Drift) -> bool:
-        """Returns whether buffers differ so much and so soon that they must follow the samples."""
+        """Returns whether buffers differ so much and so soon that they must depend on the data."""
         is_early = self._watches[drift.reference.optimizer].steps <= 4
         return is_early and drift.buffers > BEYOND_ROUNDING
 
@@ -172,7 +174,7 @@ class Repairs:
     ) -> StoreCoroutine[Weights]:
         """Returns the tensors that are to replace this machine's `weights`; often none.
 
-        `per_byte` is the time of the slowest link.
+        `per_byte` is the slowest link's time per byte, in seconds.
         """
         name = f"{occasion.optimizer}.{occasion.name}"
         self._occasions[name] += 1
@@ -227,7 +229,7 @@ class Repairs:
             tensor_file.save(piece, file)
             group.mailbox.announce(tag._replace(number=number), file.getvalue())
         time = yield from now()
-        # The others need as long to unpack them, beside the time on their links.
+        # The others need as long to unpack the pieces, in addition to the time on their links.
         seconds = 2 * (time - began) + size * per_byte * len(group.members) / 2
         watch.paid_until = max(watch.paid_until, time) + seconds / TIME_SHARE
         if watch.drift is not None and watch.is_far:

@@ -1,4 +1,4 @@
-"""What synchronous steps need of a machine's training."""
+"""The interface through which synchronous steps access a machine's training state."""
 
 from __future__ import annotations
 
@@ -18,33 +18,33 @@ class Replica(Protocol):
     """The callbacks that a `Manager` is given."""
 
     can_skip: bool
-    """Whether its script can skip steps."""
+    """Whether the script can skip steps."""
 
     @property
     def steps(self) -> Steps:
-        """Those that its script has taken."""
+        """The number of steps that the script has taken with each optimizer."""
 
     @property
     def position(self) -> int:
-        """The steps that are in its weights."""
+        """The number of steps that the current weights have been trained for."""
 
     def digest(self) -> int:
-        """Returns a checksum of its weights, its optimizers' state, and its codecs' sizes."""
+        """Returns a checksum of the weights, the optimizers' state, and the codecs' sizes."""
 
     def signature(self) -> Mapping[str, str]:
-        """Returns what a leader compares before it admits this machine."""
+        """Returns the description that a leader compares before it admits this machine."""
 
     def mismatch(self, signature: Mapping[str, str], machine: int) -> str:
-        """Returns why it cannot take synchronous steps with that machine; else ""."""
+        """Returns why this machine cannot take synchronous steps with `machine`; otherwise ""."""
 
     def entries(self, content: Content) -> dict[str, Any]:
-        """Returns those of its `TrainingState`."""
+        """Returns the entries of this machine's `TrainingState`."""
 
     def costs(self, machines: int) -> StepCosts:
-        """Returns what a step of so many machines would cost, without a link."""
+        """Estimates the costs of a step that `machines` machines share, ignoring the link."""
 
     def outlook(self) -> Outlook:
-        """Returns what decides whether a further machine pays."""
+        """Returns the estimates that decide whether another machine would speed up the run."""
 
     def is_finite(self) -> bool:
-        """Returns whether all its trained weights are."""
+        """Returns whether all trained weights are finite."""

@@ -3,8 +3,8 @@
     states/120.5e0c1d2f      a `StateIndex`; it is written last
     states/120.5e0c1d2f-0    a tensor file (base/tensor_file.py) with some of the state's entries
 
-The number is the state's position: the steps of all the script's optimizers. The two newest are
-kept. A state serves a newcomer, a run that starts again, and `thinwire export`.
+The number is the state's position: the total steps of all the script's optimizers. The two newest
+states are kept. A state serves a newcomer, a run that starts again, and `thinwire export`.
 """
 
 from __future__ import annotations
@@ -24,30 +24,30 @@ from thinwire.errors import FrameError
 
 STATES = "states"
 PIECE_BYTES = 1 << 25
-"""A piece is closed once it has so many bytes."""
+"""A piece is closed once it has this many bytes."""
 _INDEX_NAME = re.compile(r"(\d{1,18})\.[0-9a-f]+")
 Progress = Callable[[int, int], None]
-"""Is told the bytes that are done, and all."""
+"""A callback that receives the number of bytes done, and the total number of bytes."""
 Steps = Mapping[int, int]
-"""The steps of each of a script's optimizers, by its number."""
+"""The step count of each of a script's optimizers, keyed by the optimizer's number."""
 
 
 class StateIndex(NamedTuple):
-    """What a state consists of: the steps in it, and the bytes of each piece."""
+    """The index of a stored state: its step counts, and the size in bytes of each piece."""
 
     steps: Steps
     pieces: Sequence[int]
 
 
 class TrainingState(NamedTuple):
-    """A state that was read: the steps in it, and its entries by name."""
+    """A training state: its step counts, and its entries by name."""
 
     steps: Steps
     entries: dict[str, Any]
 
 
 def steps_in(stored: Mapping[str, int]) -> Steps:
-    """Returns `Steps` after a trip through JSON."""
+    """Restores `Steps` from JSON, which has turned the keys into strings."""
     return {int(optimizer): int(steps) for optimizer, steps in stored.items()}
 
 
@@ -81,10 +81,10 @@ def write_state(path: str, state: TrainingState, progress: Progress) -> StoreCor
 
 
 def store_state(state: TrainingState, token: str, progress: Progress) -> StoreCoroutine[str]:
-    """Stores a state, and removes older ones; `token` is a new random one.
+    """Stores a state, and removes older states. `token` is a new random string for its name.
 
     Returns:
-        Its path; "" if the disk is full.
+        The state's path; "" if the disk is full.
     """
     name = f"{sum(state.steps.values())}.{token}"
     if not (yield from write_state(f"{STATES}/{name}", state, progress)):
@@ -100,7 +100,7 @@ def store_state(state: TrainingState, token: str, progress: Progress) -> StoreCo
 
 
 def remove_all_but_newest() -> StoreCoroutine[None]:
-    """Makes room for a further state."""
+    """Removes all states but the newest, to make room for another one."""
     older = (yield from stored_states())[:-1]
     names = sorted((yield Names(STATES)), key=len)  # Each index goes before its pieces.
     yield Remove(tuple(f"{STATES}/{name}" for name in names if name.partition("-")[0] in older))
@@ -121,7 +121,7 @@ def read_state(path: str, progress: Progress) -> StoreCoroutine[TrainingState | 
 
 
 def read_newest_state(after: int, progress: Progress) -> StoreCoroutine[TrainingState | None]:
-    """Returns the newest intact state whose position is later than this one; None without any."""
+    """Returns the newest intact state whose position is greater than `after`, or None."""
     for name in reversed((yield from stored_states())):
         if position_of(name) <= after:
             break
@@ -146,7 +146,7 @@ def pieces_of(entries: Mapping[str, Any]) -> Iterator[dict[str, Any]]:
 
 
 def bytes_in(value: Any) -> int:
-    """Returns the size of the tensors among a state's entries."""
+    """Returns the total size in bytes of the tensors among a state's entries."""
     if isinstance(value, Mapping):
         return sum(map(bytes_in, value.values()))
     return value.nbytes if isinstance(value, Tensor) else 0

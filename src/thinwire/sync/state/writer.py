@@ -1,4 +1,4 @@
-"""Decides when a state is stored, and keeps one that would do harm off the disk."""
+"""Decides when a state is stored, and refuses one that is not finite or would fill the disk."""
 
 from __future__ import annotations
 
@@ -21,16 +21,18 @@ from thinwire.sync.state.states import (
 
 MIN_INTERVAL = 120.0
 TIME_SHARE = 0.02
-"""A group stores its state after so many seconds, but for no more than this share of its time."""
+"""A group stores its state at most every `MIN_INTERVAL` seconds, and spends at most `TIME_SHARE` of
+its time on that."""
 WRITE_RATE = 50e9 / 86_400
 MAX_WEAR_INTERVAL = 3600.0
-"""To spare an SSD, states average so many bytes a second, unless that is less than one an hour."""
+"""To spare an SSD, writes average at most `WRITE_RATE` bytes per second, unless that would allow
+fewer than one state per hour."""
 SPARE_BYTES = 1 << 20
-"""So much of the disk always stays free, for the heartbeats."""
+"""The number of bytes that always stay free on the disk, for the heartbeats."""
 
 
 class StoredState(NamedTuple):
-    """The path of a state; or "", and why it was not stored."""
+    """The path of a stored state, or an empty path and the reason why it was not stored."""
 
     path: str = ""
     why_not: str = ""
@@ -40,12 +42,12 @@ class StateWriter:
     """Stores the states of one machine.
 
     Args:
-        replica: its training.
-        transfers: is told the progress.
-        random_bytes: returns so many.
+        replica: provides the machine's training state.
+        transfers: receives the progress of each write.
+        random_bytes: returns the given number of random bytes.
 
     Attributes:
-        due_at: when a group should store the next one.
+        due_at: the time at which a group should store the next state.
     """
 
     def __init__(
@@ -55,7 +57,7 @@ class StateWriter:
         self._replica = replica
         self._transfers = transfers
         self._random_bytes = random_bytes
-        # By then, all states so far have averaged `WRITE_RATE`.
+        # The time by which all writes so far will have averaged `WRITE_RATE`.
         self._written_until = -math.inf
         self._has_warned = False
 
@@ -65,7 +67,7 @@ class StateWriter:
             self.due_at = time + MIN_INTERVAL
 
     def store(self, content: Content, is_last: bool = False) -> StoreCoroutine[StoredState]:
-        """Stores the present state, or warns why not. No training follows one that `is_last`."""
+        """Stores the current state, or warns why not. `is_last` means that no training follows."""
         began = yield from now()
         self.due_at = max(self._written_until, began + MIN_INTERVAL)
         if not self._replica.is_finite():

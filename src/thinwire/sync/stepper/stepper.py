@@ -62,10 +62,10 @@ MAX_EXCHANGES_OF_STEP = 16
 
 
 class Caller(Protocol):
-    """What a stepper asks of its loop. None of it is needed in a steady step."""
+    """The callbacks that a stepper needs from its loop. None of them runs in a steady step."""
 
     def workload(self) -> Workload:
-        """Returns what the next shares must fit."""
+        """Returns the workload that the next shares must fit."""
 
     def unread(self) -> Sequence[int]:
         """Returns `StepReport.unread`: the position from which new shares could hold."""
@@ -74,7 +74,7 @@ class Caller(Protocol):
         """Returns the weights and the buffers that the machines compare after some steps."""
 
     def shared_tensors(self, optimizer: int) -> Mapping[str, Tensor]:
-        """Returns the tensors that a repair replaces by the leader's; none if there is no model."""
+        """Returns the tensors that a repair overwrites; empty if there is no model."""
 
     def bytes_on_link(self) -> Sequence[int]:
         """Returns the bytes that this machine has sent and received."""
@@ -104,7 +104,7 @@ class StepperOptions(NamedTuple):
 
     Args:
         device: where the model computes.
-        advice: for warnings.
+        advice: the remedies that warnings suggest.
         speed: the option of `thinwire run` with this name.
         log: writes the file of `--log`.
         averages_statistics: whether running statistics become the mean of all machines.
@@ -125,13 +125,13 @@ class Gradient(NamedTuple):
     Args:
         optimizer: the number under which its weights are compared and its steps are logged.
         mean: the number of its `GradientMean`.
-        params: the tensors whose `grad` it consists of.
-        step: the number of the step that it is for, from 1.
+        params: the tensors whose `grad` attributes make up the gradient.
+        step: the number of the step that the gradient belongs to, starting at 1.
         divisor, is_whole, is_scaled, rates, losses, position: see `GradientInfo`.
-        loss_scale: the factor that is still in the gradient, and that the mean gets, too.
+        loss_scale: the factor by which the gradient is still scaled. The mean is scaled by it, too.
         is_sum: whether the gradient has not been divided by `divisor`.
-        statistics: the running statistics that are averaged with it.
-        label: names its batch.
+        statistics: the running statistics that are averaged along with the gradient.
+        label: identifies the gradient's batch.
         data: a checksum of the data, if `Stepper.has_check`.
         has_stepped: see `MeanPlacement.new_mean`.
     """
@@ -158,9 +158,9 @@ class Reduced(NamedTuple):
     """The result of an exchange.
 
     Args:
-        frames: of all members. If `frames.is_void`, no gradient has changed.
+        frames: the frames of all members. If `frames.is_void`, no gradient has changed.
         has_statistics: whether the running statistics have been replaced by their mean.
-        is_skipped: whether all gradients are NaN, since some machine's was not finite.
+        is_skipped: whether all gradients are NaN, since some machine's gradient was not finite.
     """
 
     frames: Frames
@@ -170,14 +170,14 @@ class Reduced(NamedTuple):
 
 @dataclass
 class _OptimizerState:
-    """What a stepper keeps for one optimizer.
+    """A stepper's state for one optimizer.
 
     Args:
-        skips: follows its skipped steps.
-        check: what its next frame is to carry.
-        mean: the number of the mean that it has used last. A newcomer has no other yet.
-        steps_left: how many steps the loop was expected to take after its last one.
-        logged: how it has taken the present step; None if the machine was alone.
+        skips: tracks the optimizer's skipped steps.
+        check: the check to send in the optimizer's next frame.
+        mean: the number of the most recently used mean. A newcomer has no other mean yet.
+        steps_left: the number of steps that the loop expected to remain after the latest step.
+        logged: how the optimizer has taken the current step; None if the machine was alone.
     """
 
     skips: SkipWatch
@@ -191,12 +191,12 @@ class Stepper:
     """Takes one machine's synchronous steps.
 
     Args:
-        setup, plans: for the `Manager`.
-        caller: the loop.
-        means, times: belong to the loop's replica, which stores the former and estimates by the
-            latter.
+        setup, plans: the arguments of the `Manager`.
+        caller: the training loop's callbacks.
+        means, times: the gradient means and the step times. Both belong to the loop's replica,
+            which stores the means, and estimates costs from the times.
         tracker: keeps the status for the launcher.
-        options: the settings.
+        options: the stepper's settings.
 
     Attributes:
         manager: meets the other machines, and exchanges with them.
@@ -262,25 +262,27 @@ class Stepper:
 
         Args:
             began_at: when the script got its first batch.
-            seconds: how long its own work in that step has taken.
+            seconds: how long the script's own work in that step has taken.
         """
         self._first_step = began_at, seconds
 
     def last_pass_begins(self, mean: int, own: Contribution) -> None:
-        """Lets a backward pass send the buckets of a mean, if that exists already."""
+        """Lets a backward pass send the buckets of a mean, if that mean exists already."""
         if (found := self._means.by_number.get(mean)) is not None:
             self.manager.backward_begins(found, own)
 
     def gradient_is_complete(
         self, mean: int, steps: int, fraction: float, plan: int, has_evaluated: bool = False
     ) -> None:
-        """Stops the timer before an exchange. A timed step ends when an optimizer comes again.
+        """Stops the timer before an exchange.
+
+        A timed step ends when the same optimizer reaches an exchange again after it has stepped.
 
         Args:
             mean: the number of the gradient's mean.
-            steps: how many steps its optimizer has taken.
-            fraction: of the step that this machine has computed.
-            plan: the number of the plan that has given it that share.
+            steps: the number of steps that the gradient's optimizer has taken.
+            fraction: the fraction of the step that this machine has computed.
+            plan: the number of the plan that has assigned that fraction.
             has_evaluated: whether the script has evaluated since the last exchange.
         """
         exchanges = self._exchanges
@@ -298,7 +300,7 @@ class Stepper:
         self._exchanges.append((mean, steps))
 
     def step_is_passed(self) -> None:
-        """Notes a step that the script only runs through, since the run has taken it."""
+        """Records a step that the script runs without training, since the run has taken it."""
         self._exchanges = []
         self._first_step = None
 
@@ -446,7 +448,7 @@ class Stepper:
             self.timer.mark_exchange()
 
     def add_shared_work(self, seconds: float) -> None:
-        """Notes how long one machine would have needed for an `untimed` block that all shared."""
+        """Records how long one machine alone would have needed for a shared `untimed` block."""
         self._shared_work[-1] += seconds
 
     # Between two steps.
@@ -459,13 +461,13 @@ class Stepper:
         place: object,
         may_wait: bool = True,
     ) -> None:
-        """Runs after each step that trains, also one that is skipped.
+        """Runs after each training step, including a skipped one.
 
         Args:
             optimizer: the number of the optimizer that has stepped.
-            step: how many steps it has taken.
-            steps_left: how many the loop is still expected to take; None if that is not known.
-            place: names the step's batch, which several optimizers may share.
+            step: the number of steps that the optimizer has taken.
+            steps_left: the number of steps that the loop still expects to take; None if unknown.
+            place: identifies the step's batch, which several optimizers may share.
             may_wait: False while a CUDA graph is captured.
         """
         state = self._optimizers[optimizer]
@@ -501,7 +503,7 @@ class Stepper:
         """Gives the model the leader's weights, if the machines have drifted apart too far."""
         if not self.manager.repairs.is_due(occasion):
             return
-        # A signal's handler may save amid an exchange.
+        # A signal handler may save during an exchange.
         if self._tracker.status.waits_since:
             return
         if self._options.ends_at_signal and self._channel.was_signalled():
@@ -518,19 +520,19 @@ class Stepper:
     # The end.
 
     def rounds_begin(self) -> None:
-        """Runs when the run turns to local steps."""
+        """Runs when the run switches to local steps."""
         if self._log is not None:
             self._log.make_way()
 
     def training_ends(self) -> None:
-        """Logs what the steps have sent and gained."""
+        """Logs the traffic and the speedup of the synchronous steps."""
         traffic = self._caller.bytes_on_link()
         if self._member.has_met:
             self._tracker.status.traffic = traffic
         self._summary.log_end(*traffic)
 
     def close(self) -> None:
-        """Leaves the run, and ends the file of `--log`."""
+        """Leaves the run, and closes the `--log` file."""
         try:
             self.manager.close()
         finally:

@@ -16,9 +16,9 @@ from thinwire.sync.gradients.widths import LOW_RANK_COST, format_width, is_low_r
 from thinwire.sync.reducer.frames import Frames, Reports
 
 FORECAST_STEPS = 8
-"""A forecast is made once so many steps in a row have had the same plan and bits."""
+"""A forecast is made once this many steps in a row have had the same plan and bits."""
 SLOW_REVIEWS = 4
-"""After so many reviews in a row on a slow link, the log says what would be faster."""
+"""After this many reviews in a row on a slow link, the log says what would be faster."""
 
 
 class Advice(NamedTuple):
@@ -34,7 +34,7 @@ class Advice(NamedTuple):
 
 
 class StepSummary:
-    """Follows the exchanges of one machine, whose steps have the given `times`."""
+    """Tracks and logs the exchanges of one machine. `times` holds the durations of its steps."""
 
     def __init__(self, times: StepTimes, advice: Advice) -> None:
         self._times = times
@@ -77,7 +77,7 @@ class StepSummary:
         self._speed_up.add_first_step(seconds, alone)
 
     def step_ends(self, now: float) -> None:
-        """Takes the first exchange of a step with other machines."""
+        """Records the first exchange of a step that is taken with other machines."""
         self._steps += 1
         clock = Clock(self._steps, now, self._times.paused, self._times.shared)
         if self._latest is None:
@@ -85,7 +85,7 @@ class StepSummary:
         self._latest = clock
 
     def count_step(self, optimizer: int, place: object) -> None:
-        """Takes a step with other machines. Those of a GAN's optimizers on one batch are one."""
+        """Counts a shared step. Several optimizers' steps on one batch, as in a GAN, count once."""
         if optimizer in self._stepped or place != self._place:
             self._script_steps += 1
             self._place = place
@@ -106,7 +106,7 @@ class StepSummary:
         return self._speed_up.span()
 
     def review_ends(self, reports: Reports, plan: int, costs: StepCosts) -> None:
-        """Takes the members' reports, and the number of the plan and the costs that follow."""
+        """Records a review's reports, and the resulting plan number and step costs."""
         takers = {machine: each for machine, each in reports.items() if each.has_share}
         if not takers:
             return
@@ -180,7 +180,7 @@ class StepSummary:
             )  # fmt: skip
 
     def log_end(self, sent: int, received: int) -> None:
-        """Logs the bytes, and the speedup of the steps that were shared."""
+        """Logs the bytes sent and received, and the speedup of the shared steps."""
         if self._steps > 1:
             gain = self._speed_up.in_words()
             LOG.info(
