@@ -94,7 +94,9 @@ class SynchronousScript(Script):
         self._fraction = windows.deal(self.step)
         self._machine.compute_step(self.process, self._fraction)
         if self.sync is not None and self._scenario.swaps_notes:
+            was_in_group = self.sync.group is not None
             self._swap_notes()
+            self._is_needed |= was_in_group and self.sync.group is None
         if self.sync is None:
             self._arrive()
         has_gradient = self._meet()
