@@ -1,4 +1,4 @@
-"""ONE ROUND. Read this first: every group runs it.
+"""One round of communication. Read this module first: every group runs it.
 
     params --H local steps--> params'
                  |  delta = anchor - params'                 the pseudo-gradient
@@ -17,9 +17,9 @@ A round has two halves. `exchange_updates` sends, receives and checks all frames
 nothing, so a round that fails can be dropped or repeated. `Exchanged.apply` then overwrites
 residual, anchor and parameters, tile by tile, so that it needs no vector of the model's size.
 
-The first half is a generator. It yields "send these frames, give me those", and its caller does so
-over a process group, or in a loop that runs every rank in one process. So a simulation and a real
-run execute the same code, and any difference in their bits is a bug.
+The first half is a generator. It yields requests to send and receive frames, and its caller carries
+them out over a process group, or in a loop that runs every rank in one process. A simulation and a
+real run therefore execute the same code, and any difference in their results is a bug.
 
 Source: Qsparse-local-SGD (arXiv 1906.02367), Algorithm 1.
 """
@@ -44,13 +44,14 @@ from thinwire.transport.ranks.base import CommCoroutine
 
 @dataclass(frozen=True, eq=False)
 class RoundState:
-    """What a worker keeps from one round to the next; a checkpoint must hold all of it.
+    """The state that a worker keeps between rounds; a checkpoint must hold all of it.
 
     Args:
         anchor: (d,) float32, the parameters that all workers hold since the last round.
-        exchange_state: what the exchange keeps: the residual, and on a master its own tensors.
-        outer: what the outer step keeps, such as a momentum.
-        round: rounds done.
+        exchange_state: the exchange's state: the residual, and on a master also the master's
+            tensors.
+        outer: the outer step's state, such as a momentum.
+        round: the number of completed rounds.
     """
 
     anchor: Tensor
@@ -59,7 +60,7 @@ class RoundState:
     round: int
 
     def to(self, device: torch.device) -> RoundState:
-        """Returns it with its vectors of floats on a device; numbers and flags stay on the host."""
+        """Returns the state with its float vectors on `device`; other tensors stay on the host."""
         held, outer = (
             {n: t.to(device) if t.dim() == 1 and t.is_floating_point() else t for n, t in e.items()}
             for e in (self.exchange_state, self.outer)
@@ -80,7 +81,7 @@ def exchange_updates(
         ctx: rank, N, round, key and compressor.
 
     Raises:
-        NonFiniteError, FrameError: the round failed; `state` can be used again.
+        NonFiniteError, FrameError: the round failed; `state` is unchanged and can be used again.
     """
     anchor, held = state.anchor, state.exchange_state
     if delta.is_plain and (mean := exchange.mean_of_params(anchor, delta.tensors, outer, ctx)):
@@ -88,7 +89,7 @@ def exchange_updates(
     if exchange.in_place:
         outcome = yield from exchange.round(anchor, delta, held, ctx)
         return Exchanged(state, delta, outcome, outer, ctx)
-    # Other exchanges compute with whole float32 vectors, and may keep those that they are given.
+    # Other exchanges compute with whole float32 vectors, and may keep references to their inputs.
     if "residual" in held:
         held = with_residual(held, held["residual"].float())
     direction, held = yield from exchange.round(anchor, delta, held, ctx)
@@ -101,9 +102,9 @@ class Exchanged:
 
     Args:
         state: the worker's state before the round.
-        delta: its pseudo-gradient, which refers to its parameters.
-        result: an `Outcome`; from gossip or an exchange of one's own, the direction and the
-            exchange's new state.
+        delta: the worker's pseudo-gradient, which references the worker's parameters.
+        result: an `Outcome`. For gossip or a custom exchange, the direction and the exchange's new
+            state.
         outer: how the anchor moves.
         ctx: the round's context.
     """
@@ -116,7 +117,7 @@ class Exchanged:
 
     @property
     def in_place(self) -> bool:
-        """Whether `apply` overwrites the vectors of the state; else it makes new ones."""
+        """Whether `apply` overwrites the state's vectors, instead of allocating new vectors."""
         return isinstance(self.result, Outcome) and self.outer.by_pieces
 
     def apply(self, share: float = 1.0, to_params: bool = True) -> RoundState:
@@ -140,7 +141,7 @@ class Exchanged:
         """Returns the same state as `apply` in new vectors, and overwrites nothing."""
         state, (direction, held) = self.state, self.result
         if self.outer.shapes:
-            # A copy: the direction may be a received payload that others still read.
+            # Copy, since the direction may be a received payload that other workers still read.
             direction = host.like(direction).copy_(direction)
             self.outer.shape_direction(direction, self.ctx.spans)
         if share != 1:

@@ -1,7 +1,7 @@
-"""The published methods, each a few lines: `LocalSGD(model, optimizer, **preset())`.
+"""Presets for published methods: `LocalSGD(model, optimizer, **preset())`.
 
-Those whose docstring says "For research" are baselines: they keep their paper's exchange so that
-results can be compared, and do not run over a bucket or a hub.
+Presets whose docstring says "For research" are baselines. They keep their paper's exchange so that
+results can be compared, and do not run over an object store or a hub.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from thinwire.errors import ConfigError
 
 
 class Preset(TypedDict):
-    """The arguments of `LocalSGD` that make a method."""
+    """The arguments of `LocalSGD` that define a method."""
 
     H: HSchedule
     compressor: Compressor
@@ -52,7 +52,7 @@ class Preset(TypedDict):
 
 
 class Streaming(Preset):
-    """A `Preset` with rounds that local steps do not wait for."""
+    """A `Preset` whose rounds overlap with local steps."""
 
     late: int
     fragments: int
@@ -68,24 +68,27 @@ def qsparse_local_sgd(
 ) -> Preset:
     """Qsparse-local-SGD: H local steps, then a sparsified and quantized difference, with feedback.
 
-    The first round sends every entry, and later ones ever fewer, down to 5 % of each tensor, two
-    bits each. So a run of three rounds learns, and one of a thousand sends little.
+    The first round sends every element. Later rounds send fewer and fewer, down to 5 % of each
+    tensor at two bits per element. So even a run of three rounds learns, and a run of a thousand
+    rounds sends little.
 
     Args:
         H: local steps per round.
-        compressor: another compressor; or one for each tensor, as `LocalSGD` takes them.
-        exchange: by default `Auto()`: up to four workers send to each other, and of more each
-            averages a part of the model. The paper's master, `Server()`, sends far more.
-        density: the share of each tensor that every round sends instead, one bit an entry: the
-            paper's SignTopK. It needs some 1/density rounds before it learns well.
-        outer_momentum: the momentum of the outer step. 0.3 helps most short runs, with the
-            same bytes, and takes 4 bytes a parameter more memory.
+        compressor: a compressor to use instead of the default, or a dictionary of per-tensor
+            compressors, as in `LocalSGD`.
+        exchange: by default `Auto()`. Up to four workers send directly to each other; in a larger
+            group, each worker averages a part of the model. The paper's master, `Server()`, sends
+            far more.
+        density: if given, every round sends this fraction of each tensor, at one bit per element.
+            This is the paper's SignTopK, which needs about 1/density rounds before it learns well.
+        outer_momentum: the momentum of the outer step. 0.3 helps most short runs. Momentum sends no
+            extra bytes, but takes 4 more bytes of memory per parameter.
 
     Raises:
         ConfigError: both a compressor and a density are given.
 
     Source: arXiv 1906.02367, Algorithm 1.
-    Differs: the paper's share is the same in all rounds, its step is plain, and it has a master.
+    Differs: the paper uses the same density in all rounds, a plain outer step, and a master.
     """
     C = _sparse(compressor, density)
     outer = Nesterov(lr=1.0, momentum=outer_momentum) if outer_momentum else Average()
@@ -96,19 +99,19 @@ def qsparse_local_sgd(
 def isoloco(H: HSchedule = 8, lr: float | None = None, without: str | Sequence[str] = ()) -> Preset:
     """Qsparse-local-SGD's compression of orthogonalized updates, for DDP's learning rate.
 
-    With `H="auto"` it is the default of `thinwire run`. Not for a hub.
+    With `H="auto"`, this is the default of `thinwire run`. It does not work with a hub.
 
     Args:
         H: local steps per round, or "auto".
-        lr: None for `Evened`, which needs no rate. A number gives the paper's step with that outer
-            learning rate; see `Isotropic`.
+        lr: the outer learning rate. None selects `Evened`, which needs no learning rate. A number
+            selects the paper's outer step; see `Isotropic`.
         without: the parts of `Evened` to switch off, such as "lookahead,damping".
 
     Raises:
-        ConfigError: `Evened` has no such part, or `lr` is given, too.
+        ConfigError: `without` names an unknown part, or is combined with `lr`.
 
     Source: IsoLoCo (arXiv 2607.03011).
-    Differs: its authors' code does not compress, and orthogonalizes the mean.
+    Differs: the authors' code does not compress, and orthogonalizes the mean.
     """
     parts = tuple(without if isinstance(without, list | tuple) else str(without).split(","))
     if parts and lr is not None:
@@ -137,12 +140,13 @@ def _sparse(
 def qsparse_async(
     H: HSchedule | None = None, compressor: Compressor | None = None, outer: Outer | None = None
 ) -> Preset:
-    """Asynchronous Qsparse-local-SGD: each worker sends and receives at gaps of its own.
+    """Asynchronous Qsparse-local-SGD: each worker sends and receives on its own schedule.
 
     Args:
-        H: by default gaps drawn from 1 to 8.
-        compressor: by default as in `qsparse_local_sgd`, by each worker's own rounds.
-        outer: the master's step; by default the plain one.
+        H: local steps per round; by default a random number from 1 to 8 for each round.
+        compressor: by default as in `qsparse_local_sgd`. The sparsity warm-up follows each worker's
+            own round count.
+        outer: the master's outer step; by default `Average()`.
 
     Source: arXiv 1906.02367, Algorithm 2.
     """
@@ -153,11 +157,11 @@ def qsparse_async(
 
 @known_names
 def topk_sgd(density: float = 0.01, k: int | None = None) -> Preset:
-    """TopK-SGD: one step, the k largest entries exactly, with feedback. For research.
+    """TopK-SGD: sends the k largest elements after every step, with error feedback. For research.
 
     Args:
         density: the kept fraction of each tensor.
-        k: or this many entries of each tensor.
+        k: the number of elements to keep in each tensor; overrides `density`.
     """
     C = TopK(density=density) if k is None else TopK(k=k)
     return Preset(H=1, compressor=C, exchange=Server(Feedback()), outer=Average())
@@ -165,7 +169,7 @@ def topk_sgd(density: float = 0.01, k: int | None = None) -> Preset:
 
 @known_names
 def ef_sign_sgd() -> Preset:
-    """EF-SignSGD: one step, one bit an entry and the mean magnitude, with feedback. For research.
+    """EF-SignSGD: sends signs and their scale after every step, with error feedback. For research.
 
     Source: arXiv 1901.09847.
     """
@@ -188,32 +192,32 @@ def local_sgd(H: HSchedule = 8) -> Preset:
 def diloco(H: HSchedule = 100) -> Preset:
     """DiLoCo: many local steps, the exact mean, an outer step with Nesterov momentum.
 
-    Give it AdamW as the inner optimizer, as the paper does.
+    Use AdamW as the inner optimizer, as the paper does.
 
     Args:
-        H: local steps per round; the paper goes from some tens to a thousand.
+        H: local steps per round; the paper's values range from a few tens to a thousand.
 
     Source: arXiv 2311.08105.
-    Differs: the mean goes round a ring, which sends 2 d entries whatever N is.
+    Differs: the mean is computed by a ring all-reduce, which sends 2 d elements for any N.
     """
     return Preset(H=H, compressor=Identity(), exchange=Ring(), outer=Nesterov(0.7, 0.9))
 
 
 @known_names
 def streaming_diloco(H: int = 100, late: int = 5, fragments: int = 2, bits: int = 4) -> Streaming:
-    """Streaming DiLoCo: DiLoCo in fragments that take turns, coded, while local steps go on.
+    """Streaming DiLoCo: DiLoCo with quantized fragments that are sent in turn during local steps.
 
     Args:
-        H: local steps from a tensor's round to its next.
-        late: local steps that a round may take.
-        fragments: parts of the model that take turns.
-        bits: of a code.
+        H: the number of local steps between two rounds of the same tensor.
+        late: the number of local steps that may overlap with a round.
+        fragments: the number of parts of the model that are exchanged in turn.
+        bits: the number of bits per element.
 
     Source: arXiv 2501.18512.
-    Differs: its codes are 4-bit floats, these are stochastic levels of buckets of 1024 entries; it
-        mixes models when a round ends, here the steps since are added to its result. Its outer
-        learning rate is 0.4, this one is DiLoCo's 0.7. How late and in how many fragments are
-        choices of ours.
+    Differs: the paper sends 4-bit floats; this preset uses stochastic quantization in buckets of
+        1024 elements. The paper mixes models when a round ends; this preset adds the local steps
+        taken in the meantime to the round's result. The paper's outer learning rate is 0.4; this
+        preset uses DiLoCo's 0.7. The defaults of `late` and `fragments` are not from the paper.
     """
     C = QSGD(bits=bits, norm="max", scale="none", bucket=1024, coding="fixed")
     return Streaming(
@@ -222,7 +226,7 @@ def streaming_diloco(H: int = 100, late: int = 5, fragments: int = 2, bits: int 
 
 
 class _Default(float):
-    """A number that the caller has not given, even if it equals one that a caller could give."""
+    """Marks a default argument, to distinguish it from an equal number that the caller passes."""
 
 
 _DENSITY = _Default(0.03)
@@ -232,21 +236,21 @@ _DENSITY = _Default(0.03)
 def sparseloco(
     H: HSchedule = 15, density: float = _DENSITY, thinning: float | None = None
 ) -> Preset:
-    """SparseLoCo: the largest entries of each chunk in two bits, a residual that fades.
+    """SparseLoCo: sends the largest elements of each chunk in two bits, with a decaying residual.
 
-    Give it AdamW as the inner optimizer, as the paper does.
+    Use AdamW as the inner optimizer, as the paper does.
 
     Args:
         H: local steps per round.
-        density: the kept fraction of each chunk of 4096 entries; the paper's lie in 1 to 3 %.
-        thinning: above 0 the first rounds keep more, as in `TopK`. By default 0.75, so that short
-            runs learn; if you give a density, 0.
+        density: the kept fraction of each chunk of 4096 elements; the paper uses 1 to 3 %.
+        thinning: the exponent of the sparsity warm-up, as in `TopK`. The default is 0.75, so that
+            short runs learn, or 0 if you give a density.
 
     Source: arXiv 2508.15706.
-    Differs: its two bits are a quantizer of its own, here they are a sign and one of two
-        magnitudes, fitted. Its authors' code takes the mean of an entry over the workers that sent
-        it, here over all workers. Its chunks are blocks of 64 x 64 of a matrix, these are 4096
-        entries that follow each other. Its density is the same in all rounds.
+    Differs: the paper has its own 2-bit quantizer; this preset sends a sign and one of two fitted
+        magnitudes. The authors' code averages an element over the workers that sent it; this preset
+        averages over all workers. The paper's chunks are 64 x 64 blocks of a matrix; here they are
+        4096 consecutive elements. The paper uses the same density in all rounds.
     """
     if thinning is None:
         thinning = THINNING if density is _DENSITY else 0.0
@@ -260,8 +264,8 @@ def vanilla(delegate: bool = False) -> Preset:
     """Vanilla distributed SGD: one step, the exact mean. For research.
 
     Args:
-        delegate: whether to hand the sum to the engine's own all-reduce: faster, but its order
-            of summation is its own, so not the same bits as in another engine.
+        delegate: whether to use the engine's all-reduce. This is faster, but the engine chooses the
+            order of summation, so results are not bit-identical across engines.
     """
     exchange: Exchange = AllReduce() if delegate else Server(NoFeedback())
     return Preset(H=1, compressor=Identity(), exchange=exchange, outer=Average())
@@ -273,9 +277,9 @@ def qprsgd_ring(H: HSchedule = 5, bits: int = 8, bucket: int = 1024, form: Form 
 
     Args:
         H: local steps per round.
-        bits: of a code.
-        bucket: entries that share a norm, the largest magnitude.
-        form: of the ring; see `Ring`.
+        bits: the number of bits per element.
+        bucket: the number of elements that share a scale, which is their largest magnitude.
+        form: the all-reduce algorithm; see `Ring`.
 
     Source: arXiv 2004.09125.
     """
@@ -295,11 +299,12 @@ def qprsgd_gossip(
 
     Args:
         H: local steps per round.
-        bits: of a code.
-        bucket: entries that share a norm, the largest magnitude.
+        bits: the number of bits per element.
+        bucket: the number of elements that share a scale, which is their largest magnitude.
         topology: which workers are neighbours; by default a ring.
-        correction: for differences between the workers' data: 0.5 if they differ much; 0 for none,
-            as we recall the paper. See `Gossip`.
+        correction: the strength of the correction for non-IID data. Use 0.5 if the workers' data
+            differ greatly. 0 disables the correction, as in the paper (from memory, not checked
+            against its text). See `Gossip`.
 
     Source: arXiv 2004.09125.
     """
@@ -314,7 +319,7 @@ def choco_sgd(
     topology: Topology | None = None,
     H: HSchedule = 1,
 ) -> Preset:
-    """CHOCO-SGD: gossip by differences with any contraction. For research.
+    """CHOCO-SGD: gossip of model differences, with any contractive compressor. For research.
 
     Args:
         compressor: by default the largest 10 % of each tensor.
@@ -333,7 +338,7 @@ def deep_squeeze(topology: Topology | None = None, bits: int = 8, H: HSchedule =
 
     Args:
         topology: which workers are neighbours; by default a ring.
-        bits: of a code; with fewer than 8 the consensus error stays high.
+        bits: the number of bits per element; with fewer than 8, the consensus error stays high.
         H: local steps per round.
 
     Source: arXiv 1907.07346.
@@ -362,11 +367,12 @@ def squarm_sgd(
 ) -> Preset:
     """SQuARM-SGD: CHOCO every H steps, and only if enough has changed. For research.
 
-    Give it an inner optimizer with Nesterov momentum, which is what the method adds to SPARQ-SGD.
+    Use an inner optimizer with Nesterov momentum, which is what the method adds to SPARQ-SGD.
 
     Args:
         H: local steps per round.
-        trigger: the ||u||^2 up to which nothing is sent, or a schedule of it; see `Choco`.
+        trigger: a worker sends nothing while ||u||^2 is at most this threshold. It may also be a
+            schedule; see `Choco`.
         topology: which workers are neighbours; by default a ring.
 
     Source: arXiv 2005.07041.
@@ -381,7 +387,7 @@ def marsit(K: int = 50, H: HSchedule = 1) -> Preset:
     """Marsit: a one-bit ring, with a full-precision round every K rounds. For research.
 
     Args:
-        K: rounds from one in full precision to the next.
+        K: the number of rounds from one full-precision round to the next.
         H: local steps per round.
 
     Source: arXiv 2204.06787.
@@ -410,4 +416,4 @@ PRESETS: dict[str, Callable[..., Preset]] = {
         marsit,
     )
 }
-"""Every preset by name, but `streaming_diloco`: commands take late and fragments as options."""
+"""All presets by name, except `streaming_diloco`: commands have options for late and fragments."""

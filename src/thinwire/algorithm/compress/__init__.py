@@ -1,4 +1,4 @@
-"""Operators that send a vector in fewer bytes; read `base` first."""
+"""Compressors, which encode a vector in fewer bytes. Read `base` first."""
 
 from thinwire.algorithm.compress.base import Chain, Compressor, Identity, Quantizer, Sparsifier
 from thinwire.algorithm.compress.by_tensor import ByTensor, compressor_of

@@ -1,12 +1,12 @@
-"""The contract of every compressor: a sparsifier, then a quantizer, as one frozen value.
+"""The interface of every compressor: a frozen value made of a sparsifier and a quantizer.
 
     u --select--> index --u[index]--> v --encode--> codes, scales        (compress)
     codes, scales --decode--> v --scatter at index--> C(u)               (decompress)
 
-A `Sparsifier` decides which entries are kept, a `Quantizer` how a kept entry is sent. Each is a
-compressor by itself, completed by the half that loses nothing: `Everything` or `Float32`, which
-together are `Identity`. So everything that a message needs is written here once, and an operator
-fits on one page.
+A `Sparsifier` decides which elements are kept, and a `Quantizer` decides how a kept element is
+encoded. Either can be used alone. The missing half is then the lossless `Everything` or `Float32`,
+which together make `Identity`. The logic that all messages share is therefore written once, in this
+module, and each compressor stays short.
 """
 
 from __future__ import annotations
@@ -47,27 +47,27 @@ from thinwire.errors import ConfigError
 from thinwire.kernels import MarkedVector, PendingUpdate
 
 SELECTION, ROUNDING, ROTATION = range(3)
-"""The numbers of the random draws that a compressor may make from one key."""
+"""The identifiers of the random streams that a compressor may derive from one key."""
 
 _FLOAT32 = torch.float32
 
 
 class Compressor(Value, ABC):
-    """Sends a vector in fewer bytes; a frozen value that composes as `sparsifier >> quantizer`.
+    """Encodes a vector in fewer bytes; a frozen value that composes as `sparsifier >> quantizer`.
 
-    Facts every compressor states: `biased`, `additive`, `exact`, `contraction(spans)`,
-    `nbytes(spans)`.
+    Every compressor describes itself through `biased`, `additive`, `exact`, `contraction(spans)`
+    and `nbytes(spans)`.
     """
 
     @property
     @abstractmethod
     def sparsifier(self) -> Sparsifier:
-        """The first half: which entries are kept."""
+        """The first half of the compressor, which decides which elements are kept."""
 
     @property
     @abstractmethod
     def quantizer(self) -> Quantizer:
-        """The second half: how a kept entry is sent."""
+        """The second half of the compressor, which decides how a kept element is encoded."""
 
     @property
     def biased(self) -> bool:
@@ -76,7 +76,7 @@ class Compressor(Value, ABC):
 
     @property
     def additive(self) -> bool:
-        """Whether payloads of one round can be summed entry by entry without decoding."""
+        """Whether payloads of one round can be summed element by element without decoding."""
         return self.quantizer.scales == 0 and not self.sparsifier.sends_index
 
     @property
@@ -87,17 +87,18 @@ class Compressor(Value, ABC):
 
     @property
     def thins(self) -> bool:
-        """Whether later rounds keep fewer entries than the first ones; see `TopK`."""
+        """Whether later rounds keep fewer elements than the first ones; see `TopK`."""
         return self.sparsifier.thinning > 0
 
     def in_round(self, round: int) -> Compressor:
-        """Returns the compressor of one round: the same one, with the share that it keeps then.
+        """Returns this compressor with its density fixed at the value for the given round.
 
-        `RoundContext` already gives an exchange this one. A compressor that thins out and is used
-        by itself takes the round from the key; its `layout` is that of the last rounds.
+        `RoundContext` already passes the resulting compressor to an exchange. If a compressor with
+        sparsity warm-up (`thinning`) is used directly, it takes the round from the key, and its
+        `layout` is the layout after the warm-up.
 
         Args:
-            round: how many rounds the tensors have had.
+            round: the number of rounds that the tensors have completed.
 
         Example:
             >>> from thinwire import Sign, TopK
@@ -111,12 +112,12 @@ class Compressor(Value, ABC):
 
     @property
     def settled(self) -> Compressor:
-        """The compressor of the last rounds, in which the share that it keeps stays the same."""
+        """This compressor after the sparsity warm-up, when its density no longer changes."""
         return self.in_round(self.changes[-1]) if self.thins else self
 
     @property
     def sends_index(self) -> bool:
-        """Whether a message includes the positions of its entries."""
+        """Whether a message includes the positions of its elements."""
         return self.sparsifier.sends_index
 
     @property
@@ -131,11 +132,12 @@ class Compressor(Value, ABC):
     def contraction(self, spans: Spans | int) -> float:
         """Returns a gamma with E||u - C(u)||^2 <= (1 - gamma) ||u||^2 for every u; 0 if none.
 
-        Piecewise operators take the least over their groups (Qsparse-local-SGD, Corollary 1), and
-        those that thin out the smaller of the first and the last round's: no other is smaller.
+        A piecewise compressor returns the minimum over its groups (Qsparse-local-SGD, Corollary 1).
+        With sparsity warm-up, the result is the minimum over the first and the last round, since no
+        round in between has a smaller gamma.
 
         Args:
-            spans: the tensors, or d for one plain vector.
+            spans: the tensors' names and shapes, or the length d of a single vector.
         """
         if self.thins:
             ends = self.changes[0], self.changes[-1]
@@ -152,10 +154,10 @@ class Compressor(Value, ABC):
         return max(0.0, min(gammas, default=1.0))
 
     def nbytes(self, spans: Spans | int) -> int:
-        """Returns the most bytes that a frame's body can have; if `exact`, all have that many.
+        """Returns the maximum size in bytes of a frame's body; if `exact`, the actual size.
 
         Args:
-            spans: the tensors, or d for one plain vector.
+            spans: the tensors' names and shapes, or the length d of a single vector.
         """
         if self.thins:
             return max(self.in_round(round).nbytes(spans) for round in self.changes)
@@ -164,10 +166,10 @@ class Compressor(Value, ABC):
         return index + 4 * self.quantizer.scales * at.n_blocks + self._code_bytes(at)
 
     def fixed_width_bits(self, spans: Spans | int) -> int:
-        """Returns the bits of a message in the paper's accounting.
+        """Returns the size of a message in bits, as the paper counts it.
 
-        ceil(log2 L) for each index into a domain of L entries, the code width for each value
-        (32 uncompressed), 32 for each scale (ALGORITHMS: fixed-width accounting).
+        Each index into a domain of L elements counts ceil(log2 L) bits, each value counts the code
+        width (32 if uncompressed), and each scale counts 32 (ALGORITHMS: fixed-width accounting).
         """
         at = self.layout(spans if isinstance(spans, Spans) else Spans.of(spans))
         index = 0
@@ -184,23 +186,23 @@ class Compressor(Value, ABC):
 
         Args:
             u: (d,) float32, finite.
-            key: names the randomness; its rank is the sender's.
-            spans: the tensors; None for one plain vector.
+            key: the random key, with the sender's rank.
+            spans: the tensors' names and shapes; None for a single vector.
 
         Raises:
-            ConfigError: u has another length than the spans.
+            ConfigError: the length of u does not match the spans.
         """
         return self.payload_of(self.keep(u, key, spans))
 
     def keep(
         self, u: Tensor | PendingUpdate | MarkedVector, key: Key, spans: Spans | None = None
     ) -> Kept:
-        """Returns what is kept of u, before it is quantized: the first half of `compress`.
+        """Returns the kept elements of u, before quantization: the first half of `compress`.
 
         Args:
             u: (d,) float32, or a `PendingUpdate` or `MarkedVector` of that length.
-            key: names the randomness.
-            spans: the tensors; None for one plain vector.
+            key: the random key.
+            spans: the tensors' names and shapes; None for a single vector.
         """
         C = self.in_round(key.round)
         at = C.layout(Spans.of(len(u)) if spans is None else spans)
@@ -211,13 +213,13 @@ class Compressor(Value, ABC):
         return Kept(at, index, v, key)
 
     def payload_of(self, kept: Kept) -> Payload:
-        """Returns the payload of what is kept: the second half of `compress`."""
+        """Quantizes the kept elements into a payload: the second half of `compress`."""
         at, key = kept.layout, kept.key
         v = self.sparsifier.weigh(kept.values, at)
         return Payload(at, kept.index, self.quantizer.encode(v, at, key), key)
 
     def decompress(self, payload: Payload) -> Tensor:
-        """Returns C(u), dense.
+        """Returns C(u) as a dense vector.
 
         Returns:
             (d,) float32 on the payload's device, exactly what every receiver of the frame decodes.
@@ -227,23 +229,23 @@ class Compressor(Value, ABC):
         return decoded
 
     def put(self, out: Tensor, payload: Payload) -> None:
-        """Overwrites `out` with C(u); the same bits as `decompress(payload)`.
+        """Overwrites `out` with C(u), bit-identical to `decompress(payload)`.
 
         Args:
             out: (d,) float32.
             payload: the compressed u.
         """
         if payload.index is None and not isinstance(payload.values, Codes):
-            # A sum with +0 has no negative zero, as one that begins at +0 has none.
+            # Adding +0 turns -0 into +0, as accumulating into a vector of zeros does.
             torch.add(self.values(payload), 0.0, out=out)
         else:
             self.accumulate(out.zero_(), payload)
 
     def accumulate(self, total: Tensor, payload: Payload, weight: float = 1.0) -> None:
-        """Adds weight C(u) to `total` in place; the same bits as with `decompress(payload)`.
+        """Adds weight * C(u) to `total` in place, bit-identical to using `decompress(payload)`.
 
         Args:
-            total: (d,) float32 holding no negative zero, as any sum that began at +0 does not.
+            total: (d,) float32 without negative zeros. Any sum that started at +0 qualifies.
             payload: the compressed u.
             weight: a factor for C(u).
         """
@@ -252,7 +254,7 @@ class Compressor(Value, ABC):
         kernels.active(total.device).add_entries(total, entries, weight)
 
     def remove(self, u: Tensor, payload: Payload) -> None:
-        """Takes C(u) away from u in place, which leaves the residual u - C(u).
+        """Subtracts C(u) from u in place, which leaves the residual u - C(u).
 
         Args:
             u: (d,) float32.
@@ -268,7 +270,7 @@ class Compressor(Value, ABC):
         """Chains a sparsifier with a quantizer: `TopK(density=0.01) >> QSGD(bits=4)`.
 
         Raises:
-            ConfigError: the two do not chain; it says what would work.
+            ConfigError: the two compressors cannot be chained. The message suggests a valid chain.
         """
         raise ConfigError(
             f"{self!r} >> {other!r}: a chain is one sparsifier, then one quantizer; "
@@ -277,7 +279,7 @@ class Compressor(Value, ABC):
 
     @property
     def changes(self) -> tuple[int, ...]:
-        """The rounds in which the kept share changes; the first is 0."""
+        """The rounds in which the density changes, starting with round 0."""
         first = self.sparsifier
         if not self.thins:
             return (0,)
@@ -319,13 +321,13 @@ def _layout(sparsifier: Sparsifier, quantizer: Quantizer, spans: Spans) -> Layou
 def _counts(
     sparsifier: Sparsifier, width: int, spans: Spans, groups: Tensor, scope: Scope
 ) -> list[int]:
-    """Returns how many entries are kept of each group."""
+    """Returns the number of kept elements in each group."""
     lengths, k = groups.diff().tolist(), getattr(sparsifier, "k", None)
     if not spans.shares or k is None or scope == "chunk":
         memo = {n: sparsifier.count(n, width) for n in set(lengths)}
         return [memo[n] for n in lengths]
-    # k counts entries of the whole tensor, of which each rank of a site has a part. Each part sends
-    # at least one entry: if it never sent any, other workers would never learn from it.
+    # k counts elements of the whole tensor, but each rank of a site holds only a shard. Each shard
+    # sends at least one element, or other workers would never learn from that shard.
     shares = spans.shares
     if scope == "global":
         shares = ((0, spans.d, sum(whole for _, _, whole in shares)),)
@@ -339,16 +341,16 @@ def _counts(
 
 
 class Sparsifier(Compressor):
-    """Keeps some entries of each group and sends where they are."""
+    """Keeps some elements of each group, and sends their positions."""
 
     sends_index: ClassVar[bool] = True
     drops: ClassVar[bool] = True
     sees_nonfinite: ClassVar[bool] = False
-    """Whether a vector that holds a NaN or an infinity has one among its kept entries."""
+    """Whether the kept elements always include a NaN or an infinity if the vector contains any."""
     by_marks: ClassVar[bool] = False
-    """Whether it can select from a `MarkedVector` without reading all of it."""
+    """Whether the sparsifier can select from a `MarkedVector` without reading the whole vector."""
     by_group: ClassVar[bool] = False
-    """Whether it keeps each group's largest entries, whatever groups come before it."""
+    """Whether the sparsifier keeps each group's largest elements, independently of other groups."""
     scope: Scope | None
     chunk: int
     density: float | None = None
@@ -369,16 +371,16 @@ class Sparsifier(Compressor):
 
     @abstractmethod
     def count(self, length: int, width: int) -> int:
-        """Returns how many of a group's `length` entries are kept, at `width` bits a value."""
+        """Returns how many of a group's `length` elements are kept, at `width` bits per value."""
 
     @abstractmethod
     def select(self, u: Tensor, at: Layout, key: Key) -> Tensor | None:
-        """Returns the kept positions, (n,) int64 ascending, or None for all of them."""
+        """Returns the kept positions, (n,) int64 ascending, or None if all elements are kept."""
 
     def take(
         self, u: Tensor | PendingUpdate | MarkedVector, at: Layout, key: Key
     ) -> tuple[Tensor | None, Tensor]:
-        """Returns the kept positions and u there, (n,) float32."""
+        """Returns the kept positions, and the values of u at these positions, (n,) float32."""
         u = u.x if isinstance(u, MarkedVector) else u
         table = kernels.active(u.anchor.device if isinstance(u, PendingUpdate) else u.device)
         vector = table.materialize(u) if isinstance(u, PendingUpdate) else u
@@ -386,15 +388,15 @@ class Sparsifier(Compressor):
         return index, vector if index is None else vector[index]
 
     def shrinks_group(self, kept: int, length: int, quantizer: Quantizer) -> float:
-        """Returns the contraction of keeping `kept` of `length` entries, then quantizing them.
+        """Returns the contraction of keeping `kept` of `length` elements, then quantizing them.
 
         ||u - Q(u_S)||^2 = ||u||^2 - ||u_S||^2 + ||u_S - Q(u_S)||^2, and E||u_S||^2 is at least
-        kept/length of ||u||^2: the product of both contractions.
+        kept/length of ||u||^2. The result is therefore the product of both contractions.
         """
         return kept / length * max(0.0, quantizer.shrinks(kept))
 
     def weigh(self, v: Tensor, at: Layout) -> Tensor:
-        """Returns the kept values as they are to be sent, (n,) float32."""
+        """Returns the kept values after any rescaling, (n,) float32."""
         return v
 
     def __rshift__(self, other: Compressor) -> Compressor:
@@ -402,11 +404,11 @@ class Sparsifier(Compressor):
 
 
 class Quantizer(Compressor):
-    """Sends each value as one of a few levels, with one or two scales a block."""
+    """Sends each value as one of a few levels, with one or two scales per block."""
 
     scales: ClassVar[int] = 1
     by_block: ClassVar[bool] = False
-    """Whether each value has one code, which its block's scales alone turn back into a value."""
+    """Whether each value has one code, which can be decoded from its block's scales alone."""
     scales_show_nonfinite: ClassVar[bool] = True
     """Whether a block that holds a NaN or an infinity has a scale that is not finite."""
     scope: Scope
@@ -424,12 +426,12 @@ class Quantizer(Compressor):
     @property
     @abstractmethod
     def width(self) -> int:
-        """Bits of a code."""
+        """The number of bits per code."""
 
     @property
     @abstractmethod
     def top(self) -> int:
-        """The greatest code."""
+        """The largest code."""
 
     @property
     @abstractmethod
@@ -438,23 +440,23 @@ class Quantizer(Compressor):
 
     @abstractmethod
     def encode(self, v: Tensor, at: Layout, key: Key) -> Tensor | Codes:
-        """Returns the codes of v, (n,) float32 cut into `at.blocks`."""
+        """Returns the codes of v, an (n,) float32 vector that is divided into `at.blocks`."""
 
     def steps(self, codes: Codes, at: Layout) -> Steps | None:
-        """Returns what each code stands for, or None if `Steps` cannot describe it."""
+        """Returns the mapping from codes to values, or None if `Steps` cannot describe it."""
         return None
 
     def largest(self, codes: Codes, at: Layout) -> float:
-        """Returns an upper bound of the decoded magnitudes; infinity if the scales show none."""
+        """Returns an upper bound of the decoded magnitudes; infinity if the scales give none."""
         steps = self.steps(codes, at)
         if steps is None or not len(steps.lows):
             return math.inf
-        # Decoded values lie between those of the first and the last code: no need to decode each.
+        # The smallest and the largest code bound all decoded values, so nothing is decoded.
         ends = torch.stack([steps.lows, steps.lows + self.top * steps.steps])
         return float(ends.abs().max().nan_to_num(math.inf))
 
     def decode(self, values: Tensor | Codes, at: Layout, key: Key) -> Tensor:
-        """Returns the values the codes stand for, (n,) float32."""
+        """Returns the decoded values, (n,) float32."""
         assert isinstance(values, Codes)
         steps = self.steps(values, at)
         assert steps is not None
@@ -465,43 +467,44 @@ class Quantizer(Compressor):
         """Returns the contraction on a block of n >= 1 values; 0 or less if there is none."""
 
     def shrinks(self, n: int) -> float:
-        """Returns the contraction on a group of n values, the least over its blocks."""
+        """Returns the contraction on a group of n values: the minimum over the group's blocks."""
         return min((self.shrinks_block(m) for m in set(self.cut([n])) if m), default=1.0)
 
     def cut(self, counts: list[int]) -> list[int]:
-        """Returns the lengths of the blocks that groups of these counts are cut into."""
+        """Splits groups with these numbers of values into blocks, and returns the block lengths."""
         return counts if self.bucket is None else pieces(counts, self.bucket)
 
     def padded(self, n: int) -> int:
-        """Returns how many codes a block of n values takes."""
+        """Returns the number of codes for a block of n values, including padding."""
         return n
 
     def check_cut(self) -> None:
-        """Raises a ConfigError unless `scope`, `bucket` and `coding` are sound."""
+        """Raises a ConfigError unless `scope`, `bucket` and `coding` are valid."""
         one_of(self, "scope", self.scope, ("tensor", "global"))
         one_of(self, "coding", self.coding, CODINGS)
         if self.bucket is not None:
             whole(self, "bucket", self.bucket, 1, 1 << 30)
 
     def scaled(self, scale: str, beta: float) -> float:
-        """Returns the contraction of an unbiased operator with second moment 1 + beta.
+        """Returns the contraction of an unbiased compressor with second moment 1 + beta.
 
-        Unscaled: 1 - beta. Divided by 1 + beta: 1/(1 + beta), the paper's. Fitted: at least that,
-        since E[<v,Q>^2/||Q||^2] >= E[<v,Q>]^2 / E||Q||^2 >= ||v||^2 / (1 + beta).
+        Without scaling, the contraction is 1 - beta. Dividing by 1 + beta, as the paper does, gives
+        1/(1 + beta). The fitted scale gives at least as much, since
+        E[<v,Q>^2/||Q||^2] >= E[<v,Q>]^2 / E||Q||^2 >= ||v||^2 / (1 + beta).
         """
         one_of(self, "scale", scale, SCALES)
         return 1 - beta if scale == "none" else 1 / (1 + beta)
 
 
 def decoded(codes: Codes, steps: Steps) -> Tensor:
-    """Returns float32(low + code step) for every code, (n,) float32."""
+    """Returns float32(low + code * step) for every code, (n,) float32."""
     at = steps.blocks, steps.lows, steps.steps
     return kernels.active(codes.packed.device).decode(codes.packed, codes.width, *at)
 
 
 @dataclass(frozen=True, repr=False)
 class Everything(Sparsifier):
-    """Keeps every entry: the sparsifier of a quantizer that is used alone."""
+    """Keeps every element: the sparsifier of a quantizer that is used alone."""
 
     sends_index: ClassVar[bool] = False
     drops: ClassVar[bool] = False
@@ -544,13 +547,13 @@ class Float32(Quantizer):
 
 @dataclass(frozen=True, repr=False)
 class Chain(Compressor):
-    """A sparsifier, then a quantizer on what it keeps; written `sparsifier >> quantizer`.
+    """A sparsifier followed by a quantizer; written `sparsifier >> quantizer`.
 
-    The quantizer's scales follow the sparsifier's groups: one a group, or one a bucket of kept
-    entries.
+    The quantizer's scales follow the sparsifier's groups: there is one scale per group, or one per
+    bucket of kept elements.
 
     Raises:
-        ConfigError: the halves do not fit; it says what would work.
+        ConfigError: the two halves cannot be chained. The message suggests a valid chain.
     """
 
     first: Sparsifier
@@ -590,7 +593,7 @@ FLOAT32 = Float32()
 
 @dataclass(frozen=True, repr=False)
 class Identity(Compressor):
-    """Sends every entry exactly, in 4 bytes.
+    """Sends every element exactly, in 4 bytes.
 
     C(u) = u. Unbiased; contraction 1; exactly 4 d bytes.
 

@@ -1,7 +1,7 @@
-"""Compressors by tensor: `{"*embed*": Identity(), "*": TopK(density=0.01) >> Sign()}`.
+"""Per-tensor compressors: `{"*embed*": Identity(), "*": TopK(density=0.01) >> Sign()}`.
 
-Tensors that follow each other and have the same compressor are a run. Each run is compressed by
-itself, as if it were all of the model, and one frame has the payloads of all runs end to end.
+Consecutive tensors with the same compressor form a run. Each run is compressed separately, as if it
+were the whole model, and one frame holds the concatenated payloads of all runs.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ from thinwire.base.rng import Key
 from thinwire.errors import ConfigError
 
 RUN_PART = 1 << 40
-"""A run adds this, times its number, to the part in the key, so that each run draws other numbers.
-The first run draws the same as a plain compressor."""
+"""Run n adds n * RUN_PART to the key's part, so that each run gets different random numbers. The
+first run gets the same numbers as a plain compressor."""
 
 Rules = tuple[tuple[str, Compressor], ...]
 
 
 @dataclass(frozen=True, eq=False)
 class Run:
-    """Tensors that follow each other and have one compressor.
+    """Consecutive tensors that share one compressor.
 
     Args:
-        number: from 0.
-        compressor: the compressor of all of them.
-        first: the number of the first tensor.
-        entries: their place in the vector.
-        spans: these tensors alone.
+        number: the index of the run, from 0.
+        compressor: the compressor of the run's tensors.
+        first: the index of the run's first tensor.
+        entries: the run's range in the flat vector.
+        spans: the names and shapes of the run's tensors.
     """
 
     number: int
@@ -48,7 +48,7 @@ class Run:
     spans: Spans
 
     def key(self, key: Key) -> Key:
-        """Returns the key of this run's draws."""
+        """Returns the random key of this run."""
         return key.of_part(key.part + RUN_PART * self.number)
 
 
@@ -56,7 +56,8 @@ class Run:
 class ByTensor(Compressor):
     """Compresses each tensor with the compressor of the first pattern that matches its name.
 
-    `LocalSGD(compressor={...})` makes it. Patterns are those of file names: `*`, `?`, `[ab]`.
+    `LocalSGD(compressor={...})` creates a `ByTensor`. Patterns use shell-style wildcards: `*`, `?`,
+    `[ab]`.
 
     Args:
         rules: compressors by pattern, tried in this order.
@@ -109,7 +110,7 @@ class ByTensor(Compressor):
             raise ConfigError(f"compressor={{{pattern!r}: ...}}: {text}")
 
     def runs(self, spans: Spans) -> tuple[Run, ...]:
-        """Returns the runs of these tensors, those without entries left out."""
+        """Returns the runs of these tensors, except runs without elements."""
         return _runs(self, spans)
 
     @property
@@ -189,7 +190,7 @@ class ByTensor(Compressor):
     def joined(
         self, parts: Sequence[Payload], spans: Spans, key: Key, device: torch.device
     ) -> Payload:
-        """Returns the payloads of all runs as one."""
+        """Combines the payloads of all runs into one payload."""
         nothing = host.empty(0, device=device)
         return Payload(self.layout(spans), None, nothing, key, tuple(parts))
 

@@ -1,18 +1,18 @@
-"""The parts of a message: a layout, known before any value, then the kept and the sent values.
+"""The parts of a message: its value-independent layout, the kept values, and their codes.
 
-Thinning out: the share of the entries that each round keeps, which falls during a run.
+With sparsity warm-up (`thinning`), the fraction of elements that a round keeps decreases over time:
 
     share(r) = max(density, n^-thinning)     n = r + 1, with zeros after its first 3 binary digits
 
-The first round keeps every entry, so all that workers have learned before it counts at once. Later
-rounds keep fewer and fewer: what they leave out stays a small part of all that was learned, and the
-bytes of the first rounds are spent only once in a run.
+The first round keeps every element, so everything that the workers have learned until then is
+applied at once. Later rounds keep fewer and fewer elements. What they omit remains a small part of
+the total progress, and the extra bytes of the first rounds are spent only once per run.
 
-The layout of an update depends on the share. Since n changes in steps, a new layout is computed
-four times while the number of rounds doubles, and not in every round.
+The layout of an update depends on this fraction. Since n changes in steps, a new layout is computed
+only four times per doubling of the round number, instead of in every round.
 
-Source: Deep Gradient Compression (arXiv 1712.01887) begins with a higher density, too, for epochs
-    that its user sets by hand.
+Source: Deep Gradient Compression (arXiv 1712.01887) also begins with a higher density, for a number
+    of epochs that the user sets.
 """
 
 from __future__ import annotations
@@ -33,11 +33,11 @@ from thinwire.base.rng import Key
 from thinwire.errors import ConfigError
 
 STEEPEST = 8.0
-"""With this, the second round would keep one entry in 256."""
+"""The largest `thinning`. With this value, the second round keeps one element in 256."""
 
 
 def stage(round: int) -> int:
-    """Returns the first round that keeps the same share as this one.
+    """Returns the first round that has the same density as the given round.
 
     Example:
         >>> [stage(round) for round in (0, 1, 6, 7, 8, 9, 10, 100)]
@@ -50,19 +50,20 @@ def stage(round: int) -> int:
 
 @lru_cache(maxsize=1024)
 def share(density: float, thinning: float, round: int) -> float:
-    """Returns the share of the entries that a round keeps.
+    """Returns the fraction of the elements that a round keeps.
 
     Example:
         >>> [share(0.01, 0.75, round) for round in (0, 1, 10, 100, 1000)]
         [1.0, 0.5946, 0.1778, 0.03261, 0.01]
     """
-    # Four digits: two machines' powers may differ in the last of sixteen, and ranks must agree.
+    # Round to 4 digits: the 16th digit of a power may differ between machines, and ranks must
+    # agree.
     return max(density, float(f"{(stage(round) + 1) ** -thinning:.4g}"))
 
 
 @lru_cache(maxsize=1024)
 def stages(density: float, thinning: float) -> tuple[int, ...]:
-    """Returns the first round of each share, the last of which is the density.
+    """Returns the first round of each warm-up stage; the last stage has the final density.
 
     Example:
         >>> stages(0.1, 1.0)
@@ -85,17 +86,18 @@ CODINGS: tuple[Coding, ...] = ("smallest", "fixed")
 
 @dataclass(frozen=True, eq=False)
 class Layout:
-    """How one kind of message is cut: groups, kept counts, blocks that share a scale.
+    """How a message is divided into groups, index domains, and blocks that share a scale.
 
     Args:
-        spans: the tensors.
+        spans: the tensors' names and shapes.
         groups: (G + 1,) int64, where each group of the sparsifier starts in the vector.
-        counts: (G,) int64, entries kept of each group.
-        domains: (S + 1,) int64, where each run that is index-coded together starts.
-        domain_counts: (S,) int64, entries kept of each domain.
+        counts: (G,) int64, the number of kept elements in each group.
+        domains: (S + 1,) int64, where each domain starts. A domain's indices are encoded together.
+        domain_counts: (S,) int64, the number of kept elements in each domain.
         blocks: (B + 1,) int64, where each block that shares a scale starts in the kept vector.
-        codes: (B + 1,) int64, the same in the code vector (longer where a rotation pads).
-        skipped: if this is a later slice of a message, the codes before it; a multiple of 128.
+        codes: (B + 1,) int64, where each block starts in the code vector, which is longer than the
+            kept vector if a rotation pads the blocks.
+        skipped: for a slice of a message, the number of codes before the slice; a multiple of 128.
     """
 
     spans: Spans
@@ -109,36 +111,36 @@ class Layout:
 
     @property
     def d(self) -> int:
-        """Entries of the vector."""
+        """The number of elements in the vector."""
         return self.spans.d
 
     @cached_property
     def kept(self) -> int:
-        """Entries that are sent."""
+        """The number of elements that are sent."""
         return int(self.blocks[-1])
 
     @cached_property
     def n_blocks(self) -> int:
-        """Blocks that share a scale."""
+        """The number of blocks; the values of a block share a scale."""
         return len(self.blocks) - 1
 
     @cached_property
     def n_codes(self) -> int:
-        """Codes that are sent."""
+        """The number of codes that are sent."""
         return int(self.codes[-1])
 
     @cached_property
     def index_bytes(self) -> int:
-        """The most bytes that the positions of the kept entries take in a message."""
+        """The maximum size in bytes of the kept elements' positions in a message."""
         return kernels.index_bytes_bound(self.counts, self.groups, self.domains)
 
     def words(self, key: Key) -> kernels.Key:
-        """Returns the key under which its codes draw what they would in the whole message."""
-        # Two entries share a random word.
+        """Returns a key that gives these codes the random numbers they get in the full message."""
+        # Two elements share a random word.
         return kernels.words_from(self.skipped // 2, key.words)
 
     def per_block(self, fact: Callable[[int], float]) -> Tensor:
-        """Returns `fact` of each block's length, (B,) float32."""
+        """Applies `fact` to each block's length, and returns the results, (B,) float32."""
         lengths = self.blocks.diff().tolist()
         memo = {n: fact(n) for n in set(lengths)}
         return host.floats([memo[n] for n in lengths])
@@ -148,9 +150,10 @@ def cut(spans: Spans, scope: Scope, chunk: int) -> Tensor:
     """Returns where each group starts: a tensor, a chunk of a tensor, or the whole vector.
 
     Args:
-        spans: the tensors.
+        spans: the tensors' names and shapes.
         scope: "tensor", "chunk" or "global".
-        chunk: entries of a chunk; the last of a tensor is shorter. Chunks never cross tensors.
+        chunk: the number of elements per chunk. Chunks never cross tensors, so a tensor's last
+            chunk may be shorter.
 
     Returns:
         (G + 1,) int64.
@@ -167,7 +170,7 @@ def cut(spans: Spans, scope: Scope, chunk: int) -> Tensor:
 
 
 def pieces(lengths: Sequence[int], size: int) -> list[int]:
-    """Returns the lengths of the pieces of at most `size` that each length is cut into."""
+    """Splits each length into pieces of at most `size`, and returns the pieces' lengths."""
     return [min(size, n - at) for n in lengths for at in range(0, n, size)]
 
 
@@ -186,7 +189,7 @@ def check_kept(
     chunk: int,
     thinning: float,
 ) -> None:
-    """Raises a ConfigError unless exactly one of k and density is given, and all are sound."""
+    """Raises a ConfigError unless the arguments are valid, with exactly one of k and density."""
     if (k is None) == (density is None):
         raise ConfigError(
             f"{type(owner).__name__}: give k (entries) or density (a fraction), one of the two; "
@@ -217,14 +220,14 @@ def check_kept(
 
 
 def kept_of(length: int, k: int | None, density: float | None, width: int | None) -> int:
-    """Returns the kept entries of a group of `length`.
+    """Returns the number of kept elements in a group.
 
     Args:
-        length: entries of the group.
-        k: at most this many.
-        density: or this fraction, rounded, at least 1.
-        width: bits of a sent value, if all entries may be sent when that takes no more bytes; None
-            if they may not.
+        length: the number of elements in the group.
+        k: the maximum number of elements to keep.
+        density: the fraction to keep if k is None. The count is rounded, and is at least 1.
+        width: the number of bits per sent value. If given, the whole group is kept whenever that
+            takes no more bytes than a sparse encoding. None disables this.
 
     Example:
         >>> kept_of(64, 1000, None, None), kept_of(7850, None, 0.01, None)
@@ -243,13 +246,13 @@ def kept_of(length: int, k: int | None, density: float | None, width: int | None
 
 @dataclass(frozen=True, eq=False)
 class Kept:
-    """What a sparsifier keeps of a vector, before a quantizer sends it.
+    """The elements that a sparsifier keeps of a vector, before quantization.
 
     Args:
-        layout: how the message is cut.
-        index: (n,) int64 ascending positions in the flat vector, or None for every entry.
-        values: (n,) float32, the vector's values there.
-        key: the key of this message.
+        layout: the layout of the message.
+        index: (n,) int64 ascending positions in the flat vector, or None for every element.
+        values: (n,) float32, the vector's values at these positions.
+        key: the random key of this message.
     """
 
     layout: Layout
@@ -260,13 +263,13 @@ class Kept:
 
 @dataclass(frozen=True, eq=False)
 class Codes:
-    """Quantized values: one small whole number an entry, and the scales of each block.
+    """Quantized values: one small integer per element, and the scales of each block.
 
     Args:
         packed: the codes as they are sent, uint8.
-        n: how many codes.
-        width: bits of a code.
-        scales: (B, c) float32, c scales a block, on the host.
+        n: the number of codes.
+        width: the number of bits per code.
+        scales: (B, c) float32, c scales per block, on the host.
     """
 
     packed: Tensor
@@ -276,18 +279,18 @@ class Codes:
 
     @property
     def codes(self) -> Tensor:
-        """The codes themselves, (n,) int32 in [0, 2**width)."""
+        """The unpacked codes, (n,) int32 in [0, 2**width)."""
         return kernels.active(self.packed.device).unpack(self.packed, self.n, self.width)
 
 
 @dataclass(frozen=True, eq=False)
 class Steps:
-    """What codes stand for: float32(low + code step), one low and one step a block.
+    """The mapping from codes to values, float32(low + code * step), with a low and step per block.
 
     Args:
         blocks: (B + 1,) int64, where each block starts.
-        lows: (B,) float64.
-        steps: (B,) float64.
+        lows: (B,) float64, the value of code 0 in each block.
+        steps: (B,) float64, the distance between the values of consecutive codes in each block.
     """
 
     blocks: Tensor
@@ -296,7 +299,7 @@ class Steps:
 
     @staticmethod
     def around_zero(blocks: Tensor, units: Tensor, offset: int) -> Steps:
-        """Returns the steps of codes that mean (code - offset) unit.
+        """Returns the mapping in which a code stands for (code - offset) * unit.
 
         Args:
             blocks: (B + 1,) int64.
@@ -309,17 +312,17 @@ class Steps:
 
 @dataclass(frozen=True, eq=False)
 class Payload:
-    """What one worker sends in one round, as tensors; the wire packs it into a frame's body.
+    """What one worker sends in one round, as tensors that are later packed into a frame's body.
 
     Args:
-        layout: how the message is cut.
-        index: (n,) int64 ascending positions in the flat vector, or None for every entry.
+        layout: the layout of the message.
+        index: (n,) int64 ascending positions in the flat vector, or None for every element.
         values: (n,) float32, or `Codes`.
-        key: the key with which it was compressed.
-        parts: if tensors have different compressors, a payload for each run of them; index and
-            values are then empty. See `ByTensor`.
+        key: the random key that was used for compression.
+        parts: if tensors have different compressors, one payload for each run of tensors; `index`
+            and `values` are then empty. See `ByTensor`.
 
-    Index, values and codes are on the vector's device; scales and the layout on the host.
+    The index, values and codes are on the vector's device. The scales and layout are on the host.
     """
 
     layout: Layout
@@ -330,5 +333,5 @@ class Payload:
 
     @property
     def device(self) -> torch.device:
-        """The device of its vector."""
+        """The device of the compressed vector."""
         return (self.values.packed if isinstance(self.values, Codes) else self.values).device

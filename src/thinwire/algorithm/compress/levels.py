@@ -1,4 +1,4 @@
-"""Levels and Rotated: even stochastic levels from the least value to the greatest."""
+"""Levels and Rotated: stochastic rounding to evenly spaced levels between minimum and maximum."""
 
 from __future__ import annotations
 
@@ -19,17 +19,18 @@ from thinwire.base.rng import Key
 
 @dataclass(frozen=True, repr=False)
 class Levels(Quantizer):
-    """Rounds each value at random to one of s + 1 even steps from its block's least to greatest.
+    """Rounds each value stochastically to one of s + 1 evenly spaced levels in its block's range.
 
-    Q(v)_i = lo + (hi - lo) xi_i / s, xi_i the stochastic rounding of s (v_i - lo) / (hi - lo).
-    With scale "none" unbiased, beta = n/(2 s^2). Contraction 1 - beta; scaled, 1/(1 + beta).
-    Bytes: at most ceil(log2(s + 1)) bits an entry, and 8 bytes a block.
+    Q(v)_i = lo + (hi - lo) xi_i / s, where xi_i stochastically rounds s (v_i - lo) / (hi - lo).
+    With scale "none", Q is unbiased, with beta = n/(2 s^2) and contraction 1 - beta. With the other
+    scales, the contraction is 1/(1 + beta).
+    Bytes: at most ceil(log2(s + 1)) bits per element, and 8 bytes per block.
 
     Args:
-        levels: s, the steps from least to greatest.
+        levels: s, the number of steps from a block's minimum to its maximum.
         scale: "fit", "beta" or "none", as in `QSGD`; the factor multiplies both scales.
-        scope: "tensor" or "global", when it stands alone.
-        bucket: entries that share a range; None for the whole group.
+        scope: "tensor" or "global"; applies only without a sparsifier.
+        bucket: the number of elements that share a range; None for the whole group.
         coding: "smallest" or "fixed", as in `QSGD`.
 
     Example:
@@ -40,7 +41,7 @@ class Levels(Quantizer):
         [-1.0, 0.0, 1.0]
 
     Source: Qsparse-local-SGD (arXiv 1906.02367), stochastic s-level quantization.
-    Differs: the fitted scale is ours.
+    Differs: the fitted scale is not in the paper.
     """
 
     scales: ClassVar[int] = 2
@@ -85,17 +86,18 @@ class Levels(Quantizer):
 
 @dataclass(frozen=True, repr=False)
 class Rotated(Quantizer):
-    """Rounds to even levels after a random Hadamard rotation, which evens out the magnitudes.
+    """Applies a random Hadamard rotation to equalize the magnitudes, then quantizes like `Levels`.
 
-    Q(v) = R^T Levels_s(R v), R = H D / sqrt(P): D random signs that all ranks share, H Hadamard,
-    P the block's length padded to a power of two. With scale "none" unbiased,
-    beta = 2 log2(2n)/s^2. Bytes: at most ceil(log2(s + 1)) bits for each of P entries, 8 a block.
+    Q(v) = R^T Levels_s(R v), with R = H D / sqrt(P). D holds random signs that all ranks share, H
+    is the Hadamard matrix, and P is the block's length padded to a power of two. With scale "none",
+    Q is unbiased, with beta = 2 log2(2n)/s^2.
+    Bytes: at most ceil(log2(s + 1)) bits for each of the P elements, and 8 bytes per block.
 
     Args:
-        levels: s, the steps from least to greatest.
-        scale: "fit", "beta" or "none", as in `QSGD`; fitted in the rotated frame.
-        scope: "tensor" or "global", when it stands alone.
-        bucket: entries that share a rotation; a power of two wastes no padding.
+        levels: s, the number of steps from a block's minimum to its maximum.
+        scale: "fit", "beta" or "none", as in `QSGD`; the scale is fitted to the rotated values.
+        scope: "tensor" or "global"; applies only without a sparsifier.
+        bucket: the number of elements that share a rotation; a power of two needs no padding.
         coding: "smallest" or "fixed", as in `QSGD`.
 
     Example:
@@ -107,7 +109,7 @@ class Rotated(Quantizer):
         True
 
     Source: Qsparse-local-SGD (arXiv 1906.02367), stochastic rotated quantization.
-    Differs: buckets, and the fitted scale.
+    Differs: buckets and the fitted scale are not in the paper.
     """
 
     scales: ClassVar[int] = 2
@@ -162,19 +164,19 @@ class Rotated(Quantizer):
 def encode_levels(
     v: Tensor, blocks: Tensor, levels: int, scale: str, beta: Tensor, words: kernels.Key
 ) -> Codes:
-    """Returns the stochastic s-level codes of v, with scales (lo, step) a block.
+    """Returns the stochastic s-level codes of v, with scales (lo, step) per block.
 
     Args:
         v: (n,) float32.
         blocks: (B + 1,) int64, where each block starts.
-        levels: s.
+        levels: s, the number of steps from a block's minimum to its maximum.
         scale: "fit", "beta" or "none".
         beta: (B,) float32, the variance bound of each block.
-        words: the key of the rounding.
+        words: the random key for the rounding.
     """
     table, width = kernels.active(v.device), levels.bit_length()
     lo, hi = table.extrema(v, blocks)
-    # In float64, since hi - lo can exceed float32 where neither end does.
+    # Use float64, since hi - lo can overflow float32 even if hi and lo are finite.
     step = ((hi.double() - lo.double()) / levels).clamp(max=host.LARGEST).float()
     packed = table.quantize_levels(v, blocks, lo, step, levels, words)
     scales = torch.stack([lo, step], 1)
@@ -187,7 +189,7 @@ def encode_levels(
 
 
 def steps_of(scales: Tensor, blocks: Tensor) -> Steps:
-    """Returns what codes with the scales (lo, step) stand for.
+    """Returns the mapping from codes to values, given each block's scales (lo, step).
 
     Args:
         scales: (B, 2) float32.

@@ -15,17 +15,18 @@ from thinwire.kernels import Entries, PendingUpdate
 from thinwire.kernels.conventions import PARAM_DTYPES
 
 RESIDUAL_PART = 1 << 33
-"""A part of the key that no other random draw uses, for the rounding of residuals."""
+"""The key part for rounding residuals, which no other random stream uses."""
 
 
 @dataclass(frozen=True, eq=False)
 class Pending:
-    """u = delta + decay * residual.
+    """A worker's unsent update, u = delta + decay * residual, which is computed on demand.
 
     Args:
-        delta: (d,) float32.
-        residual: (d,) float32; None without feedback. If it is bfloat16, read u by its pieces.
-        decay: the factor of the residual.
+        delta: (d,) float32, the pseudo-gradient.
+        residual: (d,) float32, or None without error feedback. With a bfloat16 residual, read u
+            through `piece`.
+        decay: the factor on the residual.
 
     Example:
         >>> Pending(torch.tensor([1.0, 2.0]), torch.tensor([4.0, 4.0]), 0.5).piece(1, 2).vector()
@@ -41,23 +42,23 @@ class Pending:
 
     @property
     def is_halved(self) -> bool:
-        """Whether the residual is kept in bfloat16, so that that of a piece is a copy."""
+        """Whether the residual is stored in bfloat16, so that a piece's residual is a copy."""
         return self.residual is not None and self.residual.dtype != torch.float32
 
     @property
     def takes_memory(self) -> bool:
-        """Whether a piece of u must be computed as a vector before its entries can be selected."""
+        """Whether a piece of u must be computed as a vector before its elements can be selected."""
         return self.is_halved or (isinstance(self.delta, Difference) and self.for_kernels() is None)
 
     @property
     def is_plain(self) -> bool:
-        """Whether kernels can overwrite all its tensors: they are contiguous float32."""
+        """Whether kernels can overwrite all parameter tensors, which must be contiguous float32."""
         lazy = None if self.is_halved else self.for_kernels()
         params = () if lazy is None else lazy.params
         return bool(params) and all(p.dtype == torch.float32 and p.is_contiguous() for p in params)
 
     def piece(self, low: int, high: int) -> Pending:
-        """Returns the entries low:high, without computing them; the residual is float32."""
+        """Returns the elements low:high without computing them, with a float32 residual."""
         delta, residual = self.delta, self.residual
         if high - low == len(self) and not self.is_halved:
             return self
@@ -65,7 +66,7 @@ class Pending:
         return Pending(own, None if residual is None else residual[low:high].float(), self.decay)
 
     def for_kernels(self) -> PendingUpdate | None:
-        """Returns u in the form that kernels read in place; None if they cannot."""
+        """Returns u in the form that kernels read in place, or None if they cannot read it."""
         delta = self.delta
         if not isinstance(delta, Difference) or not delta.is_plain:
             return None
@@ -75,7 +76,7 @@ class Pending:
         return PendingUpdate(delta.anchor, delta.detached, self.residual, self.decay)
 
     def to_read(self) -> PendingUpdate | Tensor:
-        """Returns u for a reader that does not change it, with as little work as possible."""
+        """Returns u for read-only use, with as little work as possible."""
         if self.residual is None and isinstance(self.delta, Tensor):
             return self.delta.contiguous()
         lazy = self.for_kernels()
@@ -93,7 +94,7 @@ class Pending:
         return torch.add(moved, kept, out=moved if is_new else host.like(m))
 
     def first_nonfinite(self, spans: Spans) -> int:
-        """Returns the first of these tensors in which u holds a NaN or an infinity, or -1."""
+        """Returns the index of the first tensor in which u has a NaN or an infinity, or -1."""
         for low, high in ((at.start, at.stop) for at in flat.cuts(spans.d)):
             u, cuts = self.piece(low, high).vector(), spans.starts.clamp(low, high) - low
             if (broken := kernels.active(u.device).first_nonfinite(u, cuts)) >= 0:
@@ -117,12 +118,12 @@ class Pending:
 
 
 def rounded(vector: Tensor, key: Key, first: int = 0) -> Tensor:
-    """Returns float32 values that bfloat16 can hold, rounded up or down at random without bias.
+    """Rounds float32 values stochastically and without bias to values that bfloat16 can represent.
 
     Args:
         vector: (n,) float32.
-        key: the key of the random draw.
-        first: where the vector begins, if it is a piece of a longer one.
+        key: the random key.
+        first: the vector's offset, if it is a piece of a longer vector.
 
     Example:
         >>> rounded(torch.tensor([1.0, -0.5]), Key(0)).tolist()

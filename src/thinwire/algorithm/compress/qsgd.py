@@ -19,26 +19,27 @@ from thinwire.errors import ConfigError
 
 @dataclass(frozen=True, repr=False)
 class QSGD(Quantizer):
-    """Rounds each value at random to one of s levels of its block's norm, keeping the sign.
+    """Rounds each value stochastically to one of s levels of its block's norm, keeping the sign.
 
-    Q(v)_i = norm sign(v_i) xi_i / s, xi_i = floor(s |v_i| / norm), or one more with the
-    fraction's probability. With scale "none" unbiased, E||Q(v) - v||^2 <= beta ||v||^2 with
-    beta = min(n/s^2, sqrt(n)/s) for the l2 norm, min(n/4s^2, sqrt(n)/2s) for the max norm.
-    Contraction 1 - beta; with scale "beta" or "fit", 1/(1 + beta). Bytes: at most
-    ceil(log2(2s + 1)) bits an entry, close to the codes' entropy, and 4 bytes a block.
+    Q(v)_i = norm sign(v_i) xi_i / s, where xi_i is s |v_i| / norm, rounded up with a probability
+    equal to its fractional part, and down otherwise. With scale "none", Q is unbiased, and
+    E||Q(v) - v||^2 <= beta ||v||^2, where beta = min(n/s^2, sqrt(n)/s) for the l2 norm and
+    min(n/4s^2, sqrt(n)/2s) for the max norm. The contraction is 1 - beta, or 1/(1 + beta) with
+    scale "beta" or "fit". Bytes: at most ceil(log2(2s + 1)) bits per element, close to the codes'
+    entropy, and 4 bytes per block.
 
     Args:
-        levels: s, the levels above zero.
-        bits: or the width of a code: s = 2^(bits - 1) - 1.
+        levels: s, the number of levels above zero.
+        bits: the number of bits per code, as an alternative to `levels`: s = 2^(bits - 1) - 1.
         norm: "l2" or "max".
-        scale: "fit" sends <v,Q>/||Q||^2 in the scale's place, the least-squares choice; "beta"
-            divides by 1 + beta, as the paper does; "none" leaves Q unbiased.
-        scope: "tensor" or "global", when it stands alone.
-        bucket: entries that share a norm; None for the whole group.
-        coding: "smallest" takes an entropy-coded stream where it is shorter, "fixed" never.
+        scale: "fit" sends the least-squares scale, <v,Q>/||Q||^2; "beta" divides by 1 + beta, as
+            the paper does; "none" leaves Q unbiased.
+        scope: "tensor" or "global"; applies only without a sparsifier.
+        bucket: the number of elements that share a norm; None for the whole group.
+        coding: "smallest" uses entropy coding whenever that is shorter; "fixed" never does.
 
     Raises:
-        ConfigError: neither or both of levels and bits, or one out of range.
+        ConfigError: neither or both of levels and bits are given, or an argument is out of range.
 
     Example:
         >>> QSGD(bits=4).s, QSGD(bits=4).width, QSGD(levels=1).width
@@ -47,7 +48,8 @@ class QSGD(Quantizer):
         (True, False)
 
     Source: Qsparse-local-SGD (arXiv 1906.02367), Q_s; QSGD (arXiv 1610.02132).
-    Differs: "fit" and the max norm are ours; both facts above were derived and are tested.
+    Differs: "fit" and the max norm are not in the paper. Their bounds above were derived for
+        thinwire, and are tested.
     """
 
     by_block: ClassVar[bool] = True
@@ -75,7 +77,7 @@ class QSGD(Quantizer):
 
     @property
     def s(self) -> int:
-        """Levels above zero."""
+        """The number of levels above zero."""
         return self.levels if self.levels is not None else (1 << ((self.bits or 2) - 1)) - 1
 
     @property
@@ -118,16 +120,16 @@ class QSGD(Quantizer):
 
 @dataclass(frozen=True, repr=False)
 class Ternary(Quantizer):
-    """Sends each value as -1, 0 or +1 times the largest magnitude of its block, at random.
+    """Rounds each value stochastically to -1, 0 or +1 times the largest magnitude of its block.
 
-    Q(v)_i = max|v| sign(v_i) b_i, b_i = 1 with probability |v_i| / max|v|. It is QSGD with one
-    level and the max norm: with scale "none" unbiased, beta = min(n/4, sqrt(n)/2). At most two
-    bits an entry, and 4 bytes a block.
+    Q(v)_i = max|v| sign(v_i) b_i, where b_i = 1 with probability |v_i| / max|v|. This is QSGD with
+    one level and the max norm. With scale "none", Q is unbiased, with beta = min(n/4, sqrt(n)/2).
+    Bytes: at most two bits per element, and 4 bytes per block.
 
     Args:
         scale: "fit", "beta" or "none", as in `QSGD`.
-        scope: "tensor" or "global", when it stands alone.
-        bucket: entries that share a scale; None for the whole group.
+        scope: "tensor" or "global"; applies only without a sparsifier.
+        bucket: the number of elements that share a scale; None for the whole group.
         coding: "smallest" or "fixed", as in `QSGD`.
 
     Example:
@@ -138,7 +140,7 @@ class Ternary(Quantizer):
         [0.0, -2.0, 2.0]
 
     Source: TernGrad (arXiv 1705.07878).
-    Differs: no gradient clipping; a clip belongs in the training loop.
+    Differs: there is no gradient clipping, which belongs in the training loop.
     """
 
     by_block: ClassVar[bool] = True

@@ -1,4 +1,4 @@
-"""RandK: k entries chosen at random by a key that all ranks share."""
+"""RandK: k elements chosen at random by a key that all ranks share."""
 
 from __future__ import annotations
 
@@ -16,21 +16,25 @@ from thinwire.base.rng import Key
 
 @dataclass(frozen=True, repr=False)
 class RandK(Sparsifier):
-    """Keeps k entries of each group, the same random ones on every rank; no index is sent.
+    """Keeps the same k random elements of each group on every rank, so no index is sent.
 
-    C(u)_i = u_i on the support, else 0. Biased, contraction k/d; with `rescale`, d/k u_i:
-    unbiased, and no contraction unless d < 2k. Bytes: exactly 4 an entry.
+    C(u)_i = u_i on the support, else 0. C is biased, with contraction k/d. With `rescale`,
+    C(u)_i = (d/k) u_i, which is unbiased, but a contraction only if d < 2k. Bytes: exactly 4 per
+    kept element.
 
     Args:
-        k: kept entries of each group, min(d_t, k) of a smaller one.
-        density: the kept fraction instead: round(density d_t), at least 1.
-        scope: "tensor", "chunk" (of `chunk` entries inside a tensor) or "global".
-        chunk: entries of a chunk.
+        k: the number of elements to keep in each group. A smaller group is kept whole.
+        density: the fraction to keep, as an alternative to `k`. A group of d_t elements keeps
+            round(density d_t), and at least 1.
+        scope: "tensor", "chunk" (of `chunk` elements inside a tensor) or "global".
+        chunk: the number of elements per chunk.
         rescale: whether values are multiplied by d/k, which makes the message unbiased.
-        thinning: above 0, round r keeps the share (r + 1)^-thinning, down to `density`; see `TopK`.
+        thinning: the exponent of the sparsity warm-up. Above 0, round r keeps the fraction
+            (r + 1)^-thinning, down to `density`; see `TopK`.
 
     Raises:
-        ConfigError: neither or both of k and density, thinning with k, or one out of range.
+        ConfigError: neither or both of k and density are given, thinning is combined with k, or an
+            argument is out of range.
 
     Example:
         >>> from thinwire import Key
@@ -40,7 +44,8 @@ class RandK(Sparsifier):
         4
 
     Source: Qsparse-local-SGD (arXiv 1906.02367), Rand_k.
-    Differs: in the paper each worker draws its own; a shared draw needs no index, and payloads add.
+    Differs: in the paper, each worker selects its own elements. With a shared selection, no index
+        is sent, and payloads can be summed.
     """
 
     sends_index: ClassVar[bool] = False

@@ -1,4 +1,4 @@
-"""Sign and TwoLevel: a sign an entry, times one magnitude of its block, or one of two."""
+"""Sign and TwoLevel: one sign per element, and one or two magnitudes per block."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ from thinwire.base.rng import Key
 class Sign(Quantizer):
     """Sends each value as its sign, times the mean magnitude of its block.
 
-    Q(v) = (||v||_1 / n) sign(v), sign(0) = +1. Biased; contraction ||v||_1^2 / (n ||v||^2), at
-    least 1/n; one bit an entry and 4 bytes a block. The 1-norm scale is also the fitted one.
+    Q(v) = (||v||_1 / n) sign(v), with sign(0) = +1. Q is biased. Its contraction is
+    ||v||_1^2 / (n ||v||^2), which is at least 1/n. The 1-norm scale is also the least-squares
+    scale. Bytes: one bit per element, and 4 bytes per block.
 
     Args:
-        scope: "tensor" or "global", when it stands alone.
-        bucket: entries that share a scale; None for the whole group.
+        scope: "tensor" or "global"; applies only without a sparsifier.
+        bucket: the number of elements that share a scale; None for the whole group.
 
     Example:
         >>> import torch
@@ -68,17 +69,19 @@ class TwoLevel(Quantizer):
 
     Q(v)_i = a sign(v_i) where |v_i| <= t, else b sign(v_i), sign(0) = +1; a and b are the means of
     the magnitudes up to t and above it, and t = (a + b)/2 is found by Lloyd's iteration. Biased.
-    Contraction (n_a a^2 + n_b b^2) / ||v||^2: at least Sign's ||v||_1^2 / (n ||v||^2), since the
-    square is convex; and at least 1/max(1, n - 1), since a part of p values has at least 1/p of
-    its square sum and neither part is empty unless all magnitudes are equal, which costs nothing.
-    Bytes: at most two bits an entry, and 8 bytes a block.
+    The contraction is (n_a a^2 + n_b b^2) / ||v||^2. It is at least the contraction of `Sign`,
+    ||v||_1^2 / (n ||v||^2), since the square is convex. It is also at least 1/max(1, n - 1): a part
+    with p values retains at least 1/p of its sum of squares, and neither part is empty unless all
+    magnitudes are equal, in which case Q is exact.
+    Bytes: at most two bits per element, and 8 bytes per block.
 
-    An entry that is exactly zero stays zero: in a block that holds one, a is 0. The iteration then
-    begins with the signs of all other entries and only improves on them, so both bounds hold.
+    An element that is exactly zero stays zero, because a is 0 in a block that contains a zero. The
+    iteration then starts from sign quantization of all other elements and only improves on it, so
+    both bounds still hold.
 
     Args:
-        scope: "tensor" or "global", when it stands alone.
-        bucket: entries that share both magnitudes; None for the whole group.
+        scope: "tensor" or "global"; applies only without a sparsifier.
+        bucket: the number of elements that share both magnitudes; None for the whole group.
         coding: "smallest" or "fixed", as in `QSGD`.
 
     Example:

@@ -4,11 +4,12 @@
     slices    | 0                | 1         | 2           |      selected and quantized in turn
     message   index sections of 0, 1, 2; all scales; all codes    as if it were made at once
 
-So a round needs memory for one slice, and not for the model. Slices do not show on the wire, and
-each rank may choose its own. A tensor is never cut, since its largest entries are found together.
+A round therefore needs temporary memory for one slice, not for the whole model. Slices do not
+affect the wire format, so each rank may choose its own. A tensor is never split, since its largest
+elements must be selected together.
 
-Where a slice keeps many entries, their places are a mask, one bit for each entry. An index of int64
-would take 64 bits for each kept one.
+If a slice keeps many elements, their positions are stored as a mask, with one bit per element. An
+int64 index would take 64 bits per kept element.
 """
 
 from __future__ import annotations
@@ -31,23 +32,23 @@ from thinwire.kernels import BLOCK, packed_bytes
 from thinwire.kernels.conventions import CHUNK
 
 LONG = 1 << 16
-"""A slice may have a mask from so many entries on, for each 8 tensors; else an index is faster."""
+"""The minimum number of elements per 8 tensors for a mask. In shorter slices an index is faster."""
 SPARSE = 8
-"""A slice that keeps at most one entry in so many has an index."""
+"""A slice that keeps at most 1/SPARSE of its elements uses an index instead of a mask."""
 LEAST_BYTES = 1 << 21
-"""The temporaries of a slice may always take so many bytes."""
+"""The smallest memory budget for the temporaries of a slice, in bytes."""
 
 
 @dataclass(frozen=True, eq=False)
 class Slice:
-    """Whole tensors that follow each other, and have one compressor.
+    """Consecutive whole tensors that share one compressor and are compressed together.
 
     Args:
-        run: the tensors with that compressor, of which these are some.
-        low: the first entry in the whole vector.
-        tensor: the number of the first tensor in the whole vector.
-        layout: of a message over these tensors alone.
-        first: how many entries the run keeps before them.
+        run: the run of tensors to which this slice belongs.
+        low: the position of the slice's first element in the whole vector.
+        tensor: the index of the slice's first tensor in the whole vector.
+        layout: the layout of a message that covers only this slice.
+        first: the number of elements that the run keeps before this slice.
     """
 
     run: Run
@@ -58,27 +59,27 @@ class Slice:
 
     @property
     def high(self) -> int:
-        """One past its last entry in the whole vector."""
+        """One past the position of the slice's last element in the whole vector."""
         return self.low + self.layout.d
 
     @cached_property
     def is_dense(self) -> bool:
-        """Whether it keeps so many entries that it has a mask, or keeps all and needs none."""
+        """Whether the slice keeps enough elements to use a mask, or keeps all and needs no mask."""
         at = self.layout
-        # A mask is coded tensor by tensor, and an index in one call.
+        # A mask is encoded tensor by tensor, whereas an index is encoded in one call.
         long = at.d >= LONG * max(1, (len(at.domains) - 1) // 8)
         return is_sliceable(self.run.compressor) and long and SPARSE * at.kept > at.d
 
     @cached_property
     def kept_starts(self) -> Tensor:
-        """(T + 1,) int64, where each tensor begins among the kept entries."""
+        """(T + 1,) int64, where each tensor begins among the kept elements."""
         return starts_of(self.layout.domain_counts)
 
     @cached_property
     def padded(self) -> Layout:
-        """The layout of its values after a block of zeros that puts them at their place in a chunk.
+        """The layout of the slice's values, preceded by zeros up to their offset within a chunk.
 
-        The order of sums and the packing of codes depend on that place.
+        The order of summation and the packing of codes depend on that offset.
         """
         at, before = self.layout, self.first % CHUNK
         if before:
@@ -94,12 +95,13 @@ def is_sliceable(C: Compressor) -> bool:
 
 
 def slice_bytes(d: int, device: torch.device, vectors: bool = False) -> int:
-    """Returns the bytes that the temporaries of a slice may take in a model of d parameters."""
-    # The host waits for a device a few times in each slice, so a device has fewer.
+    """Returns the memory budget in bytes for a slice's temporaries in a model of d parameters."""
+    # The host waits for a device a few times per slice, so devices get fewer, larger slices.
     if device == host.CPU:
-        # Each slice costs a CPU a millisecond of calls, which is much for a small model.
+        # On a CPU, each slice has a millisecond of call overhead, which matters for a small model.
         return max(4 * LEAST_BYTES, d // 3)
-    # As vectors, a small model would need many slices, and a few megabytes spare their launches.
+    # If slices are computed as vectors, a small model would need many of them. A few more megabytes
+    # save their kernel launches.
     return max(8 * LEAST_BYTES if vectors else LEAST_BYTES, d)
 
 
@@ -111,10 +113,11 @@ def slices_of(
 
     Args:
         C: the compressor of one round.
-        spans: the tensors.
-        most: bytes for the temporaries of a slice, unless it is one tensor; None for no limit.
-        N: the updates that are decoded together.
-        vectors: whether each slice is computed as a vector, even if few entries are kept.
+        spans: the tensors' names and shapes.
+        most: the memory budget in bytes for a slice's temporaries, which only a slice of a single
+            tensor may exceed; None for no limit.
+        N: the number of updates that are decoded together.
+        vectors: whether each slice is computed as a vector, even if few elements are kept.
 
     Example:
         >>> from thinwire import TopK
@@ -131,7 +134,7 @@ def _slices(run: Run, most: int | None, N: int, vectors: bool) -> tuple[Slice, .
     whole = C.layout(spans)
     if most is None or not is_sliceable(C):
         return (Slice(run, run.entries.start, run.first, whole, 0),)
-    # Of dense slices less is allowed than memory would hold, so that they stay in a cache.
+    # Dense slices are made smaller than the memory budget allows, so that they stay in the cache.
     dense = vectors or SPARSE * whole.kept > whole.d
     costs = 16 * spans.starts.diff() if dense else 12 * max(N, 2) * whole.domain_counts
     cuts, held = [0], 0
@@ -151,18 +154,19 @@ def _slices(run: Run, most: int | None, N: int, vectors: bool) -> tuple[Slice, .
 
 
 def select(u: Pending, part: Slice, key: Key) -> tuple[Tensor | None, Tensor]:
-    """Returns the places and the values that a slice keeps of the whole vector u.
+    """Returns the positions and values of the elements that a slice keeps of the whole vector u.
 
     Returns:
-        An index or, if the slice is dense, a mask or None for every entry; and the values,
-        (n,) float32, after the zeros of `Slice.padded`.
+        The positions and the values. The positions are an index, a mask if the slice is dense, or
+        None for every element. The values are (n,) float32, preceded by the zeros of
+        `Slice.padded`.
     """
     at, before = part.layout, part.first % CHUNK
     if not part.is_dense:
         read = u.piece(part.low, part.high).to_read()
         index, values = part.run.compressor.sparsifier.take(read, at, key)
         return index, torch.cat([host.zeros(before, values.device), values]) if before else values
-    # With some entries of the slice before, whose memory takes the zeros: no copy is needed then.
+    # Also compute the last elements of the previous slice, and zero them: this pads without a copy.
     values = u.piece(part.low - before, part.high).vector()
     values[:before] = 0
     if at.kept == at.d:
@@ -186,7 +190,7 @@ class Collected:
         self._unfinished: Tensor | None = None
 
     def add(self, part: Slice, values: Tensor | Codes) -> None:
-        """Takes the values of the next slice, in the layout `Slice.padded`."""
+        """Appends the values of the next slice, which have the layout `Slice.padded`."""
         before, end = part.first % CHUNK, part.first + part.layout.kept
         if isinstance(values, Tensor):
             if self._all is None:
@@ -198,7 +202,7 @@ class Collected:
             self._all = host.empty(packed_bytes(self._n, width), torch.uint8, values.packed.device)
         self._width = width
         self._scales.append(values.scales[1:] if before else values.scales)
-        # Codes are packed in blocks. The first of these holds the last codes of the slice before.
+        # Codes are packed in blocks. The first block also holds the previous slice's last codes.
         shared, n = part.first % BLOCK, values.n - before // BLOCK * BLOCK
         packed = values.packed[packed_bytes(values.n - n, width) :]
         if self._unfinished is not None and shared:
@@ -211,7 +215,7 @@ class Collected:
         self._unfinished = table.unpack(last, n % BLOCK, width) if end < self._n else None
 
     def values(self) -> Tensor | Codes:
-        """Returns what `Quantizer.encode` makes of all values at once."""
+        """Returns the same result as calling `Quantizer.encode` on all values at once."""
         assert self._all is not None
         if not self._width:
             return self._all
@@ -235,7 +239,7 @@ def values_between(C: Compressor, payload: Payload, first: int, last: int) -> Te
 
 @lru_cache(maxsize=512)
 def _between(at: Layout, low: int, high: int) -> tuple[Layout, slice]:
-    """Returns the layout of the codes low:high, and which of the blocks they belong to."""
+    """Returns the layout of the codes low:high, and the range of blocks that they belong to."""
     starts = at.blocks.numpy()
     a, b = int(starts.searchsorted(low, "right")) - 1, int(starts.searchsorted(high))
     blocks = torch.from_numpy(starts[a : b + 1].clip(low, high) - low)

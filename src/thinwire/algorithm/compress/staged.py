@@ -1,4 +1,4 @@
-"""The compressor of a round whose stage limits its density, so that it fits a slow link."""
+"""Limits a compressor's density by the current stage, so that updates fit a slow link."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from thinwire.algorithm.compress.topk import TopK
 from thinwire.base.schedules import FLUSH_SMALL, SHORT_WARM_UP
 
 MIN_ENTRIES = 256
-"""The limit leaves each tensor so many entries. Biases, norms and small heads weigh nothing on a
-link, and the whole model suffers if their updates arrive late."""
+"""The density limit never reduces a tensor below this many kept elements. Biases, norms and small
+heads cost almost no bandwidth, and the whole model suffers if their updates arrive late."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -33,7 +33,7 @@ class LimitedTopK(TopK):
 
 @dataclass(frozen=True, repr=False)
 class FlushingTopK(TopK):
-    """`TopK` that keeps all entries of a small tensor."""
+    """`TopK` that keeps all elements of a small tensor."""
 
     def count(self, length: int, width: int) -> int:
         return length if length <= MIN_ENTRIES else super().count(length, width)
@@ -42,8 +42,8 @@ class FlushingTopK(TopK):
 def in_stage(compressor: Compressor, round: int, sparsity: int) -> Compressor:
     """Returns the compressor of one round, given the `Stage.sparsity` of that round.
 
-    The limit shortens the sparsity warm-up of a `TopK` by tensor, as the presets have it, and never
-    goes below its final density. Any other compressor stays as the user has set it.
+    The limit shortens the sparsity warm-up of a per-tensor `TopK`, such as the presets use, and
+    never goes below the final density. Any other compressor stays as the user has set it.
 
     Example:
         >>> from thinwire.base.flat import Spans

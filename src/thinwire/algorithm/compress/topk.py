@@ -1,4 +1,4 @@
-"""TopK: the k entries of largest magnitude."""
+"""TopK: the k elements of largest magnitude."""
 
 from __future__ import annotations
 
@@ -16,22 +16,25 @@ from thinwire.kernels import MarkedVector, PendingUpdate
 
 @dataclass(frozen=True, repr=False)
 class TopK(Sparsifier):
-    """Keeps the k entries of largest magnitude of each group, exactly, ties by lower index.
+    """Keeps exactly the k elements of largest magnitude in each group; the lower index wins ties.
 
-    C(u)_i = u_i if |u_i| is among the k largest, else 0. Biased; contraction k/d; bytes: the
-    index code (at most ceil(log2 d) bits an entry) and 4 an entry.
+    C(u)_i = u_i if |u_i| is among the k largest, else 0. C is biased, with contraction k/d. Bytes:
+    4 per kept element, plus the encoded index of at most ceil(log2 d) bits per kept element.
 
     Args:
-        k: kept entries of each group, min(d_t, k) of a smaller one.
-        density: the kept fraction instead: round(density d_t), at least 1.
-        scope: "tensor", "chunk" (of `chunk` entries inside a tensor) or "global".
-        chunk: entries of a chunk.
-        small_dense: whether to send all entries of a group if that takes no more bytes.
-        thinning: 0 keeps the same density in all rounds. Above 0 the first round keeps every entry,
-            and round r the share (r + 1)^-thinning, down to `density`. So short runs learn, too.
+        k: the number of elements to keep in each group. A smaller group is kept whole.
+        density: the fraction to keep, as an alternative to `k`. A group of d_t elements keeps
+            round(density d_t), and at least 1.
+        scope: "tensor", "chunk" (of `chunk` elements inside a tensor) or "global".
+        chunk: the number of elements per chunk.
+        small_dense: whether to send all elements of a group if that takes no more bytes.
+        thinning: the exponent of the sparsity warm-up, which lets short runs learn, too. 0 keeps
+            the same density in all rounds. Above 0, the first round keeps every element, and round
+            r keeps the fraction (r + 1)^-thinning, down to `density`.
 
     Raises:
-        ConfigError: neither or both of k and density, thinning with k, or one out of range.
+        ConfigError: neither or both of k and density are given, thinning is combined with k, or an
+            argument is out of range.
 
     Example:
         >>> import torch
@@ -41,7 +44,7 @@ class TopK(Sparsifier):
         [0.0, -3.0, 2.0, 0.0]
 
     Source: Qsparse-local-SGD (arXiv 1906.02367), Top_k.
-    Differs: the paper's gamma is the same k/d; `scope` and `small_dense` are ours.
+    Differs: `scope` and `small_dense` are not in the paper. The paper's gamma is also k/d.
     """
 
     sees_nonfinite: ClassVar[bool] = True

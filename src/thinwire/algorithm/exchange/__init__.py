@@ -1,4 +1,4 @@
-"""Exchanges: what each worker sends in a round, and to which others. They share `base.py`."""
+"""Exchanges, which define what each worker sends in a round and to whom. Read `base.py` first."""
 
 from thinwire.algorithm.exchange.allreduce import AllReduce
 from thinwire.algorithm.exchange.asynchronous import Asynchronous

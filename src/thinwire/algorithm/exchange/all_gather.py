@@ -1,4 +1,4 @@
-"""All-gather: each rank sends a frame to all others, directly or round a ring."""
+"""All-gather: each rank sends a frame to all other ranks, directly or around a ring."""
 
 from __future__ import annotations
 
@@ -9,33 +9,33 @@ from thinwire.transport.ranks.base import CommCoroutine, Recv, Send, sendrecv
 
 # 42 ms at 100 Mbit/s. For fewer bytes, the latency of each hop would cost what the ring gains.
 RING_ABOVE = 1 << 19
-"""Bytes: frames that may be longer go round the ring."""
+"""Frames whose maximum size exceeds this many bytes are sent around the ring."""
 
 
 def use_ring(max_bytes: int, far: bool = False) -> bool:
-    """Returns whether frames of up to so many bytes go round a ring.
+    """Returns whether frames of up to `max_bytes` bytes are sent around a ring.
 
-    Long frames go to one neighbour and come from the other, which fills every link: two at once to
-    one rank slow each other down. For short ones, and on a `far` line, latency counts, so they are
-    sent directly.
+    In a ring, a rank sends to one neighbour and receives from the other, which saturates every
+    link. Two large frames sent to one rank at once would slow each other down. For small frames,
+    and on a high-latency (`far`) link, latency matters more, so frames are sent directly.
     """
     return max_bytes > RING_ABOVE and not far
 
 
 Overlap = Callable[[dict[int, Bytes]], None]
-"""Called with the frames received so far, by rank, to do work while others are on the wire."""
+"""Called with the frames received so far, by rank, to do work while other frames are in transit."""
 
 
 def idle(frames: dict[int, Bytes]) -> None:
-    """Does no work while frames are on the wire."""
+    """The default `Overlap`, which does nothing."""
 
 
 def all_gather(
     frame: Bytes, rank: int, N: int, max_bytes: int, overlap: Overlap = idle, far: bool = False
 ) -> CommCoroutine[list[Bytes]]:
-    """As a coroutine: sends a frame to all, and returns the frames that all sent, in rank order.
+    """Sends a frame to all ranks, and returns every rank's frame, in rank order.
 
-    They are sent to each rank, the right neighbour first, or go round the ring; see `use_ring`.
+    Frames are sent directly, starting with the right neighbour, or around the ring; see `use_ring`.
     """
     if use_ring(max_bytes, far):
         return (yield from ring_all_gather(frame, rank, N, max_bytes, overlap))
@@ -50,7 +50,7 @@ def all_gather(
 def ring_all_gather(
     frame: Bytes, rank: int, N: int, max_bytes: int, overlap: Overlap = idle
 ) -> CommCoroutine[list[Bytes]]:
-    """Ring all-gather: every rank forwards frames to rank + 1; returns them in rank order."""
+    """Forwards frames around the ring to rank + 1, and returns all frames in rank order."""
     frames, right = {rank: frame}, (rank + 1) % N
     recvs = [Recv((rank - 1) % N, max_bytes, right if hop < N - 1 else None) for hop in range(1, N)]
     for hop in range(1, N):

@@ -31,19 +31,21 @@ from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.transport.ranks.base import AllReduceOp, CommCoroutine
 
 FINE, CHANGED = (1 << 32) - 1, (1 << 32) - 2
-"""What a rank sends in place of a tensor's number: all is finite; its program changed the model."""
+"""Sent in place of a tensor index: FINE if the rank's values are all finite, and CHANGED if its
+program has changed the model."""
 
 
 @dataclass(frozen=True, repr=False)
 class AllReduce(Exchange):
-    """Delegates the uncompressed mean to the engine's all-reduce, whose order is its own.
+    """Computes the uncompressed mean with the engine's all-reduce.
 
-    direction = (sum over ranks of delta) / N. Replicas agree with each other, but not to the last
-    bit with another engine: the order of summation is the engine's. No frame is made, so its
-    bytes are reported apart, as the dense bytes handed over. With `Average()`, and float32
-    parameters, the parameters themselves are averaged, which is the same but for rounding.
+    direction = (sum over ranks of delta) / N. The engine chooses the order of summation, so
+    replicas agree with each other, but results are not bit-identical across engines. No frames are
+    built, so the traffic is reported separately, as the dense bytes passed to the engine. With
+    `Average()` and float32 parameters, the parameters themselves are averaged, which is equivalent
+    up to rounding.
 
-    Cost: what the engine's all-reduce costs; a ring sends 2 (N - 1)/N 4d bytes a rank.
+    Cost: the cost of the engine's all-reduce; a ring sends 2 (N - 1)/N 4d bytes per rank.
     """
 
     in_place: ClassVar[bool] = True
@@ -73,8 +75,8 @@ class AllReduce(Exchange):
     def mean_of_params(
         self, anchor: Tensor, params: Sequence[Tensor], outer: Outer, ctx: RoundContext
     ) -> CommCoroutine[Tensor] | None:
-        # The new anchor is anchor - mean(anchor - params). Both subtractions are left out: this
-        # changes the last bits, but those depend on the engine anyway.
+        # The new anchor is anchor - mean(anchor - params). Skipping both subtractions changes the
+        # rounding, which depends on the engine anyway.
         if outer != Average() or any(p.dtype != torch.float32 for p in params):
             return None
 
@@ -86,24 +88,26 @@ class AllReduce(Exchange):
     def mean(
         self, vector: Tensor, ctx: RoundContext, own: Callable[[], int]
     ) -> CommCoroutine[Tensor]:
-        """As a coroutine, returns (sum over ranks of vector) / N, in the vector's place.
+        """Returns (sum over ranks of vector) / N, computed in place.
 
         Args:
             vector: (d,) float32.
             ctx: the round's context.
-            own: where the sum is not finite, returns this worker's first tensor that is not, or -1.
+            own: called if the sum is not finite. Returns the index of this worker's first
+                non-finite tensor, or -1.
 
         Raises:
-            NonFiniteError: the sum is not finite; on every rank.
+            NonFiniteError: the sum is not finite. Raised on every rank.
         """
         if ctx.changed:
-            # The engine's sum carries no frames, so a NaN makes it fail, and all ranks ask why.
+            # The all-reduce carries no frames. A NaN makes it fail, and the ranks then share why.
             vector = torch.full_like(vector, torch.nan)
         total = yield AllReduceOp(vector)
         assert isinstance(total, Tensor)
         starts = ctx.spans.starts
         if (overflow := kernels.active(ctx.device).divide(total, ctx.N, starts)) >= 0:
-            # All ranks see it in the sum, so all come here and report whether it is theirs.
+            # All ranks see the non-finite sum, so each gets here and reports whether it is the
+            # cause.
             broken = CHANGED if ctx.changed else own()
             body = (broken if broken >= 0 else FINE).to_bytes(NONFINITE_BODY, "little")
             alarm, max_bytes = ctx.seal(Kind.ALARM, body), HEADER + NONFINITE_BODY

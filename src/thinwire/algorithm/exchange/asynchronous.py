@@ -1,4 +1,4 @@
-"""Asynchronous: each worker sends at times of its own, and the master answers it."""
+"""Asynchronous: each worker sends on its own schedule, and the master replies to that worker."""
 
 from __future__ import annotations
 
@@ -47,28 +47,29 @@ from thinwire.transport.ranks.base import CommCoroutine, Recv, Send, sendrecv
 
 @dataclass(frozen=True, repr=False)
 class Asynchronous(Exchange):
-    """At each tick of a common clock, the workers whose gap ends there send to the master.
+    """At each tick of a shared clock, the workers whose round is due send to the master.
 
-    Worker, at the end of its gap: u = delta + m, delta against the copy that it last received;
-    send C(u); m = u - sent; its anchor is the reply.
+    Worker, when its round is due: u = delta + m, where delta is relative to the last received
+    model; send C(u); m = u - sent; the reply is the new anchor.
     Master: x = outer(x, (sum of what these workers sent, in rank order) / N); reply x to them.
 
-    The clock is the local step: all ranks take them together, as `LockStep` and a process group
-    do. Which workers send follows from the seed (`RandomGaps`), so a tick without any costs
-    nothing. If an update holds a NaN, the workers of that tick receive the error, and the master
-    stops; the others find it gone when they next send.
+    A tick is one local step, which all ranks take together, as in `LockStep` and in a process
+    group. The seed determines which workers send (`RandomGaps`), so a tick without senders costs
+    nothing. If an update contains a NaN, the workers of that tick receive the error, and the master
+    stops. The other workers notice this when they next send.
 
-    Cost: 2 steps; a worker sends |C| and receives at most the new values of the entries that
-    changed since its last reply, or the whole model where that is smaller. Memory: the residual,
-    one d-vector; the master its model, and when each entry last changed: two more.
+    Cost: 2 steps; a worker sends |C| and receives at most the new values of the elements that
+    changed since its last reply, or the whole model if that is smaller. Memory: the residual, one
+    d-vector. The master needs two more, for its model and the version of each element's last
+    change.
 
     Args:
         feedback: the workers' error feedback, `Feedback()` or `NoFeedback()`.
-        outer: how the master's model moves along what it received.
+        outer: the outer step that the master applies to the received updates.
         root: the rank that is also the master.
 
     Source: Qsparse-local-SGD (arXiv 1906.02367), Algorithm 2.
-    Differs: the reply is exact and in the fewest bytes, and is counted.
+    Differs: the reply is exact, uses the smallest encoding, and is counted in the traffic.
     """
 
     replicates: ClassVar[bool] = False
@@ -139,14 +140,14 @@ class Asynchronous(Exchange):
             replies = {r: seal(Kind.REFUSAL, p.address(self.root), reason) for r, p in at.items()}
             yield from sendrecv(posts(replies, ctx))
             if ctx.rank in at:
-                return state  # Its own worker raises what it receives.
+                return state  # The worker on this rank raises the error from its reply.
             raise decode_abort(ctx.reader(reason, self.root), ctx.round) from None
         yield from sendrecv(posts(replies, ctx))
         return {**state, **answered.after(ctx).memory()}
 
 
 def max_reply_bytes(ctx: RoundContext) -> int:
-    """Returns the most bytes a master's answer can have."""
+    """Returns the maximum size in bytes of a master's reply."""
     return max(max_anchor_bytes(ctx.spans.d), HEADER + ABORT_BODY)
 
 
@@ -156,7 +157,7 @@ def posts(replies: dict[int, Bytes], ctx: RoundContext) -> tuple[Send, ...]:
 
 
 KEPT = ("x", "version", "touched", "clock", "due", "spoken", "heard")
-"""The names under which checkpoints hold the first fields of a `Desk`."""
+"""The checkpoint keys of the first fields of a `Desk`, in order."""
 OUTER = "master/outer/"
 
 
@@ -165,14 +166,15 @@ class Desk:
     """A master's state: its model, and when each worker last sent and sends next.
 
     Args:
-        x: (d,) float32, its model.
-        version: (1,) int64, how often it has changed.
-        touched: (d,) int64, the version at which an entry last changed.
-        clock: (1,) int64, ticks so far.
+        x: (d,) float32, the master's model.
+        version: (1,) int64, the number of times that the model has changed.
+        touched: (d,) int64, the version at which an element last changed.
+        clock: (1,) int64, the number of ticks so far.
         due: (N,) int64, the tick at which each rank sends next.
-        rounds: (N,) int64, how often each has sent, which is the number of its current round.
+        rounds: (N,) int64, the number of updates that each rank has sent, which is also its current
+            round number.
         versions: (N,) int64, the version each rank last received.
-        outer: what the outer step remembers.
+        outer: the outer step's state.
         called: whether `sync()` made all ranks send at this tick.
     """
 
@@ -188,13 +190,13 @@ class Desk:
 
     @staticmethod
     def of(state: ExchangeState, anchor: Tensor, ctx: RoundContext, outer: Outer) -> Desk:
-        """Returns the desk that a state holds, or a new one if all still hold the first anchor."""
+        """Reads the master's state from `state`, or initializes it from the initial anchor."""
         if "master/x" not in state:
             first = [H_at(ctx.H, 0, replace(ctx.key, rank=r, round=0)) for r in range(ctx.N)]
             never = host.ints([0] * ctx.N)
             zeros = torch.zeros(len(anchor), dtype=torch.int64, device=host.CPU)
             none = host.ints([0])
-            # A copy, since this rank's own rounds overwrite its anchor.
+            # Copy, since this rank's own rounds overwrite its anchor.
             x = anchor.clone()
             return Desk(x, none, zeros, none, host.ints(first), never, never, outer.init(x))
         outer_state = {k[len(OUTER) :]: v for k, v in state.items() if k.startswith(OUTER)}
@@ -204,13 +206,13 @@ class Desk:
         return Desk(x, version, touched, clock, due, rounds, versions, outer_state)
 
     def memory(self) -> ExchangeState:
-        """Returns the tensors by name, as `of` reads them."""
+        """Returns the master's state as named tensors, in the form that `of` reads."""
         outer = {f"{OUTER}{k}": v for k, v in self.outer.items()}
         kept = self.x, self.version, self.touched, self.clock, self.due, self.rounds, self.versions
         return {f"master/{name}": t for name, t in zip(KEPT, kept, strict=True)} | outer
 
     def tick(self, called: bool) -> Desk:
-        """Returns the desk one local step later; a `sync()` of all ranks is no step."""
+        """Returns the state one local step later. A `sync()` call does not advance the clock."""
         return replace(self, clock=self.clock if called else self.clock + 1, called=called)
 
     @property
@@ -222,17 +224,17 @@ class Desk:
         )
 
     def place(self, rank: int, ctx: RoundContext) -> RoundContext:
-        """Returns the context of that rank, which counts its own rounds."""
+        """Returns the round context of the given rank, which has its own round counter."""
         round = int(self.rounds[rank])
         return replace(ctx, rank=rank, round=round, key=replace(ctx.key, rank=rank, round=round))
 
     def apply(
         self, frames: dict[int, Bytes], at: dict[int, RoundContext], outer: Outer, ctx: RoundContext
     ) -> Desk:
-        """Returns the desk after x = outer(x, (sum of sent) / N).
+        """Returns the master's state after x = outer(x, (sum of sent) / N).
 
         Raises:
-            NonFiniteError, FrameError: nothing of this tick is applied.
+            NonFiniteError, FrameError: an update is invalid. No update of this tick is applied.
         """
         bodies, alarms = {}, []
         for rank, frame in frames.items():
@@ -245,7 +247,7 @@ class Desk:
             return self
         updates = []
         for rank, body in bodies.items():
-            # Ranks in other rounds may keep another share of the entries.
+            # Ranks that are in different rounds may use different densities.
             reader = at[rank].reader(body, rank)
             updates.append(Codec(at[rank], len(bodies)).read(reader, rank))
             reader.end()
@@ -257,7 +259,7 @@ class Desk:
         return replace(self, x=x, version=version, touched=touched, outer=outer_state)
 
     def replies(self, at: dict[int, RoundContext], root: int) -> dict[int, Bytes]:
-        """Returns the frame that brings each of these ranks the model."""
+        """Returns the reply for each of these ranks, which carries the master's model."""
         frames: dict[int, Bytes] = {}
         for rank, place in at.items():
             since = int(self.versions[rank])
@@ -268,7 +270,7 @@ class Desk:
         return frames
 
     def after(self, ctx: RoundContext) -> Desk:
-        """Returns the desk after its replies: each worker that sent begins a round and a gap."""
+        """Returns the state after the replies, with the next round scheduled for each sender."""
         rounds, versions, due = self.rounds.clone(), self.versions.clone(), self.due.clone()
         for rank in self.speakers:
             rounds[rank] += 1

@@ -27,20 +27,22 @@ from thinwire.transport.ranks.base import CommCoroutine
 
 @dataclass(frozen=True, repr=False)
 class Auto(Streaming):
-    """Chooses `Gather` for up to four workers, and `Sharded` for more; the log says which.
+    """Chooses `Gather` for up to four workers and `Sharded` for more, and logs the choice.
 
-    Both keep only the residual, so the choice may change between rounds: in an elastic group, or
-    when a run resumes with another number of workers. Over a bucket it is always `Gather`, and so
-    it is with a compressor that does not work on parts of tensors.
+    Both exchanges keep only the residual, so the choice may change between rounds: in an elastic
+    group, or when a run resumes with a different number of workers. `Gather` is always used over an
+    object store, and with a compressor that does not work on parts of tensors.
 
-    `LocalSGD` takes it if you give no `exchange=`: with error feedback if the compressor is biased
-    or the group is a bucket, and with `gather_up_to=2` if there is no compressor.
+    `LocalSGD` uses `Auto` if you give no `exchange=`. It enables error feedback if the compressor
+    is biased or the group uses an object store, and sets `gather_up_to=2` if there is no
+    compressor.
 
     Args:
         feedback: `Feedback()` or `NoFeedback()`.
-        gather_up_to: the most workers that take `Gather`. At the default's density a mean takes
-            three times the bytes of an update, so `Sharded` sends less from five workers on. An
-            uncompressed mean is no longer than an update, so there it sends less from three on.
+        gather_up_to: the largest number of workers that use `Gather`. At the default density, a
+            mean takes three times the bytes of an update, so `Sharded` sends less with five or more
+            workers. Without compression, a mean is no larger than an update, so `Sharded` sends
+            less with three or more.
 
     Example:
         >>> from thinwire import TopK
@@ -57,7 +59,7 @@ class Auto(Streaming):
         whole(self, "gather_up_to", self.gather_up_to, 1, 1 << 16)
 
     def choose(self, compressor: Compressor, N: int) -> tuple[Gather | Sharded, str]:
-        """Returns the exchange that N workers take with that compressor, and why."""
+        """Returns the exchange for N workers with this compressor, and the reason."""
         if (few := self.gather_up_to) >= N:
             return Gather(self.feedback), f"up to {few} workers send least if each sends to all"
         why = why_not_sharded(compressor) or _why_not_denser(compressor)
@@ -94,16 +96,16 @@ UNCOMPRESSED = Auto(NoFeedback(), gather_up_to=2)
 
 
 def default_exchange(compressor: object) -> Auto:
-    """Returns the exchange of a program that has chosen this compressor, and no exchange."""
+    """Returns the exchange to use if the user has chosen this compressor, but no exchange."""
     if compressor == Identity():
         return UNCOMPRESSED
-    # An unbiased compressor needs no residual, and with one it may diverge.
+    # An unbiased compressor needs no error feedback, and may diverge with it.
     unbiased = isinstance(compressor, Compressor) and not compressor.biased
     return Auto(NoFeedback()) if unbiased else Auto()
 
 
 def _why_not_denser(compressor: Compressor) -> str | None:
-    """Returns why feedback might diverge if the way back kept more entries, or None."""
+    """Returns why error feedback might diverge if means were denser than updates, or None."""
     for C in compressors_in(compressor):
         if C.sparsifier.drops and C.quantizer.scales and not C.quantizer.rounds_biased:
             return f"{C!r} rounds without bias, whose error grows with the entries that it keeps"

@@ -1,4 +1,4 @@
-"""The interface of every exchange, error feedback, and helpers for exchanges of one's own."""
+"""The interface of every exchange, error feedback, and helpers for custom exchanges."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from thinwire.errors import ConfigError, NonFiniteError
 from thinwire.transport.ranks.base import CommCoroutine
 
 RoundCoroutine: TypeAlias = "CommCoroutine[Outcome | tuple[Tensor, ExchangeState]]"
-"""A round as a coroutine: yields communication steps, and returns what `Exchange.round` says."""
+"""A round as a coroutine that yields communication steps; see `Exchange.round` for its result."""
 
 SyncMode = Literal["synchronous", "scheduled", "asynchronous"]
 
@@ -40,10 +40,11 @@ class StateField:
     """How checkpoints, snapshots and the ledger treat one entry of an exchange's state.
 
     Args:
-        on_resize: if a run resumes with another number of workers: "share_out" divides the entry
-            among them and keeps its mean; "keep" takes one worker's; "reset" its first value.
-        pending: for a residual, whose it is: "own" for this worker's updates, "mean" for the mean
-            that a master sends; None for any other entry.
+        on_resize: what happens if a run resumes with a different number of workers. "share_out"
+            distributes the entry among the workers and preserves its mean, "keep" takes one
+            worker's value, and "reset" restores the initial value.
+        pending: the kind of residual: "own" for the residual of this worker's updates, "mean" for
+            the residual of the mean that a master sends, or None if the entry is not a residual.
         late: whether the entry first appears during a run, and not in `init`.
     """
 
@@ -56,16 +57,17 @@ class Exchange(Value, ABC):
     """Turns all workers' pseudo-gradients into one direction, by sending and receiving frames.
 
     Attributes:
-        replicates: whether all workers hold the same anchor after every round, to the last bit.
-        on_device: whether its vectors may live on a CUDA device; else they live on the host.
-        sync_mode: when a rank sends: "synchronous", all in the same step; "scheduled", each at gaps
-            of its own that the others can compute; "asynchronous", at any time.
-        hands_anchor: whether a round returns the new anchor, not a direction, since a master or hub
-            makes the outer step.
+        replicates: whether all workers hold a bit-identical anchor after every round.
+        on_device: whether the exchange's vectors may be on a CUDA device, instead of on the host.
+        sync_mode: when ranks send. "synchronous" means that all send in the same step, "scheduled"
+            that each has its own schedule which the others can compute, and "asynchronous" that
+            each may send at any time.
+        hands_anchor: whether a round returns the new anchor instead of a direction, because a
+            master or hub takes the outer step.
         in_place: whether `round` returns an `Outcome` that may overwrite anchor and residual.
         sits_out: whether a round can run without some workers; see `ExcludingRanks`.
-        state_fields: how to treat the entries of its state, by name or by prefix up to "/". An
-            entry that is not listed has the defaults of `StateField`.
+        state_fields: how to treat the entries of the exchange's state, by name or by prefix up to
+            "/". An entry that is not listed has the defaults of `StateField`.
     """
 
     replicates: ClassVar[bool] = True
@@ -80,18 +82,19 @@ class Exchange(Value, ABC):
 
     def __init_subclass__(cls, **kwargs: Any) -> None:
         super().__init_subclass__(**kwargs)
-        # A `round` of one's own may keep the anchor or the residual, so it must declare this anew.
+        # An overridden `round` may keep references to the anchor or the residual, so the subclass
+        # must declare `in_place` again.
         if "round" in vars(cls) and "in_place" not in vars(cls):
             cls.in_place = False
 
     @classmethod
     def state_field(cls, name: str) -> StateField:
-        """Returns how to treat that entry of the state."""
+        """Returns how to treat the state entry with this name."""
         first, slash, _ = name.partition("/")
         return cls.state_fields.get(first + slash, StateField())
 
     def _is_dense(self, round: int) -> bool:
-        """Returns whether that round sends the exact mean, in place of the usual frames."""
+        """Returns whether the given round sends the exact mean, instead of the usual frames."""
         return False
 
     @abstractmethod
@@ -102,38 +105,39 @@ class Exchange(Value, ABC):
     def round(
         self, anchor: Tensor, delta: Vector, state: ExchangeState, ctx: RoundContext
     ) -> RoundCoroutine:
-        """Sends this worker's update, and receives the others'. It writes to none of its arguments.
+        """Sends this worker's update and receives the others, without modifying any argument.
 
         Args:
             anchor: (d,) float32, this worker's parameters after the last round.
             delta: (d,) float32, anchor - params, computed when it is sliced; the round may write
                 to a slice.
             state: what `init` or the last round returned.
-            ctx: this worker's rank and key, and the agreed settings.
+            ctx: this worker's rank and key, and the shared settings.
 
         Returns:
-            The direction, (d,) float32, and the new state. Or an `Outcome`, which is applied in
-            place, and gives the same pair when it is unpacked.
+            The direction, (d,) float32, and the new state. Alternatively an `Outcome`, which is
+            applied in place, and can be unpacked into the same pair.
 
         Raises:
             NonFiniteError: some rank's message would hold a NaN or an infinity.
-            FrameError: a frame was truncated, altered, foreign or stale.
+            FrameError: a frame was truncated, corrupted, misaddressed or stale.
         """
 
     def mean_of_params(
         self, anchor: Tensor, params: Sequence[Tensor], outer: Outer, ctx: RoundContext
     ) -> CommCoroutine[Tensor] | None:
-        """Returns a round that averages the parameters themselves, and gives the new anchor.
+        """Returns a coroutine that averages the parameters directly and returns the new anchor.
 
-        None for exchanges that need the difference from the anchor, such as all that compress it.
+        Returns None if the exchange needs the difference from the anchor, as every compressing
+        exchange does.
         """
         return None
 
     def traffic(self, at: TrafficContext) -> Traffic:
-        """Sends frames as long as those of `round`, without content, for planner and simulator.
+        """Sends empty frames with the sizes of `round`'s frames, for the planner and simulator.
 
-        Here every worker sends an update in every round, since a trigger that skips one depends on
-        the values; and frames that repair a lost one are left out.
+        Every worker is assumed to send an update in every round, since a trigger that skips an
+        update depends on the values. Frames that repair a lost message are not included.
 
         Raises:
             ConfigError: what this exchange sends depends on more than sizes.
@@ -147,15 +151,15 @@ class Exchange(Value, ABC):
     def serve_step(
         self, anchor: Tensor, state: ExchangeState, ctx: RoundContext
     ) -> CommCoroutine[ExchangeState]:
-        """Does this rank's part in the rounds of others, after a local step without one of its own.
+        """Serves other ranks' rounds after a local step in which this rank has no round.
 
-        Only exchanges whose ranks send at different times need it.
+        Only exchanges whose ranks send at different times need this method.
         """
         yield from ()
         return state
 
     def agreed(self, anchor: Tensor, state: ExchangeState) -> Tensor:
-        """Returns the agreed model as this rank has it: a master's own, elsewhere the anchor."""
+        """Returns this rank's global model: the master's model on a master, else the anchor."""
         return anchor
 
     def alike(self, anchor: Tensor, state: ExchangeState, ctx: RoundContext) -> ExchangeState:
@@ -165,36 +169,36 @@ class Exchange(Value, ABC):
     def payload_spans(
         self, compressor: Compressor, spans: Spans, N: int, part: int
     ) -> Spans | None:
-        """Returns the tensors that a frame of that part covers; None if it holds no payload."""
+        """Returns the tensors that a frame of `part` covers; None if the frame has no payload."""
         return spans
 
     def notes(self, compressor: Compressor) -> list[str]:
-        """Returns sentences for the user about what this exchange chose by itself."""
+        """Returns messages for the user about the choices that this exchange made automatically."""
         return []
 
     def notes_for(self, compressor: Compressor, N: int) -> list[str]:
-        """Returns the same for a group of N workers, if the choice depends on it."""
+        """Returns the `notes` for a group of N workers, for choices that depend on N."""
         return self.notes(compressor)
 
     @abstractmethod
     def check(self, compressor: Compressor, spans: Spans) -> None:
-        """Raises a ConfigError unless this exchange can carry that operator over those tensors."""
+        """Raises a ConfigError unless this exchange supports the compressor on these tensors."""
 
 
 @dataclass(frozen=True, repr=False)
 class ExcludingRanks(Exchange):
-    """Another exchange's round in which some workers have nothing to send.
+    """Wraps an exchange for a round in which some workers have nothing to send.
 
-    u = 0 for those left out, so that C(u) = 0, and they keep their residual; direction = s v, with
-    v the other exchange's direction and s = N / (N - left out), so that the mean is over the other
-    workers. A master's own residual is in units of the mean: the round gets down / s, and s times
-    the residual that it returns is kept.
+    Excluded workers use u = 0, so that C(u) = 0, and keep their residual. direction = s v, where v
+    is the wrapped exchange's direction and s = N / (N - excluded), so the mean covers only the
+    remaining workers. A master's residual `down` is in units of the mean, so it is divided by s
+    before the round, and multiplied by s afterwards.
 
-    Cost: the other exchange's.
+    Cost: the same as the wrapped exchange.
 
     Args:
-        exchange: the other exchange; its `sits_out` is True.
-        left_out: ranks.
+        exchange: the wrapped exchange, whose `sits_out` must be True.
+        left_out: the excluded ranks.
     """
 
     sits_out: ClassVar[bool] = True
@@ -221,7 +225,7 @@ class ExcludingRanks(Exchange):
             given |= {k: torch.zeros_like(state[k]) for k in own}
         v, after = yield from self.exchange.round(anchor, delta, given, ctx)
         after = {k: x * s if pending.get(k) == "mean" else x for k, x in after.items()}
-        # In a ring the owner of a segment also keeps what compressing its sum left out.
+        # In a ring, a segment's owner also keeps the error from compressing the segment's sum.
         return v * s, after | {k: state[k] + after[k] for k in own}
 
 
@@ -229,16 +233,16 @@ class ExcludingRanks(Exchange):
 class Feedback(Value):
     """Error feedback: what was not sent is remembered and sent later.
 
-    u = delta + decay m; m' = u - C(u). It needs a contraction; without feedback the operator must
-    be unbiased, since nothing makes up for what it leaves out.
+    u = delta + decay m; m' = u - C(u). Error feedback needs a compressor that is a contraction.
+    Without feedback, the compressor must be unbiased, since nothing compensates for its error.
 
     Args:
-        decay: the share of the residual that is kept from one round to the next; the rest is
+        decay: the fraction of the residual that is kept from one round to the next; the rest is
             dropped.
-        permit: "any" also accepts an operator that is no contraction: feedback may then diverge.
+        permit: "any" also accepts a compressor that is not a contraction, which may diverge.
 
     Source: Qsparse-local-SGD (arXiv 1906.02367), Algorithm 1, lines 8 to 10.
-    Differs: decay (SparseLoCo, arXiv 2508.15706); the paper's is 1.
+    Differs: `decay` is from SparseLoCo (arXiv 2508.15706); in Qsparse-local-SGD it is 1.
     """
 
     decay: float = 1.0
@@ -254,16 +258,16 @@ class Feedback(Value):
 
     def pending(self, delta: Vector, state: ExchangeState) -> Tensor:
         """Returns u as a new tensor."""
-        # In float32, also where the worker keeps its residual in bfloat16.
+        # Compute in float32, even if the worker stores its residual in bfloat16.
         return Pending(delta, state["residual"].float(), self.decay).vector()
 
 
 @dataclass(frozen=True, repr=False)
 class NoFeedback(Value):
-    """No memory: what was not sent is lost, so the operator must be unbiased.
+    """No error feedback: what was not sent is lost, so the compressor must be unbiased.
 
     Args:
-        permit: "biased" also accepts a biased operator, as experiments on error feedback need.
+        permit: "biased" also accepts a biased compressor, for experiments on error feedback.
     """
 
     permit: Literal["unbiased", "biased"] = "unbiased"
@@ -281,14 +285,14 @@ class NoFeedback(Value):
 
 
 class Streaming(Exchange):
-    """An exchange that keeps only the residual, and says in `receive` how its frames travel."""
+    """An exchange whose only state is the residual; `receive` defines its communication."""
 
     in_place: ClassVar[bool] = True
     feedback: Feedback | NoFeedback
 
     @abstractmethod
     def receive(self, u: Pending, ctx: RoundContext) -> CommCoroutine[Outcome]:
-        """Sends C(u), and returns what the workers have sent; writes to nothing.
+        """Sends C(u), and returns what the workers have sent, without modifying any state.
 
         Raises:
             NonFiniteError, FrameError: as `Exchange.round`.
@@ -306,9 +310,9 @@ class Message:
     """One worker's message of one round, sent but not yet answered.
 
     Args:
-        frame: the bytes: an UPDATE; an ALARM if u is not finite; CHANGED if the program changed the
-            model.
-        payload: the content of an UPDATE; None for the others.
+        frame: the serialized message: an UPDATE, an ALARM if u is not finite, or CHANGED if the
+            program changed the model.
+        payload: the content of an UPDATE; None for the other kinds.
         u: (d,) float32, the update before compression; None without feedback.
     """
 
@@ -319,7 +323,7 @@ class Message:
     def subtract_sent(self, ctx: RoundContext) -> Tensor | None:
         """Subtracts C(u) from u in place and returns it, the new residual; None without feedback.
 
-        Call it once, after the frame was sent, so that this work overlaps with the wire.
+        Call this once, after the frame was sent, so that the work overlaps with communication.
         """
         if self.u is not None and self.payload is not None:
             ctx.compressor.remove(self.u, self.payload)
@@ -329,14 +333,14 @@ class Message:
 def encode_update(
     delta: Vector, state: ExchangeState, ctx: RoundContext, feedback: Feedback | NoFeedback
 ) -> Message:
-    """Returns this worker's message, C(u) of u = delta + residual, for whole-vector exchanges.
+    """Returns this worker's message, C(delta + residual), for exchanges that use whole vectors.
 
-    `Message.subtract_sent` then makes the new residual.
+    Call `Message.subtract_sent` afterwards to compute the new residual.
 
     Args:
         delta: (d,) float32, the pseudo-gradient.
-        state: the exchange's state; it holds "residual" where feedback is on.
-        ctx: this worker's rank and key, and the agreed compressor.
+        state: the exchange's state, which holds "residual" if feedback is on.
+        ctx: this worker's rank and key, and the shared compressor.
         feedback: whether and how the residual is kept.
     """
     u = feedback.pending(delta, state)
@@ -349,12 +353,12 @@ def encode_update(
 
 
 def max_update_bytes(ctx: RoundContext) -> int:
-    """Returns the most bytes a worker's frame can have."""
+    """Returns the maximum size in bytes of a worker's frame."""
     return HEADER + max(NONFINITE_BODY, ctx.compressor.nbytes(ctx.spans))
 
 
 def zero_residual(feedback: Feedback | NoFeedback, ctx: RoundContext) -> ExchangeState:
-    """Returns the state of a worker that has nothing left to send yet."""
+    """Returns the initial state: a residual of zeros, or no entries without feedback."""
     if isinstance(feedback, NoFeedback):
         return {}
     return {"residual": host.untouched_zeros(ctx.spans.d, ctx.device)}
@@ -363,7 +367,7 @@ def zero_residual(feedback: Feedback | NoFeedback, ctx: RoundContext) -> Exchang
 def check_feedback(
     feedback: Feedback | NoFeedback, compressor: Compressor, spans: Spans, whose: str
 ) -> None:
-    """Raises a ConfigError if training with this feedback and operator would drift or diverge."""
+    """Raises a ConfigError if training with this feedback and compressor would drift or diverge."""
     if isinstance(feedback, NoFeedback):
         if compressor.biased and feedback.permit == "unbiased":
             raise ConfigError(
@@ -384,7 +388,7 @@ def unseal_updates(frames: list[Bytes], ctx: RoundContext) -> list[memoryview]:
     """Returns the bodies of all ranks' messages, in rank order.
 
     Args:
-        frames: one of each rank, in rank order.
+        frames: one frame from each rank, in rank order.
         ctx: the round's context.
 
     Raises:
@@ -398,11 +402,11 @@ def unseal_updates(frames: list[Bytes], ctx: RoundContext) -> list[memoryview]:
 
 
 def unseal_update(frame: Bytes, rank: int, ctx: RoundContext) -> tuple[memoryview, str | None]:
-    """Returns the body of that rank's message, and the tensor that an alarm names.
+    """Returns the body of a rank's frame and, for an alarm, the name of the non-finite tensor.
 
     Raises:
-        ModelChanged: that rank's program has changed its model.
-        FrameError: it is neither a message nor an alarm of that rank in this round.
+        ModelChanged: the sender's program has changed its model.
+        FrameError: the frame is neither an update nor an alarm from this rank in this round.
     """
     kind, body = unseal(frame, ctx.address(rank), Kind.UPDATE, Kind.ALARM, Kind.CHANGED)
     if kind is Kind.UPDATE:
@@ -416,6 +420,6 @@ def unseal_update(frame: Bytes, rank: int, ctx: RoundContext) -> tuple[memoryvie
 
 
 def add(total: Tensor, reader: Reader, rank: int, ctx: RoundContext, share: float = 1.0) -> None:
-    """Reads that rank's update, and adds it to `total` in place, times its share."""
+    """Reads a rank's update, and adds `share` times that update to `total` in place."""
     payload = unpack(reader, ctx.compressor, ctx.spans, ctx.key_of(rank), ctx.device)
     ctx.compressor.accumulate(total, payload, share)

@@ -1,4 +1,4 @@
-"""Small frames that travel with an exchange's first ones, and so cost no round trip."""
+"""Small frames that are sent with an exchange's first frames, and so cost no extra round trip."""
 
 from __future__ import annotations
 
@@ -15,26 +15,26 @@ from thinwire.transport.ranks.base import CommCoroutine, CommResult, CommStep, R
 
 R = TypeVar("R")
 NOTE = 256
-"""The most bytes of a frame with a note."""
+"""The maximum size in bytes of a frame that carries a note."""
 
 
 def note_beside(
     exchange: CommCoroutine[R], own: Sequence[int], ctx: RoundContext
 ) -> CommCoroutine[tuple[R, list[int]]]:
-    """Runs an exchange; returns its result, and the largest of each number that the ranks send.
+    """Runs an exchange, and returns its result and the element-wise maximum of all ranks' notes.
 
-    Cost: no step; a rank sends 26 bytes and 8 for each number to each other rank.
+    Cost: no extra step; a rank sends each other rank 26 bytes, plus 8 bytes per number.
 
     Args:
-        exchange: a coroutine of all ranks.
-        own: this rank's note: a few whole numbers, as many on each rank.
+        exchange: the coroutine that all ranks run.
+        own: this rank's note: a few integers. Notes have the same length on all ranks.
         ctx: the round's context.
 
     Raises:
         FrameError: a rank's note is broken.
     """
     others = [(ctx.rank + hop) % ctx.N for hop in range(1, ctx.N)]
-    # Of one length, so that a resumed run counts the bytes of one that never stopped.
+    # A fixed width makes a resumed run count the same bytes as an uninterrupted run.
     body = struct.pack(f"<{len(own)}q", *own)
     frame = seal(Kind.HELLO, ctx.address(ctx.rank, WATCH_PART), body)
     sends = tuple(Send(other, frame, NOTE) for other in others)
@@ -45,7 +45,7 @@ def note_beside(
 
 
 def largest_of(notes: Sequence[Sequence[int]]) -> list[int]:
-    """Returns the largest number in each place of these notes.
+    """Returns the element-wise maximum of the notes.
 
     Example:
         >>> largest_of([[0, -5], [1, -7]])
@@ -67,9 +67,11 @@ def _note(frame: Bytes, rank: int, length: int, ctx: RoundContext) -> list[int]:
 def frames_beside(
     exchange: CommCoroutine[R], sends: tuple[Send, ...], recvs: tuple[Recv, ...]
 ) -> CommCoroutine[tuple[R, list[Bytes]]]:
-    """Sends frames before an exchange, and receives others in the first step in which that waits.
+    """Runs an exchange with extra frames, and returns its result and the extra frames received.
 
-    A rank's frames arrive in the order in which it sent them, so these come before the exchange's.
+    `sends` are posted before the exchange starts. `recvs` are received in the first step in which
+    the exchange waits. A rank's frames arrive in the order in which they were sent, so the extra
+    frames precede the exchange's frames.
     """
     frames: list[Bytes] = []
     answer: CommResult

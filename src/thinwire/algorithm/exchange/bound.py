@@ -1,15 +1,16 @@
-"""Shares scale down updates that are much longer than those of the other workers.
+"""Norm bounds, which scale down updates with a much larger norm than the other workers' updates.
 
     share_r = min(1, bound median / |C(u_r)|)        direction = (sum of share_r C(u_r)) / N
 
-The norm is that of what was sent, as receivers decode it, and never one that a worker claims. All
-replicas compute the same shares from the same frames, so they stay equal. What is cut off is
-dropped: in the residual it would come again for many rounds.
+The norm is computed from the update that receivers decode, and is never reported by the sender. All
+replicas compute the same shares from the same frames, so they stay equal. The clipped part of an
+update is dropped, because the residual would otherwise send it again for many rounds.
 
-It limits a worker to the influence of an ordinary one. It does not find an update of ordinary
-length that is wrong.
+A bound limits each worker to the influence of an ordinary worker. It does not detect a wrong update
+that has an ordinary norm.
 
-With `DropAbove` the share of a long update is 0, and the sum is divided by the number of the rest.
+With `DropAbove`, an oversized update has a share of 0, and the sum is divided by the number of
+remaining updates.
 """
 
 from __future__ import annotations
@@ -29,26 +30,27 @@ from thinwire.errors import ConfigError
 from thinwire.transport.ranks.base import CommCoroutine, CommStep
 
 FEWEST = 3
-"""Updates that a bound needs: of two, either may be the one that is too long."""
+"""The minimum number of updates for a bound. With only two, either update could be the outlier."""
 MOST = 1e6
-"""The largest bound that is accepted; None turns it off."""
+"""The largest accepted bound. Use None to disable the bound."""
 HELD = 0.5
-"""An update with a smaller share was much too long. With a bound of 1 many good ones have a share
-a little below 1."""
+"""An update whose share is below this threshold was far too large. With a bound of 1, many good
+updates have a share slightly below 1."""
 SMALLER = 2.0**-64
-"""Factor on values near the largest float32, before they are squared and summed."""
+"""Scales down values near the float32 maximum before they are squared and summed."""
 
 
 @dataclass(frozen=True, repr=False)
 class DropAbove(Value):
-    """A bound that leaves a long update out of the mean, instead of scaling it down.
+    """A bound that excludes an oversized update from the mean, instead of scaling it down.
 
-    A worker whose updates are always too long then has no influence at all. That holds for a good
-    one, too, whose data or speed differ much from the others'; the log names it.
+    A worker whose updates are always too large then has no influence at all. This can also affect a
+    healthy worker whose data or speed differ greatly from the other workers'. The log names such a
+    worker.
 
     Args:
-        times: how many times the median norm an update may have. Good updates differ in length as
-            well, so at least 1.25.
+        times: the maximum norm of an update, as a multiple of the median norm. It must be at least
+            1.25, since the norms of good updates vary, too.
 
     Example:
         >>> shares_of([1.0, 2.0, 3.0, 5.0], DropAbove(2.0))
@@ -65,13 +67,13 @@ Bound = float | DropAbove
 
 
 def check_bound(owner: object, bound: Bound | None) -> None:
-    """Raises a ConfigError unless this is a bound, or None."""
+    """Raises a ConfigError unless `bound` is a valid bound or None."""
     if bound is not None and not isinstance(bound, DropAbove):
         in_range(owner, "bound", bound, 1.0, MOST)
 
 
 def check_workers(owner: object, bound: Bound | None, N: int) -> None:
-    """Raises a ConfigError if there are too few workers to tell which update is too long."""
+    """Raises a ConfigError if there are too few workers to tell which update is too large."""
     if bound is not None and 1 < N < FEWEST:
         raise ConfigError(
             f"{owner!r}: two workers are too few to tell whose update is too long; a bound needs "
@@ -83,9 +85,9 @@ def shares_of(norms: Sequence[float], bound: Bound) -> tuple[float, ...]:
     """Returns each update's share, from 0 to 1, rounded to float32.
 
     Args:
-        norms: each update's norm; a rank that sent nothing has no part in the median. If fewer
-            than three have sent something, all count in full.
-        bound: how many times the median an update may be long.
+        norms: each update's norm. A rank that sent nothing is excluded from the median. If fewer
+            than three ranks have sent something, all shares are 1.
+        bound: the maximum norm of an update, as a multiple of the median norm.
 
     Example:
         >>> shares_of([1.0, 2.0, 4.0, 0.0], 1.0)
@@ -101,9 +103,9 @@ def shares_of(norms: Sequence[float], bound: Bound) -> tuple[float, ...]:
 
 
 def median_of(values: Iterable[float]) -> float:
-    """Returns the median of the values above 0; of an even number the lower one of the middle two.
+    """Returns the median of the positive values; for an even count, the lower middle value.
 
-    So even if half of the workers send too much, it is the value of an ordinary one.
+    So even if half of the workers send oversized updates, the median comes from an ordinary worker.
     """
     some = sorted(value for value in values if value > 0)
     return some[(len(some) - 1) // 2] if some else 0.0
@@ -117,12 +119,12 @@ def norm_of(payload: Payload, C: Compressor) -> float:
 
 
 def l2(values: Tensor) -> float:
-    """Returns the l2 norm of (n,) float32, the same on all devices, however large the values."""
+    """Returns the l2 norm of (n,) float32 values without overflow, identically on all devices."""
     all_of_them, table = host.ints([0, len(values)]), kernels.active(values.device)
     norm = float(table.norms(values, all_of_them, "l2"))
     if norm < host.LARGEST:
         return norm
-    # Kernels return at most the largest float32, which would be too small for such values.
+    # Kernels clamp the norm to the float32 maximum, so recompute it from scaled-down values.
     return float(table.norms(values * SMALLER, all_of_them, "l2")) / SMALLER
 
 
@@ -132,12 +134,14 @@ def noted(shares: Sequence[float]) -> CommCoroutine[None]:
 
 
 def kept_share(share: float) -> float:
-    """Returns the factor on a worker's residual, given its update's share: share (u - C(u)).
+    """Returns the factor on a worker's residual u - C(u), given its update's share.
 
-    So (1 - share) u is dropped. The residual of an update that was too long is as wrong, and would
-    be sent for many rounds. Good workers whose share is a little below 1 learn more this way, too.
+    The factor is normally the share, so (1 - share) u is dropped. The residual of an oversized
+    update is as wrong as the update, and would be sent for many rounds. Healthy workers whose share
+    is slightly below 1 also learn more this way.
 
-    After an update that was left out the residual stays whole. Without it the worker's next update
-    would be shorter than those of the others, who keep theirs, and a wrong one would pass.
+    If the update was excluded (share 0), the whole residual is kept. Otherwise the worker's next
+    update would be smaller than the updates of workers that keep their residuals, and a wrong
+    update would pass the bound.
     """
     return share or 1.0

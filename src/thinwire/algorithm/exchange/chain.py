@@ -1,7 +1,7 @@
-"""Whole vectors, sent exactly: rank 0's to all ranks (`broadcast`), or the mean of all (`average`).
+"""Uncompressed collectives on whole vectors: `broadcast` from rank 0, and `average` over all ranks.
 
-A vector goes in pieces along a chain of ranks, and each piece is written where it belongs. So no
-rank needs memory for a second vector, and what a rank sends does not grow with the workers.
+A vector is passed in pieces along a chain of ranks, and each piece is written in place. So no rank
+needs memory for a second vector, and a rank's traffic does not grow with the number of workers.
 
     broadcast   0 -> 1 -> ... -> N - 1
     average     0 -> 1 -> ... -> N - 1      each rank adds its own, so the sum is in rank order
@@ -38,35 +38,37 @@ from thinwire.errors import FrameError, NonFiniteError
 from thinwire.transport.ranks.base import CommCoroutine, CommStep, Recv, Send
 
 PIECE = 1 << 21
-"""The most bytes of a piece. Each rank of a chain delays the vector by the time of one piece."""
+"""The maximum size of a piece in bytes. Each rank in a chain adds one piece's transfer time."""
 AHEAD = 16
-"""How many pieces a transport may ask for at a time, as it must to fill a long line."""
+"""The number of pieces that a transport may request at once, to saturate a high-latency link."""
 TINY = 256
-"""Up to this many bytes the root sends a vector to all others itself, as it does a verdict."""
+"""The root sends a vector of up to this many bytes directly to all ranks, as `decide` does."""
 LONGEST = 64
-"""A chain of more ranks than this, and than there are pieces, would mostly wait: it is a tree."""
+"""A tree replaces the chain if there are more ranks than both this limit and the number of pieces.
+Such a chain would spend most of its time waiting."""
 TOGETHER = 1 << 25
-"""The most bytes of tensors that are copied into one vector to be sent."""
+"""The maximum total size in bytes of the tensors that are concatenated into one broadcast."""
 
 
 def broadcast(
     vector: Tensor, run: int, part: int, rank: int, N: int, root: int = ROOT
 ) -> CommCoroutine[Tensor]:
-    """Overwrites a vector with the root's on every rank, and returns it.
+    """Overwrites `vector` on every rank with the root's vector, and returns it.
 
     Cost: a rank sends the vector once at most; twice if the chain is a tree (see `LONGEST`).
 
     Args:
-        vector: (d,) float32 and finite, or uint8, on any device; all lengths agree.
+        vector: (d,) finite float32, or uint8, on any device. All ranks must pass the same length.
         run: the run's fingerprint.
-        part: which conversation.
-        rank: this worker.
+        part: the part number in the frames' address, which separates them from other traffic.
+        rank: this worker's rank.
         N: the number of workers.
-        root: the rank whose values count; the chain leads from there to the right.
+        root: the source rank. The chain continues from there in ascending rank order, and wraps
+            around.
 
     Raises:
-        FrameError: a piece is broken. The other pieces were written and passed on, so that no rank
-            waits for ever.
+        FrameError: a piece is broken. The other pieces are still written and forwarded, so that no
+            rank waits forever.
     """
     if N == 1:
         return vector
@@ -92,7 +94,7 @@ def broadcast(
 
 
 def adopt(tensor: Tensor, run: int, rank: int, N: int) -> CommCoroutine[None]:
-    """Overwrites a tensor, of any dtype and device, with rank 0's; see `broadcast`."""
+    """Overwrites a tensor of any dtype and device with rank 0's values; see `broadcast`."""
     held = tensor.detach()
     dense = held.contiguous()
     yield from broadcast(dense.view(-1).view(torch.uint8), run, BUFFER_PART, rank, N)
@@ -101,7 +103,7 @@ def adopt(tensor: Tensor, run: int, rank: int, N: int) -> CommCoroutine[None]:
 
 
 def adopt_all(tensors: Sequence[Tensor], run: int, rank: int, N: int) -> CommCoroutine[None]:
-    """Overwrites tensors with rank 0's; small ones travel together, since each trip takes time."""
+    """Overwrites tensors with rank 0's values. Small tensors are batched to save round trips."""
     batches: list[list[Tensor]] = []
     size = 0
     for tensor in tensors:
@@ -116,7 +118,7 @@ def adopt_all(tensors: Sequence[Tensor], run: int, rank: int, N: int) -> CommCor
         raw = [host.to_cpu(t.contiguous().view(-1).view(torch.uint8)) for t in batch]
         yield from adopt(joined := torch.cat(raw), run, rank, N)
         for tensor, own in zip(batch, joined.split([len(each) for each in raw]), strict=True):  # type: ignore[no-untyped-call]
-            # A copy, since its place in the bytes may not be aligned for its dtype.
+            # Copy, since the tensor's offset in the buffer may not be aligned for its dtype.
             values = own.clone().view(tensor.dtype).view(tensor.shape)
             flat.once_each(tensor).copy_(flat.once_each(values, like=tensor))
 
@@ -129,17 +131,17 @@ def stream(
     read: Callable[[int, int], bytes],
     write: Callable[[int, memoryview], object],
 ) -> CommCoroutine[Exception | None]:
-    """Passes bytes from the first rank of a chain to its others; returns this rank's first error.
+    """Streams bytes from a chain's first rank to the others, and returns this rank's first error.
 
-    After an error the other pieces are still passed on, so that no rank waits for ever.
+    After an error, the other pieces are still forwarded, so that no rank waits forever.
 
     Args:
         size: the number of bytes.
-        chain: some ranks, in the order in which the bytes pass them.
-        rank: this rank, one of them.
+        chain: the participating ranks, in the order in which the bytes pass through them.
+        rank: this worker's rank, which must be in `chain`.
         run: the run's fingerprint.
-        read: on the first rank, returns the bytes low:high.
-        write: on the others, is given each piece in order, after its first byte's place.
+        read: called on the first rank with (low, high); returns the bytes in that range.
+        write: called on the other ranks with the offset and the bytes of each piece, in order.
     """
     if len(chain) < 2 or not size:
         return None
@@ -164,15 +166,15 @@ def stream(
 def average(vector: Tensor, ctx: RoundContext) -> CommCoroutine[Tensor]:
     """Overwrites a vector with the mean of all ranks' vectors, and returns it.
 
-    The mean has the bits of `Server` without compression: summed in rank order, divided once.
+    The mean is bit-identical to an uncompressed `Server`'s: summed in rank order, divided once.
     Cost: a rank sends and receives the vector twice, as in a ring all-reduce.
 
     Args:
         vector: (d,) float32 and finite, on any device.
-        ctx: this worker's context; its round only serves to name an error.
+        ctx: this worker's context. Its round number is used only in error messages.
 
     Raises:
-        NonFiniteError, FrameError: the sum overflows, or a piece of it is broken; on every rank.
+        NonFiniteError, FrameError: the sum overflows, or a piece is broken. Raised on every rank.
     """
     pieces, rank, last = _pieces(vector), ctx.rank, ctx.N - 1
     problem: Info = {}
@@ -208,14 +210,14 @@ def average(vector: Tensor, ctx: RoundContext) -> CommCoroutine[Tensor]:
 
 
 def _neighbours(rank: int, N: int, root: int, fan: int) -> tuple[int | None, list[int]]:
-    """Returns the rank from which this one receives, and the up to `fan` to which it sends."""
+    """Returns this rank's source (None for the root), and its targets, at most `fan` of them."""
     place = (rank - root) % N
     after = range(fan * place + 1, min(fan * (place + 1) + 1, N))
     return ((place - 1) // fan + root) % N if place else None, [(p + root) % N for p in after]
 
 
 def _pieces(vector: Tensor) -> list[Tensor]:
-    """Returns views of a vector's pieces; at least one."""
+    """Splits a vector into one or more pieces, and returns them as views."""
     entries = PIECE // vector.element_size()
     return [vector[low : low + entries] for low in range(0, max(len(vector), 1), entries)]
 
@@ -227,20 +229,20 @@ def _relay(
     take: Callable[[int, Bytes | None], Bytes],
     forwarded: bool = False,
 ) -> CommCoroutine[None]:
-    """Receives one frame for each piece, and sends what `take` makes of it.
+    """Receives one frame for each piece, and sends on the frame that `take` returns.
 
     Args:
         pieces: the pieces of this rank's vector.
-        source: the rank before this one; None for the first, whose `take` gets no frames.
-        targets: the ranks after this one.
-        take: is given a piece's number and its frame, and returns the frame to send.
+        source: the previous rank. None on the first rank, where `take` gets None for each frame.
+        targets: the next ranks.
+        take: called with a piece's number and its frame; returns the frame to send.
         forwarded: whether `take` returns the frames that it is given.
     """
     bounds = [HEADER + piece.nbytes for piece in pieces]
     recvs = () if source is None else tuple(Recv(source, bound) for bound in bounds)
     sends: tuple[Send, ...] = ()
     for number, bound in enumerate(bounds):
-        # A transport keeps what it has sent until it is flushed: that would be a second vector.
+        # Flush, or the transport would keep all sent frames, which amount to a second vector.
         now, upcoming = recvs[number : number + 1], recvs[number + 1 : number + AHEAD]
         frames = (yield CommStep(sends, now, upcoming, flush=True)) if sends or now else []
         assert isinstance(frames, list)

@@ -1,8 +1,8 @@
 """How ranks agree: each sends its information to rank 0, and all receive the same answer.
 
-Before the first round they compare version, settings and tensors (`agree`). Later they take a short
-decision (`decide`), average a number (`agreed_mean`), or check that replicas are still equal to the
-last bit (`compare`).
+Before the first round, the ranks compare versions, settings and tensors (`agree`). Later they make
+small decisions (`decide`), average a number (`agreed_mean`), or check that replicas are still
+bit-identical (`compare`).
 """
 
 from __future__ import annotations
@@ -53,12 +53,13 @@ Info = dict[str, Any]
 """What a worker sends to rank 0, or receives from it, as JSON."""
 ROOT = 0
 SHORT = 1 << 12
-"""The most bytes of a frame of `decide` between rounds."""
+"""The maximum size in bytes of a frame that `decide` sends between rounds."""
 HELLO_BOUND = 1 << 26
-"""A hello names every tensor; this allows about half a million of them."""
+"""The maximum size in bytes of a hello, which lists every tensor; enough for about half a
+million."""
 
 DIGEST = 16
-"""Hexadecimal digits of a piece's hash."""
+"""The number of hexadecimal digits in each hash."""
 Held = dict[str, tuple[Tensor, Spans]]
 """Vectors that must be equal on all ranks, by name, each with the spans of its tensors."""
 Refused = NonFiniteError | FrameError
@@ -70,7 +71,7 @@ def hello(
     start: Tensor,
     still: list[list[str]] | None = None,
 ) -> dict[str, Any]:
-    """Returns the hello of a worker: the description of its run that it sends before round 0.
+    """Returns a worker's hello: the description of its run that the worker sends before round 0.
 
     Args:
         settings: the worker's settings, as JSON.
@@ -81,7 +82,7 @@ def hello(
     number = version.COMPATIBILITY
     return {
         **({"still": still} if still else {}),
-        # This text must be equal on all workers. 0.1.0 knows number 2 only in its own words.
+        # This text must be equal on all workers. Release 0.1.0 spells compatibility 2 differently.
         "thinwire": "0.1.0 (frames 4)" if number == 2 else f"compatibility {number}",
         "release": version.__version__,
         "settings": settings,
@@ -96,7 +97,7 @@ def release_of(hello: Info) -> str:
 
 
 def other_version(mine: Info, theirs: Info) -> str | None:
-    """Returns both versions and the fix if the writers of two hellos cannot train together."""
+    """Returns an error text if the two hellos come from incompatible versions, else None."""
     if mine.get("thinwire") == theirs.get("thinwire"):
         return None
     return (
@@ -106,7 +107,7 @@ def other_version(mine: Info, theirs: Info) -> str | None:
 
 
 def note_releases(own: Info, others: dict[str, Info]) -> None:
-    """Logs which of these workers, given by name, have another release that can train with ours."""
+    """Logs which of the named workers run a different but compatible release."""
     for name, info in others.items():
         if "thinwire" in info and other_version(own, info) is None:
             note_release(name, release_of(info))
@@ -114,7 +115,7 @@ def note_releases(own: Info, others: dict[str, Info]) -> None:
 
 @lru_cache(maxsize=1024)  # Logs once, though a quorum meets in every round.
 def note_release(name: str, release: str) -> None:
-    """Logs that a worker or a stored run has another release, if it has."""
+    """Logs a message if a worker or stored run has a different release than this process."""
     if release != version.__version__:
         LOG.info(
             "%s has thinwire %s, and this process has %s. Their frames and arithmetic are the "
@@ -125,18 +126,19 @@ def note_release(name: str, release: str) -> None:
 def agree(own: dict[str, Any], rank: int, N: int) -> CommCoroutine[tuple[int, bool, list[int]]]:
     """Compares all hellos at rank 0.
 
-    Returns the run's fingerprint, whether all start from the same parameters, and the numbers of
-    the still tensors that differ.
+    Returns the run's fingerprint, whether all ranks start from the same parameters, and the indices
+    of the hellos' `still` tensors that differ between ranks.
 
     Args:
-        own: this worker's `hello`, or {"problem": text} where it could not be built.
-        rank: this worker.
-        N: workers in all.
+        own: this worker's `hello`, or {"problem": text} if the hello could not be built.
+        rank: this worker's rank.
+        N: the number of workers.
 
     Raises:
-        ConfigError: on every rank alike, naming both sides.
+        ConfigError: the hellos differ, or report a problem. Every rank raises the same error, which
+            names both sides of a difference.
 
-    Cost: 2 steps; each worker sends one hello and receives one verdict.
+    Cost: 2 steps; each worker sends one hello and receives one decision.
     """
     verdict = yield from decide(own, _judged, Address(0, 0, rank), N, HELLO_BOUND)
     if not _is_sound(verdict, len(own.get("still", []))):
@@ -152,18 +154,18 @@ def agree(own: dict[str, Any], rank: int, N: int) -> CommCoroutine[tuple[int, bo
 def decide(
     own: Info, judge: Callable[[list[Info]], Info], at: Address, N: int, max_bytes: int = SHORT
 ) -> CommCoroutine[Info]:
-    """Sends `own` to rank 0, which judges what all sent, and returns its verdict on every rank.
+    """Gathers every rank's `own` on rank 0, and returns rank 0's decision on every rank.
 
     Args:
         own: what this worker sends, as JSON.
-        judge: called on rank 0 with what each rank sent, in rank order, {"problem": text} where
-            that cannot be read; returns the verdict.
+        judge: called on rank 0 with each rank's message, in rank order; returns the decision. An
+            unreadable message is replaced by {"problem": text}.
         at: this worker's address.
-        N: workers in all.
-        max_bytes: the most bytes that a rank sends.
+        N: the number of workers.
+        max_bytes: the maximum size of a frame in bytes.
 
     Raises:
-        FrameError: rank 0's answer cannot be read, or a `strict` judge could not read a rank's.
+        FrameError: rank 0's answer is unreadable, or a `strict` judge got an unreadable message.
 
     Cost: 2 steps; each worker sends one short frame and receives one.
     """
@@ -171,7 +173,7 @@ def decide(
     if at.rank == ROOT:
         others = range(1, N)
         frames = yield from sendrecv((), tuple(Recv(other, max_bytes) for other in others))
-        # Its own info is read back, too, since JSON turns tuples into lists.
+        # Rank 0 also parses its own message, since JSON turns tuples into lists.
         infos = [_read(f, replace(at, rank=r)) for r, f in enumerate([info, *frames])]
         answer = _sealed(Kind.VERDICT, judge(infos), root)
         yield from sendrecv(tuple(Send(other, answer, max_bytes) for other in others))
@@ -202,14 +204,14 @@ def strict(judge: Callable[[list[Info]], Info]) -> Callable[[list[Info]], Info]:
 
 
 def checked_verdict(verdict: Info) -> Info:
-    """Returns a verdict; raises a FrameError if a `strict` judge could not give one."""
+    """Returns the decision, or raises a FrameError if a `strict` judge could not reach one."""
     if "unreadable" in verdict:
         raise FrameError(f"the ranks cannot be compared: {verdict['unreadable']}")
     return verdict
 
 
 def judge(hellos: list[dict[str, Any]]) -> dict[str, Any]:
-    """Returns the verdict on the hellos of all ranks, in rank order.
+    """Compares the hellos of all ranks, given in rank order, and returns the decision.
 
     Example:
         >>> judge([{"settings": {"H": 4}}, {"settings": {"H": 8}}])["error"]
@@ -242,7 +244,7 @@ def _problems(hellos: list[dict[str, Any]]) -> list[str]:
 
 
 def difference(root: dict[str, Any], other: dict[str, Any], rank: int) -> str | None:
-    """Returns the first thing in which two hellos differ, both sides named, or None."""
+    """Describes the first difference between two hellos, with both values, or returns None."""
     head = f"rank {rank} differs from rank {ROOT} in "
     tail = "; all ranks must be given the same"
     if (versions := other_version(root, other)) is not None:
@@ -262,7 +264,7 @@ def difference(root: dict[str, Any], other: dict[str, Any], rank: int) -> str | 
             f"{head}the running statistics that rounds share: {sent} entries against {own}; all "
             "ranks need the same normalization layers, and the same buffers="
         )
-    # Runs that earlier releases stored know nothing of quantized weights.
+    # Runs that were stored by earlier releases have no record of quantized weights.
     mine, theirs = root.get("quantized"), other.get("quantized")
     if not (isinstance(mine, dict) and isinstance(theirs, dict)) or mine == theirs:
         return None
@@ -271,13 +273,13 @@ def difference(root: dict[str, Any], other: dict[str, Any], rank: int) -> str | 
 
 
 class Mismatch(NamedTuple):
-    """Where two descriptions of a run differ first.
+    """The first difference between two descriptions of a run.
 
     Args:
         kind: "settings" or "tensors".
-        name: of the setting, or "tensor" and its number.
-        mine: how it is on one side, as a person would write it.
-        theirs: how it is on the other.
+        name: the name of the setting, or "tensor" followed by the tensor's index.
+        mine: the value in the first description, formatted for display.
+        theirs: the value in the second description, formatted for display.
     """
 
     kind: str
@@ -287,12 +289,15 @@ class Mismatch(NamedTuple):
 
 
 def mismatch(mine: dict[str, Any], theirs: dict[str, Any], strict: bool = False) -> Mismatch | None:
-    """Returns where two runs differ first; ranks, hubs, snapshots and checkpoints compare with it.
+    """Returns the first difference between two runs, or None.
+
+    Ranks, hubs, snapshots and checkpoints all use this comparison.
 
     Args:
-        mine: "settings" by name, and "tensors" in order: name, shape, dtype and part of each.
-        theirs: the same, of the other side.
-        strict: whether a setting that one side does not know differs even from None.
+        mine: the first run's "settings" by name, and its "tensors" in order, each with name, shape,
+            dtype and part.
+        theirs: the second run's description, in the same form.
+        strict: whether a missing setting counts as different from a setting that is None.
 
     Example:
         >>> mismatch({"settings": {"H": 4}}, {"settings": {"H": 8}})
@@ -320,7 +325,7 @@ def without_memory(settings: Any) -> Any:
 
 
 def show(setting: Any) -> str:
-    """Returns a setting as a person would write it."""
+    """Formats a setting for display."""
     if isinstance(setting, dict) and len(setting) == 1:
         ((name, chosen),) = setting.items()
         if isinstance(chosen, dict):
@@ -329,7 +334,7 @@ def show(setting: Any) -> str:
 
 
 def show_tensor(tensor: list[Any] | None) -> str:
-    """Returns a tensor's name and shape as a person would write them."""
+    """Formats a tensor's description, such as its name and shape, for display."""
     return "none" if tensor is None else " ".join(str(part) for part in tensor)
 
 
@@ -384,16 +389,17 @@ def _is_sound(verdict: Info, still: int) -> bool:
 
 
 def agreed_mean(own: float | Refused, ctx: RoundContext) -> CommCoroutine[float]:
-    """Returns the mean over workers of a number, NaN left out, the same bits on all of them.
+    """Returns the mean of a number over all workers, ignoring NaNs, bit-identical on every worker.
 
     Cost: 2 steps, 34 bytes each way between every worker and rank 0.
 
     Args:
-        own: this worker's number, or the error that kept it from having one.
+        own: this worker's number, or the error that prevented the worker from computing it.
         ctx: the context of this round.
 
     Raises:
-        NonFiniteError, FrameError: on all workers, if one has no number or sends a broken frame.
+        NonFiniteError, FrameError: a worker passed an error or sent a broken frame. Raised on all
+            workers.
     """
     max_bytes = HEADER + ABORT_BODY
     if ctx.rank != ROOT:
@@ -449,15 +455,16 @@ def _number(frame: Bytes, rank: int, ctx: RoundContext) -> float | Refused:
 def compare(held: Held, ctx: RoundContext) -> CommCoroutine[None]:
     """Raises an error on every rank if vectors of the same name differ between ranks.
 
-    Cost: 2 steps; each worker sends 16 bytes a tensor and receives about a hundred.
+    Cost: 2 steps; each worker sends 16 bytes per tensor, and receives about a hundred bytes.
 
     Args:
         held: this worker's vectors.
         ctx: this worker's context after `ctx.round` rounds.
 
     Raises:
-        DivergedError: it names the ranks that differ from the majority, and the first tensor.
-        FrameError: a rank's hashes were damaged on their way.
+        DivergedError: the vectors differ. The error names the ranks that differ from the majority,
+            and the first tensor that differs.
+        FrameError: a rank's hashes were damaged in transit.
     """
     own = {name: digests(tensor, spans) for name, (tensor, spans) in held.items()}
     at = ctx.address(ctx.rank, WATCH_PART)
@@ -489,11 +496,12 @@ def _hashed(tensor: Tensor) -> str:
 
 
 def digests(tensor: Tensor, spans: Spans) -> str:
-    """Returns the hashes of the tensors of a flat vector, one after another.
+    """Returns the concatenated hashes of the tensors in a flat vector.
 
     Args:
-        tensor: (d,) of any dtype, laid out like the spans; one of another length is hashed whole.
-        spans: names and sizes.
+        tensor: (d,) of any dtype, laid out like the spans. A vector of any other length gets a
+            single hash.
+        spans: the tensors' names and sizes.
     """
     starts = spans.starts if len(tensor) == spans.d else host.ints([0, len(tensor)])
     if tensor.dtype == torch.float32:
@@ -509,7 +517,7 @@ def digests(tensor: Tensor, spans: Spans) -> str:
 
 
 def first_difference(infos: list[Info]) -> Info:
-    """Returns the ranks that differ from the majority, the vector's name, and the first such piece.
+    """Returns the ranks that differ from the majority, and the first vector and piece that differ.
 
     Args:
         infos: each rank's digests by the name of their vector, in rank order.

@@ -1,4 +1,4 @@
-"""`RoundContext`: a worker's place in one round, and the settings that all workers agreed on."""
+"""`RoundContext`: a worker's identity in one round, and the settings that all workers share."""
 
 from __future__ import annotations
 
@@ -20,26 +20,28 @@ from thinwire.base.schedules import HSchedule, sparsity_at
 
 @dataclass(frozen=True)
 class RoundContext:
-    """What a round runs with: this worker's rank and key, and the settings that all agreed on.
+    """The context of a round: this worker's rank and key, and the settings that all workers share.
 
     Args:
-        rank: this worker.
-        N: workers in all.
+        rank: this worker's rank.
+        N: the number of workers.
         round: the round number.
-        key: this worker's key of this round.
-        compressor: the agreed operator C.
-        spans: the agreed tensors.
-        run: the agreed fingerprint of the run.
-        part: which conversation of the round this is.
-        H: the agreed local steps of a round.
-        called: whether `sync()` began this round, and not the H-th local step.
-        device: where this worker's vectors live.
-        fragments: parts of the model that take turns; the tensors are those of one.
-        rate: the measured bytes a second at which frames arrive; 0 if it was not measured.
-        far: whether the line is long, so that frames should take few hops; equal on all ranks.
+        key: this worker's random key for this round.
+        compressor: the compressor C that all workers use.
+        spans: the names and shapes of the exchanged tensors.
+        run: the run's fingerprint.
+        part: the part number in the frames' address, which separates a round's message streams.
+        H: the number of local steps per round, or a schedule of that number.
+        called: whether `sync()` started this round, instead of the H-th local step.
+        device: the device of this worker's vectors.
+        fragments: the number of parts of the model that are exchanged in turn. `spans` covers one
+            fragment.
+        rate: the measured rate at which frames arrive, in bytes per second; 0 if not measured.
+        far: whether the link has high latency, so that frames should take few hops. It is the same
+            on all ranks.
         changed: whether this worker's program has changed its model, so that no round can run.
-        thinned: if later rounds keep fewer entries, the agreed operator and that of this round;
-            `compressor` is then the second.
+        thinned: with sparsity warm-up, the configured compressor and this round's compressor.
+            `compressor` is then this round's compressor.
     """
 
     rank: int
@@ -62,42 +64,42 @@ class RoundContext:
     def __post_init__(self) -> None:
         agreed = self.compressor
         if self.thinned is not None and self.thinned[1] is agreed:
-            agreed = self.thinned[0]  # This is a copy of a context, perhaps for another round.
+            agreed = self.thinned[0]  # This context is a copy, possibly for another round.
         own = in_stage(agreed, self.turn, sparsity_at(self.H, self.turn))
         object.__setattr__(self, "compressor", own)
         object.__setattr__(self, "thinned", None if own is agreed else (agreed, own))
 
     @property
     def turn(self) -> int:
-        """How many rounds these tensors have had before this one, as schedules count."""
+        """The number of earlier rounds of this fragment, which is the round that schedules use."""
         return self.round // self.fragments
 
     def zeros(self) -> Tensor:
-        """Returns (d,) float32 zeros where this worker's vectors live."""
+        """Returns (d,) float32 zeros on this worker's device."""
         return host.zeros(self.spans.d, self.device)
 
     def coded_by(self, compressor: Compressor, key: Key) -> RoundContext:
-        """Returns the context of a message that another compressor has made under that key."""
+        """Returns the context of a message that was encoded with another compressor and key."""
         return replace(self, compressor=compressor, key=key, round=key.round, thinned=None)
 
     def address(self, rank: int, part: int | None = None) -> Address:
-        """Returns the address that a frame of that rank must have, in this part or another."""
+        """Returns the expected address of a frame from `rank`; `part` defaults to `self.part`."""
         return Address(self.run, self.round, rank, self.part if part is None else part)
 
     def seal(self, kind: Kind, *body: Bytes) -> Bytes:
-        """Returns this worker's frame of that body, which may come in pieces."""
+        """Builds this worker's frame from a body, which may be given in several pieces."""
         return seal_pooled(kind, self.address(self.rank), *body)
 
     def key_of(self, rank: int) -> Key:
-        """Returns the key under which that rank compressed its message."""
+        """Returns the random key with which `rank` compressed its message."""
         return replace(self.key, rank=rank)
 
     def reader(self, body: Bytes, rank: int) -> Reader:
-        """Returns a reader whose errors name that rank and this round."""
+        """Returns a reader for `body` whose errors name the sender's rank and this round."""
         return reader_of(body, f"frame from rank {rank}, round {self.round}", self.device)
 
 
 def tensor_name(ctx: RoundContext, tensor: int) -> str:
-    """Returns that tensor's name, or its number where there is no such tensor."""
+    """Returns the name of the tensor with this index, or "number <index>" if it is out of range."""
     names = ctx.spans.names
     return names[tensor] if tensor < len(names) else f"number {tensor}"

@@ -23,9 +23,9 @@ ALL_RANKS = -1
 
 
 class ModelChanged(NonFiniteError):
-    """A program has changed its model, so no round can run before all ranks have adopted that.
+    """A program has changed its model, so no round can run until all ranks have adopted the change.
 
-    It passes through a round as a `NonFiniteError` does, and never reaches the program.
+    This error propagates through a round like a `NonFiniteError`, and never reaches the program.
     """
 
     def __init__(self, round: int) -> None:
@@ -33,31 +33,31 @@ class ModelChanged(NonFiniteError):
 
 
 def first_nonfinite(index: Tensor | None, values: Tensor, starts: Tensor) -> int:
-    """Returns the tensor of the first value that is not finite, -1 where all are.
+    """Returns the index of the first tensor with a non-finite value, or -1.
 
     Args:
-        index: (n,) int64 ascending positions, or None for every entry.
+        index: (n,) int64 ascending positions, or None for every element.
         values: (n,) float32.
-        starts: where each tensor begins, and d.
+        starts: the offset of each tensor, followed by d.
     """
     look = kernels.active(values.device).first_nonfinite
     if index is None:
         return look(values, starts)
     if index.device != host.CPU and look(values, host.ints([0, len(values)])) < 0:
-        return -1  # Which entries are of which tensor matters only if one is not finite.
+        return -1  # Mapping elements to tensors is needed only if a value is not finite.
     return look(values, host.to_cpu(torch.searchsorted(index, host.constant(starts, index.device))))
 
 
 def nonfinite_once_encoded(payload: Payload, kept: Tensor, C: Compressor, starts: Tensor) -> int:
-    """Returns the tensor of the first value that is not finite as it is sent, -1 where all are.
+    """Returns the index of the first tensor with a value that is non-finite once encoded, or -1.
 
     Finite values may become infinite when they are rotated or rescaled.
 
     Args:
-        payload: what is sent.
-        kept: (n,) float32, the finite values it sends; of compressors by tensor the whole vector.
-        C: the agreed compressor.
-        starts: where each tensor begins, and d.
+        payload: the encoded update.
+        kept: (n,) float32, the finite values before encoding. For `ByTensor`, the whole vector.
+        C: the compressor that produced the payload.
+        starts: the offset of each tensor, followed by d.
     """
     if isinstance(C, ByTensor):
         for run, part in C.parts(payload):
@@ -94,7 +94,7 @@ def encode_abort(error: NonFiniteError | FrameError) -> bytes:
 
 
 def decode_abort(reader: Reader, round: int) -> NonFiniteError | FrameError:
-    """Returns the error that a refusal reports."""
+    """Returns the error that the body of a REFUSAL frame reports."""
     try:
         reason = json.loads(bytes(reader.take(len(reader), "reason")))
         if "changed" in reason:

@@ -1,4 +1,4 @@
-"""Gather: every worker receives all updates; no server, the same mean to the last bit."""
+"""Gather: every worker receives all updates and computes a bit-identical mean, without a server."""
 
 from __future__ import annotations
 
@@ -50,18 +50,18 @@ class Gather(Streaming):
 
     u = delta + m; send C(u) to all; m = u - sent; direction = (sum of sent in rank order) / N.
 
-    Cost: one step; on a short line N - 1 steps for frames over 512 KiB. Each rank sends and
-    receives (N - 1) |C| bytes, |C| one frame. Memory: the residual, one d-vector; in a round also
-    the N frames.
+    Cost: one step; on a low-latency link, N - 1 steps for frames over 512 KiB. Each rank sends and
+    receives (N - 1) |C| bytes, where |C| is the size of one frame. Memory: the residual, one
+    d-vector; during a round also the N frames.
 
     Args:
         feedback: `Feedback()` or `NoFeedback()`.
-        bound: an update whose norm is more than `bound` times the median of all is scaled down to
-            that, so that one broken or hostile worker cannot move the model further than an
-            ordinary one (see `thinwire.algorithm.exchange.bound`). 1.0 is a good value. None for
-            the plain mean. Memory: the kept values of one update as float32. Where several ranks
-            hold a replica together, or fragments take turns, each part has a median of its own.
-            `DropAbove(2.0)` leaves long updates out instead.
+        bound: limits each update's norm to `bound` times the median norm, so that one broken or
+            hostile worker cannot move the model further than an ordinary worker (see
+            `thinwire.algorithm.exchange.bound`). Larger updates are scaled down; `DropAbove(2.0)`
+            excludes them instead. 1.0 is a good value, and None gives the plain mean. Memory: the
+            kept values of one update as float32. If a replica is sharded over several ranks, or is
+            exchanged in fragments, each part has its own median.
 
     Source: the mean of Qsparse-local-SGD (arXiv 1906.02367), Algorithm 1, without its master.
     """
@@ -100,7 +100,7 @@ def gather_updates(
     ctx: RoundContext,
     bound: Bound | None = None,
 ) -> CommCoroutine[Outcome]:
-    """Sends C(u) to all ranks, and reads each of their updates while the next is on the wire.
+    """Sends C(u) to all ranks, and reads each received update while the next is in transit.
 
     Args:
         collective: `all_gather`, or `ring_all_gather`.
@@ -122,13 +122,13 @@ def gather_updates(
 
 
 class Inbox:
-    """The whole updates that a worker has read in a round.
+    """The whole-model updates that a worker has read in a round.
 
     Args:
         codec: decodes the bodies.
 
     Attributes:
-        updates: those that were read, by rank.
+        updates: the updates read so far, by rank.
     """
 
     def __init__(self, codec: Codec) -> None:
@@ -137,7 +137,7 @@ class Inbox:
         self._unchecked: list[Reader] = []
 
     def read_early(self, frames: Mapping[int, Bytes]) -> None:
-        """Reads the frames that have arrived so far; leaves alarms and broken ones for later."""
+        """Reads the frames that have arrived so far; leaves alarms and broken frames for later."""
         for rank in frames.keys() - self.updates.keys():
             try:
                 body, alarm = unseal_update(frames[rank], rank, self.codec.ctx)
@@ -147,10 +147,10 @@ class Inbox:
                 pass
 
     def read(self, bodies: Mapping[int, memoryview]) -> None:
-        """Reads those of these bodies, given by rank, that were not read yet.
+        """Reads the bodies, given by rank, and skips any that were read before.
 
         Raises:
-            FrameError: one is broken.
+            FrameError: a body is broken.
         """
         for rank in sorted(bodies.keys() - self.updates.keys()):
             reader = self.codec.ctx.reader(bodies[rank], rank)
@@ -159,10 +159,10 @@ class Inbox:
             self.updates[rank] = update
 
     def shares(self, bound: Bound | None) -> tuple[float, ...]:
-        """Returns what each update counts under a bound, in rank order; empty without one."""
+        """Returns each update's weight under `bound`, in rank order; empty without a bound."""
         if bound is None:
             return ()
-        # The norms decode the values, so a device must have found the bodies valid.
+        # Computing norms decodes the values, so first wait for the device to validate the bodies.
         settle(self._unchecked)
         self._unchecked, C = [], self.codec.ctx.compressor
         norms = [norm_of(update.payload, C) for _, update in sorted(self.updates.items())]
@@ -173,11 +173,11 @@ class Inbox:
 
         Args:
             u: this worker's pending update.
-            own: what it has sent, if that is among the updates.
+            own: this worker's sent update, if it is among the updates.
             bound: as in `Gather`.
 
         Raises:
-            FrameError: a device has found a body broken.
+            FrameError: validation on the device found a broken body.
             NonFiniteError: finite updates sum to an infinity.
         """
         result = self.mean(self.shares(bound))

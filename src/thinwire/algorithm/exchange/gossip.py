@@ -1,4 +1,4 @@
-"""Gossip: each worker sends the change of its model to its neighbours, and averages with theirs.
+"""Gossip: each worker sends its model's change to its neighbours, and averages with their models.
 
 Other published gossip methods are in `thinwire.algorithm.baselines.gossip`.
 """
@@ -38,24 +38,27 @@ class Gossip(Mixing):
     x_i <- Q(sum_j W_ij x_j - delta_i). Mixing after: direction = mix(sent), so
     x_i <- sum_j W_ij x^_j with x^_j the quantized model after j's local steps. sum_i p_i = 0.
 
-    With a correction c, u = delta + p + s and s' = s + c p: s learns, round after round, how far a
-    worker's own data pull it from its neighbours, and corrects that. sum_i s_i = 0, so the mean
-    moves as before, and no byte more is sent. Where data differ, this recovers much of what a
-    sparse graph loses.
+    With a correction c, u = delta + p + s and s' = s + c p. Over the rounds, s learns how far a
+    worker's own data pull it away from its neighbours, and cancels that drift. sum_i s_i = 0, so
+    the mean moves as before, and no extra bytes are sent. With non-IID data, the correction
+    recovers much of what a sparse graph loses.
 
-    Cost: 1 step; sends and receives degree |C|. Memory: p, one d-vector, whatever the degree; with
-    a correction s, one more; after a message that was lost, for one round, one more.
+    Cost: 1 step; sends and receives degree * |C| bytes. Memory: one d-vector for p, whatever the
+    degree; one more for s with a correction; and one more for a single round after a lost message.
 
     Args:
-        topology: which workers are neighbours, and the weights W: symmetric, and the same in all
-            rounds.
-        mixing: "after" the local steps, more robust where data differ, or "before" them.
-        correction: c, from 0 (none, as we recall the paper) to below 1; 0.5 is EXTRA's.
+        topology: which workers are neighbours, and the weights W, which must be symmetric and the
+            same in all rounds.
+        mixing: whether to mix "before" or "after" the local steps. "after" is more robust with
+            non-IID data.
+        correction: c, from 0 to below 1. EXTRA uses 0.5. 0 disables the correction, as in the paper
+            (from memory, not checked against its text).
 
     Source: QPRSGD (arXiv 2004.09125), gossip; the differences as in DCD-PSGD (arXiv 1803.06443);
         the correction with c = 1/2 and mixing before is EXTRA (arXiv 1404.6264, equation 2.13).
-    Differs: one vector p in place of a replica of each neighbour, which is the same while W is
-        fixed, starts are equal and no message is lost; and the choice of mixing.
+    Differs: a worker keeps one vector p instead of a replica of each neighbour. This is equivalent
+        if W is fixed, all workers start from the same model, and no message is lost. The `mixing`
+        option is also an addition.
     """
 
     state_fields: ClassVar[dict[str, StateField]] = {
@@ -94,8 +97,9 @@ class Gossip(Mixing):
             replica = repair.replica
             row = self.topology.row(ctx.rank, ctx.N, ctx.round, ctx.key.seed)
             mixed = sums.others + replica * row[ctx.rank] - sums.mixed
-            # Since the loss p has lacked `short`, and s with it, so this worker has sent that much
-            # less in each round. It sends the sum in the next one, so that the mean is right again.
+            # Since the message was lost, p has lacked `short`, which also affected s. So this
+            # worker has sent too little in each round. It sends the total in the next round, which
+            # restores the correct mean.
             short = replica - sums.sent - mixed - p_after
             after["owed"] = short * (n + self.correction * n * (n - 1) / 2)
             p_after = replica - sums.sent - mixed

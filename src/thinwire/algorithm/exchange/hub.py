@@ -1,6 +1,6 @@
-"""Hub: asynchronous training over the internet, where a worker waits for no other.
+"""Hub: asynchronous training over the internet, in which workers never wait for each other.
 
-The file has the hub's rules first, then a worker's round, then the frames that both sides use.
+This file defines the hub's policies, then a worker's round, then the frames that both sides use.
 """
 
 from __future__ import annotations
@@ -62,25 +62,25 @@ from thinwire.transport.ranks.base import Recv, Send, sendrecv
 HUB = 0
 """The hub's rank; workers are numbered from 1."""
 ENTRY = struct.Struct("<dI")
-"""Before each message of an UPDATES body: its divisor and its length."""
+"""The prefix of each message in an UPDATES body: the message's divisor and length."""
 PIECE = struct.Struct("<I")
-"""Before each frame of a STREAM body: its length."""
+"""The prefix of each frame in a STREAM body: the frame's length."""
 
 _HEAD = struct.Struct("<QQBB")
 HEAD = _HEAD.size
 
 
 class Counting(Value, ABC):
-    """What an update is divided by: x = outer(x, sent / divisor)."""
+    """The rule that chooses an update's divisor: x = outer(x, sent / divisor)."""
 
     @abstractmethod
     def divisor(self, weight: float, live: int, live_weight: float) -> float:
         """Returns the divisor of one update.
 
         Args:
-            weight: the weight of the worker that sent it.
-            live: workers that are live, it among them.
-            live_weight: the sum of their weights.
+            weight: the weight of the worker that sent the update.
+            live: the number of live workers, including the sender.
+            live_weight: the sum of the live workers' weights.
         """
 
 
@@ -89,7 +89,7 @@ class FixedN(Counting):
     """Divides every update by N, however many workers are live: Algorithm 2 as written.
 
     Args:
-        N: workers in all.
+        N: the total number of workers.
     """
 
     N: int = 1
@@ -111,7 +111,7 @@ class LiveCount(Counting):
 
 @dataclass(frozen=True, repr=False)
 class ByWeight(Counting):
-    """Counts a worker by its share of the live workers' weights, such as numbers of images."""
+    """Weights an update by its sender's share of all live workers' weights, e.g. image counts."""
 
     def divisor(self, weight: float, live: int, live_weight: float) -> float:
         return live_weight / weight
@@ -121,12 +121,14 @@ class ByWeight(Counting):
 class Staleness(Value):
     """What the hub does with an update that was computed from an old model.
 
-    An update's staleness is how many others were applied since the model it began from.
+    An update's staleness is the number of other updates that the hub has applied since the model
+    from which the update was computed.
 
     Args:
-        most: up to this staleness an update counts in full; None for any.
-        policy: beyond it: "accept" in full; "scale" it by (1 + most) / (1 + staleness); "refuse",
-            and then the worker keeps all of it in its residual and sends it later.
+        most: the largest staleness at which an update has full weight; None for no limit.
+        policy: how to treat staler updates. "accept" applies them in full, and "scale" multiplies
+            them by (1 + most) / (1 + staleness). With "refuse", the worker keeps the whole update
+            in its residual and sends it later.
     """
 
     most: int | None = None
@@ -143,7 +145,7 @@ class Staleness(Value):
             )
 
     def factor(self, staleness: int) -> float:
-        """Returns the factor on an update of that staleness; 0 if it is refused."""
+        """Returns the factor on an update with this staleness; 0 if the update is refused."""
         if self.most is None or staleness <= self.most:
             return 1.0
         return (1 + self.most) / (1 + staleness) if self.policy == "scale" else 0.0
@@ -151,14 +153,14 @@ class Staleness(Value):
 
 @dataclass(frozen=True, repr=False)
 class Exact(Value):
-    """After each reply a worker holds the hub's model, equal to the last bit.
+    """A lossless downlink: after each reply, a worker's model is bit-identical to the hub's.
 
-    A reply is the smallest of: the messages that were applied since the last one, as they came
-    (with the plain outer step); the new values of the entries that changed; the whole model. If N
-    workers send in turn, a reply is N messages long.
+    A reply uses the smallest of three forms: the original messages that were applied since the
+    worker's last reply (only with the plain outer step), the new values of the changed elements, or
+    the whole model. If N workers send in turn, a reply is as large as N messages.
 
     Args:
-        memory: bytes of past messages that the hub keeps to send them again.
+        memory: the number of bytes of past messages that the hub keeps for resending.
     """
 
     memory: int = 1 << 26
@@ -168,24 +170,24 @@ class Exact(Value):
 
     @property
     def repeats(self) -> int:
-        """Bytes of past messages that a hub keeps."""
+        """The number of bytes of past messages that the hub keeps."""
         return self.memory
 
 
 @dataclass(frozen=True, repr=False)
 class Stream(Value):
-    """One compressed stream that all workers share, with the hub's own residual.
+    """A downlink with one compressed stream for all workers, and a residual on the hub.
 
-    All workers at one version of the stream hold the same bits. One frame leaves the hub for
-    every `every` updates, so a worker that sends as often as the others receives one a round,
-    however many they are.
+    All workers at the same version of the stream hold bit-identical models. The hub emits one frame
+    per `every` updates. A worker that sends as often as the others therefore receives one frame per
+    round, regardless of the number of workers.
 
     Args:
         compressor: compresses the stream's frames, with error feedback.
-        every: updates from one frame to the next; None for as many as there are live workers.
-            With `Staleness(most, "refuse")` a frame leaves after most + 1 of them at the latest.
-        memory: bytes of past frames that the hub keeps to send them again; a worker that missed
-            more receives the whole model.
+        every: the number of updates per frame; None for the number of live workers. With
+            `Staleness(most, "refuse")`, the hub emits a frame after at most most + 1 updates.
+        memory: the number of bytes of past frames that the hub keeps for resending. A worker that
+            has missed more receives the whole model.
     """
 
     compressor: Compressor = field(default_factory=lambda: FOR_HUBS)
@@ -200,23 +202,24 @@ class Stream(Value):
 
     @property
     def repeats(self) -> int:
-        """Bytes of past messages that a hub keeps."""
+        """The number of bytes of past messages that the hub keeps."""
         return self.memory
 
 
 @dataclass(frozen=True, repr=False)
 class PerWorker(Value):
-    """One compressed message a reply, with a residual for each worker.
+    """A downlink with one compressed message per reply, and a residual for each worker.
 
-    The hub keeps a copy y of each worker's model; a reply sends C(x - y), x the hub's model, and y
-    moves by it. So a worker receives one message however long it was away, while with a `Stream` it
-    receives every frame that it missed. The price: d floats a worker, and a pass over d entries a
-    reply.
+    The hub keeps a copy y of each worker's model. A reply sends C(x - y), where x is the hub's
+    model, and that message is added to y. So a worker receives one message however long it was
+    away, whereas with a `Stream` it receives every frame that it missed. This costs the hub d
+    floats per worker, and one pass over d elements per reply.
 
     Args:
         compressor: compresses the replies, with error feedback.
-        memory: bytes for these copies. A worker for which no room is left receives the whole model
-            each time, until another leaves. A restarted hub begins without copies.
+        memory: the number of bytes available for the copies. A worker whose copy does not fit
+            receives the whole model in every reply, until another worker leaves. A restarted hub
+            begins without copies.
     """
 
     compressor: Compressor = field(default_factory=lambda: FOR_HUBS)
@@ -228,7 +231,7 @@ class PerWorker(Value):
 
     @property
     def repeats(self) -> int:
-        """Bytes of past messages that a hub keeps."""
+        """The number of bytes of past messages that the hub keeps."""
         return 0
 
 
@@ -237,32 +240,34 @@ Downlink = Exact | Stream | PerWorker
 
 
 def check_weight(owner: object, weight: float) -> None:
-    """Raises a ConfigError unless a worker may have that weight."""
+    """Raises a ConfigError unless `weight` is a valid weight for a worker."""
     in_range(owner, "weight", weight, 1e-6, 1e12)
 
 
 @dataclass(frozen=True, repr=False)
 class Hub(Exchange):
-    """A worker sends what it learned to a hub, and receives the hub's model, at its own pace.
+    """Each worker sends its update to a hub and receives the hub's model, at its own pace.
 
-    Worker: u = delta + m, delta against the copy that it last received; send C(u); m = u - sent;
-    its new anchor is its model after the reply. A refused update stays in m whole. If later rounds
-    keep fewer entries, each worker counts its own: one that joins late begins with all entries.
-    Hub: x = outer(x, factor sent / divisor), then the reply.
+    Worker: u = delta + m, where delta is relative to the last received model; send C(u);
+    m = u - sent; the model after the reply is the new anchor. A refused update stays entirely in m.
+    The sparsity warm-up follows each worker's own round count, so a worker that joins late begins
+    by sending all elements.
+    Hub: x = outer(x, factor * sent / divisor), then send the reply.
 
     Cost: 2 steps; a worker sends |C| and receives at most the whole model. Memory: the residual,
-    one d-vector; the hub its model, and with a `Stream` its own residual, with `Exact` when each
-    entry last changed, with `PerWorker` what each worker holds.
+    one d-vector. The hub stores its model, plus its own residual with `Stream`, the version of each
+    element's last change with `Exact`, or a copy of each worker's model with `PerWorker`.
 
     Args:
         feedback: the workers' error feedback, `Feedback()` or `NoFeedback()`.
         outer: how the hub's model moves at every update.
         counting: what an update is divided by.
-        staleness: what becomes of late updates.
+        staleness: how the hub treats stale updates.
         downlink: how the hub sends its model.
 
     Source: Qsparse-local-SGD (arXiv 1906.02367), Algorithm 2.
-    Differs: workers come and go, late updates have a policy, the downlink is compressed.
+    Differs: workers may join and leave, stale updates have a policy, and the downlink is
+        compressed.
     """
 
     replicates: ClassVar[bool] = False
@@ -323,7 +328,7 @@ class Hub(Exchange):
         frame, own = Codec(ctx, 1).message(u)
         post = Send(HUB, frame, max_update_bytes(ctx))
         if kind_of(frame) == Kind.ALARM:
-            # The hub logs it, and goes on without this worker.
+            # The hub logs the alarm, and continues without this worker.
             yield from sendrecv((post,))
             raise NonFiniteError(
                 [(ctx.rank, unseal_update(frame, ctx.rank, ctx)[1] or "")], ctx.round
@@ -338,12 +343,12 @@ class Hub(Exchange):
                 f"the reply is a change to model version {head.since}, but this worker holds "
                 f"version {state['version']}"
             )
-        # A refused update stays in m whole.
+        # A refused update stays entirely in the residual.
         model = replace(self.model(anchor, head, reader, ctx), sent=own if head.taken else None)
         return Outcome(u, [model], ctx, {**state, "version": host.ints([head.version])})
 
     def model(self, anchor: Tensor, head: Head, reader: Reader, ctx: RoundContext) -> Result:
-        """Returns this worker's model after a reply, as a result whose mean it is.
+        """Returns a `Result` whose mean is this worker's model after the reply.
 
         Args:
             anchor: (d,) float32, the worker's model before the reply.
@@ -386,7 +391,7 @@ class Hub(Exchange):
         return Codec(ctx.coded_by(self.downlink.compressor, key), 1).read(reader, key.rank)
 
     def _stream_frame(self, version: int, held: int, reader: Reader, ctx: RoundContext) -> Update:
-        """Reads the stream's frame after `version`, one of `held` in this reply."""
+        """Reads the stream frame that follows `version`; the reply contains `held` frames."""
         if not isinstance(self.downlink, Stream):
             reader.fail(
                 f"the reply is a stream for all workers, which downlink={self.downlink!r} "
@@ -400,7 +405,7 @@ class Hub(Exchange):
         return update
 
     def _repeated(self, held: int, reader: Reader, ctx: RoundContext) -> tuple[Update, float]:
-        """Reads another worker's update, one of `held` in this reply, and its divisor."""
+        """Reads another worker's update and its divisor; the reply contains `held` updates."""
         if not isinstance(self.downlink, Exact) or self.outer != Average():
             reader.fail(f"the reply repeats other workers' messages, which {self!r} does not do")
         divisor, length = ENTRY.unpack(reader.take(ENTRY.size, "divisor and length"))
@@ -418,7 +423,7 @@ def _opened(frame: Bytes, address: Address, ctx: RoundContext) -> tuple[Reader, 
     """Returns a reader of a worker's message, and the context in which that worker made it."""
     _, body = unseal(frame, address, Kind.UPDATE)
     reader = Reader(body, f"frame from worker {address.rank}, update {address.round}")
-    # Each worker counts its own updates as rounds: a new worker begins with all entries.
+    # Each worker counts its own updates as rounds: a new worker begins with all elements.
     key = Key(ctx.key.seed, address.round, address.rank)
     return reader, replace(ctx, round=address.round, key=key)
 
@@ -432,7 +437,7 @@ def decoded(
         frame: a frame of kind UPDATE.
         address: the address that it must have.
         divisor: what the message is divided by.
-        ctx: the agreed operator, tensors and seed.
+        ctx: the agreed compressor, tensors and seed.
 
     Raises:
         FrameError: the frame is not of that kind or address, or a value is not finite.
@@ -447,7 +452,7 @@ def decoded(
 
 
 def largest(values: Tensor) -> float:
-    """Returns the largest magnitude; NaN or infinity if one is among the values."""
+    """Returns the largest magnitude, which is NaN or infinite if any value is."""
     if not len(values):
         return 0.0
     low, high = values.aminmax()
@@ -460,17 +465,17 @@ def subtract(x: Tensor, index: Tensor | None, step: Tensor) -> None:
 
 
 def stream_key(seed: int, version: int) -> Key:
-    """Returns the key of the hub's draws for the frame after `version`."""
+    """Returns the hub's random key for the stream frame that follows `version`."""
     return Key(seed, version, SHARED, MASTER_PART)
 
 
 def reply_key(seed: int, sequence: int, number: int) -> Key:
-    """Returns the key of the hub's draws for its answer to that update of a worker."""
+    """Returns the hub's random key for its reply to update `sequence` of worker `number`."""
     return Key(seed, sequence, number, MASTER_PART)
 
 
 def is_plain(outer: Outer) -> bool:
-    """Whether the outer step is x - sent / divisor, which touches nothing but what was sent."""
+    """Returns whether the outer step is x - sent / divisor, which changes only sent elements."""
     return outer == Average()
 
 
@@ -478,15 +483,15 @@ class Form(IntEnum):
     """How the model is sent."""
 
     WHOLE = 0
-    """d float32."""
+    """The whole model, as d float32 values."""
     VALUES = 1
-    """The new values of the entries that changed: count, index section, float32."""
+    """The new values of the elements that changed: count, index section, float32."""
     UPDATES = 2
-    """The messages applied since, in their order, as they came."""
+    """The original messages that were applied since the worker's version, in order."""
     STREAM = 3
-    """The frames of the hub's one shared stream since, in their order."""
+    """The frames of the hub's shared stream since the worker's version, in order."""
     RESIDUAL = 4
-    """One compressed message of what this worker's copy of the model lacks."""
+    """One compressed message with the difference between the hub's model and the worker's copy."""
 
 
 @dataclass(frozen=True)
@@ -494,9 +499,10 @@ class Head:
     """The head of every ANCHOR body.
 
     Args:
-        since: the version the worker must hold.
-        version: the version it holds afterwards.
-        taken: whether the hub applied the worker's message; if not, the worker keeps all of it.
+        since: the model version that the worker must hold before the reply.
+        version: the model version that the worker holds after the reply.
+        taken: whether the hub applied the worker's update. If not, the worker keeps the whole
+            update.
         form: how the rest of the body sends the model.
     """
 
@@ -506,7 +512,7 @@ class Head:
     form: Form
 
     def pack(self) -> bytes:
-        """Returns the 18 bytes."""
+        """Returns the head serialized as 18 bytes."""
         return _HEAD.pack(self.since, self.version, self.taken, self.form)
 
     @staticmethod
@@ -514,7 +520,7 @@ class Head:
         """Reads and returns a head.
 
         Raises:
-            FrameError: the bytes are no valid head.
+            FrameError: the bytes are not a valid head.
         """
         since, version, taken, form = _HEAD.unpack(reader.take(HEAD, "versions and form"))
         if form not in tuple(Form) or taken > 1 or since > version:
@@ -525,16 +531,16 @@ class Head:
 
 
 def max_anchor_bytes(d: int) -> int:
-    """Returns the most bytes an ANCHOR frame can have: no form is larger than the whole model."""
+    """Returns the maximum size in bytes of an ANCHOR frame: no form exceeds the whole model."""
     return HEADER + HEAD + 4 * d
 
 
 def encode_values(x: Tensor, touched: Tensor, head: Head) -> bytes:
-    """Returns the body that sends x exactly: the touched entries, or all where that is smaller.
+    """Returns a body that encodes x exactly: the changed elements, or all of x if that is smaller.
 
     Args:
         x: (d,) float32, the model.
-        touched: (n,) int64 ascending, at least the entries that changed since.
+        touched: (n,) int64 ascending; includes all positions that changed since `head.since`.
         head: the reply's head; its form is decided here.
     """
     whole = 4 * len(x)
@@ -554,7 +560,7 @@ def read_values(reader: Reader, form: Form, anchor: Tensor) -> Exactly:
         anchor: (d,) float32, the model that the worker holds.
 
     Raises:
-        FrameError: the bytes are no such body.
+        FrameError: the bytes are not a valid body of this form.
     """
     if form is Form.WHOLE:
         return Exactly(reader.many_floats(len(anchor), "model"))
@@ -563,5 +569,5 @@ def read_values(reader: Reader, form: Form, anchor: Tensor) -> Exactly:
 
 
 def changed(before: Tensor, after: Tensor) -> Tensor:
-    """Returns which entries differ in their bits, (d,) bool."""
+    """Returns which elements differ in their bits, (d,) bool."""
     return before.view(torch.int32) != after.view(torch.int32)

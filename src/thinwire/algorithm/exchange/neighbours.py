@@ -1,17 +1,18 @@
-"""What exchanges over a graph share: a worker sends to its neighbours, and mixes what it received.
+"""Shared code of the exchanges over a graph, in which a worker mixes its neighbours' messages.
 
-    mix(sent) = sum over j, oneself among them, in rank order, of W_ij sent_j
+    mix(sent) = sum of W_ij sent_j over the neighbours j and the worker itself, in rank order
 
-A worker keeps p = x^_i - sum_j W_ij x^_j and not the replicas x^_j, so after a lost message it
-cannot compute what p lacks. Its neighbours repair that within three rounds:
+A worker keeps p = x^_i - sum_j W_ij x^_j instead of the replicas x^_j, so after a lost message it
+cannot compute what is missing from p. Its neighbours repair p within three rounds:
 
-    t        a message does not come: from here on p lacks W_ij sent_j
+    t        a message is lost: from now on, p lacks W_ij sent_j
     t + 1    this worker's own message is a REPAIR_REQUEST
-    t + 2    each neighbour that received the plea sends its replica of before this round, and
-             then its message, in one frame
+    t + 2    each neighbour that received the request sends one frame with its replica from before
+             this round, followed by its message
 
-In every round one frame goes each way over each edge, whatever is lost, so a worker never waits for
-a frame that a neighbour does not know to send. If the plea or a replica is lost, it pleads again.
+In every round, exactly one frame is sent in each direction of each edge, regardless of losses. So a
+worker never waits for a frame that its neighbour does not know it should send. If the request or a
+replica is lost, the worker repeats the request.
 """
 
 from __future__ import annotations
@@ -64,13 +65,13 @@ from thinwire.transport.ranks.base import (
 
 R = TypeVar("R")
 ABORT_ROUNDS = 64
-"""The most rounds in which a worker still reports a failure to its neighbours."""
+"""The maximum number of rounds for which a worker reports a failure to its neighbours."""
 
 WITH_PAYLOAD = (Kind.UPDATE, Kind.REPAIR_REQUEST)
 
 SAFETY = 0.7
-"""Times the measured contraction gives the step: nearly the largest stable one, over many operators
-and graphs."""
+"""The consensus step size is this factor times the measured contraction. That is close to the
+largest stable step size for many compressors and graphs."""
 
 
 @dataclass(frozen=True, repr=False)
@@ -118,7 +119,7 @@ class Stepping(OverGraph, ABC):
 
     Args:
         topology: which workers are neighbours, and the weights W.
-        gamma: the consensus step; None measures it at the first round.
+        gamma: the consensus step size; None measures it in the first round.
     """
 
     state_fields: ClassVar[dict[str, StateField]] = {
@@ -148,11 +149,11 @@ class NeighbourSum:
     Args:
         sent: (d,) float32, this worker's own message as its neighbours decode it.
         mixed: (d,) float32, mix(sent), without lost messages.
-        missed: whether some neighbour's message did not come.
+        missed: whether a neighbour's message was lost.
         absent: the sum of the weights of lost messages.
         pleas: the neighbours that missed a message before and ask for this worker's replica.
-        others: (d,) float32, sum of W_ij x^_j over the neighbours j, as they were before this
-            round, if this worker had asked for them and all came; else None.
+        others: (d,) float32, the sum of W_ij x^_j over the neighbours j, with the replicas from
+            before this round. None unless this worker requested the replicas and all arrived.
     """
 
     sent: Tensor
@@ -164,7 +165,7 @@ class NeighbourSum:
 
     @property
     def whole(self) -> Tensor:
-        """mix(sent) with this worker's message in place of lost ones, so that weights sum to 1."""
+        """mix(sent), with this worker's message replacing lost messages, so weights sum to 1."""
         return self.mixed + self.sent * self.absent if self.missed else self.mixed
 
 
@@ -178,17 +179,18 @@ def mix(
 ) -> CommCoroutine[NeighbourSum]:
     """Sends C(v) to the neighbours; returns what was sent, and the mix of what was received.
 
-    Cost: 1 step; sends and receives degree |C|; a worker without an update sends 26 bytes to each
-    neighbour. Only after a lost message a neighbour receives a replica, too, 4d bytes.
+    Cost: 1 step; sends and receives degree * |C| bytes. A worker without an update sends 26 bytes
+    to each neighbour. A neighbour that has missed a message also receives a replica of 4d bytes.
 
     Args:
         v: (d,) float32.
         ctx: the round's context.
         topology: which workers are neighbours, and the weights W.
         silent: whether this worker sends no update in this round, which counts as zero.
-        repair: what this worker and its neighbours ask of each other after a lost message; None if
-            lost messages are not repaired.
-        beside: (d,) float32 that this worker does not send but will use; it must be finite, too.
+        repair: the state of the repair protocol for lost messages; None if lost messages are not
+            repaired.
+        beside: (d,) float32, a vector that this worker uses but does not send. It must also be
+            finite.
 
     Raises:
         NonFiniteError: this worker's message, or one that a neighbour reports, is not finite.
@@ -253,22 +255,24 @@ def _fold(
 
 
 def max_message_bytes(ctx: RoundContext, replica: bool = False) -> int:
-    """Returns the most bytes that a message, or the frame that replaces one, can have.
+    """Returns the maximum size in bytes of a message, or of a frame that is sent in its place.
 
     Args:
         ctx: the round's context.
-        replica: whether a message may come with a replica. A worker cannot know whether its plea
-            arrived, and both sides must name the same bound, so it is the same in every round.
+        replica: whether a message may include a replica. Sender and receiver must use the same
+            bound, and a worker cannot know whether its repair request arrived, so this flag is the
+            same in every round.
     """
     before = 4 * ctx.spans.d if replica else 0
     return HEADER + max(ABORT_BODY, before + ctx.compressor.nbytes(ctx.spans))
 
 
 def rightwards(ranks: Iterable[int], rank: int, N: int) -> list[int]:
-    """Returns the ranks in the order in which to send to them, the next on the right first.
+    """Returns the ranks in sending order, starting with the nearest rank on the right.
 
-    On a ring, or any graph that looks alike from each rank, each then receives one at a
-    time; in the order of ranks all would send to the lowest first, which holds them up.
+    On a ring, or any graph that looks the same from every rank, each rank then receives one frame
+    at a time. In plain rank order, all workers would send to the lowest rank first, and delay each
+    other.
 
     Example:
         >>> rightwards([0, 2], rank=1, N=4), leftwards([0, 2], rank=1, N=4)
@@ -278,7 +282,7 @@ def rightwards(ranks: Iterable[int], rank: int, N: int) -> list[int]:
 
 
 def leftwards(ranks: Iterable[int], rank: int, N: int) -> list[int]:
-    """Returns the ranks in the order in which their frames arrive, the next on the left first."""
+    """Returns the ranks in the order in which their frames arrive, nearest on the left first."""
     return sorted(ranks, key=lambda j: (rank - j) % N)
 
 
@@ -305,13 +309,13 @@ def _own_message(
 
 
 def check_graph(topology: Topology, N: int, whose: str, differences: bool) -> None:
-    """Raises a ConfigError unless this exchange can run over that graph.
+    """Raises a ConfigError unless an exchange can run over the given graph.
 
     Args:
         topology: the graph.
-        N: workers.
+        N: the number of workers.
         whose: the name of the exchange.
-        differences: whether it sends differences to replicas that all neighbours keep.
+        differences: whether the exchange sends differences to replicas that all neighbours keep.
     """
     if differences and not topology.fixed:
         raise ConfigError(
@@ -325,12 +329,12 @@ def check_graph(topology: Topology, N: int, whose: str, differences: bool) -> No
 
 @lru_cache(maxsize=64)
 def _check(topology: Topology, N: int, symmetric: bool) -> None:
-    # All N workers of a simulation ask the same, and the answer costs O(edges).
+    # Cached, since all N workers of a simulation run the same check, which costs O(edges).
     topology.check(N, symmetric)
 
 
 def check_accurate(compressor: Compressor, spans: Spans, whose: str) -> None:
-    """Raises a ConfigError if an exchange without feedback would go wrong with that operator."""
+    """Raises a ConfigError if the compressor is biased or too noisy for use without feedback."""
     such_as = "QSGD(bits=8, norm='max', scale='none', bucket=1024)"
     if compressor.biased:
         raise ConfigError(
@@ -348,13 +352,13 @@ def check_accurate(compressor: Compressor, spans: Spans, whose: str) -> None:
 
 @dataclass(frozen=True, eq=False)
 class ReplicaRepair:
-    """The repair of lost messages: what a worker and its neighbours ask of each other in a round.
+    """A worker's state in the protocol that repairs lost messages, for one round.
 
     Args:
-        rounds: since the message that it missed; 0 where it missed none.
-        asked: the neighbours that pleaded in the last round.
-        anchor: (d,) float32, of this worker.
-        ahead: (d,) float32, its replica x^_i minus its anchor; None if they are equal.
+        rounds: the number of rounds since this worker missed a message; 0 if it missed none.
+        asked: the neighbours that requested a repair in the last round.
+        anchor: (d,) float32, this worker's anchor.
+        ahead: (d,) float32, this worker's replica x^_i minus its anchor; None if they are equal.
     """
 
     rounds: int
@@ -364,23 +368,23 @@ class ReplicaRepair:
 
     @staticmethod
     def of(state: ExchangeState, anchor: Tensor, ahead: Tensor | None) -> ReplicaRepair:
-        """Returns the repair that an exchange's state describes."""
+        """Reads the repair state from an exchange's state."""
         asked = state["asked"].tolist() if "asked" in state else ()
         return ReplicaRepair(int(state["missed"]), tuple(asked), anchor, ahead)
 
     @property
     def replica(self) -> Tensor:
-        """x^_i before this round, (d,) float32."""
+        """This worker's replica x^_i before this round, (d,) float32."""
         return self.anchor if self.ahead is None else self.anchor + self.ahead
 
     @property
     def pleads(self) -> bool:
-        """Whether its message of this round is a plea."""
+        """Whether this worker's message in this round is a repair request."""
         return self.rounds % 2 == 1
 
     @property
     def awaits(self) -> bool:
-        """Whether its neighbours send it their replicas in this round, if its plea arrived."""
+        """Whether this worker expects replicas in this round, provided that its request arrived."""
         return self.rounds > 0 and not self.pleads
 
     def with_replica(self, frame: Bytes, ctx: RoundContext) -> dict[int, Bytes]:
@@ -392,16 +396,16 @@ class ReplicaRepair:
         return dict.fromkeys(self.asked, with_replica)
 
     def has_replica(self, frame: Bytes) -> bool:
-        """Returns whether that frame of a neighbour holds its replica, too."""
+        """Returns whether a neighbour's frame also contains that neighbour's replica."""
         return self.awaits and part_of(frame) == REPAIR_PART
 
     def after(self, missed: bool, mended: bool, pleas: tuple[int, ...]) -> ExchangeState:
-        """Returns the entries of the state for the next round's repair.
+        """Returns the entries of the exchange's state that describe the next round's repair.
 
         Args:
-            missed: whether a message of this round did not come.
-            mended: whether the replicas came.
-            pleas: the neighbours that pleaded in this round.
+            missed: whether a message of this round was lost.
+            mended: whether the requested replicas arrived.
+            pleas: the neighbours that requested a repair in this round.
         """
         lasts = missed or (self.rounds > 0 and not mended)
         rounds = self.rounds + 1 if lasts else 0
@@ -410,25 +414,26 @@ class ReplicaRepair:
 
 
 def known_step(gamma: float | None, state: ExchangeState) -> ExchangeState | None:
-    """Returns the consensus step as state keeps it, or None if it was not measured yet."""
+    """Returns the consensus step size as a state entry, or None if it was not measured yet."""
     if gamma is not None:
         return {"gamma": host.float_(gamma)}
     return {"gamma": state["gamma"]} if "gamma" in state else None
 
 
 def agreed_step(u: Tensor, sent: Tensor, ctx: RoundContext) -> CommCoroutine[ExchangeState]:
-    """Returns min(1, 0.7 c), c the mean over workers of 1 - ||u - sent||^2 / ||u||^2.
+    """Returns the step size min(1, 0.7 c), with c the workers' mean of 1 - ||u - sent||^2/||u||^2.
 
-    It must be the same on all workers, or their mean would move: each sends its own c to rank 0,
-    once, and receives the mean. If no worker has anything to send yet, the next round measures it.
+    All workers must use the same step size, or the mean of their models would shift. So each worker
+    sends its own c to rank 0 once, and receives the mean. If no worker has anything to send yet, c
+    is measured in the next round.
 
     Args:
         u: (d,) float32, this worker's update before compression.
-        sent: (d,) float32, the same after it.
+        sent: (d,) float32, this worker's update after compression.
         ctx: the round's context.
     """
     if ctx.thinned is not None and len(u):
-        # All later rounds take this step, too: it must be small enough for the sparsest of them.
+        # All later rounds use this step size, so it must be small enough for the sparsest round.
         last = ctx.thinned[0].settled
         sent = last.decompress(last.compress(u, ctx.key, ctx.spans))
     square = float(u.double().square().sum())
@@ -445,17 +450,19 @@ def abort_on_error(
     measuring: bool = False,
     replica: bool = False,
 ) -> CommCoroutine[R]:
-    """Runs a coroutine among neighbours that may fail; if it does, reports why to the others.
+    """Runs a coroutine among neighbours, and reports any failure to the other workers.
 
-    In a round that measures, all ranks learn of it at once. In any other, a rank that learns of it
-    reports it to its neighbours in the next round, and they to theirs in the one after. So all
-    ranks stop within as many rounds as the graph is wide, and none waits for one that has stopped.
+    In a round that measures the step size, all ranks learn of a failure at once. In any other
+    round, a rank that learns of the failure tells its neighbours in the next round, and they tell
+    their neighbours in the round after. So all ranks stop within as many rounds as the graph's
+    diameter, and no rank waits for a rank that has stopped.
 
     Args:
-        coroutine: what may fail.
+        coroutine: the communication that may fail.
         ctx: the round's context.
         topology: which workers are neighbours.
-        measuring: whether an `agreed_step` follows, for which the others would wait.
+        measuring: whether an `agreed_step` follows, in which the other workers would wait for this
+            worker.
         replica: whether messages may hold a replica, too: see `max_message_bytes`.
     """
     try:
@@ -474,20 +481,20 @@ def propagate_abort(
     topology: Topology,
     replica: bool = False,
 ) -> CommCoroutine[None]:
-    """Sends the reason of a failure to the neighbours that expect this worker in later rounds.
+    """Sends the reason for a failure to the neighbours that expect this worker in later rounds.
 
-    The news spreads over the graph, so each worker can compute which others know it by which round:
-    it sends nothing to one that has stopped by then.
+    The failure report spreads along the graph, so each worker can compute which workers know of it
+    by which round. A worker sends nothing to a neighbour that has stopped by then.
 
-    Cost: at most degree frames of at most 4122 bytes a round, and only then.
+    Cost: at most one frame of up to 4122 bytes per neighbour and round, and only after a failure.
 
     Args:
-        reason: what went wrong.
+        reason: the error to report.
         ctx: the round's context.
         topology: which workers are neighbours.
         replica: whether messages may hold a replica, too: see `max_message_bytes`.
     """
-    # Only this worker knows of a broken frame: in this round it has sent an ordinary message.
+    # Only this worker knows of a broken frame, since its message in this round was an ordinary one.
     known, first = {ctx.rank}, ctx.round + 1
     if isinstance(reason, NonFiniteError):
         known, first = {rank for rank, _ in reason.found}, reason.round

@@ -3,7 +3,7 @@
     receive     all frames are checked, and kept as compact updates; nothing is written
     apply       for each tile in turn: decode, sum, update the residual, take the outer step
 
-So a round that fails leaves the state as it was, and yet needs no vector of the model's size.
+So a failed round leaves the state unchanged, and no round needs a model-sized temporary vector.
 """
 
 from __future__ import annotations
@@ -35,9 +35,10 @@ ExchangeState = dict[str, Tensor]
 """The tensors that an exchange keeps between rounds, by name."""
 
 LEAST_TILE = 1 << 18
-"""A tile may always have so many entries; on a device, where memory is scarcer, an eighth."""
+"""The lower bound of the tile size limit, in elements. On a device, where memory is scarcer, the
+bound is an eighth of this."""
 TILES = 64
-"""A larger model is applied in about so many tiles; on a device in a quarter as many."""
+"""The approximate number of tiles in a large model. A device uses a quarter as many."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -45,9 +46,9 @@ class Exactly:
     """Values that a master or a hub has sent without compression.
 
     Args:
-        values: float32, one for every entry or for each of `index`.
-        index: (n,) int64 ascending, on any device; None for every entry.
-        others: (d,) float32 with the entries that `index` leaves out; None for zeros.
+        values: float32, one value for every element, or for each position in `index`.
+        index: (n,) int64 ascending, on any device; None for every element.
+        others: (d,) float32 with the elements that `index` leaves out; None for zeros.
     """
 
     values: Tensor | Floats
@@ -55,7 +56,7 @@ class Exactly:
     others: Tensor | None = None
 
     def write(self, out: Tensor, low: int, high: int) -> None:
-        """Overwrites `out` with the entries low:high."""
+        """Overwrites `out` with the elements low:high."""
         if self.index is None:
             out.copy_(host.to_device(self.values[low:high], out.device))
             return
@@ -68,24 +69,25 @@ class Exactly:
 
 @dataclass(frozen=True, eq=False)
 class Result:
-    """What a round has found for the entries low:high.
+    """The result of a round for the elements low:high.
 
         mean = (start + sum of weight * update / divisor, in order) / count
         residual = share * ((sum of addends, in order) - times * sent)
 
     Args:
-        low: the first entry.
-        high: one past the last.
-        updates: the compressed updates of these entries.
-        count: the divisor of their sum.
-        sent: what this worker has sent of these entries; None if nothing, or without feedback.
-        addends: what this worker has compressed. None stands for its own u; updates stand for
-            those of other workers, which the owner of a segment has added to it.
-        times: the factor of `sent`.
-        weights: a factor for each update; empty if all count in full.
-        share: the part of the residual that is kept.
-        start: the values with which the sum begins; None for zeros.
-        divisors: one above 0 for each update, as a hub has divided it; empty for none.
+        low: the position of the first element.
+        high: one past the position of the last element.
+        updates: the compressed updates of these elements.
+        count: the divisor of the updates' sum.
+        sent: this worker's sent update of these elements; None if it sent nothing, or has no
+            feedback.
+        addends: the terms of the sum that this worker compressed. None stands for the worker's own
+            u. The other terms are other workers' updates, which the owner of a segment adds to u.
+        times: the factor on `sent`.
+        weights: a factor for each update; empty if all factors are 1.
+        share: the fraction of the residual that is kept.
+        start: the initial values of the sum; None for zeros.
+        divisors: the positive divisor that a hub applied to each update; empty for no division.
     """
 
     low: int
@@ -102,26 +104,26 @@ class Result:
 
     @property
     def is_plain(self) -> bool:
-        """Whether the mean is that of its updates as they are, and the residual is u - sent."""
+        """Whether the mean is the plain mean of the updates, and the residual is u - sent."""
         alike = not (self.weights or self.divisors or self.start)
         return alike and len(self.addends) == self.times == self.share == 1
 
     @cached_property
     def all(self) -> list[Update | Resharded]:
-        """Each of its updates once, whatever it is needed for."""
+        """The distinct updates in `updates`, `sent` and `addends`."""
         named = (*self.updates, self.sent, *self.addends)
         return list(dict.fromkeys(update for update in named if update is not None))
 
 
 @dataclass(frozen=True, eq=False)
 class Tile:
-    """A few whole tensors of a result, or some rows of one, with their updates decoded.
+    """A few whole tensors of a result, or some rows of one tensor, with their updates decoded.
 
     Args:
-        low: the first entry in the model's vector.
-        high: one past the last.
-        result: the result that covers these entries.
-        entries: the decoded values of each of its updates.
+        low: the position of the tile's first element in the model's vector.
+        high: one past the position of the tile's last element.
+        result: the result that covers these elements.
+        entries: the decoded values of each of the result's updates, within this tile.
         ctx: the round's context.
     """
 
@@ -133,30 +135,30 @@ class Tile:
 
     @property
     def spans(self) -> Spans:
-        """Its tensors, with their shapes."""
+        """The names and shapes of the tile's tensors."""
         return self.ctx.spans.piece(self.low, self.high)
 
     @property
     def updates(self) -> list[Entries]:
-        """The summands of its mean."""
+        """The decoded updates that are summed for the tile's mean."""
         return [self.entries[update] for update in self.result.updates]
 
     @property
     def sent(self) -> Entries:
-        """What this worker has sent of it."""
+        """The elements that this worker has sent within the tile."""
         if self.result.sent is not None:
             return self.entries[self.result.sent]
         none = host.ints([]).to(self.ctx.device)
         return Entries(host.empty(0, device=self.ctx.device), none)
 
     def total(self, out: Tensor | None = None) -> Tensor:
-        """Returns the sum of its updates, float32, in `out` or in a new vector."""
+        """Returns the sum of the tile's updates, float32, in `out` or in a new vector."""
         out = host.empty(self.high - self.low, device=self.ctx.device) if out is None else out
         add, result = kernels.active(out.device).add_entries, self.result
         if result.start is None:
             out.zero_()
         else:
-            # Copied, not added to zeros: a hub's -0.0 must stay what it is.
+            # Copy instead of adding to zeros, which would turn a hub's -0.0 into +0.0.
             result.start.write(out, self.low, self.high)
         for n, update in enumerate(self.updates):
             values = update.values / result.divisors[n] if result.divisors else update.values
@@ -164,13 +166,13 @@ class Tile:
         return out
 
     def mean(self, out: Tensor | None = None) -> Tensor:
-        """Returns its part of the direction, float32, in `out` or in a new vector."""
+        """Returns the tile's part of the direction, float32, in `out` or in a new vector."""
         total, count = self.total(out), self.result.count
         # Adding 0 removes the negative zeros, which a master's sparse reply could not carry.
         return total if count == 1 else total.div_(divisor(count, total)).add_(0.0)
 
     def update_residual(self, u: Pending) -> None:
-        """Overwrites its part of the residual, if there is one; u is that of the whole model."""
+        """Overwrites the tile's part of the residual, if any; `u` covers the whole model."""
         result, own = self.result, u.piece(self.low, self.high)
         if own.residual is None:
             return
@@ -191,9 +193,9 @@ class Tile:
 
 @dataclass(frozen=True, eq=False)
 class Outcome:
-    """All that a worker has received in a round, checked, and not applied yet.
+    """Everything that a worker has received in a round, validated but not yet applied.
 
-    It unpacks into whole vectors, `direction, state = outcome`, for code that computes with them.
+    Code that needs whole vectors can unpack an outcome: `direction, state = outcome`.
 
     Args:
         u: the worker's pending update.
@@ -210,7 +212,7 @@ class Outcome:
 
     @staticmethod
     def of(result: Result, ctx: RoundContext) -> Outcome:
-        """Returns the outcome of one result for a reader without a residual, such as a master."""
+        """Wraps a single result in an outcome without a residual, for example for a master."""
         return Outcome(Pending(host.empty(0)), [result], ctx)
 
     def __iter__(self) -> Iterator[Any]:
@@ -221,16 +223,17 @@ class Outcome:
         return tuple(self)[n]
 
     def tiles(self, summed: bool = True) -> Iterator[Tile]:
-        """Yields the tiles of the model in order, each decoded only now.
+        """Yields the tiles of the model in order, and decodes each tile on demand.
 
         Args:
-            summed: whether the caller makes a vector of each tile. If not, only decoded values
-                take memory, and tiles of sparse updates are longer.
+            summed: whether the caller builds a dense vector for each tile. If not, only the decoded
+                values take memory, so tiles of sparse updates can be longer.
         """
         ctx = self.ctx
         most = max(LEAST_TILE, ctx.spans.d // TILES)
         if ctx.device != host.CPU:
-            # Without a fused kernel each tile takes many launches, which a few megabytes spare.
+            # Without a fused kernel, each tile takes many launches; larger tiles save them for a
+            # few megabytes.
             least = 4 * LEAST_TILE if self.u.takes_memory else LEAST_TILE // 8
             most = max(least, ctx.spans.d // TILES * 4)
         for result in self.results:
@@ -239,7 +242,7 @@ class Outcome:
             for low, high in pairwise(cuts):
                 entries = dict(zip(result.all, map(next, decoding), strict=True))
                 yield Tile(result.low + low, result.low + high, result, entries, ctx)
-                entries.clear()  # Before those of the next tile take memory.
+                entries.clear()  # Free these values before the next tile is decoded.
 
     def vectors(self) -> tuple[Tensor, Tensor | None]:
         """Returns the direction and the new residual as new vectors, (d,) float32 each."""
@@ -255,16 +258,16 @@ class Outcome:
         """Raises an error unless the frames are valid and the direction is finite.
 
         Args:
-            unchecked: readers whose device has still to report whether their bodies are broken.
+            unchecked: readers whose bodies are still being validated on the device.
 
         Raises:
-            FrameError: a device has found a body broken.
+            FrameError: validation on the device found a broken body.
             NonFiniteError: finite updates sum to an infinity.
         """
         limits = [limit for result in self.results for limit in _limits(result)]
         measured = settle(unchecked, *(n for n in limits if isinstance(n, Tensor)))
         most = sum(n for n in limits if isinstance(n, float)) + sum(map(float, measured))
-        # Half of the largest float32: rounding at each step may make a sum larger than it is.
+        # Use half of the float32 maximum, since rounding may increase the sum at each addition.
         if most < host.LARGEST / 2:
             return
         for tile in self.tiles():
@@ -274,7 +277,7 @@ class Outcome:
 
 
 def with_residual(state: ExchangeState, residual: Tensor | None) -> ExchangeState:
-    """Returns the state with this residual; the old state if there is none."""
+    """Returns the state with this residual, or the unchanged state if `residual` is None."""
     return state if residual is None else {**state, "residual": residual}
 
 
@@ -287,10 +290,10 @@ def checked_mean(
     """Returns the mean of these updates, once they are known to be valid; see `Outcome.check`.
 
     Args:
-        updates: of all entries, in rank order.
-        shares: what each counts; empty if all count in full.
+        updates: updates that cover all elements, in rank order.
+        shares: each update's weight; empty if all weights are 1.
         ctx: the round's context.
-        unchecked: readers whose device has still to report.
+        unchecked: readers whose bodies are still being validated on the device.
     """
     result = Result(0, ctx.spans.d, updates, len(updates) - shares.count(0), weights=shares)
     Outcome.of(result, ctx).check(unchecked)
@@ -299,14 +302,15 @@ def checked_mean(
 
 def divisor(N: int, v: Tensor) -> Tensor:
     """Returns N as a tensor, so that v / N is rounded once on every device."""
-    # By a plain number CUDA would multiply with 1 / N, and round twice.
+    # Given a Python scalar, CUDA would multiply by 1 / N, and so round twice.
     return v.new_full((), N)
 
 
 def _limits(result: Result) -> Iterator[float | Tensor]:
     """Yields numbers whose sum is at least the largest magnitude of a result's sum.
 
-    Scales show most of them. The others are measured, as tensors on the updates' device.
+    Most of these bounds follow from the scales. The others are measured, and are yielded as tensors
+    on the updates' device.
     """
     if result.start is not None and result.updates:
         yield from _measured(result.start.values[:])
@@ -319,7 +323,7 @@ def _limits(result: Result) -> Iterator[float | Tensor]:
 
 
 def _payloads(update: Update | Resharded) -> Iterator[tuple[Compressor, Payload]]:
-    """Yields each payload of an update that has a single compressor, after that compressor."""
+    """Yields (compressor, payload) for each part of an update that has a single compressor."""
     for each in update.parts.values() if isinstance(update, Resharded) else [update]:
         if isinstance(C := each.compressor, ByTensor):
             yield from ((run.compressor, part) for run, part in C.parts(each.payload))
@@ -328,12 +332,12 @@ def _payloads(update: Update | Resharded) -> Iterator[tuple[Compressor, Payload]
 
 
 def _measured(values: Tensor) -> list[Tensor]:
-    """Returns the largest magnitude as a tensor of one entry; none if there are no values."""
+    """Returns a list with the largest magnitude as a 1-element tensor; empty without values."""
     return [torch.stack(torch.aminmax(values)).abs().max().view(1)] if len(values) else []
 
 
 def _cuts(result: Result, spans: Spans, most: int, summed: bool) -> list[int]:
-    """Returns where the tiles of a result begin, counted from its first entry, and its length."""
+    """Returns the start offsets of a result's tiles, followed by its length, relative to `low`."""
     slices = [part for update in result.all for part in update.slices]
     borders = sorted({0, result.high - result.low, *(part.low for part in slices)})
     if not summed:
@@ -350,7 +354,7 @@ def _cuts(result: Result, spans: Spans, most: int, summed: bool) -> list[int]:
 
 
 def _cut_before(low: int, limit: int, spans: Spans) -> int:
-    """Returns where a tile from `low` on ends: between two tensors if it can, else two rows."""
+    """Returns the end of the tile at `low`, preferably between tensors, else between rows."""
     starts = spans.offsets
     t = bisect_right(starts, limit) - 1
     if starts[t] > low:

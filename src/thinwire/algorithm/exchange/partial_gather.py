@@ -1,4 +1,4 @@
-"""Gather over the updates on a list, for rounds that go through a bucket."""
+"""Gather over a listed subset of the updates, for rounds that go through an object store."""
 
 from __future__ import annotations
 
@@ -27,13 +27,13 @@ from thinwire.transport.ranks.base import CommCoroutine, Recv, Send, sendrecv
 
 R = TypeVar("R")
 ALL_OTHERS = -1
-"""The rank to send a frame to that all others read."""
+"""The destination rank of a frame that all other workers read."""
 Norms = list[tuple[int, int, float]]
-"""For some parts of the listed updates: the worker, the part, and its norm."""
+"""A (worker, part, norm) triple for some parts of the listed updates."""
 
 
 def over_a_bucket(exchange: Exchange) -> Exchange:
-    """Returns the exchange that runs over a bucket: `Auto` always gathers there."""
+    """Returns the exchange to run over an object store, where `Auto` always becomes `Gather`."""
     return Gather(exchange.feedback) if isinstance(exchange, Auto) else exchange
 
 
@@ -47,11 +47,11 @@ class OwnRanks(Protocol):
         ...
 
     def together(self, act: Callable[[], R]) -> CommCoroutine[R]:
-        """Calls `act` on each rank; if it fails on one, all raise its error."""
+        """Calls `act` on each rank. If it fails on any rank, all ranks raise that error."""
         ...
 
     def collect(self, own: Any) -> CommCoroutine[list[Any]]:
-        """Returns what each rank has given, as JSON."""
+        """All-gathers a JSON value from each rank."""
         ...
 
 
@@ -62,17 +62,18 @@ class GatherListed(Gather):
     u = delta + m; send C(u) once; direction = (sum of listed, in rank order) / their number;
     m = u - C(u) if this worker's own frame is listed, else u: the whole update is sent later.
 
-    A rank sends its own part as an UPDATE. It gets that very frame back if the worker's update
-    counts, and of every other listed update at least the parts that it needs.
+    A rank sends its own part as an UPDATE. If the worker's update is listed, the rank receives that
+    same frame back. Of every other listed update, it receives at least the parts that it needs.
 
-    Cost: each worker sends |C| bytes and receives those of the others on the list.
+    Cost: each worker sends |C| bytes, and receives the updates of the other listed workers.
 
     Args:
-        N: workers that may be on the list.
+        N: the number of workers that may be on the list.
         posts: whether this worker sends an update; False if the list was already made without it.
-        weights: once the list is known, returns a factor for each update on it, or none.
-        ranks: those of this worker; a round needs them.
-        held: how many updates are expected, which sets the size of slices; 0 for N.
+        weights: called once the list is known. Returns a factor for each listed update, or an empty
+            sequence.
+        ranks: this worker's ranks; required to run a round.
+        held: the expected number of updates, which sets the slice size; 0 means N.
     """
 
     N: int = 1
@@ -88,10 +89,10 @@ class GatherListed(Gather):
         frame, own = yield from ranks.together(partial(self._encode, u, ctx))
         if self.posts:
             yield from sendrecv((Send(ALL_OTHERS, frame, most),))
-        # An empty frame is that of a worker that is not on the list.
+        # An empty frame means that the worker is not on the list.
         frames = yield from sendrecv(recvs=tuple(Recv(rank, most) for rank in range(self.N)))
         there = {rank: each for rank, each in enumerate(frames) if each}
-        # After a restart the listed frame may be one that this worker sent before it.
+        # After a restart, the listed frame may be an older frame from before the restart.
         own = own if bytes(frames[ctx.rank]) == bytes(frame) else None
         shares: tuple[float, ...] = ()
         if self.bound is not None:
@@ -123,13 +124,13 @@ def outcome_of_listed(
     bound: Bound | None,
     weights: Sequence[float] = (),
 ) -> Outcome:
-    """Returns the outcome of a round for a reader of the whole model that took no part in it.
+    """Returns a round's outcome for a reader that holds the whole model and did not take part.
 
     Args:
-        frames: the listed ones, by rank.
+        frames: the listed frames, by rank.
         ctx: the round's context.
         bound: as in `Gather`.
-        weights: a factor for each update, or none; a bound overrules them.
+        weights: a factor for each update, or empty. A bound overrides the weights.
 
     Raises:
         FrameError: a frame is broken.
@@ -141,12 +142,12 @@ def outcome_of_listed(
 
 
 class _Listed:
-    """The listed updates, as far as they concern one rank's entries.
+    """The listed updates, restricted to the elements of one rank.
 
     Args:
-        ctx: the round's context; its key names the rank.
+        ctx: the round's context, whose key identifies the rank's shard.
         sharding: how this worker divides the model.
-        N: how many updates it may hold.
+        N: the maximum number of updates to hold.
     """
 
     def __init__(self, ctx: RoundContext, sharding: Sharding, N: int) -> None:
@@ -156,7 +157,7 @@ class _Listed:
         self._unchecked: list[Reader] = []
 
     def read(self, frames: Mapping[int, Bytes], own: Update | None = None) -> _Listed:
-        """Reads those frames that it has not read yet; `own` is the content of this rank's."""
+        """Reads the frames not yet read; `own` is the already decoded update of this rank."""
         ctx, sharding, shard = self._ctx, self._sharding, self._ctx.key.shard
         if own is not None:
             self._updates[ctx.rank] = self._parts[ctx.rank, shard] = own
@@ -173,7 +174,7 @@ class _Listed:
 
     def _part(self, body: Bytes, rank: int, number: int, theirs: Sharding) -> Update:
         ctx, spans = self._ctx, theirs.spans(number)
-        # This rank's own entries set the memory that it has, also if the part is larger.
+        # The memory budget follows the size of this rank's shard, even if the part is larger.
         held = self._N * max(1, spans.d // max(1, ctx.spans.d))
         slices = slices_of(ctx.compressor, spans, slice_bytes(ctx.spans.d, ctx.device), self._N)
         reader, key = ctx.reader(body, rank), replace(ctx.key_of(rank), shard=number)
@@ -182,8 +183,8 @@ class _Listed:
         return update
 
     def norms(self) -> Norms:
-        """Returns the norm of each part that it has read."""
-        # The norms decode the values, so a device must have found the bodies valid.
+        """Returns the norm of each part that has been read."""
+        # Computing norms decodes the values, so first wait for the device to validate the bodies.
         settle(self._unchecked)
         self._unchecked, C = [], self._ctx.compressor
         return [(*at, norm_of(part.payload, C)) for at, part in self._parts.items()]
@@ -195,8 +196,8 @@ class _Listed:
 
 
 def _shares(listed: Iterable[int], found: Iterable[Norms], bound: Bound) -> tuple[float, ...]:
-    """Returns what each listed update counts, given the norms that each rank has found."""
+    """Returns each listed update's weight, given the norms that each rank has computed."""
     norms = {(rank, part): norm for each in found for rank, part, norm in each}
-    # An exact sum, since workers with other ranks have the parts in another order.
+    # Sum exactly, since workers that are sharded differently see the parts in a different order.
     squares = (math.fsum(n * n for (r, _), n in norms.items() if r == rank) for rank in listed)
     return shares_of(list(map(math.sqrt, squares)), bound)

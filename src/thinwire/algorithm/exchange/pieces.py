@@ -1,9 +1,9 @@
-"""Pieces: how exchanges that give each rank a segment of the model cut it, and code each piece.
+"""Splitting and encoding of pieces, for exchanges that give each rank a segment of the model.
 
     model     | segment of rank 0 | segment of rank 1 | ...
     frames    | part 0  | part 1  | part 2  | part 3  |
 
-A failure in one piece travels on in place of the later ones, so all ranks raise the same error.
+If one piece fails, the error is sent in place of later pieces, so all ranks raise the same error.
 """
 
 from __future__ import annotations
@@ -40,22 +40,22 @@ from thinwire.transport.ranks.base import CommCoroutine, CommStep, Recv, Send
 
 R = TypeVar("R")
 AHEAD = 16
-"""How many of the next receives each step names, so that a transport may begin them early."""
+"""The number of upcoming receives that each step announces, so that a transport can start early."""
 FAR_AHEAD = 256
-"""The same on a long line, where no more than these would cross in a round trip."""
+"""Replaces `AHEAD` on a high-latency link, where only announced frames arrive in one round trip."""
 HELD = 2
-"""A rank holds about so many updates of each entry at the end of a round."""
+"""The approximate number of updates per element that a rank holds at the end of a round."""
 
 
 @dataclass(frozen=True)
 class Piece:
-    """One piece of one segment: the entries low:high of the vector.
+    """One piece of one segment: the elements low:high of the vector.
 
     Args:
         ctx: the round's context, with the piece's own spans, key and part.
-        low: first entry.
-        high: one past the last.
-        kind: the kind of the frames that send it.
+        low: the position of the first element.
+        high: one past the position of the last element.
+        kind: the kind of the frames that carry the piece.
     """
 
     ctx: RoundContext
@@ -65,24 +65,24 @@ class Piece:
 
     @cached_property
     def max_bytes(self) -> int:
-        """The most bytes a frame of this piece can have."""
+        """The maximum size in bytes of this piece's frame."""
         return HEADER + max(ABORT_BODY, self.ctx.compressor.nbytes(self.ctx.spans))
 
     @cached_property
     def codec(self) -> Codec:
-        """Encodes and decodes its frames."""
+        """The codec for this piece's frames."""
         return Codec(self.ctx, HELD, sliced=False)
 
     def of(self, u: Pending) -> Pending:
-        """Returns its entries of the whole vector u."""
+        """Returns this piece's elements of the whole vector u."""
         return u.piece(self.low, self.high)
 
     def as_mean(self, compressor: Compressor) -> Piece:
-        """Returns the same entries as their owner sends them back, with another compressor."""
+        """Returns the piece for the mean that the owner sends back, with another compressor."""
         return Piece(replace(self.ctx, compressor=compressor), self.low, self.high, Kind.MEAN)
 
     def sum(self, addends: Iterable[Update | None], u: Pending) -> Tensor:
-        """Returns the sum of these updates in order, float32; None stands for its part of u."""
+        """Returns the float32 sum of the addends, in order; None stands for this piece of u."""
         n, device = self.high - self.low, self.ctx.device
         total, add = host.zeros(n, device), kernels.active(device).add_entries
         for addend in addends if n else ():
@@ -96,13 +96,13 @@ class Piece:
 
 
 def cut(ctx: RoundContext, pipeline: int) -> list[list[Piece]]:
-    """Returns the pieces of each segment, each of at most `pipeline` entries; equally many of each.
+    """Splits each segment into the same number of pieces, of at most `pipeline` elements each.
 
-    Segment g of N is the entries g d // N to (g + 1) d // N, so any N >= 1 and any d will do.
+    Segment g of N covers the elements g d // N to (g + 1) d // N, for any N >= 1 and any d.
 
     Args:
         ctx: the round's context.
-        pipeline: entries of a piece.
+        pipeline: the maximum number of elements per piece.
     """
 
     def piece(part: int, low: int, high: int) -> Piece:
@@ -123,26 +123,26 @@ def places(d: int, N: int, segment: int, pipeline: int) -> Iterator[tuple[int, i
 
 
 def place(d: int, N: int, part: int, pipeline: int) -> tuple[int, int]:
-    """Returns (low, high) of the piece of that part."""
+    """Returns (low, high) of the piece with the given part number."""
     each = len(list(places(d, N, 0, pipeline)))
     _, low, high = list(places(d, N, part // each, pipeline))[part % each]
     return low, high
 
 
 def is_heavy(most_bytes: int, d: int) -> bool:
-    """Returns whether a transport should free the frames of d entries once they are sent.
+    """Returns whether a transport should free the frames of d elements once they are sent.
 
-    That costs a short wait, which frames of less than half a byte an entry are not worth.
+    Freeing costs a short wait, which is not worthwhile below half a byte per element.
     """
     return most_bytes >= LARGE and 2 * most_bytes > d
 
 
 class RecvQueue:
-    """All frames that a round will receive, in order, so that each step can name the next ones.
+    """All receives of a round, in order, so that each step can announce the upcoming receives.
 
     Args:
         all: the receives, in the order in which the round waits for them.
-        far: whether the line is long; each step then names more of them.
+        far: whether the link has high latency, in which case each step announces more receives.
     """
 
     def __init__(self, all: Iterable[Recv], far: bool = False) -> None:
@@ -159,7 +159,7 @@ class RecvQueue:
 
 
 class PieceCoder:
-    """Encodes and decodes the pieces of one round, and collects what goes wrong in any of them.
+    """Encodes and decodes the pieces of one round, and collects the errors of all pieces.
 
     Args:
         ctx: the round's context.
@@ -174,14 +174,14 @@ class PieceCoder:
         self._changed = ctx.changed
 
     def look(self) -> None:
-        """Notes whether this worker's own vector holds a NaN or an infinity; checks it once."""
+        """Records any NaN or infinity in this worker's own vector; only the first call checks."""
         if self._own is not None:
             broken, self._own = self._own.first_nonfinite(self._ctx.spans), None
             self._note(broken, self._ctx, self._ctx.rank)
 
     @property
     def error(self) -> NonFiniteError | FrameError | None:
-        """What all ranks raise, or None."""
+        """The error that all ranks raise, or None."""
         if self._changed:
             return ModelChanged(self._ctx.round)
         if self._found:
@@ -191,7 +191,7 @@ class PieceCoder:
         return self._frame
 
     def decode(self, frame: Bytes, piece: Piece, sender: int) -> list[Update]:
-        """Returns the update in a received frame; none if it is broken or reports a failure."""
+        """Returns a list with the frame's update, or [] for a broken frame or an error frame."""
         update = self._read(frame, piece, sender, lambda reader: piece.codec.read(reader, sender))
         return [] if update is None else [update]
 
@@ -202,15 +202,15 @@ class PieceCoder:
         return torch.zeros(n, dtype=torch.int32, device=device) if bits is None else bits
 
     def encode(self, z: Pending, piece: Piece) -> tuple[Bytes, Update | None]:
-        """Returns the frame that sends C(z) and its content, or the one that reports what failed.
+        """Returns the frame and update for C(z), or an error frame and None after a failure.
 
-        Each piece is checked as it is sent. A rank that reports a failure, its own or another's,
-        has first checked its whole vector. So all ranks learn the same: the first tensor of each
-        rank.
+        Each piece is checked as it is sent. Before a rank reports a failure, even another rank's
+        failure, it checks its whole vector. So all ranks learn the same thing: the first non-finite
+        tensor of each rank.
 
         Args:
-            z: the piece's entries.
-            piece: which piece.
+            z: the piece's elements.
+            piece: the piece to encode.
         """
         ctx = piece.ctx
         if self.error is not None:
@@ -224,16 +224,17 @@ class PieceCoder:
         return ctx.seal(Kind.REFUSAL, encode_abort(self.error)), None
 
     def encode_mean(self, z: Tensor, piece: Piece) -> tuple[Bytes, Update | None]:
-        """Does the same for a result, whose frame and content are kept until the round ends."""
+        """Like `encode`, for a result whose frame and update are kept until the round ends."""
         frame, update = self.encode(Pending(z), piece)
         ctx = piece.ctx
         if update is not None and ctx.device == host.CPU and is_heavy(len(frame), len(z)):
-            # Read from the frame, its values are views of it, and take no memory of their own.
+            # An update that is read from the frame holds views of the frame, which take no extra
+            # memory.
             update = piece.codec.read(ctx.reader(memoryview(frame)[HEADER:], ctx.rank), ctx.rank)
         return frame, update
 
     def encode_bits(self, bits: Tensor, piece: Piece) -> Bytes:
-        """Returns the frame that sends these bits, (n,) int32, or that reports what failed."""
+        """Returns the frame for these bits, (n,) int32, or an error frame after a failure."""
         if self.error is not None:
             return piece.ctx.seal(Kind.REFUSAL, encode_abort(self.error))
         return piece.ctx.seal(Kind.UPDATE, as_bytes(kernels.active(bits.device).pack(bits, 1)))

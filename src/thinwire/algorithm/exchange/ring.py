@@ -1,9 +1,9 @@
-"""Ring: no server; each rank owns one segment of the mean, and every segment is coded anew.
+"""Ring: a serverless all-reduce in which each rank owns a segment, and sums are compressed again.
 
 ring        z = incoming + u[g]; v = C(z); e[g] = z - v; pass v on; the owner's last v is N times
-the direction, and its codes travel on unchanged
+            the direction, and its codes are forwarded unchanged
 two-phase   each segment goes straight to its owner, which sends the mean to all: see two_phase.py
-gather      whole messages travel round, unchanged; all fold them in rank order
+gather      whole messages are forwarded around the ring; every rank sums them in rank order
 """
 
 from __future__ import annotations
@@ -41,26 +41,29 @@ Form = Literal["ring", "two-phase", "gather", "auto"]
 
 @dataclass(frozen=True, repr=False)
 class Ring(Streaming):
-    """All-reduces in segments, quantized on the way: no rank receives or holds more than another.
+    """A quantized all-reduce over segments, in which all ranks have the same traffic and memory.
 
-    Cost, per rank and per round, |C_g| one segment's frame:
+    Cost, per rank and per round, where |C_g| is the size of one segment's frame:
       ring: 2 (N - 1) steps, sends 2 (N - 1) |C_g|, to its right neighbour alone;
-      two-phase: 2 steps, of long segments 2 (N - 1), sends 2 (N - 1) |C_g|;
+      two-phase: 2 steps, or 2 (N - 1) for large segments, sends 2 (N - 1) |C_g|;
       gather: N - 1 steps, sends (N - 1) |C|, to its right neighbour alone.
-    Memory: with feedback the residual, one d-vector: each rank quantizes each segment once. In a
-    round also the coded mean, which is applied only when all of it has arrived.
+    Memory: with feedback, one d-vector for the residual, since each rank quantizes each segment
+    once. During a round also the compressed mean, which is applied only when all of it has arrived.
 
     Args:
-        form: "ring", "two-phase", "gather" (for sparse messages), or "auto": `choose` says which.
-        feedback: `NoFeedback()`, as we recall the paper, or `Feedback()`, which telescopes.
-        links: "switched" where any rank reaches any other as fast as its neighbour, or
-            "neighbours" where only neighbours do, or many senders to one overrun it.
-        pipeline: segments go in pieces of about so many entries, so that one is coded while
-            another is on the wire.
+        form: "ring", "two-phase", "gather" (for sparse messages), or "auto", which lets `choose`
+            decide.
+        feedback: `NoFeedback()`, as in the paper (from memory, not checked against its text), or
+            `Feedback()`, with which the compression errors telescope.
+        links: "switched" if every rank reaches every other rank as fast as its neighbours. Use
+            "neighbours" if only neighbours are well connected, or if many simultaneous senders
+            overload a receiver.
+        pipeline: the approximate number of elements per piece. Segments are sent in pieces, so that
+            one piece is encoded while another is in transit.
 
     Source: QPRSGD (arXiv 2004.09125), quantized ring all-reduce.
-    Differs: two-phase, feedback and the sparse form are ours. As in every exact implementation the
-        owner, too, takes the decoded value: else replicas would differ.
+    Differs: two-phase, feedback and the sparse form are not in the paper. As in every exact
+        implementation, the owner also uses the decoded value, or replicas would differ.
     """
 
     sits_out: ClassVar[bool] = True
@@ -76,7 +79,7 @@ class Ring(Streaming):
         whole_number(self, "pipeline", self.pipeline, 1, 1 << 30)
 
     def choose(self, compressor: Compressor) -> tuple[str, str]:
-        """Returns the form this exchange takes with that operator, and why.
+        """Returns the form that this exchange uses with the compressor, and the reason.
 
         Example:
             >>> from thinwire import QSGD, Sign, TopK
@@ -150,12 +153,12 @@ class Ring(Streaming):
 
 
 def two_laps(u: Pending, ctx: RoundContext, pipeline: int) -> CommCoroutine[Outcome]:
-    """Sums each segment on its way round the ring, then sends the sums round.
+    """Sums each segment in one lap of the ring, and distributes the sums in a second lap.
 
     Args:
         u: this worker's pending update.
         ctx: the round's context.
-        pipeline: the most entries of a piece.
+        pipeline: the maximum number of elements per piece.
     """
     N, r, keeps = ctx.N, ctx.rank, u.residual is not None
     right, left = (r + 1) % N, (r - 1) % N
@@ -185,7 +188,7 @@ def two_laps(u: Pending, ctx: RoundContext, pipeline: int) -> CommCoroutine[Outc
             (frame,) = yield from recvs.sendrecv(1)
             if hop < N - 2:
                 yield from recvs.sendrecv(0, (Send(right, frame, piece.max_bytes),))
-            # The owner of a segment is the last to sum it, one left of where it started.
+            # A segment's owner is the last rank to add to it, one to the left of the first rank.
             sums[piece.ctx.part] = coder.decode(frame, piece, (segment - 1) % N)
     coder.end()
     results = [
@@ -214,9 +217,9 @@ def hop_traffic(at: TrafficContext, pipeline: int, size: Callable[[int, int], in
     """Returns the traffic of a ring that adds up its segments on their way.
 
     Args:
-        at: this rank's place in the round, and the sizes of its frames.
-        pipeline: the most entries of a piece.
-        size: the bytes of a frame that sends the entries low:high.
+        at: this rank's traffic context.
+        pipeline: the maximum number of elements per piece.
+        size: returns the size in bytes of a frame with the elements low:high.
     """
     N, r = at.N, at.rank
     right, left = (r + 1) % N, (r - 1) % N

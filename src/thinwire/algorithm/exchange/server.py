@@ -1,4 +1,4 @@
-"""Server: the papers' master. Workers send to one rank, which answers all with the mean."""
+"""Server: the papers' master. All workers send to one rank, which replies with the mean."""
 
 from __future__ import annotations
 
@@ -54,10 +54,10 @@ from thinwire.errors import ConfigError, FrameError, NonFiniteError, ThinwireErr
 from thinwire.transport.ranks.base import CommStep, Recv, Send, sendrecv
 
 MASTER_PART = 1
-"""The part of a round's key that separates the master's random draws from its worker's."""
+"""The key part that separates the master's random numbers from those of the worker on its rank."""
 
 SHARE = 4
-"""Bytes of an update's share in a reply."""
+"""The size in bytes of an update's share in a reply."""
 _Answer = tuple[Result, ExchangeState, tuple[float, ...]]
 """The mean, the master's state, and each update's share, if there is a bound."""
 
@@ -66,36 +66,38 @@ class Form(IntEnum):
     """How a reply sends the mean: the first byte of its body."""
 
     DENSE = 0
-    """d float32."""
+    """The whole mean, as d float32 values."""
     UNION = 1
-    """The nonzero entries: count, index section, float32."""
+    """The nonzero elements: count, index section, float32."""
     BUNDLE = 2
-    """The workers' bodies as they came, in rank order; each worker computes the mean itself."""
+    """The workers' original bodies, in rank order; each worker computes the mean itself."""
     COMPRESSED = 3
-    """A body of the downlink operator."""
+    """A body of the downlink compressor."""
 
 
 @dataclass(frozen=True, repr=False)
 class Server(Exchange):
-    """One rank is also the master: it receives all, and answers with the mean.
+    """One rank is also the master, which receives all updates and replies with their mean.
 
     Worker: u = delta + m; send C(u); m = u - sent; direction = the reply.
     Master: v = (sum of sent in rank order) / N + down; w = C'(v); down = v - w; reply w.
-    Without a downlink operator the reply is the exact mean, coded losslessly as the smallest of
-    dense, sparse union, or bundle of the messages; `down` is then always 0 and not kept.
+    Without a downlink compressor, the reply is the exact mean, in the smallest of three lossless
+    encodings: dense, sparse union, or a bundle of the messages. `down` is then 0 and is not stored.
 
     Cost: 2 steps; a worker sends |C| and receives |reply| bytes; the master receives (N - 1)|C|
-    and sends (N - 1)|reply|. Memory: the residual, one d-vector; the master one more with a
-    downlink operator, and in a round the mean.
+    and sends (N - 1)|reply|. Memory: the residual, one d-vector. The master needs one more with a
+    downlink compressor, and also holds the mean during a round.
 
     Args:
         feedback: the workers' error feedback, `Feedback()` or `NoFeedback()`.
-        downlink: an operator for the reply, with the master's own residual; None for exact.
+        downlink: a compressor for the reply, with the master's own residual; None for an exact
+            reply.
         root: the rank that is also the master.
-        bound: as in `Gather`; the reply then also holds each update's share, 4 bytes a worker.
+        bound: as in `Gather`; the reply then also holds each update's share, 4 bytes per worker.
 
     Source: Qsparse-local-SGD (arXiv 1906.02367), Algorithm 1.
-    Differs: the paper counts the uplink only and sends the mean as it is; we frame both.
+    Differs: the paper counts only the uplink, and sends the mean as it is. Here both directions are
+        encoded as frames.
     """
 
     in_place: ClassVar[bool] = True
@@ -177,7 +179,7 @@ class Server(Exchange):
         return Outcome(u, [replace(mean, sent=own)], ctx, state)
 
     def _read_shares(self, reader: Reader, ctx: RoundContext) -> tuple[float, ...]:
-        """Returns each update's share, with which a reply begins if there is a bound."""
+        """Reads each update's share from the start of a reply; empty without a bound."""
         if self.bound is None:
             return ()
         shares = tuple(reader.floats(ctx.N, "shares").tolist())
@@ -193,7 +195,7 @@ class Server(Exchange):
     def _answer(
         self, frames: list[Bytes], inbox: Inbox, state: ExchangeState
     ) -> tuple[Bytes, _Answer | NonFiniteError | FrameError]:
-        """Returns the master's reply, and what it says; or a refusal, and its error."""
+        """Returns the master's reply frame and its content, or a refusal frame and its error."""
         ctx = inbox.codec.ctx
         try:
             bodies = unseal_updates(frames, ctx)
@@ -208,7 +210,7 @@ class Server(Exchange):
                 state = {**state, "down": down}
         except (NonFiniteError, FrameError) as error:
             body = encode_abort(error)
-            # The master raises what its workers will read.
+            # The master raises the same error that its workers will decode.
             return ctx.seal(Kind.REFUSAL, body), decode_abort(
                 ctx.reader(body, self.root), ctx.round
             )
@@ -217,7 +219,7 @@ class Server(Exchange):
 
 
 def max_reply_bytes(downlink: Compressor | None, ctx: RoundContext) -> int:
-    """Returns the most bytes a reply can have."""
+    """Returns the maximum size in bytes of a reply."""
     body = 4 * ctx.spans.d if downlink is None else downlink.nbytes(ctx.spans)
     return HEADER + max(1 + body, ABORT_BODY)
 
@@ -227,11 +229,11 @@ def encode_exact(direction: Tensor, bodies: Sequence[memoryview]) -> bytes:
 
     Args:
         direction: (d,) float32, the mean.
-        bodies: the workers' bodies it is the mean of, in rank order.
+        bodies: the bodies of the updates that were averaged, in rank order.
     """
     d, bundle = len(direction), sum(len(body) for body in bodies)
     fewest = min(4 * d, bundle)
-    # Counted first: the places of a dense mean would take twice its memory.
+    # Count first, since the int64 indices of a dense mean would take twice the mean's memory.
     if 4 * int(torch.count_nonzero(direction)) < fewest:
         index = direction.nonzero().squeeze(1)
         union = pack_sparse(index, direction[index], d)
@@ -258,7 +260,7 @@ def encode_compressed(
         raise NonFiniteError([(ALL_RANKS, tensor_name(ctx, made))], ctx.round)
     body = b"".join((bytes([Form.COMPRESSED]), *made[0]))
     w = Result(0, ctx.spans.d, [made[1]])
-    # A new vector: values that are sent as they are may be views of v.
+    # Use a new vector, since unquantized values in w may be views of v.
     rest, _ = Outcome.of(replace(w, start=Exactly(v), weights=[-1.0]), ctx).vectors()
     return body, w, rest
 
@@ -269,14 +271,14 @@ def read_reply(
     """Returns the mean that a reply sends, bit-identical to the master's.
 
     Args:
-        reader: reads the reply, from its form on.
-        downlink: the operator that made it, or None.
-        inbox: an empty inbox; it takes the workers' updates, if the reply repeats them.
-        shares: what each update counts, if there is a bound.
+        reader: reads the reply, starting at the form byte.
+        downlink: the compressor that encoded the reply, or None.
+        inbox: an empty inbox, which receives the workers' updates if the reply is a bundle.
+        shares: each update's weight, if there is a bound.
 
     Raises:
         FrameError: the reply is broken.
-        NonFiniteError: it repeats updates that sum to an infinity.
+        NonFiniteError: the reply bundles updates that sum to an infinity.
     """
     ctx, form = inbox.codec.ctx, reader.take(1, "form")[0]
     if (form == Form.COMPRESSED) != (downlink is not None) or form not in tuple(Form):
@@ -299,5 +301,5 @@ def read_reply(
 
 
 def _downlink_codec(downlink: Compressor, ctx: RoundContext) -> Codec:
-    """Returns the codec of a master's replies, whose random draws have a key of their own."""
+    """Returns the codec of a master's replies, which has its own random key."""
     return Codec(ctx.coded_by(downlink, ctx.key.shared().of_part(MASTER_PART)), 1)

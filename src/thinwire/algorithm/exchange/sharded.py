@@ -27,33 +27,34 @@ from thinwire.errors import ConfigError
 from thinwire.transport.ranks.base import CommCoroutine
 
 LEAST_PIECE = 1 << 20
-"""A frame may always cover so many entries."""
+"""The lower bound of the limit on elements per frame."""
 PIECES = 64
-"""A larger model goes in about so many frames: each costs a millisecond beside its entries."""
+"""The approximate number of frames for a large model. Each frame has a millisecond of overhead."""
 ALL_FROM = 0.5
-"""Above this density the way back sends every entry: with two bits each, that takes fewer bytes."""
+"""Above this density, a mean is sent densely, which takes fewer bytes at two bits per element."""
 
 
 @dataclass(frozen=True, repr=False)
 class Sharded(Streaming):
     """Each rank owns 1/N of the model: it averages that part, compresses it again, and sends it.
 
-    For the part of another owner: send C(u); m = u - sent. The owner: t = its own u + the sum of
-    sent; send w = C'(t / N) to all; m = t - N w. direction = w. C' is C with `back` times the
-    density, since the workers have sent different entries. What C' leaves out stays in the owner's
-    residual, so ranks keep no other state, and may change their number between two rounds.
+    For another rank's part: send C(u); m = u - sent. On the owner: t = its own u + the sum of sent;
+    send w = C'(t / N) to all; m = t - N w. direction = w. C' is C with `back` times the density,
+    since the workers have sent different elements. The error of C' stays in the owner's residual,
+    so ranks keep no other state, and the number of ranks may change between rounds.
 
-    Cost: 2 steps; on a short line N steps if a part's frames exceed 512 KiB. Each rank sends and
-    receives (N - 1)/N (|C| + |C'|) bytes in 2 (N - 1) frames or more, |C| a whole update. Memory:
-    the residual, one d-vector; in a round also these frames.
+    Cost: 2 steps; on a low-latency link, N steps if a part's frames exceed 512 KiB. Each rank sends
+    and receives (N - 1)/N (|C| + |C'|) bytes in at least 2 (N - 1) frames, where |C| is the size of
+    a whole update. Memory: the residual, one d-vector; during a round also these frames.
 
-    A tensor that is cut by the border of a part or of a frame keeps its largest entries on each
-    side. Every rank is trusted with its part, and there is no `bound`.
+    If the boundary of a part or frame splits a tensor, the largest elements are selected separately
+    on each side. Every rank is trusted with its part, and there is no `bound`.
 
     Args:
         feedback: `Feedback()` or `NoFeedback()`.
-        back: how many times denser the way back is. With 1 language models learn less than with
-            `Gather`, with 4 as much. Above half of the entries it sends all of them.
+        back: the density of the means, as a multiple of the updates' density. With 1, language
+            models learn less than with `Gather`; with 4, they learn as much. If the resulting
+            density exceeds 0.5, all elements are sent.
 
     Example:
         >>> from thinwire import Sign, TopK
@@ -70,7 +71,7 @@ class Sharded(Streaming):
         in_range(self, "back", self.back, 1.0, 1e6)
 
     def way_back(self, compressor: Compressor) -> Compressor:
-        """Returns the compressor of the means, given that of one round's updates."""
+        """Returns the compressor for the means, given the compressor for one round's updates."""
         return _denser(compressor, self.back)
 
     def check(self, compressor: Compressor, spans: Spans) -> None:
@@ -96,17 +97,17 @@ class Sharded(Streaming):
 
 
 def _pipeline(d: int) -> int:
-    """Returns the most entries of a frame."""
+    """Returns the maximum number of elements per frame."""
     return max(LEAST_PIECE, d // PIECES)
 
 
 def compressors_in(C: Compressor) -> list[Compressor]:
-    """Returns the compressor itself, or those of a compressor by tensor."""
+    """Returns the compressors inside a `ByTensor`, or else a list with `C` alone."""
     return [*dict(C.rules).values()] if isinstance(C, ByTensor) else [C]
 
 
 def why_not_sharded(compressor: Compressor) -> str | None:
-    """Returns why a compressor would mean something else on parts of tensors, or None."""
+    """Returns why a compressor would behave differently on parts of tensors, or None."""
     for C in compressors_in(compressor):
         first = C.sparsifier
         if C.rescales:

@@ -1,12 +1,13 @@
-"""How ranks agree on the running statistics of normalization layers, beside a round's exchange.
+"""Synchronizes the running statistics of normalization layers alongside a round's exchange.
 
 Each rank sends the layers that its local steps have changed. A layer's result is the mean over the
 ranks that sent it.
 
-Price, for b bytes of statistics: up to 4 ranks send them to each other, (N - 1) b bytes each, and
-wait for them together with the exchange's first frames: no further step. More ranks first send each
-layer to its owner, which is one further step, and the owners' means travel with the exchange: about
-2 b bytes a rank, and N b / 16 for each of 16 owners of a larger group.
+Cost, for b bytes of statistics: up to 4 ranks send their statistics directly to each other,
+(N - 1) b bytes per rank. These arrive with the exchange's first frames, so no extra step is needed.
+In a larger group, the ranks first send each layer to its owner, which takes one extra step, and the
+owners' means are sent with the exchange. That costs about 2 b bytes per rank. With more than 16
+ranks, each of the 16 owners sends about N b / 16 bytes.
 """
 
 from __future__ import annotations
@@ -35,11 +36,11 @@ from thinwire.transport.ranks.base import CommCoroutine, Recv, Send, sendrecv
 
 R = TypeVar("R")
 Rule = Callable[[Sequence[Layers]], Layers]
-"""Makes one result of the layers that each rank has sent, in rank order."""
+"""Combines the layers that the ranks have sent, given in rank order, into one result."""
 DIRECT = 4
-"""The most ranks that send their statistics to each other."""
+"""The largest group in which ranks send their statistics directly to each other."""
 OWNERS = 16
-"""The most ranks that own layers; each one exchanges two frames with every rank."""
+"""The maximum number of ranks that own layers. Each owner exchanges two frames with every rank."""
 
 
 def mean_of_layers(each: Sequence[Layers]) -> Layers:
@@ -59,7 +60,7 @@ def mean_of_layers(each: Sequence[Layers]) -> Layers:
 
 
 def median_of_layers(each: Sequence[Layers]) -> Layers:
-    """Returns each entry's median over the ranks that sent it, which no single rank can choose."""
+    """Returns each layer's element-wise median over its senders, which no single rank controls."""
     medians = {}
     for number, sent in _by_layer(each).items():
         ordered = torch.stack(sent).double().sort(dim=0, stable=True).values
@@ -68,7 +69,7 @@ def median_of_layers(each: Sequence[Layers]) -> Layers:
 
 
 def rule_of(exchange: object) -> Rule:
-    """Returns the mean; or the median, if the exchange bounds what one worker's update counts."""
+    """Returns the median rule if the exchange bounds each worker's update, else the mean rule."""
     return mean_of_layers if getattr(exchange, "bound", None) is None else median_of_layers
 
 
@@ -83,10 +84,10 @@ def agree_beside(
     """Runs an exchange; returns its result, and the layers that the ranks agree on meanwhile.
 
     Args:
-        exchange: a coroutine of all ranks.
+        exchange: the coroutine that all ranks run.
         own: the layers that this rank sends.
-        sizes: entries of each layer of the model.
-        rule: makes the result.
+        sizes: the number of elements in each layer of the model.
+        rule: combines the ranks' layers into the result.
         ctx: the round's context.
 
     Raises:
@@ -115,7 +116,7 @@ def agree_beside(
 def _at_owners(
     own: Layers, sizes: Sequence[int], owners: int, rule: Rule, most: int, ctx: RoundContext
 ) -> CommCoroutine[Bytes | None]:
-    """Sends each layer to its owner; returns an owner's frame with its results, else None."""
+    """Sends each layer to its owner. Returns the frame of results on an owner, else None."""
     owned = [{n: values for n, values in own.items() if n % owners == r} for r in range(owners)]
     sends = tuple(Send(r, _sealed(layers, sizes, ctx), most) for r, layers in enumerate(owned))
     recvs = tuple(Recv(rank, most) for rank in range(ctx.N)) if ctx.rank < owners else ()
@@ -125,7 +126,7 @@ def _at_owners(
     try:
         each = [_unsealed(frame, rank, sizes, ctx) for rank, frame in enumerate(frames)]
     except FrameError as error:
-        # The others wait for this owner, and all must drop the round.
+        # The other ranks wait for this owner, and all ranks must drop the round.
         return ctx.seal(Kind.REFUSAL, encode_abort(error))
     return _sealed(rule(each), sizes, ctx)
 
@@ -143,5 +144,5 @@ def _unsealed(frame: Bytes, rank: int, sizes: Sequence[int], ctx: RoundContext) 
 
 
 def no_exchange() -> CommCoroutine[None]:
-    """Sends nothing; for ranks that agree on statistics alone."""
+    """An exchange that sends nothing, for ranks that synchronize only their statistics."""
     yield from ()

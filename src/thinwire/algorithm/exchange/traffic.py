@@ -1,9 +1,10 @@
-"""The frames of a round by their sizes alone, for planner and simulator.
+"""Models a round's frames by their sizes alone, for the planner and the simulator.
 
-Beside `round`, each exchange has `traffic`, which sends frames of the same sizes in the same steps;
-a test runs both and compares. For an `exact` operator the sizes are exact. For others they are
-measured on normally distributed values, drawn by key, compressed and packed, of at most two tensors
-of 2^20 entries; a larger model counts as more of the same tensors.
+Besides `round`, each exchange has `traffic`, which sends frames of the same sizes in the same
+steps; a test runs both and compares them. For an `exact` compressor, the sizes are exact. For other
+compressors, they are measured by compressing and packing normally distributed values from a fixed
+key. The sample has at most two tensors of 2^20 elements, and a larger model is treated as more
+tensors of the same size.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from thinwire.errors import ConfigError, FrameError
 from thinwire.transport.ranks.base import CommCoroutine, CommStep
 
 TENSOR = 1 << 20
-"""Entries of each tensor of a model too large to be laid out."""
+"""The assumed number of elements per tensor if a model is too large to be laid out."""
 LARGEST = 2 * TENSOR
 
 Traffic = CommCoroutine[None]
@@ -57,11 +58,11 @@ class Sized(bytes):
 
 @dataclass(frozen=True)
 class Sizes:
-    """The sizes of the frames that send a model.
+    """The sizes of the frames that carry a model's updates.
 
     Args:
-        compressor: the operator that makes them.
-        model: its tensors, or d where there are too many entries to lay them out.
+        compressor: the compressor that produces the frames.
+        model: the model's tensors, or its number of elements d if it is too large to be laid out.
 
     Example:
         >>> from thinwire import QSGD
@@ -82,32 +83,32 @@ class Sizes:
 
     @property
     def d(self) -> int:
-        """Entries in all."""
+        """The total number of elements."""
         return self.model if isinstance(self.model, int) else self.model.d
 
     @property
     def exact(self) -> bool:
-        """Whether each of these sizes is exact, not expected."""
+        """Whether the sizes are exact, instead of estimates."""
         return self.compressor.exact
 
     def in_round(self, turn: int) -> Sizes:
-        """Returns the sizes after so many rounds of these tensors."""
+        """Returns the sizes after these tensors have completed `turn` rounds."""
         C = self.compressor.in_round(turn)
         return self if C is self.compressor else replace(self, compressor=C)
 
     @property
     def whole(self) -> int:
-        """Bytes of a frame that sends all of it."""
+        """The size in bytes of a frame that covers the whole model."""
         return self.piece(0, self.d)
 
     def piece(self, low: int, high: int) -> int:
-        """Returns the bytes of a frame that sends the entries low:high."""
+        """Returns the size in bytes of a frame with the elements low:high."""
         if isinstance(self.model, Spans):
             return _frame(self.compressor, self.model.piece(low, high))
         return _frame_of(self.compressor, high - low)
 
     def max_bytes(self, low: int, high: int) -> int:
-        """Returns the most bytes of such a frame, by which ranks decide if it goes round a ring."""
+        """Returns the maximum frame size for low:high, which decides whether ranks use a ring."""
         if isinstance(self.model, Spans):
             return HEADER + self.compressor.nbytes(self.model.piece(low, high))
         tensors, rest = divmod(high - low, TENSOR)
@@ -115,7 +116,7 @@ class Sizes:
         return HEADER + tensors * (nbytes(TENSOR) if tensors else 0) + nbytes(rest)
 
     def reply(self, downlink: Compressor | None, N: int) -> int:
-        """Returns the bytes of a master's reply to N workers: see `Server`."""
+        """Returns the size in bytes of a master's reply to N workers; see `Server`."""
         if downlink is not None:
             return 1 + Sizes(downlink, self.model).whole
         dense, bundle = 4 * self.d, N * (self.whole - HEADER)
@@ -153,7 +154,7 @@ def _frame_of(compressor: Compressor, n: int) -> int:
 
 @lru_cache(maxsize=256)
 def _union(density: float, d: int) -> int:
-    """Returns the bytes that send that part of d entries, each as a float32."""
+    """Returns the size in bytes of a sparse float32 encoding of d elements at this density."""
     sample = min(d, LARGEST)
     words = kernels.active().words(sample, Key(1).words)
     index = (words < int(density * (1 << 32))).nonzero().view(-1)
@@ -162,7 +163,7 @@ def _union(density: float, d: int) -> int:
 
 
 def normal(n: int, key: Key) -> Tensor:
-    """Returns (n,) float32 of the normal distribution, drawn by key."""
+    """Returns (n,) float32 standard normal samples, generated from `key`."""
     words = kernels.active().words(n, key.words)
     uniform = (words.double() + 0.5) / (1 << 32)
     return (torch.erfinv(2 * uniform - 1) * math.sqrt(2)).float()
@@ -175,16 +176,17 @@ def _tensors(k: int, rest: int) -> Spans:
 
 @dataclass(frozen=True)
 class TrafficContext:
-    """What the traffic of a round depends on.
+    """The parameters that determine the traffic of a round.
 
     Args:
-        rank: this worker.
-        N: workers in all.
+        rank: this worker's rank.
+        N: the number of workers.
         round: the round number.
         seed: the run's seed.
-        sizes: of its frames; where several ranks hold a replica together, of one of them.
-        fragments: parts of the model that take turns; the sizes are those of one.
-        far: whether the line is long, so that frames take few hops.
+        sizes: the sizes of this worker's frames; for a sharded replica, of one rank's frames.
+        fragments: the number of parts of the model that are exchanged in turn. `sizes` covers one
+            fragment.
+        far: whether the link has high latency, so that frames take few hops.
     """
 
     rank: int
@@ -200,12 +202,12 @@ class TrafficContext:
 
     @property
     def turn(self) -> int:
-        """How many rounds these tensors have had before this one."""
+        """The number of earlier rounds of this fragment."""
         return self.round // self.fragments
 
 
 def receive(step: CommStep, at: TrafficContext) -> Traffic:
-    """Receives frames that must all come; a caller that only lists the steps answers with []."""
+    """Receives frames, and raises if one is lost. A caller that only lists steps replies []."""
     frames = yield step
     assert isinstance(frames, list)
     for recv, frame in zip(step.recvs, frames, strict=False):

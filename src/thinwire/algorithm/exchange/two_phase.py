@@ -28,23 +28,25 @@ from thinwire.algorithm.serialization.update import Update
 from thinwire.transport.ranks.base import CommCoroutine, CommStep, Recv, Send, sendrecv
 
 MOST_AHEAD = 1 << 21
-"""Bytes of coded pieces that a rank sends before it receives the first; two pieces at least."""
+"""The number of bytes of compressed pieces that a rank sends before its first receive. At least two
+pieces are sent, whatever their size."""
 
 Bounds = Sequence[Sequence[int]]
-"""The most bytes of the frame of each piece, by segment."""
+"""The maximum size in bytes of each piece's frame, by segment."""
 
 
 @dataclass(frozen=True)
 class Schedule:
-    """The order of one rank's frames, each named by the other rank and the number of the piece.
+    """The order of one rank's frames, each identified by (other rank, piece number).
 
     Args:
-        outgoing: its updates, with their owners.
-        incoming: the updates that it receives, with their senders.
-        ahead: how many it sends before it receives the first; after that one for each.
-        means: the means that it receives, with their owners.
-        told: the ranks to which it sends its own means.
-        long: whether means go round the ring, each rank forwarding them to its right.
+        outgoing: the updates that this rank sends, with their owners.
+        incoming: the updates that this rank receives, with their senders.
+        ahead: the number of updates that this rank sends before its first receive. After that, it
+            sends one update for each that it receives.
+        means: the means that this rank receives, with their owners.
+        told: the ranks to which this rank sends its own means.
+        long: whether means are sent around the ring, with each rank forwarding them to the right.
     """
 
     outgoing: list[tuple[int, int]]
@@ -56,9 +58,9 @@ class Schedule:
 
     @staticmethod
     def of(rank: int, d: int, up: Bounds, down: Bounds, far: bool = False) -> Schedule:
-        """Returns a rank's schedule for d entries, given the sizes of updates and of means."""
+        """Returns a rank's schedule for d elements, given the sizes of updates and of means."""
         N, pieces = len(up), range(len(up[0]))
-        # Sends to the right, receives from the left, as far away on each side.
+        # At each hop, send to the right and receive from the same distance on the left.
         right, left = ([(rank + side * hop) % N for hop in range(1, N)] for side in (1, -1))
         outgoing = [(owner, j) for j in pieces for owner in right]
         long_up, long_down = (use_ring(max(map(sum, bounds)), far) for bounds in (up, down))
@@ -81,16 +83,17 @@ class Schedule:
 
 
 def sends_ahead(segment: Sequence[int], entries: int) -> int:
-    """Returns how many pieces of long segments a rank sends before it receives the first.
+    """Returns how many pieces of large segments a rank sends before its first receive.
 
-    After that it sends one for each that it receives. Of long coded pieces two go ahead. Otherwise
-    ranks would send to one that is ahead while a later one waits, which would fall back further at
-    every hop. Plain float32 is for fast links, where waiting costs more than that: as many go ahead
-    as a segment has.
+    After that, the rank sends one piece for each piece that it receives. Only two large compressed
+    pieces are sent ahead. Otherwise ranks would send to a rank that is already ahead while a slower
+    rank waits, and the slower rank would fall further behind at every hop. Uncompressed float32 is
+    used on fast links, where waiting costs more than this imbalance, so a whole segment's worth of
+    pieces is sent ahead.
 
     Args:
-        segment: the most bytes of each piece.
-        entries: the number of entries in the segment.
+        segment: the maximum size in bytes of each piece of the segment.
+        entries: the number of elements in the segment.
     """
     coded = sum(segment) < 4 * entries
     return max(2, min(len(segment), MOST_AHEAD // max(segment)) if coded else len(segment))
@@ -99,13 +102,13 @@ def sends_ahead(segment: Sequence[int], entries: int) -> int:
 def two_phase(
     u: Pending, ctx: RoundContext, pipeline: int, back: Compressor | None = None
 ) -> CommCoroutine[Outcome]:
-    """Runs a round in two phases, and returns what it has received.
+    """Runs a round in two phases, and returns its outcome.
 
     Args:
         u: this worker's pending update.
         ctx: the round's context.
-        pipeline: the most entries of a piece.
-        back: C', for the means; None for the same operator and kind of frame as the updates.
+        pipeline: the maximum number of elements per piece.
+        back: the compressor C' for the means; None to use the updates' compressor and frame kind.
     """
     N, r, keeps = ctx.N, ctx.rank, u.residual is not None
     coder, up = PieceCoder(ctx, u), cut(ctx, pipeline)
@@ -155,7 +158,8 @@ def two_phase(
         received[rank] = coder.decode(frame, up[r][j], rank)
         if len(received) == N - 1 and j < last:
             means.append(mean(j))
-    # The last mean is computed while the others are on the wire. A rank alone has computed none.
+    # The last mean is computed while the earlier means are in transit. If N is 1, no mean has been
+    # computed yet.
     flush = not ctx.far and is_heavy(sum(piece.max_bytes for piece in up[r]), ctx.spans.d // N)
     for j in range(last + 1):
         posts = means[j] if j < len(means) else mean(j)
@@ -198,6 +202,6 @@ def two_phase_traffic(at: TrafficContext, pipeline: int, back: Sizes | None = No
 
 @lru_cache(maxsize=256)
 def _cuts(sizes: Sizes, N: int, pipeline: int, most: bool = False) -> Bounds:
-    """Returns the bytes of each segment's pieces, or the most that they can have."""
+    """Returns the size in bytes of each segment's pieces; with `most`, their maximum size."""
     size = sizes.max_bytes if most else sizes.piece
     return tuple(tuple(size(a, b) for _, a, b in places(sizes.d, N, g, pipeline)) for g in range(N))

@@ -1,4 +1,4 @@
-"""Makes a worker's update and reads those of others, a slice at a time."""
+"""Encodes a worker's update and decodes the other workers' updates, one slice at a time."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ class Codec:
     """Encodes and decodes the updates of one round.
 
     Args:
-        ctx: names the compressor, the tensors and the key.
+        ctx: the round's context, which provides the compressor, the tensors and the key.
         held: how many updates of these tensors a rank holds at a time.
-        sliced: whether the tensors may be many, so that they are taken in slices.
+        sliced: whether to process the tensors in slices, which limits memory if there are many.
     """
 
     ctx: RoundContext
@@ -49,7 +49,7 @@ class Codec:
         return slices_of(ctx.compressor, ctx.spans, most, self.held, vectors)
 
     def message(self, u: Pending) -> tuple[Bytes, Update | None]:
-        """Returns the frame that sends C(u), and its content; or an alarm, and None."""
+        """Returns the frame and update for C(u), or an ALARM or CHANGED frame and None."""
         if self.ctx.changed:
             return self.ctx.seal(Kind.CHANGED), None
         made = self.encode(u)
@@ -59,7 +59,7 @@ class Codec:
         return self.ctx.seal(Kind.UPDATE, *body), update
 
     def encode(self, u: Pending) -> tuple[list[Bytes], Update] | int:
-        """Returns the body of C(u) in pieces, and its content; or the first tensor not finite."""
+        """Returns C(u) as body sections and an `Update`, or the first non-finite tensor's index."""
         ctx, runs = self.ctx, []
         body: list[Bytes] = []
         kept: list[tuple[Slice, Places]] = []
@@ -72,7 +72,7 @@ class Codec:
         return body, Update.of(ctx.compressor, ctx.spans, ctx.key, ctx.device, runs, kept)
 
     def read(self, reader: Reader, rank: int) -> Update:
-        """Returns that rank's update, whose body comes next; see `read_update`."""
+        """Reads the update of `rank` from the reader's current position; see `read_update`."""
         ctx = self.ctx
         what = ctx.compressor, ctx.spans, ctx.key_of(rank), ctx.device
         return read_update(reader, *what, self.slices(), self.held)
@@ -81,7 +81,7 @@ class Codec:
         self, u: Pending, parts: tuple[Slice, ...], body: list[Bytes],
         kept: list[tuple[Slice, Places]],
     ) -> Payload | int:  # fmt: skip
-        """Encodes a run of one sparse or short slice; adds to `body` and to `kept`."""
+        """Encodes a run with a single sparse or short slice, and appends to `body` and `kept`."""
         (part,), ctx = parts, self.ctx
         run, C = part.run, part.run.compressor
         read = u.piece(part.low, part.high).to_read()
@@ -98,12 +98,12 @@ class Codec:
         self, u: Pending, parts: tuple[Slice, ...], body: list[Bytes],
         kept: list[tuple[Slice, Places]],
     ) -> Payload | int:  # fmt: skip
-        """Does the same for any other run."""
+        """Encodes any other run slice by slice, and appends to `body` and `kept`."""
         run = parts[0].run
         C, key = run.compressor, run.key(self.ctx.key)
         whole = C.layout(run.spans)
         collected = Collected(whole)
-        # Finite scales mean finite values. To check the values would wait for a device once more.
+        # Finite scales imply finite values. Checking the values would wait for the device again.
         Q = C.quantizer
         by_scales = self.ctx.device != host.CPU and Q.scales and Q.scales_show_nonfinite
         for part in parts:
@@ -114,7 +114,7 @@ class Codec:
             unsure = isinstance(sent.values, Codes) and not largest(sent, C) < host.LARGEST
             if unsure and by_scales and (broken := _first_nonfinite(values, part)) >= 0:
                 return part.tensor + broken
-            del values  # Before the index section takes memory, too.
+            del values  # Free the values before the index section is allocated.
             # Finite values may become infinite when they are rescaled.
             if unsure and (broken := _first_nonfinite(C.values(sent), part)) >= 0:
                 return part.tensor + broken
@@ -135,10 +135,10 @@ class Codec:
 def _checked_payload(
     u: Tensor | PendingUpdate, C: Compressor, spans: Spans, key: Key, device: torch.device
 ) -> tuple[Payload | None, int]:
-    """Returns C(u), and the first tensor that is not finite, or -1."""
+    """Returns the payload of C(u), and the index of the first non-finite tensor or -1."""
     starts, table = spans.starts, kernels.active(device)
     if not C.sparsifier.sees_nonfinite:
-        # Such a sparsifier may pass over a NaN, which would then stay in the residual for good.
+        # This sparsifier may skip a NaN, which would then stay in the residual forever.
         u = table.materialize(u) if isinstance(u, PendingUpdate) else u
         if (broken := table.first_nonfinite(u, starts)) >= 0:
             return None, broken
@@ -146,8 +146,8 @@ def _checked_payload(
     scaled = device != host.CPU and C.quantizer.scales and C.quantizer.scales_show_nonfinite
     encoded = C.payload_of(kept) if scaled else None
     if encoded is not None and largest(encoded, C) < host.LARGEST:
-        # On a device, finite scales mean finite values. To check the values themselves would wait
-        # for the device once more.
+        # On a device, finite scales imply finite values. Checking the values themselves would wait
+        # for the device again.
         return encoded, -1
     broken = -1
     if C.sparsifier.sees_nonfinite or kept.values is not u:
@@ -159,6 +159,6 @@ def _checked_payload(
 
 
 def _first_nonfinite(values: Tensor, part: Slice) -> int:
-    """Returns the first tensor of a slice with a kept value that is not finite, or -1."""
+    """Returns the index of the slice's first tensor with a non-finite kept value, or -1."""
     own = values[len(values) - part.layout.kept :]
     return kernels.active(values.device).first_nonfinite(own, part.kept_starts)
