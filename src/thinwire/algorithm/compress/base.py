@@ -169,7 +169,7 @@ class Compressor(Value, ABC):
         """Returns the size of a message in bits, as the paper counts it.
 
         Each index into a domain of L elements counts ceil(log2 L) bits, each value counts the code
-        width (32 if uncompressed), and each scale counts 32 (ALGORITHMS: fixed-width accounting).
+        width (32 if uncompressed), and each scale counts 32.
         """
         at = self.layout(spans if isinstance(spans, Spans) else Spans.of(spans))
         index = 0

@@ -2,6 +2,7 @@
 
 board.py     where machines leave short texts for each other
 settings.py  the optimizers' settings, at the first step
+bases.py     the weights outside the trained modules, at the first step
 saves.py     follows what the script saves
 weights.py   finds the weights in what it saves, and takes their checksums
 verdict.py   says whether the machines have saved the same

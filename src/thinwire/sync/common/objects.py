@@ -1,11 +1,11 @@
 """The objects that `connect` was given, as the entries of a state.
 
-    model/0/NAME     a tensor of the first module that trains; a frozen one only for an export
-    export/0         the metadata that `thinwire export` needs in addition to those tensors
-    object/2         the `state_dict` of the third object, except for the entries of the next line
-    object/2/KEY     an entry of any other module, or an optimizer's state of one tensor
-    signature        the kinds of the objects, and the shapes of their parameters
-    trains           the `requires_grad` of each parameter
+model/0/NAME     a tensor of the first module that trains; a frozen one only for an export
+export/0         the metadata that `thinwire export` needs in addition to those tensors
+object/2         the `state_dict` of the third object, except for the entries of the next line
+object/2/KEY     an entry of any other module, or an optimizer's state of one tensor
+signature        the kinds of the objects, and the shapes of their parameters
+trains           the `requires_grad` of each parameter
 """
 
 from __future__ import annotations

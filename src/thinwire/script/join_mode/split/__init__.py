@@ -22,7 +22,7 @@
     figures.py    finds a loop that computes a figure from its part
     splitter.py   tracks what this process splits, and the parts that the script receives
     batches.py    cuts the batches of one pass; script/libraries/windows/ assigns micro-batches
-    timer.py      times this machine's steps, and derives the time of a whole step
+    whole_steps.py  keeps the first batches whole, so that a whole step can be timed
 
 Read splitter.py first.
 """

@@ -165,7 +165,7 @@ class SyncSession:
 
     Attributes:
         replica: the script's weights and optimizers.
-        in_group: whether the machine has taken its last step with others.
+        in_group: whether the machine's next exchange is with other machines.
         why_local: why the run takes local steps from now on; "" if it does not.
         has_trained: whether the script has taken a step that counts.
     """
