@@ -341,7 +341,7 @@ class Hub(Exchange):
         if head.form is not Form.WHOLE and head.since != int(state["version"]):
             reader.fail(
                 f"the reply is a change to model version {head.since}, but this worker holds "
-                f"version {state['version']}"
+                f"version {int(state['version'])}"
             )
         # A refused update stays entirely in the residual.
         model = replace(self.model(anchor, head, reader, ctx), sent=own if head.taken else None)
