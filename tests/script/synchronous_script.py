@@ -3,7 +3,8 @@
     python synchronous_script.py STYLE OUT [STEPS]
 
 It pauses in each step while a file `held` exists, and MEET=2 lets two copies begin together.
-While a file `parts_are_slow` exists, a part of a batch takes longer than a whole one.
+While a file `parts_are_slow` exists, a part of a batch takes longer than a whole one, and a run
+needs little evidence to drop a machine.
 """
 
 import os
@@ -31,8 +32,15 @@ if style == "wide":  # Its gradient has two buckets.
     send = Reduction.send_bucket
     Reduction.send_bucket = lambda *a, **k: print("early:", in_backward()) or send(*a, **k)
 model = nn.Sequential(nn.Linear(16, 32), middle, nn.Tanh(), nn.Linear(32, 4))
-if style == "sparse":  # An embedding with sparse gradients makes the run choose local steps.
+if "sparse" in style:  # An embedding with sparse gradients makes the run choose local steps.
     model[0].table = nn.Embedding(2, 2, sparse=True).requires_grad_(False)
+if Path("parts_are_slow").exists():
+    from thinwire.coordination.plans import slowdown
+    from thinwire.local_steps.join_protocol.rounds import slowdown as slow_rounds
+
+    slowdown.MIN_SECONDS = 2.0
+    slowdown.MIN_REVIEWS = 2
+    slow_rounds.MIN_REVIEW_SECONDS = 1.0
 first = {name: each.clone() for name, each in model.state_dict().items()}
 
 
@@ -49,7 +57,7 @@ def loss_of(module, batch):
     print(f"computed {len(batch[0])}", flush=True)
     samples = len(batch[0])
     if Path("parts_are_slow").exists():
-        time.sleep(0.1 if samples == 24 else 0.15)
+        time.sleep(0.1 if samples == (12 if "ranks" in style else 24) else 0.15)
     time.sleep(0.2 * min(1, samples / 12) if Path("held").exists() else 0.0005 * samples)
     return cross_entropy(module(batch[0]), batch[1])
 
@@ -220,6 +228,27 @@ def ranks():
         optimizer.step()
 
 
+def sparse_ranks():
+    """With the suffix `_break`, `_score` or `_fail_to_meet`, it ends before its loop does."""
+    torch.distributed.init_process_group("gloo")
+    wrapped = nn.parallel.DistributedDataParallel(model)
+    optimizer = torch.optim.AdamW(model.parameters(), 0.01)
+    batches = loader(12, sampler=torch.utils.data.DistributedSampler(data))
+    ends_early = [style != "sparse_ranks" and step == steps // 2 for step in range(steps)]
+    for step, batch in enumerate(batches):
+        optimizer.zero_grad()
+        loss_of(wrapped, batch).backward()
+        optimizer.step()
+        if ends_early[step] and style.endswith("score"):  # No round may follow an evaluation.
+            model.eval()
+            with torch.no_grad():
+                model(x)
+        if ends_early[step]:
+            break
+    if style.endswith("fail_to_meet") and rank:
+        os._exit(0)
+
+
 def fsdp1_ranks():
     from torch.distributed.fsdp import FullyShardedDataParallel
 
@@ -269,6 +298,7 @@ def lightning():
 
 styles = (by_hand, resumes, in_turns, misses, fails_amid_accumulation, own_rounds, copies)
 styles += (own_bucket, wrapped_ranks, prints, ranks, fsdp1_ranks, accelerate, lightning)
-{each.__name__: each for each in styles}.get(style, plain)()
+usual = sparse_ranks if style.startswith("sparse_ranks") else plain
+{each.__name__: each for each in styles}.get(style, usual)()
 if rank == 0:
     torch.save({"first": first, "last": model.state_dict()}, f"{out}.pt")

@@ -355,15 +355,41 @@ def test_a_choice_that_cannot_work_is_refused_at_once(machines, options, says) -
 
 
 @pytest.mark.exhaustive
-def test_local_steps_that_are_slower_than_one_machine_drop_a_machine(run) -> None:
-    run.style = "sparse"
-    run.steps = 400
+@pytest.mark.parametrize(
+    "style", ["sparse", "sparse_ranks", "sparse_ranks_break", "sparse_ranks_score"]
+)
+def test_local_steps_that_are_slower_than_one_machine_drop_a_machine(run, style) -> None:
+    run.style = style
+    ends_early = style.endswith(("break", "score"))
+    steps = 200
+    run.steps = 2 * steps if ends_early else steps
     Path("parts_are_slow").touch()
     outputs, logs = run.together()
     assert "missing-checkpoint" not in warnings_in(logs), logs
     assert all("Machine 0 trains on alone" in " ".join(log.split()) for log in logs), logs
     assert "this machine stands by" in logs[1]
-    assert "1 times the 9,600 of the loader" in " ".join(logs[0].split()), logs
-    assert samples_in(outputs[0]) > 1.1 * 12 * run.steps
+    if not ends_early:
+        assert "1 times the 4,800 of the loader" in " ".join(logs[0].split()), logs
+    assert samples_in(outputs[0]) > 1.1 * 12 * steps
     first, second = (flat(torch.load(f"machine-{number}.pt")["last"]) for number in (0, 1))
     assert first.equal(second)
+
+
+@pytest.mark.exhaustive
+def test_a_dropped_machine_is_told_if_ranks_end_without_storing_their_model(run) -> None:
+    run.style = "sparse_ranks_fail_to_meet"
+    run.steps = 400
+    Path("parts_are_slow").touch()
+    run.monkeypatch.setenv("MEET", "2")
+    trainer = run.listen()
+    standby = run.join()
+    _, log = standby.communicate(timeout=200)
+    _, logs = ended(trainer)
+    assert "missing-checkpoint" in warnings_in(logs), logs
+    assert standby.returncode
+    assert "Take the model that its script has saved" in " ".join(log.split()), log
+    assert Path("machine-0.pt").exists()
+    assert not Path("machine-1.pt").exists()
+    command = [sys.executable, "-m", "thinwire.cli", "export", "run", "out"]
+    export = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert "has not stored its model" in " ".join(export.stderr.split()), export.stderr

@@ -53,6 +53,22 @@ def can_run_final_round(running: Sequence[ScriptRounds], timeout: float) -> bool
         return False  # The rank that hosted the store has exited.
 
 
+def can_publish_model(running: Sequence[ScriptRounds], timeout: float) -> bool:
+    """Returns whether the ranks have an unpublished model, and all arrive in time to store it.
+
+    Unlike a final round, that changes no weights. The arguments are as for `can_run_final_round`.
+    """
+    group, name, _ = running[0].peers
+    if not any(rounds.state_keeper.has_unpublished_model() for rounds in running):
+        return False
+    if not is_known(group):
+        return False
+    try:
+        return all_agree(store_of(group), f"thinwire/publish/{name}", group.size(), True, timeout)
+    except RuntimeError:
+        return False  # The rank that hosted the store has exited.
+
+
 def _wait_for_all(
     store: Any, key: str, N: int, timeout: float, guard: DeadlockGuard | None, keeps_serving: bool
 ) -> bool:

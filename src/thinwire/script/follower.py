@@ -45,7 +45,7 @@ from thinwire.script.backward_steps import BackwardSteps, stepping_with
 from thinwire.script.checks.saves import SaveCheck
 from thinwire.script.closing.closer import Closer
 from thinwire.script.closing.epochs import FETCHES
-from thinwire.script.ending import EXIT_TIMEOUT, can_run_final_round
+from thinwire.script.ending import EXIT_TIMEOUT, can_publish_model, can_run_final_round
 from thinwire.script.in_step import FIRST_STEP, DeadlockGuard, FirstCollectives, Peers, wait_for
 from thinwire.script.loads import LOADED_STATES, MADE_AT, STEPS_IN_BACKWARD_KEY
 from thinwire.script.loops import Place, current_place
@@ -629,6 +629,7 @@ class ScriptFollower:
         try:
             if finish:
                 rounds.finish(written=written)
+                rounds.state_keeper.publish_model()
             else:
                 rounds.keep_saved_model()
         except (ThinwireError, RuntimeError):
@@ -687,6 +688,9 @@ class ScriptFollower:
             # rank waits for that round.
             rounds.runner.finish_begun()
         finish = can_run_final_round(running, timeout)
+        if not finish and can_publish_model(running, timeout):
+            for rounds in running:
+                rounds.state_keeper.publish_model()
         for rounds in running:
             self.release(rounds, finish)
 

@@ -95,6 +95,13 @@ class StateKeeper(ABC):
     def epoch_ends(self) -> None:  # noqa: B027
         """Runs after each epoch, and after its closing round."""
 
+    def has_unpublished_model(self) -> bool:
+        """Returns whether other machines need a model that only all ranks together can store."""
+        return False
+
+    def publish_model(self) -> None:  # noqa: B027
+        """Stores such a model. All ranks must call this, when the rounds end."""
+
     @abstractmethod
     def step_of_global_model(self) -> int:
         """Returns the step at which the newest round has begun, as all machines count it."""
@@ -125,9 +132,11 @@ class ScriptRounds(HookedRounds):
         around_write: returns a context manager for each call that writes the model outside a step.
         can_swap_in_global_model: returns whether the global weights can be swapped in now.
         has_finished: whether all ranks have called `finish`.
+        ends_training: whether a round that begins now is the last one of the training.
     """
 
     has_finished = False
+    ends_training = False
     _way = "wrapper"
     _warns_of_scores = False
     _names_machines = False
@@ -368,10 +377,19 @@ class ScriptRounds(HookedRounds):
 
     def finish(self, *, written: bool = False) -> None:
         """Runs the final round like `LocalSGD.finish`, and also works during an evaluation."""
-        with self._writing():
+        with self._writing(), self.ending_training():
             self._catch_up_with_site()
             super().finish(written=written)
         self.has_finished = True
+
+    @contextmanager
+    def ending_training(self) -> Iterator[None]:
+        """Sets `ends_training` during a block."""
+        self.ends_training = True
+        try:
+            yield
+        finally:
+            self.ends_training = False
 
     def keep_saved_model(self) -> None:
         """Ends without a round: the model keeps the weights that `state_dict()` returns now."""

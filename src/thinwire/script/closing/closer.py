@@ -182,7 +182,8 @@ class Closer:
         self._ended = Ends(ends_epoch, planned.training)
         if planned.training and self._ends < MAX_ENDS:
             self._ends += 1
-            self._close(in_step)
+            with rounds.ending_training():
+                self._close(in_step)
         elif ends_epoch and self._epoch_gets_round():
             self._close(in_step)
         if ends_epoch:
@@ -254,7 +255,7 @@ class Closer:
         # A script that fails, or was told to stop, must be able to save at once.
         if not self.has_left_training or has_failed() or rounds.worker.unsent.is_stopping():
             return False
-        with untraced():
+        with untraced(), rounds.ending_training():
             has_closed = self._close(in_step=False)
         self._ends += has_closed
         return has_closed

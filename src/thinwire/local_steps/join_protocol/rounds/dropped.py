@@ -17,6 +17,7 @@ from thinwire.coordination.plans.plan import FEWER
 from thinwire.coordination.store.calls import Offline, StoreCoroutine
 from thinwire.coordination.store.driver import Driver
 from thinwire.coordination.store.layout import RoundManifest
+from thinwire.errors import ConfigError
 from thinwire.local_steps.join_protocol.model.download import Downloader
 from thinwire.local_steps.join_protocol.model.upload import STOP_UPLOAD_TIMEOUT, Uploader
 from thinwire.local_steps.join_protocol.rounds.contest import ModelContest
@@ -52,22 +53,29 @@ class Standby:
 
         Returns:
             The store's last manifest.
+
+        Raises:
+            ConfigError: a machine has finished the training, and has not published its model.
         """
         why = "the run is faster without this machine"
         try:
             yield from stand_by(self._channel, self._awaited, why)
             last = yield from self._downloader.last_manifest()
         except Offline:
+            self._refuse_after_unpublished_end(self._state.step)
             self._warn_of_lost_steps(self._state.step)
             raise
+        stored = most_advanced_of(last)
+        step = self._state.step if stored is None else stored.step
+        self._refuse_after_unpublished_end(step)
         if not self._takers & at_work(self._channel.view().peers):
-            stored = most_advanced_of(last)
-            self._warn_of_lost_steps(self._state.step if stored is None else stored.step)
+            self._warn_of_lost_steps(step)
         return last
 
     def _awaited(self, peers: Peers) -> StoreCoroutine[set[int]]:
         if self._channel.view().stop:
             self._channel.halt()
+        self._downloader.keep_ranks_waiting()
         takers = {machine: peers[machine] for machine in self._takers if machine in peers}
         steps = [peer.unpublished_step for peer in takers.values()]
         self._unpublished_step = max([self._unpublished_step, *steps])
@@ -84,6 +92,14 @@ class Standby:
             return publishing
         left = (yield from read_membership(last.of[1] + 1, last)).left
         return ((self._takers & at_work(peers)) | publishing) - left
+
+    def _refuse_after_unpublished_end(self, stored_step: int) -> None:
+        for machine, peer in self._channel.view().peers.items():
+            if peer.state == "finished" and peer.unpublished_step > stored_step:
+                raise ConfigError(
+                    f"machine {machine} has finished the training, and could not store its model "
+                    f"of step {peer.unpublished_step}. Take the model that its script has saved"
+                )
 
     def _warn_of_lost_steps(self, step: int) -> None:
         if self._unpublished_step > step:
@@ -124,7 +140,7 @@ class LoneTrainer:
         """Sets `trains_unpublished` if no machine needs this machine's updates any more."""
         if self._membership.trains_for_all and not state.trains_unpublished:
             self._standing_by = self._membership.incarnations
-            state.trains_unpublished = not self.model_is_due(retry_at, may_drop)
+            state.trains_unpublished = may_drop and not self.model_is_due(retry_at, may_drop)
 
     def model_is_due(self, retry_at: float, may_drop: bool) -> bool:
         """Returns whether the store needs this machine's model.
@@ -163,3 +179,13 @@ class LoneTrainer:
         """Waits for the published model's upload, which the machines that have stood by need."""
         if self._has_published and self._membership.incarnations:
             self._uploader.wait(math.inf)
+
+
+def warn_of_unpublished_model(step: int) -> None:
+    """Warns that the ranks of the one machine that trains have ended without publishing."""
+    log_warning(
+        "missing-checkpoint",
+        "this machine's ranks have not reached the script's end together, so they cannot "
+        "store their model of step %d. The other machines and `thinwire export` lack it: keep the "
+        "model that this script saves", step,
+    )  # fmt: skip

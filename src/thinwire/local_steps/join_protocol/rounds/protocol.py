@@ -61,7 +61,11 @@ from thinwire.local_steps.join_protocol.model.room import Room
 from thinwire.local_steps.join_protocol.model.sync import ModelSync
 from thinwire.local_steps.join_protocol.model.upload import STOP_UPLOAD_TIMEOUT
 from thinwire.local_steps.join_protocol.rounds.contest import ModelContest
-from thinwire.local_steps.join_protocol.rounds.dropped import LoneTrainer, Standby
+from thinwire.local_steps.join_protocol.rounds.dropped import (
+    LoneTrainer,
+    Standby,
+    warn_of_unpublished_model,
+)
 from thinwire.local_steps.join_protocol.rounds.environment import Environment, MachineIncarnation
 from thinwire.local_steps.join_protocol.rounds.links import (
     agree_on_stages,
@@ -142,6 +146,8 @@ class JoinProtocol(StoreRounds):
         assign: returns the assignment for a round's manifest, given the machines' metadata.
         may_drop: returns whether the script's side lets a slow run drop machines.
         slow_rounds: finds out when that is due.
+        expects_further_round: whether the script has shown that a regular round follows the
+            present one; its script's side sets this.
         may_pause: whether the script's side can end these rounds amid its training, and join again.
         driver: makes its calls to the store.
         transfers, uploads: follow the transfers for which its rounds wait, and the others.
@@ -184,6 +190,7 @@ class JoinProtocol(StoreRounds):
         self.assign: Callable[[Metadata], Assignment] = lambda metadata: self.state.assignment
         self.may_drop: Callable[[], bool] = lambda: False
         self.slow_rounds = SlowRounds()
+        self.expects_further_round = False
         self.may_pause = True
         self.on_metadata: list[Callable[[Metadata], None]] = []
         self.on_round_end: list[Callable[[], object]] = []
@@ -515,9 +522,13 @@ class JoinProtocol(StoreRounds):
     def _may_drop_machines(self) -> bool:
         # Only the launcher's heartbeats tell a dropped machine that another one still trains.
         has_heartbeats = self.membership.channel is not None
-        # The last machine publishes its model at its end, when other ranks may have exited.
-        has_one_rank = self._site.worker.site.size == 1
-        return has_heartbeats and has_one_rank and self.may_drop()
+        # Several ranks can only publish their model together, and may not meet at their end.
+        can_publish_later = self._has_one_rank or self.expects_further_round
+        return has_heartbeats and can_publish_later and self.may_drop()
+
+    @property
+    def _has_one_rank(self) -> bool:
+        return self._site.worker.site.size == 1
 
     def _stand_by(self, round: Round) -> StoreCoroutine[bool]:
         """Waits while this machine is dropped; returns whether the run has had further rounds."""
@@ -539,6 +550,19 @@ class JoinProtocol(StoreRounds):
             if self.membership.view.stop:  # From now on, the launcher may end an idle script.
                 self._lone_trainer.await_upload_at_stop()
         self._steps_began = self.system.monotonic()
+
+    @property
+    def must_publish_with_all_ranks(self) -> bool:
+        """Whether the store lacks this machine's model, which is sharded across several ranks."""
+        return self.state.trains_unpublished and not self._has_one_rank
+
+    def publish_with_all_ranks(self) -> None:
+        """Publishes a model that the store lacks, which `leave` cannot do for several ranks.
+
+        All ranks must call this, after their last round.
+        """
+        if self.must_publish_with_all_ranks:
+            self._on_first_rank(self._publish)
 
     def _publish(self) -> StoreCoroutine[None]:
         """Makes this machine's model the run's, so that the machines that stand by return."""
@@ -801,12 +825,16 @@ class JoinProtocol(StoreRounds):
     def leave(self, worker: Worker) -> None:
         """Tells the others that this script has finished, unless a signal has ended it.
 
-        A model that the store lacks is published in either case.
+        A machine with one rank publishes a model that the store lacks in either case.
         """
         channel = self.membership.channel
         was_signalled = channel is not None and channel.was_signalled()
+        if self.must_publish_with_all_ranks:
+            # It does not mark that it has left, or the others would take the stored model as final.
+            if worker.site.rank == 0:
+                warn_of_unpublished_model(self.state.step)
         # A script that leaves because its store has failed would wait for it once more.
-        if not (was_signalled or self.driver.failed):
+        elif not (was_signalled or self.driver.failed):
             super().leave(worker)
         elif not self.driver.failed and hasattr(self, "_lone_trainer"):
             if self.state.trains_unpublished:
@@ -829,7 +857,7 @@ class JoinProtocol(StoreRounds):
             yield from self._publish()
         self._lone_trainer.await_upload_at_end()
         # Its other ranks may have ended, so only a machine without any can store its model now.
-        if self._incarnation.restores_lost_store() and worker.site.size == 1:
+        if self._incarnation.restores_lost_store() and self._has_one_rank:
             with suppress(ConfigError, StoreLost):
                 yield from self._check_store(worker)
         yield from super().leaving(worker)

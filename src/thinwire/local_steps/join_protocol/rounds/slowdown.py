@@ -29,7 +29,8 @@ UNTIMED_ROUNDS = 3
 """A trial has about so many rounds that no review covers, in which machines come and go."""
 KEEPS_MACHINES = (
     "All machines train on, since one has --sync updates, --H or another option for local steps, "
-    "several ranks or optimizers, a launcher on another host, or an earlier release of thinwire"
+    "several optimizers, several ranks and a script whose end is unknown or near, a launcher on "
+    "another host, or an earlier release of thinwire"
 )
 
 

@@ -291,6 +291,12 @@ class StateInStore(StateKeeper):
         saved = self._rounds.global_model_state.model.read and self._protocol.state.steps_differ
         return self._rounds.model_is_chosen or saved
 
+    def has_unpublished_model(self) -> bool:
+        return self._protocol.must_publish_with_all_ranks
+
+    def publish_model(self) -> None:
+        self._protocol.publish_with_all_ranks()
+
     def with_state(self, state: dict[str, Any]) -> dict[str, Any]:
         """Returns the optimizer's state with the script's step, its epoch and the run's name."""
         self._script_saves()
@@ -383,7 +389,15 @@ class StateInStore(StateKeeper):
             data=self.checks.take_evidence(script.rates),
         )
         self._protocol.metadata = self.step_counter.fill_metadata(metadata)
+        self._protocol.expects_further_round = self._expects_further_round()
         rounds.skips.samples = 0
+
+    def _expects_further_round(self) -> bool:
+        """Returns whether the script's known end comes after its next regular round."""
+        rounds = self._rounds
+        runner = rounds.runner
+        steps_left = runner.pacer.last_step - runner.position
+        return not rounds.ends_training and steps_left > H_at(rounds.H, runner.begun)
 
     def _check_data(self, metadata: Metadata) -> None:
         self.checks.compare(metadata)
