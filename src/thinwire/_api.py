@@ -116,6 +116,7 @@ from thinwire.version import __version__
 LAZY = {
     "Run": "thinwire.sync.connect.run",
     "connect": "thinwire.sync.connect.run",
+    "Variables": "thinwire.sync.connect.variables",
     "GradientHookState": "thinwire.sync.gradients.hook",
     "gradient_hook": "thinwire.sync.gradients.hook",
     "HubGroup": "thinwire.hub.group",
@@ -231,6 +232,7 @@ __all__ = [
     "Torus",
     "TransportError",
     "TwoLevel",
+    "Variables",
     "Watch",
     "WeightsAndBiases",
     "__version__",

@@ -11,6 +11,8 @@ import pytest
 
 from thinwire.cli.join.options import JoinOptions, check, parse_join_options
 from thinwire.coordination.plans.deal import Cut, dealt
+from thinwire.coordination.plans.dealer import Dealer
+from thinwire.coordination.plans.plan import Plan, Slot
 from thinwire.coordination.plans.shares import shares_for
 from thinwire.coordination.plans.timer import StepTimes, TimedStep
 from thinwire.errors import ConfigError
@@ -24,13 +26,13 @@ COUNTS = Loop(why_no_window=COUNTS_MICRO_BATCHES)
 
 def test_each_item_goes_to_one_machine_and_each_machine_gets_enough() -> None:
     draw = random.Random(0)
-    for step in range(2000):
+    for _ in range(2000):
         shares = [draw.randint(1, 20) for _ in range(draw.randint(1, 6))]
         multiple = draw.choice((1, 2))
         least = multiple * draw.randint(1, 4)
         items = least * len(shares) + draw.randrange(40)
         cut = Cut("sample", items, least, multiple)
-        parts = [cut.taken(shares, machine, step, items) for machine in range(len(shares))]
+        parts = [cut.taken(shares, machine, items) for machine in range(len(shares))]
         assert sorted(chain(*parts)) == list(range(items))
         assert min(map(len, parts)) >= least
         assert items % multiple or not any(len(part) % multiple for part in parts)
@@ -49,9 +51,19 @@ def test_no_machine_steps_on_nothing() -> None:
     assert [dealt(4, (1, 0, 1), machine) for machine in range(3)] == [[0, 1], [0], [2, 3]]
 
 
-def test_no_machine_keeps_one_end_of_a_sorted_batch() -> None:
-    taken = (Cut("sample", 6).taken((1, 1, 1), 0, step, 6) for step in range(3))
-    assert sorted(chain(*taken)) == list(range(6))
+@pytest.mark.parametrize("shares", [(1, 1), (1, 1, 1), (3, 1), (5, 0, 2, 1)])
+def test_each_machine_gets_the_mean_length_of_a_sorted_batch(shares) -> None:
+    for machine in (machine for machine, share in enumerate(shares) if share):
+        rows = Cut("sample", 48).taken(shares, machine, 48)
+        assert len(rows) == 48 * shares[machine] // sum(shares)
+        assert sum(rows) / len(rows) == pytest.approx(23.5, abs=0.5)
+
+
+def test_a_machine_keeps_its_rows_from_step_to_step() -> None:
+    dealer = Dealer(1)
+    dealer.follow([Plan.of_all("sample", (1, 1, 1))])
+    rows = {tuple(dealer.deal(Cut("sample", 8), Slot(0, at, 9))[0](8)) for at in range(9)}
+    assert len(rows) == 1
 
 
 @pytest.mark.parametrize(

@@ -16,7 +16,9 @@ import warnings
 from typing import Literal
 
 WarningName = Literal[
+    "averaged-count",
     "cannot-write",
+    "carried-state",
     "damaged-file",
     "different-saves",
     "different-weights",
@@ -27,6 +29,7 @@ WarningName = Literal[
     "library-version",
     "loader-guess",
     "local-score",
+    "loop-variables",
     "low-resources",
     "machine-away",
     "machines-differ",
@@ -50,6 +53,7 @@ WarningName = Literal[
     "refused",
     "rising-loss",
     "same-batches",
+    "sample-axis",
     "security",
     "short-run",
     "slow-kernels",

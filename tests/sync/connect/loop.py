@@ -2,7 +2,8 @@
 
     python loop.py PROGRAM [ARGUMENTS]
 
-Its twelfth step waits until so many machines are there as TEST_AWAITS says, or a file "go" is.
+Its twelfth step, or that of TEST_AWAITS_AT, waits until so many machines are there as TEST_AWAITS
+says, or a file "go" is.
 With TEST_DIES, the process is killed in that step of its own, amid its share.
 With TEST_SLOW_LINK, a group begins with the fewest bits that it may take.
 """
@@ -33,7 +34,7 @@ def install(awaits: int = 0, dies: int = 0) -> None:
             os.kill(os.getpid(), signal.SIGKILL)
         if session.manager.member.machines >= awaits or Path("go").exists():
             awaits = 0
-        if awaits and steps > 11:
+        if awaits and steps >= int(os.environ.get("TEST_AWAITS_AT", "12")):
             Path("waits").touch()
             time.sleep(0.3)
             for _ in range(600):

@@ -1,16 +1,20 @@
 """Alone, a loop with `connect` is the plain loop, and its mistakes are named."""
 
-from collections import namedtuple
+import random
+import time
+from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
 
 import thinwire as tw
-from thinwire.sync.common.batches import checksum_of_data, samples_in, select
+from thinwire.base.warning import warn_once
 from thinwire.sync.common.objects import Objects
 from thinwire.sync.common.options import check_command
 from thinwire.sync.connect.rng import own_rng
+from thinwire.sync.connect.variables import VariableWatch
 
 
 def training(seed=0):
@@ -88,7 +92,7 @@ def test_a_break_ends_its_step_and_a_second_call_closes_the_first_run() -> None:
 def test_wrong_arguments_are_named() -> None:
     model, optimizer = training()
     for objects, options, message in [
-        ((model,), {}, "needs a model and its optimizer"),
+        ((optimizer,), {}, "needs a model, with a tensor that trains"),
         ((model[0], optimizer), {}, "every module that trains"),
         ((model, optimizer, 7077), {}, "argument 3 .* options by name"),
         ((model, optimizer), {"machines": 2}, "needs listen"),
@@ -120,15 +124,125 @@ def test_a_state_has_all_that_changes_and_no_frozen_tensor() -> None:
     assert why.startswith("the frozen parameter '0.weight' of argument 1 has other values there")
 
 
-def test_a_batch_is_cut_in_any_structure() -> None:
-    pair = namedtuple("Pair", "x names")
-    batch = {"pair": pair(torch.arange(4), list("abcd")), "task": "sum"}
-    part = select(batch, [1, 3])
-    assert (samples_in(batch), part["task"]) == (4, "sum")
-    assert (part["pair"].x.tolist(), part["pair"].names) == ([1, 3], ["b", "d"])
-    assert checksum_of_data(part) != checksum_of_data(select(batch, [1, 2]))
-    with pytest.raises(tw.ConfigError, match=r"lengths \[2, 4\]"):
-        samples_in([torch.zeros(4), torch.zeros(2, 4)])
+def test_a_loop_without_an_optimizer_updates_by_hand_but_may_not_hide_one() -> None:
+    model, optimizer = training()
+    with tw.connect(model) as run:
+        for x in run.batches(torch.randn(2, 3, 4)):
+            model(x).mean().backward()
+            run.all_reduce()
+        assert run.step == 2
+        with pytest.raises(tw.ConfigError, match="has not got this Adam"):
+            [optimizer.step() for _ in run.steps(3)]
+
+
+def test_loops_have_a_length_and_epochs_a_start() -> None:
+    with tw.connect(*training()) as run:
+        assert list(run.epochs(1, 4)) == [1, 2, 3]
+        loops = run.epochs(3), run.steps(2, 7), run.batches(torch.ones(4, 2, 4))
+        assert [len(each) for each in loops] == [3, 5, 4]
+        with pytest.raises(TypeError):
+            len(run.batches(iter([])))
+        assert run.share(20) == 20
+
+
+def test_the_rest_of_an_accumulation_can_follow_its_loop() -> None:
+    model, optimizer = training()
+    with tw.connect(model, optimizer) as run:
+        for index, x in enumerate(run.batches(torch.randn(5, 3, 4))):
+            model(x).mean().backward()
+            if index % 2:
+                run.all_reduce()
+                optimizer.step()
+        run.all_reduce()
+        optimizer.step()
+        assert run.step == 3
+
+
+def test_an_evaluation_over_the_batches_is_refused() -> None:
+    with tw.connect(*training()) as run, torch.no_grad():
+        with pytest.raises(tw.ConfigError, match=r"Evaluate with run\.map"):
+            list(run.batches(torch.randn(5, 3, 4)))
+
+
+@pytest.mark.parametrize(
+    ("metric", "is_count"),
+    [
+        (lambda step: torch.tensor([True, False]).sum(), True),
+        (lambda step: 7, True),
+        (lambda step: float(step), True),
+        (lambda step: 20.0, False),
+        (lambda step: step % 2 * 1.0, False),
+        (lambda step: step / 3, False),
+    ],
+)
+def test_a_count_is_not_averaged_in_silence(metric, is_count, caplog) -> None:
+    warn_once.cache_clear()
+    with tw.connect(*training()) as run:
+        for _ in run.batches(torch.randn(8, 3, 4)):
+            assert run.all_reduce({"hits": metric(run.step)}, sums={"rows": 3})["rows"] == 3
+    assert ("sums={'hits': ...} [averaged-count]" in caplog.text) == is_count
+
+
+def test_map_returns_a_model_output_without_its_cache() -> None:
+    outputs = pytest.importorskip("transformers.modeling_outputs")
+    given = outputs.CausalLMOutputWithPast(torch.ones(()), torch.zeros(2), past_key_values=object())
+    with tw.connect(*training()) as run:
+        ((output, number),) = run.map(lambda n: (given, n), [3])
+    assert (type(output), [*output], number) == (type(given), ["loss", "logits"], 3)
+    assert output.loss == 1
+
+
+@pytest.mark.parametrize("library", ["accelerate", "lightning.fabric"])
+def test_the_optimizer_inside_a_wrapper_is_watched_and_sent(library) -> None:
+    module = pytest.importorskip(library)
+    model, inner = training()
+    if library == "accelerate":
+        model, optimizer = module.Accelerator(cpu=True).prepare(model, inner)
+    else:
+        model, optimizer = module.Fabric(accelerator="cpu").setup(model, inner)
+    with tw.connect(model, optimizer) as run:
+        for x in run.batches(torch.randn(1, 3, 4)):
+            sum(p.sum() for p in model.parameters()).mul(x.sum()).backward()
+            with pytest.raises(tw.ConfigError, match="only this machine's gradients"):
+                optimizer.step()
+            run.all_reduce(optimizer=optimizer)
+            optimizer.step()
+    entries = Objects([model, optimizer]).entries()
+    assert entries["object/1/0"]["step"] == 1
+    assert "model/0/0.weight" in entries
+    Objects([model, optimizer]).load(entries)
+
+
+def test_variables_and_generators_are_part_of_the_state() -> None:
+    def objects(seed):
+        progress = SimpleNamespace(best=seed, other=seed)
+        generators = np.random.default_rng(seed), random.Random(seed)
+        return progress, [*training(), tw.Variables(progress, "best"), *generators]
+
+    (_, sender), (progress, receiver) = objects(1), objects(2)
+    Objects(receiver).load(Objects(sender).entries())
+    assert (progress.best, progress.other) == (1, 2)
+    assert [each.random() for each in receiver[3:]] == [each.random() for each in sender[3:]]
+    with pytest.raises(tw.ConfigError, match="finds no 'worst'"):
+        tw.Variables(progress, "worst")
+    with pytest.raises(tw.ConfigError, match="local variables of a function"):
+        tw.Variables(locals(), "progress")
+
+
+def test_the_variables_that_a_newcomer_lacks_are_named(caplog) -> None:
+    def variables(steps):
+        watch = VariableWatch()
+        counter, device, began = 0, steps, time.time() - steps
+        watch.loop_begins()
+        for index in range(steps):
+            counter, began = index + 1, time.time() - 5
+        if steps:
+            return watch.changed()
+        return watch.compare(of_run, 25), counter, device, began
+
+    of_run = variables(25)
+    variables(0)
+    assert "earlier steps: counter is 0 instead of 25. If they matter" in caplog.text
 
 
 def test_a_share_draws_its_own_numbers_and_leaves_the_shared_ones() -> None:

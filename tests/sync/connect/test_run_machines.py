@@ -186,5 +186,7 @@ def test_a_machine_that_leaves_its_loop_alone_fails_and_the_other_trains_on(mach
     machines.start("first", machines.loader, LISTEN=machines.address, TEST_AWAITS=2)
     machines.join("second", machines.loader, BREAKS=40)
     assert machines.processes["second"].wait(120) == 1
-    assert "machine 0 is at step 4 of loop 5, and this one at step 0" in machines.log("second")
+    why = "at step 40, this machine is at index 0 of its loop number 6, and machine 0 at index 4"
+    assert why in machines.log("second")
+    assert "enumerate()" in machines.log("second")
     assert machines.saved("first")["who"] == [(n, 0) for n in range(6)]

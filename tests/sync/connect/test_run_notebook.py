@@ -5,6 +5,7 @@ import json
 import os
 import socket
 import sys
+import time
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
@@ -15,6 +16,7 @@ import torch
 from tests.helpers.ports import free_port
 from tests.helpers.waiting import until
 from thinwire.cli.invite import invitation_in
+from thinwire.sync.connect.interrupts import REPEAT_SECONDS
 
 NOTEBOOK = json.loads((Path(__file__).parents[3] / "examples" / "notebook.ipynb").read_text())
 OPTIONS, DATA, TRAINING = (
@@ -77,6 +79,10 @@ def test_a_cell_is_interrupted_runs_again_and_outlives_a_late_kernel(tmp_path: P
 
         request = first.client.execute(TRAINING, stop_on_error=False)
         until(waits.exists, 120)
+        first.manager.interrupt_kernel()
+        time.sleep(
+            2 * REPEAT_SECONDS
+        )  # The step waits for a machine, so only a second one ends it.
         first.manager.interrupt_kernel()
         assert first.reply(request)["ename"] == "KeyboardInterrupt"
         leaves_nothing()

@@ -100,7 +100,7 @@ def test_the_busiest_link_carries_what_the_choice_of_bits_expects(N, owners) -> 
 
 def test_a_frame_reads_back_with_and_without_its_extras() -> None:
     info = GradientInfo(
-        7, 2.5, False, (1, 4), [0.1, None], True, ((3, 0.25),), (2,), True, position=(1, 9)
+        7, 2.5, False, (1, 4), [0.1, None], True, ((3, 0.25),), (2,), True, joined_at=1, passes=9
     )
     steady = StepHeader(info, BatchLabel((0, 8), 1, 8, may_drop=True))
     review = steady._replace(report=Report(period=0.5, host=9), orders=Orders(stop=True))

@@ -133,6 +133,12 @@ class Sigterm:
         """Replaces Lightning's broadcast at every step."""
 
 
+def scaler_of_fabric(optimizer: Any) -> Any:
+    """Returns the `GradScaler` of an optimizer that Fabric has set up; None without one."""
+    strategy = _library().need(optimizer, "_strategy", "find Fabric's loss scale")
+    return getattr(strategy.precision, "scaler", None)
+
+
 def ddp_arguments(strategy: Any) -> dict[str, Any]:
     """Returns the arguments that a `DDPStrategy` was given for DDP, apart from its ranks."""
     given = _library().need(strategy, "_ddp_kwargs", "pass DDP its arguments")

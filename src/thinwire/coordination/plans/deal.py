@@ -101,19 +101,46 @@ class Cut(NamedTuple):
             return f"the {self.items} micro-batches of each step"
         return f"the {self.items} samples of each batch"
 
-    def taken(self, shares: Sequence[int], machine: int, step: int, items: int) -> list[int]:
-        """Returns the ascending indices that a machine takes from a step with `items` items.
+    def sizes(self, shares: Sequence[int]) -> list[int]:
+        """Returns the number of items that each machine takes from a full step.
 
         Example:
-            >>> [Cut("sample", 6, 2, 2).taken((1, 1), machine, 0, 6) for machine in (0, 1)]
-            [[0, 1], [2, 3, 4, 5]]
+            >>> Cut("micro-batch", 5).sizes((1, 0, 1))
+            [2, 0, 3]
+        """
+        return [len(self.taken(shares, m, self.items)) if n else 0 for m, n in enumerate(shares)]
+
+    def taken(self, shares: Sequence[int], machine: int, items: int) -> list[int]:
+        """Returns the ascending indices that a machine takes from a step with `items` items.
+
+        They are the same in every step, since a model may carry a state for each row of a batch.
+        A sampler may sort a batch by length or class, so they are spread over the whole batch.
+
+        Example:
+            >>> [Cut("sample", 8).taken((1, 1), machine, 8) for machine in (0, 1)]
+            [[0, 3, 4, 7], [1, 2, 5, 6]]
+            >>> [Cut("sample", 6, 2, 2).taken((1, 1), machine, 6) for machine in (0, 1)]
+            [[2, 3], [0, 1, 4, 5]]
         """
         size = 1 if items % self.multiple else self.multiple
-        bundles = items // size
-        # A sampler may sort a batch by length or class, so rotate which end each machine gets.
-        shift = step * bundles // (len(shares) - shares.count(0))
-        own = dealt(bundles, shares, machine, step, self.least // size, shift)
-        return [bundle * size + index for bundle in sorted(own) for index in range(size)]
+        own = _interleaved(items // size, tuple(shares), machine, self.least // size)
+        return [bundle * size + index for bundle in own for index in range(size)]
+
+
+@lru_cache(64)
+def _interleaved(items: int, shares: tuple[int, ...], machine: int, least: int) -> tuple[int, ...]:
+    """Returns as many indices as `dealt` gives a machine, at even distances."""
+    takers = [each for each, share in enumerate(shares) if share]
+    if machine not in takers or items < least * len(takers):
+        return tuple(dealt(items, shares, machine, least=least))
+    turns = []
+    for taker in takers:
+        count = len(dealt(items, shares, taker, least=least))
+        for turn in range(count):
+            # Machines with equal counts alternate in going first, so none always gets the longest.
+            precedence = -taker if turn % 2 else taker
+            turns.append(((turn + 0.5) / count, precedence, taker))
+    return tuple(index for index, (*_, taker) in enumerate(sorted(turns)) if taker == machine)
 
 
 _STORED_UNITS = {"batch": "nothing", "micro-batch": "window", "sample": "batch"}

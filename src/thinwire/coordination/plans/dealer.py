@@ -64,8 +64,7 @@ class Dealer:
         if self.machine not in plan.members and not self.skims:
             # A newcomer's optimizer warms up on a part about as large as its future share.
             shares[self.machine] = math.ceil(sum(shares) / len(plan.takers))
-        step = slot.epoch * (slot.length or 1) + slot.at
-        return partial(cut.taken, shares, self.machine, step), plan
+        return partial(cut.taken, shares, self.machine), plan
 
     def valid_plan(self, plan: Plan | None) -> Plan:
         """Returns `plan` if it is one of the run's plans, and otherwise the newest plan.

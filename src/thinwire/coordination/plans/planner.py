@@ -179,8 +179,8 @@ def _review_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: in
     if any(each.speed for each in reports.values()):
         return Review(is_balanced=True)
     speeds = speeds_of(whole_steps)
-    present = step_time(plan.shares, speeds)
-    speedup = present / step_time(shares_for(speeds, cut), speeds)
+    present = step_time(cut.sizes(plan.shares), speeds)
+    speedup = present / step_time(cut.sizes(shares_for(speeds, cut)), speeds)
     has_equal_shares = len(set(plan.shares) - {0}) == 1
     if speedup < (MIN_SPEEDUP if has_equal_shares else MIN_REFINEMENT):
         return Review(is_balanced=True)

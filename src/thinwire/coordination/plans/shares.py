@@ -8,9 +8,6 @@ from collections.abc import Sequence
 from thinwire.coordination.plans.deal import Cut
 from thinwire.coordination.plans.ratio import TOLERANCE
 
-CYCLES = (1, 2, 4, 8)
-"""Shares come to whole items over this many steps. With 1, a machine's batches keep their shape."""
-
 
 def shares_for(speeds: Sequence[float], cut: Cut) -> tuple[int, ...]:
     """Returns the shares that minimize the step time; 0 for a machine that would slow steps down.
@@ -25,11 +22,10 @@ def shares_for(speeds: Sequence[float], cut: Cut) -> tuple[int, ...]:
         return tuple(int(speed > 0) for speed in speeds)
     bundles = cut.items // cut.multiple
     least = cut.least // cut.multiple
-    # This order prefers more machines to fewer, and fixed batch shapes to rotating ones.
+    # This order prefers more machines to fewer.
     candidates = [
-        _filled([s if s >= slowest else 0 for s in speeds], cycle * bundles, cycle * least)
+        _filled([s if s >= slowest else 0 for s in speeds], bundles, least)
         for slowest in sorted(set(speeds) - {0})
-        for cycle in CYCLES
     ]
     shortest = min(step_time(each, speeds) for each in candidates)
     best = next(each for each in candidates if step_time(each, speeds) <= TOLERANCE * shortest)

@@ -1,8 +1,10 @@
 """What `thinwire.connect` and the patches of `thinwire run` both use.
 
 options.py    the options that a launcher passes to its machine's training process
-batches.py    cuts a loader's batch into shares
+batches.py    the checksum by which machines compare their batches
+carried.py    finds a state that a model carries between batches, such as an RNN's
 objects.py    the user's objects, as the state that a joining machine receives
+wrappers.py   finds the optimizer behind a wrapper of Accelerate or Fabric
 memory.py     checks that the GPU has room for the gradient buffers
 skips.py      lets any optimizer skip a step whose gradient is not finite
 step_log.py   writes the file of --log

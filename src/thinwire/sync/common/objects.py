@@ -10,10 +10,12 @@ trains           the `requires_grad` of each parameter
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import random
+from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
@@ -22,21 +24,33 @@ from thinwire.base import tensor_file
 from thinwire.base.flat import unwrapped_name
 from thinwire.base.private_apis.torch import persistent_buffers
 from thinwire.errors import ConfigError
+from thinwire.local_steps.worker.devices import copy_to_host
 from thinwire.local_steps.worker.fingerprints import fingerprints_of, may_be_same
 from thinwire.local_steps.worker.held import params_of
 from thinwire.local_steps.worker.model_files import files_beside
 from thinwire.local_steps.worker.statistics import layers_of
+from thinwire.sync.common.wrappers import unwrapped_objects
+from thinwire.trainers.rollouts import tensors_in
 
 OF_MACHINE = ("fused", "foreach", "capturable")
 """Optimizer options that choose an implementation, and so are not copied from another machine."""
+GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _FROZEN = "frozen "
+
+
+class ManualUpdates(Optimizer):
+    """Holds the parameters of a loop that has no optimizer, and updates its weights itself."""
+
+    def __init__(self, params: Sequence[nn.Parameter]) -> None:
+        super().__init__([{"params": params}], {})
 
 
 class Objects:
     """Validates the objects that `connect` was given, and reads and loads their state.
 
     Attributes:
-        optimizers: the objects that are optimizers; there is at least one.
+        optimizers: the objects that are optimizers, or else one `ManualUpdates`.
+        has_optimizer: whether any object is an optimizer.
         device: the device of the first trained tensor.
 
     Raises:
@@ -44,9 +58,13 @@ class Objects:
     """
 
     def __init__(self, objects: Sequence[Any]) -> None:
-        self._objects = list(objects)
+        self._objects = objects = unwrapped_objects(objects)
         self._modules = {n: each for n, each in enumerate(objects) if isinstance(each, nn.Module)}
         self.optimizers = [each for each in objects if isinstance(each, Optimizer)]
+        self.has_optimizer = bool(self.optimizers)
+        if not self.has_optimizer:
+            self.optimizers = [ManualUpdates(self._parameters())]
+        self._generators = [each for each in objects if isinstance(each, GENERATORS)]
         self._scalers = [each for each in objects if isinstance(each, torch.amp.GradScaler)]
         # The ids of the parameters that have changed or may change; a loop may freeze them later.
         self._changing: set[int] = set()
@@ -55,6 +73,7 @@ class Objects:
         held = {id(p) for each in self.optimizers for p in params_of(each)}
         trains = {n: any(id(p) in held for p in m.parameters()) for n, m in self._modules.items()}
         self._main = next(number for number in trains if trains[number])
+        self._trains = trains
         self._layers = [e for n, m in self._modules.items() if trains[n] for e in layers_of(m)]
         # A module that no optimizer trains, such as an EMA, may change as well.
         others = (module for number, module in self._modules.items() if not trains[number])
@@ -63,6 +82,47 @@ class Objects:
     def modules(self) -> list[nn.Module]:
         """Returns the objects that are modules."""
         return [*self._modules.values()]
+
+    def trained_modules(self) -> list[nn.Module]:
+        """Returns the modules that hold a tensor of some optimizer."""
+        return [module for number, module in self._modules.items() if self._trains[number]]
+
+    def generator_states(self) -> list[Any]:
+        """Returns the states of the objects that are random number generators."""
+        return [_state_of(each) for each in self._generators]
+
+    def set_generator_states(self, states: Sequence[Any]) -> None:
+        """Restores the result of `generator_states`."""
+        for generator, state in zip(self._generators, states, strict=False):
+            _load_state(generator, state)
+
+    def undoer(self) -> Callable[[], None]:
+        """Returns a function that restores all but the trained weights and optimizer state."""
+        others = [
+            each
+            for number, each in enumerate(self._objects)
+            if not (isinstance(each, Optimizer) or self._trains.get(number))
+        ]
+        groups = [group for each in self.optimizers for group in each.param_groups]
+        settings = [{k: v for k, v in group.items() if k != "params"} for group in groups]
+        buffers = self.buffers()
+        kept = [_state_of(each) for each in others], buffers
+        copies = {id(each): copy_to_host(each.detach()) for each in tensors_in(kept)}
+        states, values = deepcopy(kept, copies)
+        settings = deepcopy(settings)
+
+        def undo() -> None:
+            for each, state in zip(others, states, strict=True):
+                if not isinstance(each, torch.amp.GradScaler) or state:
+                    _load_state(each, state)
+            for group, setting in zip(groups, settings, strict=True):
+                for key, value in setting.items():
+                    set_option(group, key, value)
+            for buffer, value in zip(buffers, values, strict=True):
+                if buffer.shape == value.shape:
+                    buffer.data.copy_(value)
+
+        return undo
 
     def trained(self, optimizer: Optimizer | None = None) -> list[Tensor]:
         """Returns the tensors that one optimizer trains now, or that any does."""
@@ -173,10 +233,8 @@ class Objects:
                 for own, sent in zip(each.param_groups, state["param_groups"], strict=False):
                     sent.update({key: own[key] for key in OF_MACHINE if key in own})
                 each.state.clear()  # A GPU may have no room for the old state beside the new one.
-            if isinstance(each, torch.Generator):
-                each.set_state(state)
-            elif state or each not in self._scalers:  # The sender's scaler may be disabled.
-                each.load_state_dict(state)
+            if each not in self._scalers or state:  # The sender's scaler may be disabled.
+                _load_state(each, state)
 
     def _parameters(self) -> list[nn.Parameter]:
         return list(dict.fromkeys(p for each in self._modules.values() for p in each.parameters()))
@@ -229,9 +287,10 @@ class Objects:
         for number, each in enumerate(self._objects):
             what = f"argument {number + 1} of connect(), a {type(each).__name__},"
             has_state = hasattr(each, "state_dict") and hasattr(each, "load_state_dict")
-            if not (has_state or isinstance(each, torch.Generator)):
+            if not (has_state or isinstance(each, GENERATORS)):
                 raise ConfigError(
-                    f"{what} lacks state_dict() or load_state_dict(). Give options by name, as in "
+                    f"{what} lacks state_dict() or load_state_dict(). Put plain values into a "
+                    "thinwire.Variables, and give options by name, as in "
                     "connect(model, optimizer, listen=7077)"
                 )
             if number not in self._modules and not tensor_file.is_plain(_state_of(each)):
@@ -241,11 +300,14 @@ class Objects:
                 )
             if isinstance(each, LBFGS):
                 raise ConfigError(f"{what} decides by this machine's own loss: take another")
+            if isinstance(each, Optimizer) and not _accepts_hooks(each):
+                raise ConfigError(
+                    f"{what} is a wrapper whose steps connect() cannot see. Pass the optimizer "
+                    "that it wraps"
+                )
         in_modules = {id(p) for module in self._modules.values() for p in module.parameters()}
         if not (self.trained() and in_modules):
-            raise ConfigError(
-                "connect() needs a model and its optimizer, with a tensor that trains"
-            )
+            raise ConfigError("connect() needs a model, with a tensor that trains")
         for p in self.trained():
             if type(p) is not nn.Parameter or p.is_complex() or id(p) not in in_modules:
                 raise ConfigError(
@@ -258,5 +320,38 @@ class Objects:
             raise ConfigError("connect() needs dense gradients: make embeddings with sparse=False")
 
 
+def set_option(group: dict[str, Any], key: str, value: Any) -> None:
+    """Sets an option of a parameter group. A tensor keeps its address, for CUDA graphs."""
+    if isinstance(group.get(key), Tensor):
+        group[key].copy_(torch.as_tensor(value))
+    else:
+        group[key] = value
+
+
+def _accepts_hooks(optimizer: Optimizer) -> bool:
+    try:
+        optimizer.register_step_pre_hook(lambda *_: None).remove()
+    except AttributeError:
+        return False
+    return True
+
+
 def _state_of(given: Any) -> Any:
-    return given.get_state() if isinstance(given, torch.Generator) else given.state_dict()
+    if isinstance(given, torch.Generator | np.random.RandomState):
+        return given.get_state()
+    if isinstance(given, np.random.Generator):
+        return given.bit_generator.state
+    if isinstance(given, random.Random):
+        return given.getstate()
+    return given.state_dict()
+
+
+def _load_state(given: Any, state: Any) -> None:
+    if isinstance(given, torch.Generator | np.random.RandomState):
+        given.set_state(state)
+    elif isinstance(given, np.random.Generator):
+        given.bit_generator.state = state
+    elif isinstance(given, random.Random):
+        given.setstate(state)
+    else:
+        given.load_state_dict(state)

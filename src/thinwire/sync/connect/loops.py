@@ -6,36 +6,67 @@ and the state is loaded again when the newcomer reaches the loop that the other 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from itertools import islice
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
 from thinwire.base.private_apis.torch import end_persistent_workers, has_persistent_workers
 from thinwire.base.warning import log_warning
-from thinwire.sync.connect.replica import LoopPosition, LoopReplica
-from thinwire.sync.connect.rng import rng_state, set_rng_state
+from thinwire.errors import ConfigError
+from thinwire.sync.common.batches import checksum_of_data
+from thinwire.sync.connect.axes import unwrapped_loader
+from thinwire.sync.connect.replica import AFTER_LOOP, LoopPosition, LoopReplica
 from thinwire.sync.connect.session import Session
 
 SKIPS_LOOPS = (
     "the run has completed several loops that this program now passes without a step, but the code "
     "between them runs again. If they are epochs, write `for epoch in run.epochs(n)`"
 )
+OTHER_ORDER = (
+    "this epoch begins with another batch than it did in the run, so some samples are repeated and "
+    "others left out. Draw the order anew in each epoch, from a global generator or from one that "
+    "you pass to connect()"
+)
+STARTS_OVER = (
+    "step %d has the data of the loop's first step, so an iterator seems to have started over. "
+    "Choose the data by the step's number, or use run.batches()"
+)
+MAX_LOOPS_AFTER_END = 100_000
 _END = object()
+
+
+class Item(NamedTuple):
+    """What a loop yields for one pass through its body.
+
+    Args:
+        value: the step's number, or the whole batch.
+        is_replay: whether the pass must have no effect. A program that resumes after the last step
+            of a loop makes one such pass, since the code after the loop may read its variables.
+    """
+
+    value: Any
+    is_replay: bool = False
 
 
 class Loops:
     """The training loops of one program. `session` is None if it trains without a listener.
 
     Attributes:
-        was_stopped: whether a request to stop has ended a loop.
+        was_stopped: whether a request to stop, or the end of the run, has ended a loop.
         epochs_left: the number of epochs that follow the current one in `epochs`.
+        is_in_epoch: whether the program is inside a loop over `epochs`.
+        items_left: the number of steps or batches that follow the current one; None if unknown.
     """
 
     def __init__(self, replica: LoopReplica, session: Session | None) -> None:
         self.was_stopped = False
+        self.epochs_left = 0
+        self.is_in_epoch = False
+        self.items_left: int | None = None
         self._replica = replica
         self._session = session
         self._loops = 0
@@ -43,75 +74,128 @@ class Loops:
         # These epochs count only once the program continues, since an interrupt also ends a loop.
         self._ended_epochs: dict[int, tuple[int, int]] = {}
         self._skipped = 0
-        self.epochs_left = 0
+        self._loops_after_end = 0
         self._is_met = False
-        self._left: int | None = None
         self._state: Mapping[str, Any] | None = None
+        # The position at which the current loop has yielded last; a loaded state replaces it.
+        self._yielded_at: LoopPosition | None = None
+        self._has_yielded = False
+        self._is_resumed_step = False
+        self._generators: list[torch.Generator] = []
 
     @property
     def is_behind(self) -> bool:
         """Whether the run is in a later loop than the program."""
         return self._replica.at.loop > self._loops
 
-    def steps(self, start: int, stop: int) -> Iterator[int]:
-        """Yields the number of each step; the caller then calls `step_ends`."""
+    def steps(self, start: int, stop: int) -> Iterator[Item]:
+        """Yields the number of each step; the caller then calls `pass_ends`."""
         self._loop_begins(start)
         while self._replica.at.index < stop and self._meet():
             index = self._replica.at.index
             if index < stop:
-                self._left = (stop - start) * self.epochs_left + stop - index - 1
-                yield index
+                self.items_left = (stop - start) * self.epochs_left + stop - index - 1
+                self._pass_begins(start)
+                yield Item(index)
+        if self._lacks_pass(start):
+            self._pass_begins(start)
+            yield Item(self._replica.at.index - 1, is_replay=True)
 
-    def batches(self, loader: Iterable[Any]) -> Iterator[Any]:
-        """Yields the whole batch of each step; the caller then calls `step_ends`."""
+    def batches(self, loader: Iterable[Any]) -> Iterator[Item]:
+        """Yields each whole batch; the caller then calls `pass_ends`."""
         self._loop_begins(0)
+        self._generators = _generators_of(unwrapped_loader(loader))
         length = None
         with suppress(TypeError):
             length = len(loader)  # type: ignore[arg-type]
         batches: Iterator[Any] = iter(())
+        first = _END
         opened_at = None
         while True:
             # No newcomer should read a whole epoch only to find its end.
             is_at_end = opened_at is not None and opened_at.index == length
-            if not (is_at_end or self._meet()):
+            if not (is_at_end or self._meet() or self._lacks_pass(0)):
                 return
             at = self._replica.at
             if at is not opened_at:  # A state has been loaded.
-                batches = self._open(loader, at)
+                batches, first = self._open(loader, at)
                 opened_at = at
             if (batch := next(batches, _END)) is _END:
-                return
-            self._left = length and (1 + self.epochs_left) * length - at.index - 1
-            yield batch
+                break
+            first = _END
+            if self._session is not None and not at.first_data and not at.index:
+                at.first_data = [checksum_of_data(batch)]
+            self.items_left = length and (1 + self.epochs_left) * length - at.index - 1
+            self._pass_begins(0)
+            yield Item(batch)
+        if first is not _END and self._lacks_pass(0):
+            self._pass_begins(0)
+            yield Item(first, is_replay=True)
 
-    def epochs(self, count: int) -> Iterator[int]:
+    def epochs(self, start: int, stop: int) -> Generator[int, None, None]:
         """Yields the number of each epoch that the run has not completed."""
         self._calls_of_epochs += 1
         call = self._calls_of_epochs
         if not self._loops:
             self._meet()
-        epoch = 0
+        epoch = start
+        was_in_epoch = self.is_in_epoch
         try:
             while not self.was_stopped:
                 if self.is_behind:
-                    reached = self._replica.epochs.get(call, (0, 0))
+                    reached = self._replica.epochs.get(call, (start, 0))
                     epoch, self._loops = max((epoch, self._loops), reached)
-                if epoch >= count:
+                if epoch >= stop:
+                    self._replica.starts.pop(call, None)
+                    self._script_continues(AFTER_LOOP)
                     return
                 self._replica.epochs[call] = epoch, self._loops
-                self.epochs_left = count - epoch - 1
+                self.epochs_left = stop - epoch - 1
+                self.is_in_epoch = True
+                self._script_continues(call)
                 yield epoch
                 epoch += 1
         finally:
             self.epochs_left = 0
-            self._ended_epochs[call] = count, self._loops
+            self.is_in_epoch = was_in_epoch
+            self._ended_epochs[call] = stop, self._loops
 
-    def step_ends(self) -> None:
-        """Counts the step that was yielded last."""
-        self._replica.at.advance()
+    def meet_before_first_loop(self) -> None:
+        """Meets the other machines if no loop has begun, without changing what the script draws."""
+        if not self._loops:
+            rng = self._replica.rng()
+            self._meet()
+            if self.is_behind:
+                self._replica.set_rng(rng)
+
+    def check_data(self, data: Any) -> None:
+        """Warns if the step after a resume or a join has the data of the loop's first step."""
+        first_data = self._replica.at.first_data
+        if self._is_resumed_step:
+            if len(set(first_data)) == 2 and checksum_of_data(data) == first_data[0]:
+                log_warning("partial-resume", STARTS_OVER, self._replica.position)
+        elif len(first_data) < 2:
+            first_data.append(checksum_of_data(data))
+
+    def pass_ends(self, is_step: bool) -> None:
+        """Counts the item that was yielded last; `is_step` if it has reduced a gradient."""
+        self._replica.at.advance(is_step)
         self._is_met = False
-        if self._session is not None:
-            self._session.step_ends(self._left)
+
+    def position_after_loop(self, is_step: bool) -> LoopPosition:
+        """Returns the position of the current loop's end; `is_step` counts an unfinished pass."""
+        at = self._replica.at
+        return replace(
+            at,
+            steps=at.steps + is_step,
+            index=at.index + is_step,
+            is_over=not self.was_stopped,
+            loader_rng=[each.get_state() for each in self._generators],
+        )
+
+    def loop_ends(self) -> None:
+        """Runs when the script's code after a loop begins."""
+        self._script_continues(AFTER_LOOP)
 
     def program_ends(self) -> None:
         """Marks all loops as complete, even after an early stop, so a resume takes no step."""
@@ -119,9 +203,26 @@ class Loops:
         at = self._replica.at
         self._replica.at = LoopPosition(at.steps, max(at.loop, self._loops + 1))
 
+    def _script_continues(self, key: int) -> None:
+        """Lets the script's own code draw what it did in the run, such as the order of an epoch."""
+        replica = self._replica
+        if self._session is None:
+            return
+        if not self.is_behind:
+            replica.starts[key] = replica.rng()
+        elif key in replica.starts and (key != AFTER_LOOP or replica.at.loop == self._loops + 1):
+            replica.set_rng(replica.starts[key])
+
     def _loop_begins(self, start: int) -> None:
         self._loops += 1
         self._replica.epochs |= self._ended_epochs
+        self._has_yielded = False
+        self._generators = []
+        self._loops_after_end += self.was_stopped
+        if self._loops_after_end > MAX_LOOPS_AFTER_END:
+            raise ConfigError("the run has ended, but the program goes on: leave it if run.stopped")
+        if self._session is not None:
+            self._replica.variables.loop_begins()
         if self.is_behind:
             self._skipped += 1
             if self._skipped == 1:
@@ -129,50 +230,87 @@ class Loops:
             return
         if self._state is None:
             steps = max(self._replica.at.steps, start)
-            self._replica.at = LoopPosition(steps, self._loops, index=start)
+            self._replica.at = self._yielded_at = LoopPosition(steps, self._loops, index=start)
         else:
-            self._replica.load(self._state, self._loops)  # A scheduler may have stepped since.
+            self._load(self._state)  # A scheduler may have stepped since.
             self._state = None
+        if self._session is not None:
+            self._session.step_may_begin()
+
+    def _pass_begins(self, start: int) -> None:
+        at = self._replica.at
+        self._is_resumed_step = at is not self._yielded_at and at.index > start
+        if self._session is not None and at is not self._yielded_at:
+            self._session.loop_continues(self._is_resumed_step)
+        self._yielded_at = at
+        self._has_yielded = True
+
+    def _lacks_pass(self, start: int) -> bool:
+        """Returns whether the run has taken steps in the current loop, but this program has not."""
+        is_here = not (self.is_behind or self.was_stopped)
+        return is_here and not self._has_yielded and self._replica.at.index > start
 
     def _meet(self) -> bool:
         """Meets the other machines, and loads any new state. Returns False if the loop must end."""
         session = self._session
         if session is None:
             return True
-        while not (self._is_met or self.is_behind or session.is_stopping):
+        # A newcomer could not receive the gradient that the other machines have accumulated.
+        self._is_met |= session.accumulation.is_pending and self._replica.at is self._yielded_at
+        while not (self._is_met or self._is_over() or session.is_stopping):
             state = session.meet()
             self._is_met = state is None
             if state is not None:
-                self._replica.load(state, self._loops)
+                self._load(state)
                 self._state = state if self.is_behind else None
+                if not self.is_behind:
+                    session.step_may_begin()
         self.was_stopped = session.is_stopping
-        return not (self.is_behind or self.was_stopped)
+        return not (self._is_over() or self.was_stopped)
 
-    def _open(self, loader: Iterable[Any], at: LoopPosition) -> Iterator[Any]:
-        """Returns an epoch's batches from a position on."""
+    def _is_over(self) -> bool:
+        return self.is_behind or self._replica.at.is_over
+
+    def _load(self, state: Mapping[str, Any]) -> None:
+        assert self._session is not None
+        self._session.load(state, self._loops)
+
+    def _open(self, loader: Iterable[Any], at: LoopPosition) -> tuple[Iterator[Any], Any]:
+        """Returns an epoch's batches from a position on, and its first batch if that is skipped."""
         if self._session is None:
-            return iter(loader)
-        device = self._replica.objects.device
-        generators = _generators_of(loader)
+            return iter(loader), _END
+        replica = self._replica
+        inner = unwrapped_loader(loader)
         # Workers that persist draw their seed only for a loader's first epoch.
-        has_workers = has_persistent_workers(loader)
-        present = rng_state(device)
+        has_workers = has_persistent_workers(inner)
+        present = replica.rng()
         if not at.epoch_rng:
-            own = [each.get_state() for each in generators]
+            own = [each.get_state() for each in self._generators]
             at.epoch_rng = present | {"loader": own, "has workers": has_workers}
-            return iter(loader)
+            return iter(loader), _END
         if at.epoch_rng["has workers"] and not has_workers:
-            iter(loader)
+            iter(inner)
         elif has_workers and not at.epoch_rng["has workers"]:
-            end_persistent_workers(loader)
-        set_rng_state(at.epoch_rng, device)
-        for generator, state in zip(generators, at.epoch_rng["loader"], strict=False):
-            generator.set_state(state)
+            end_persistent_workers(inner)
+        replica.set_rng(at.epoch_rng)
+        self._set_generators(at.epoch_rng["loader"])
         batches = iter(loader)
-        for _ in islice(batches, at.index):
+        if not (at.index or at.is_over):
+            return batches, _END
+        first = next(batches, _END)
+        if at.first_data and first is not _END and checksum_of_data(first) != at.first_data[0]:
+            log_warning("partial-resume", OTHER_ORDER)
+        if at.is_over:
+            self._set_generators(at.loader_rng)
+            batches = iter(())
+        for _ in islice(batches, max(0, at.index - 1)):
             self._session.tracker.shows_life()
-        set_rng_state(present, device)
-        return batches
+        replica.set_rng(present)
+        return batches, first
+
+    def _set_generators(self, states: Iterable[torch.Tensor]) -> None:
+        for generator, state in zip(self._generators, states, strict=False):
+            generator.set_state(state)
 
 
 def _generators_of(loader: Any) -> list[torch.Generator]:

@@ -4,14 +4,19 @@ In addition to the entries of common/objects.py, a state has:
 
     position    a `LoopPosition`
     epochs      see `LoopReplica`
-    rng         the shared state of the global generators
+    rng         the shared state of the global generators, and of those among the objects
+    starts      see `LoopReplica`
+    metrics     the results of the last step's `all_reduce`
+    variables   the script's variables that the loop has changed; they are compared, not loaded
+    grad/0      the pending gradient of a trained tensor, if an accumulation outlasts its loop
     sizes/0     a codec's sizes: 0 for all optimizers together, or else 1 + an optimizer's index
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -24,6 +29,7 @@ from thinwire.kernels.gradient_format import BLOCK, blocks_of
 from thinwire.sync.common.memory import MeanPlacement
 from thinwire.sync.common.objects import Objects
 from thinwire.sync.connect.rng import RngState, rng_state, set_rng_state
+from thinwire.sync.connect.variables import Numbers, VariableWatch
 from thinwire.sync.costs.admission import Outlook
 from thinwire.sync.costs.choice import StepCosts, factoring_seconds
 from thinwire.sync.reducer.checksums import are_finite
@@ -31,6 +37,9 @@ from thinwire.sync.reducer.means import Means
 from thinwire.sync.state.replica import Content
 from thinwire.sync.state.states import Steps
 
+GRADIENTS = "grad/"
+AFTER_LOOP = 0
+"""The key in `LoopReplica.starts` of the code that follows the last complete loop."""
 UNTIMED_STEP = 3600.0
 """The seconds assumed for a step before any is timed; long, so that no guess lowers the bits."""
 
@@ -42,18 +51,24 @@ class LoopPosition:
     Args:
         steps: the total number of steps taken.
         loop: the number of calls of `steps` and `batches` so far.
-        index: the index of the next step in the current loop.
+        index: the index of the next step or batch in the current loop.
         epoch_rng: the RNG state with which the loader began the current loop; empty until then.
+        first_data: checksums of the data with which the current loop began.
+        is_over: whether the current loop has ended.
+        loader_rng: if it has, the states of its loader's own generators.
     """
 
     steps: int = 0
     loop: int = 0
     index: int = 0
     epoch_rng: RngState = field(default_factory=dict)
+    first_data: list[int] = field(default_factory=list)
+    is_over: bool = False
+    loader_rng: list[torch.Tensor] = field(default_factory=list)
 
-    def advance(self) -> None:
-        """Counts a step."""
-        self.steps += 1
+    def advance(self, is_step: bool) -> None:
+        """Counts a pass through the loop's body. It is a step if it has reduced a gradient."""
+        self.steps += is_step
         self.index += 1
 
 
@@ -63,6 +78,12 @@ class LoopReplica:
     Attributes:
         at: the loop position that the objects' state belongs to.
         epochs: for each call of `Run.epochs`, the latest epoch and the number of loops before it.
+        starts: the RNG state with which the script's own code began: in the current epoch of each
+            call of `Run.epochs`, and under `AFTER_LOOP`. A newcomer runs that code again.
+        metrics: the results of the last step's `all_reduce`.
+        variables: watches the script's own variables.
+        variables_of_run: their values in the state that was loaded last.
+        joined_at: the step of that state; 0 if none was loaded.
         times: the durations of the latest steps.
         means: the gradient means, numbered as in the "sizes/" entries.
         placement: chooses the device for the means' buffers.
@@ -74,14 +95,20 @@ class LoopReplica:
         self.objects = objects
         self.at = LoopPosition()
         self.epochs: dict[int, tuple[int, int]] = {}
+        self.starts: dict[int, RngState] = {}
+        self.metrics: dict[str, float] = {}
+        self.variables = VariableWatch()
+        self.variables_of_run: Numbers = {}
+        self.joined_at = 0
         self.times = StepTimes()
         self.exchanges_of_step: Callable[[], int] = lambda: 1
         self.placement = MeanPlacement(outer_on, lambda _: objects.modules())
         self.means = Means(self.placement.new_mean)
+        self._shown: dict[str, Any] | None = None
 
     @property
     def steps(self) -> Steps:
-        return {0: self.at.steps}
+        return {0: self.at.steps if self._shown is None else self._shown["position"]["steps"]}
 
     @property
     def position(self) -> int:
@@ -106,12 +133,48 @@ class LoopReplica:
         return why
 
     def entries(self, content: Content) -> dict[str, Any]:
+        if self._shown is not None:
+            return self._shown
+        return self.entries_at(self.at, self.rng(), with_frozen=content == "export")
+
+    def entries_at(
+        self,
+        position: LoopPosition,
+        rng: RngState,
+        with_gradients: bool = False,
+        with_frozen: bool = False,
+    ) -> dict[str, Any]:
+        """Returns the entries of the objects' present state, as the state at a given position."""
         own = {
-            "position": dict(vars(self.at)),
+            "position": dict(vars(position)),
             "epochs": self.epochs,
-            "rng": rng_state(self.objects.device),
+            "rng": rng,
+            "starts": self.starts,
+            "metrics": self.metrics,
+            "variables": self.variables.changed(),
         }
-        return self.objects.entries(content == "export") | self.means.entries() | own
+        for number, p in enumerate(self.objects.trained() if with_gradients else ()):
+            if p.grad is not None:
+                own[f"{GRADIENTS}{number}"] = p.grad.detach()
+        return self.objects.entries(with_frozen) | self.means.entries() | own
+
+    @contextmanager
+    def showing(self, entries: dict[str, Any]) -> Iterator[None]:
+        """Lets `entries` stand for this replica's state during a block, in which it is stored."""
+        self._shown = entries
+        try:
+            yield
+        finally:
+            self._shown = None
+
+    def rng(self) -> RngState:
+        """Returns the state of the global generators, and of those among the objects."""
+        return rng_state(self.objects.device) | {"given": self.objects.generator_states()}
+
+    def set_rng(self, state: RngState) -> None:
+        """Restores the result of `rng`."""
+        set_rng_state(state, self.objects.device)
+        self.objects.set_generator_states(state.get("given", ()))
 
     def costs(self, machines: int) -> StepCosts:
         entries = BLOCK * sum(blocks_of(p.numel()) for p in self.objects.trained())
@@ -134,7 +197,14 @@ class LoopReplica:
         )
         self.epochs = dict(entries["epochs"])
         self.at = LoopPosition(**entries["position"])
-        set_rng_state(entries["rng"], self.objects.device)
+        self.starts = dict(entries.get("starts", {}))
+        self.metrics = dict(entries.get("metrics", {}))
+        self.variables_of_run = entries.get("variables", {})
+        self.joined_at = self.at.steps
+        self.set_rng(entries["rng"])
+        for number, p in enumerate(self.objects.trained()):
+            if (gradient := entries.get(f"{GRADIENTS}{number}")) is not None:
+                p.grad = torch.empty_like(p).copy_(gradient)
         self.times.forget()
         self.means.load(entries)
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import io
 import linecache
 import math
 import os
+import signal
 import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -20,22 +20,25 @@ from isal.isal_zlib import crc32
 from torch import Tensor
 from torch.optim import Optimizer
 
-from thinwire.base import tensor_file
 from thinwire.base.arguments import whole
 from thinwire.base.command import ON_CONNECT, command_options
 from thinwire.base.ending import ending_error
 from thinwire.base.log import show_log
 from thinwire.base.private_apis.python import when_main_thread_ends
-from thinwire.base.private_apis.torch import never_compiled, version_of
+from thinwire.base.private_apis.torch import version_of
 from thinwire.coordination.plans.deal import Cut
 from thinwire.errors import ConfigError
-from thinwire.sync.common.batches import samples_in, select
 from thinwire.sync.common.objects import Objects
 from thinwire.sync.common.options import MachineOptions, check_command
-from thinwire.sync.common.skips import without_effect
+from thinwire.sync.common.wrappers import unwrapped
+from thinwire.sync.connect.accumulation import Share
+from thinwire.sync.connect.axes import CHECKED_BATCHES, BatchLayout, Dim, check_dim, select
+from thinwire.sync.connect.iterations import Iteration, Iterations, LoopIterator
 from thinwire.sync.connect.loops import Loops
+from thinwire.sync.connect.metrics import CountWatch, Metrics, metrics_of, number_of
 from thinwire.sync.connect.replica import LoopReplica
-from thinwire.sync.connect.session import Session, Share
+from thinwire.sync.connect.results import packed, unpacked
+from thinwire.sync.connect.session import Session
 from thinwire.sync.connect.sidecar import Ending, Request, Sidecar
 from thinwire.sync.gradients.widths import checked_width
 
@@ -63,7 +66,8 @@ def connect(
     Args:
         *objects: the model, its optimizer, and anything else that changes during training, such as
             a scheduler, a `GradScaler` or an EMA. Each needs `state_dict` and `load_state_dict`, or
-            is a `torch.Generator`. A machine that joins later gets their state.
+            is a random number generator; `Variables` holds plain values. A machine that joins later
+            gets their state. A loop that updates its weights by hand needs no optimizer.
         listen: the PORT or "HOST:PORT" at which other machines join this one.
         invitation: the listener's `Run.invitation`.
         machines: the number of machines that the first step waits for. More can join at any time.
@@ -137,25 +141,6 @@ def connect(
         raise
 
 
-@dataclass
-class _Step:
-    """The state of the current step.
-
-    Args:
-        share: this machine's share of the step; None until the step's data is split.
-        is_splitting: whether the loop over `split` has yet to end.
-        is_left: whether a `break` or an error has left the loop over the steps.
-        reduced: the optimizers whose gradients have been reduced in this step.
-        uncleared: the optimizers that still had a reduced gradient when `split` was called.
-    """
-
-    share: Share | None = None
-    is_splitting: bool = False
-    is_left: bool = False
-    reduced: set[Optimizer] = field(default_factory=set)
-    uncleared: set[Optimizer] = field(default_factory=set)
-
-
 class Run:
     """One machine's part in a training. `connect` returns it; use it in a `with` block."""
 
@@ -167,29 +152,20 @@ class Run:
         self._session = session
         self._sidecar = sidecar
         self._loops = Loops(replica, session)
-        self._step: _Step | None = None
+        self._iterations = Iterations(replica, session, self._loops)
         self._is_closed = False
         self._process = os.getpid()
         self._versions: dict[Optimizer, list[tuple[int, int]]] = {}
-        self._own_rng = ExitStack()
-        self._skipping = ExitStack()
-        self._hooks = ExitStack()
-        for each in self._objects.optimizers:
-            self._hooks.enter_context(
-                each.register_step_pre_hook(never_compiled(self._before_step))
-            )
-            self._hooks.enter_context(
-                each.register_step_post_hook(never_compiled(self._after_step))
-            )
+        self._counts = CountWatch()
+        self._checked_batches = 0
         _OPEN_RUNS.add(self)
         if session is not None:
             when_main_thread_ends(partial(_close_at_exit, ref(self)))
 
     @property
     def step(self) -> int:
-        """The number of steps that the run has completed."""
-        step = self._step
-        return self._replica.position + bool(step and step.is_left and step.reduced)
+        """The number of steps that the run has completed, and so the current step's number."""
+        return self._iterations.step
 
     @property
     def machine(self) -> int:
@@ -211,34 +187,60 @@ class Run:
 
     @property
     def stopped(self) -> bool:
-        """Whether `thinwire stop` has ended the loop early."""
+        """Whether `thinwire stop`, or the end of the run on other machines, has ended the loop."""
         return self._loops.was_stopped
 
-    def steps(self, start: int, stop: int | None = None) -> Iterator[int]:
+    def steps(self, start: int, stop: int | None = None) -> LoopIterator[int]:
         """Yields step numbers like `range`. A machine that joins later begins at the run's step.
 
         Each step calls `split`, then `all_reduce`, and then steps its optimizer.
         """
         numbers = range(start) if stop is None else range(start, stop)
-        return self._loop(self._loops.steps(numbers.start, numbers.stop))
+        self._check_open()
+        items = self._loops.steps(numbers.start, numbers.stop)
+        return self._iterator(self._iterations.loop(items, may_pass=False), numbers)
 
-    def epochs(self, count: int) -> Iterator[int]:
-        """Yields epoch numbers like `range`. A machine that joins later skips completed ones."""
-        return self._loops.epochs(count)
+    def epochs(self, count: int, stop: int | None = None) -> LoopIterator[int]:
+        """Yields epoch numbers like `range`, so `epochs(1, 4)` yields 1, 2 and 3.
 
-    def batches(self, loader: Iterable[T]) -> Iterator[T]:
-        """Yields this machine's share of each batch, as one step. It replaces `steps` and `split`.
+        A machine that joins later skips the completed epochs. In the current epoch, it draws the
+        same random numbers as the other machines did before their loop.
+        """
+        numbers = range(count) if stop is None else range(count, stop)
+        return LoopIterator(self._iterations.epochs(numbers.start, numbers.stop), numbers.__len__)
+
+    def batches(self, loader: Iterable[T], dim: Dim | None = None) -> LoopIterator[T]:
+        """Yields this machine's share of each batch. It replaces `steps` and `split`.
+
+        A batch is a step if the loop calls `all_reduce` in it. Without that call, its gradient
+        accumulates. If one machine passes a batch in which the others call `all_reduce`, all leave
+        that batch out.
 
         Args:
-            loader: yields the same batches on all machines. Their tensors are cut along the first
-                dimension. A machine that joins later skips to the run's batch.
+            loader: yields the same batches on all machines. A machine that joins later skips to
+                the run's batch.
+            dim: the dimension of the samples, such as 1 for time-first batches, or "list" for a
+                list of samples. A tuple or a dict gives each field its own, and None there keeps a
+                field whole. By default it is 0, which is checked against the loader's batch size.
         """
-        least = 2 if self._objects.statistics() else 1  # BatchNorm refuses a single sample.
-        for batch in self._loop(self._loops.batches(loader)):
-            share = self._deal(Cut("sample", samples_in(batch), least), batch)
-            if self._session is not None:
-                self._session.last_pass_begins(share)
-            yield batch if share.fraction == 1 else select(batch, share.own)
+        check_dim(dim)
+        self._check_open()
+        layout = BatchLayout(loader, dim, is_strict=self._session is not None)
+        return self._iterator(self._shares_of_batches(loader, layout), loader)
+
+    def share(self, samples: int) -> int:
+        """Returns the number of samples that `batches` now gives this machine from `samples`.
+
+        Call it to size a hidden state before the loop. The number changes if a machine joins or
+        leaves, or turns out to be faster than the others.
+        """
+        whole("run.share", "samples", samples, 1, sys.maxsize)
+        if self._session is None or self._is_closed:
+            return samples
+        self._loops.meet_before_first_loop()
+        current = self._iterations.current
+        is_in_pass = current is not None and not current.is_left
+        return self._session.share_of(self._cut_of(samples), is_in_pass)
 
     def split(self, micro_batches: Iterable[T]) -> Iterator[T]:
         """Yields this machine's share of a step's micro-batches, which is at least one.
@@ -249,33 +251,38 @@ class Run:
             micro_batches: all micro-batches of the step, the same on all machines. They can be any
                 objects, such as indices from which the loop loads its data.
         """
-        step = self._step_of("run.split()")
+        step = self._iterations.current_for("run.split()")
         if step.share is not None and not (step.share.adds_up and step.reduced):
             raise ConfigError(
                 "run.split() was called in a step that is split already, by run.batches() or by an "
                 "earlier call. Split each step once before its run.all_reduce()"
             )
-        self._own_rng.close()
+        step.until_reduced.close()
         items = list(micro_batches)
         if not items:
             raise ConfigError(f"run.split() has got no micro-batch at step {self.step}")
-        share = self._deal(Cut("micro-batch", len(items)), items)
+        session = self._session_of(step)
+        if session is not None and step.share is None:
+            self._loops.check_data(items)
+        share = self._deal(step, Cut("micro-batch", len(items)), items)
         step.uncleared = {o for o, old in self._versions.items() if old and old == _versions_of(o)}
+        if session is None:
+            step.is_splitting = True
+            yield from items
+            step.is_splitting = False
+            return
         step.is_splitting = True
         versions = self._gradient_versions()
-        if self._session is not None:
-            self._session.mark_micro_batches()
+        session.mark_micro_batches()
         *earlier, last = share.own
         yield from (items[index] for index in earlier)
-        if self._session is not None:
-            self._session.last_pass_begins(share)
+        session.last_pass_begins(share)
         yield items[last]
-        if self._session is not None:
-            # A loop may collect its micro-batches first, and compute them only afterwards.
-            if self._gradient_versions() != versions:
-                self._session.mark_micro_batches()
-            self._session.manager.backward_ends()
-        while self._session is not None and (more := self._session.left_over(share)) is not None:
+        # A loop may collect its micro-batches first, and compute them only afterwards.
+        if self._gradient_versions() != versions:
+            session.mark_micro_batches()
+        session.manager.backward_ends()
+        while (more := session.left_over(share)) is not None:
             share.own += more
             yield from (items[index] for index in more)
         step.is_splitting = False
@@ -284,6 +291,7 @@ class Run:
         self,
         metrics: Mapping[str, float | Tensor] | None = None,
         *,
+        sums: Mapping[str, float | Tensor] | None = None,
         weight: float | Tensor | None = None,
         optimizer: Optimizer | None = None,
     ) -> dict[str, float]:
@@ -293,48 +301,53 @@ class Run:
         they are averaged by the number of samples, which suits a loss that is a mean. If a gradient
         is not finite on any machine, it becomes NaN on all, and `optimizer.step()` has no effect.
 
+        If another machine has left the batch out, the gradients and the metrics are 0, and the rest
+        of the loop's body changes none of the objects that `connect` was given.
+
         Args:
             metrics: values computed on this machine's share, which are reduced like the gradients.
                 `thinwire status` shows the one that is named "loss".
+            sums: further metrics that are always added up, such as the number of correct answers.
             weight: the count that this machine's loss averages over, such as its tokens. The
                 result is then the weighted mean of all machines.
             optimizer: the optimizer whose gradients are reduced; by default all optimizers.
 
         Returns:
-            The metrics of the whole step, the same on all machines.
+            The metrics and the sums of the whole step, the same on all machines.
         """
-        step = self._step_of("run.all_reduce()")
+        step = self._iterations.current_for("run.all_reduce()")
         optimizers = self._objects.optimizers
-        if step.share is None or step.is_splitting:
+        share = step.share
+        if share is None or step.is_splitting:
             raise ConfigError(
                 "run.all_reduce() must follow a complete loop over run.split(), once for all "
                 f"micro-batches, but at step {self.step} it does not"
             )
+        optimizer = unwrapped(optimizer)
         if optimizer is not None and optimizer not in optimizers:
             raise ConfigError("run.all_reduce() has got an optimizer that connect() has not")
         if self._session is not None:
             self._session.manager.backward_ends()
-        divisor = None if weight is None else _number("weight", weight)
+        divisor = None if weight is None else number_of("weight", weight)
         if divisor is not None and not 0 <= divisor < math.inf:
             raise ConfigError(f"run.all_reduce() has got the weight {divisor}; give 0 or more")
-        if not isinstance(metrics, Mapping | None):
-            raise ConfigError('run.all_reduce() takes metrics by name, as in {"loss": loss}')
+        own = metrics_of(metrics, sums)
         chosen = optimizers if optimizer is None else [optimizer]
-        if step.share.adds_up and weight is None and step.uncleared.intersection(chosen):
-            raise ConfigError(
-                f"at step {self.step}, run.all_reduce() would add up gradients that it has reduced "
-                "before. Call it once in a step, and optimizer.zero_grad() before run.split()"
-            )
-        values = {name: _number(name, value) for name, value in (metrics or {}).items()}
-        if self._session is not None:
-            number = 0 if optimizer is None else 1 + optimizers.index(optimizer)
-            params = self._objects.trained(optimizer)
-            values = self._session.all_reduce(number, params, step.share, divisor, values)
+        if share.adds_up and weight is None:
+            if step.uncleared.intersection(chosen):
+                raise ConfigError(
+                    f"at step {self.step}, run.all_reduce() would add up gradients that it has "
+                    "reduced before. Call it once in a step, and optimizer.zero_grad() before "
+                    "run.split()"
+                )
+        elif metrics:
+            self._counts.look_at(metrics, own.means)
+        values = self._reduce(step, optimizer, divisor, own)
         step.reduced.update(chosen)
         step.uncleared.update(chosen)
         self._versions |= {each: _versions_of(each) for each in chosen}
         if len(step.reduced) == len(optimizers):
-            self._own_rng.close()
+            step.until_reduced.close()
         return values
 
     def map(self, function: Callable[[T], R], items: Iterable[T]) -> list[R]:
@@ -343,14 +356,15 @@ class Run:
         All machines get all results, in order. If a machine is gone, the others compute its items.
 
         Args:
-            function: returns numbers, strings or tensors, also in lists, tuples and dicts. Tensors
-                are moved to the CPU.
+            function: returns numbers, strings, tensors or a Hugging Face `ModelOutput`, also in
+                lists, tuples and dicts. Tensors are moved to the CPU, and a `ModelOutput` loses its
+                cache of keys and values.
             items: the inputs, the same on all machines, such as the batches of an evaluation.
         """
-        if self._step is not None and self._step.is_left:
-            self._leave_loop()
-        step = self._step
-        if step is not None and step.share is not None and not step.reduced:
+        step = self._iterations.current
+        if step is not None and step.is_left:
+            self._iterations.end_left_loop()
+        elif step is not None and step.share is not None and not step.reduced:
             raise ConfigError("call run.map() before run.split(), or after run.all_reduce()")
         every = list(items)
         session = None if self._is_closed else self._session
@@ -358,11 +372,14 @@ class Run:
         def compute(index: int) -> Any:
             if session is not None:
                 session.tracker.shows_life()
-            return _as_sent(function(every[index]))
+            return packed(function(every[index]))
 
-        if session is None or self._loops.is_behind:
-            return [compute(index) for index in range(len(every))]
-        return session.map(getattr(function, "__name__", "a function"), len(every), compute)
+        is_without_effect = step is not None and step.undo is not None
+        if session is None or self._loops.is_behind or is_without_effect:
+            results = [compute(index) for index in range(len(every))]
+        else:
+            results = session.map(getattr(function, "__name__", "a function"), len(every), compute)
+        return [unpacked(each) for each in results]
 
     def close(self) -> None:
         """Stores the trained model, and leaves the run. A listener waits for the other machines."""
@@ -376,109 +393,114 @@ class Run:
     ) -> None:
         self._close(None if isinstance(error, SystemExit) and not error.code else error)
 
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise ConfigError("this run is closed: call connect() again")
+
+    def _iterator(self, items: Generator[T, None, None], sized: Any) -> LoopIterator[T]:
+        iterations = self._iterations
+        return LoopIterator(items, lambda: len(sized), lambda: iterations.leave(iterations.current))
+
+    def _shares_of_batches(
+        self, loader: Iterable[T], layout: BatchLayout
+    ) -> Generator[T, None, None]:
+        for batch in self._iterations.loop(self._loops.batches(loader), may_pass=True):
+            step = self._iterations.current_for("run.batches()")
+            fields = layout.fields_of(batch)
+            share = self._deal(step, self._cut_of(fields[0].samples), batch)
+            if self._checked_batches < CHECKED_BATCHES:
+                self._checked_batches += 1
+                models = self._objects.trained_modules()
+                step.until_reduced.enter_context(layout.checking(models, fields, len(share.own)))
+            if (session := self._session_of(step)) is not None:
+                session.last_pass_begins(share)
+            yield batch if share.fraction == 1 else select(batch, fields, share.own)
+
+    def _cut_of(self, samples: int) -> Cut:
+        least = 2 if self._objects.statistics() else 1  # BatchNorm refuses a single sample.
+        return Cut("sample", samples, least)
+
+    def _session_of(self, step: Iteration) -> Session | None:
+        """Returns the session, unless the other machines take no part in this pass."""
+        return self._session if step.undo is None else None
+
+    def _deal(self, step: Iteration, cut: Cut, data: Any) -> Share:
+        step.share = Share(cut.items, list(range(cut.items)), cut.unit == "micro-batch")
+        if (session := self._session_of(step)) is not None:
+            step.share = session.deal(cut, data)
+            step.until_reduced.enter_context(session.own_rng())
+            if session.carried.is_watching and not step.reduced:
+                session.carried.batch_begins(self._objects.trained_modules())
+                step.until_reduced.callback(session.carried.passes_end)
+        return step.share
+
+    def _reduce(
+        self, step: Iteration, optimizer: Optimizer | None, weight: float | None, own: Metrics
+    ) -> dict[str, float]:
+        assert step.share is not None
+        values: dict[str, float] | None = own.means | own.sums
+        if step.undo is not None:
+            values = None
+        elif self._session is not None:
+            values = self._session.all_reduce(optimizer, step.share, weight, own)
+        if values is not None:
+            self._replica.metrics = self._replica.metrics | values if step.is_step else dict(values)
+            step.is_step = True
+            return values
+        self._iterations.remove_effect(step)
+        for p in self._objects.trained(optimizer):
+            if p.grad is not None:
+                p.grad.detach().zero_()
+        known = self._replica.metrics if step.is_replay else {}
+        return {name: known.get(name, 0.0) for name in own.names()}
+
     def _gradient_versions(self) -> list[list[tuple[int, int]]]:
         return [_versions_of(optimizer) for optimizer in self._objects.optimizers]
 
     def _trains_any(self, objects: Objects) -> bool:
+        if not (objects.has_optimizer or self._objects.has_optimizer):
+            return any(each in self._objects.modules() for each in objects.trained_modules())
         return any(each in self._objects.optimizers for each in objects.optimizers)
-
-    def _loop(self, items: Iterator[T]) -> Iterator[T]:
-        if self._is_closed:
-            raise ConfigError("this run is closed: call connect() again")
-        self._leave_loop()
-        for item in items:
-            step = self._step = _Step()
-            if self._session is not None:
-                self._session.step_begins()
-            try:
-                yield item
-            except GeneratorExit:  # The cause may be an error, so the next call ends the step.
-                step.is_left = True
-                if self._step is step:
-                    self._own_rng.close()
-                raise
-            if self._step is not step:
-                raise ConfigError("loops over run.steps() or run.batches() cannot be nested")
-            if not step.reduced:
-                raise ConfigError(
-                    f"step {self.step} has ended without run.all_reduce(). Call it in every step, "
-                    "also in one that the optimizer then skips"
-                )
-            self._end_step()
-        self._equalize()
-
-    def _end_step(self) -> None:
-        step = self._step
-        self._step = None
-        self._own_rng.close()
-        if step is not None and step.reduced:
-            self._loops.step_ends()
-
-    def _leave_loop(self) -> None:
-        """Ends a loop that a `break` has left."""
-        if self._step is not None:
-            self._end_step()
-            self._equalize()
-
-    def _equalize(self) -> None:
-        if self._session is not None:
-            self._session.loop_ends(is_last=not self._loops.epochs_left)
-
-    def _step_of(self, call: str) -> _Step:
-        if self._step is None:
-            raise ConfigError(f"{call} belongs into a loop over run.steps() or run.batches()")
-        return self._step
-
-    def _deal(self, cut: Cut, data: Any) -> Share:
-        share = Share(cut.items, list(range(cut.items)), cut.unit == "micro-batch")
-        if self._session is not None:
-            share = self._session.deal(cut, data)
-            self._own_rng.enter_context(self._session.own_rng())
-        self._step_of("run.split()").share = share
-        return share
-
-    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
-        if optimizer not in self._step_of("optimizer.step()").reduced:
-            raise ConfigError(
-                f"at step {self.step}, optimizer.step() would see only this machine's gradients. "
-                "Call run.all_reduce() after the backward pass"
-            )
-        if self._session is not None and self._session.is_skipped:
-            self._skipping.enter_context(without_effect(optimizer))
-
-    def _after_step(self, *_: Any) -> None:
-        self._skipping.close()
-
-    def _store_interrupted(self) -> None:
-        if self._session is None or self._sidecar is None or self._loops.is_behind:
-            return
-        self._own_rng.close()
-        step = self._step
-        if step is not None and step.reduced:
-            self._replica.at.advance()
-        self._session.store_interrupted(repeats_step=step is not None and not step.reduced)
 
     def _close(self, error: BaseException | None) -> None:
         if self._is_closed or os.getpid() != self._process:
             return
         self._is_closed = True
         try:
-            if error is None:
-                self._end_step()
-                self._equalize()
-                self._loops.program_ends()
-            elif isinstance(error, KeyboardInterrupt):
-                self._store_interrupted()
+            if error is None and not self._is_interrupted(None):
+                self._iterations.end_left_loop()
+                self._iterations.equalize()
         except BaseException as later:
             error = later
             raise
         finally:
-            self._step = None
-            with ExitStack() as stack, self._hooks, self._own_rng:
-                if (sidecar := self._sidecar) is not None:
-                    stack.push(lambda _, later, __: sidecar.close(_ending(later or error)))
-                if self._session is not None:
-                    stack.callback(self._session.close, is_complete=error is None)
+            self._leave(error)
+
+    def _is_interrupted(self, error: BaseException | None) -> bool:
+        """Returns whether an interrupt has ended the training, even if the script has caught it."""
+        if isinstance(error, KeyboardInterrupt):
+            return True
+        if not (error is None or isinstance(error, SystemExit)):
+            return False
+        # Under `thinwire run`, the launcher's signal may end the loops before the script gets it.
+        was_stopped = self._loops.was_stopped and self._session and self._session.was_signalled
+        return self._iterations.is_interrupted or bool(was_stopped)
+
+    def _leave(self, error: BaseException | None) -> None:
+        number = 0
+        if self._is_interrupted(error):
+            number = self._iterations.signal or signal.SIGINT
+            error = KeyboardInterrupt()
+        with ExitStack() as stack:
+            if (sidecar := self._sidecar) is not None:
+                stack.push(lambda _, later, __: sidecar.close(_ending(later or error)))
+            if self._session is not None:
+                stack.callback(self._session.close, error is None, number)
+            stack.callback(self._iterations.close)
+            if error is None:
+                self._loops.program_ends()
+            elif number:
+                self._iterations.store_interrupted()
 
 
 def _close_at_exit(weak: ref[Run]) -> None:
@@ -503,22 +525,3 @@ def _experiment(objects: Objects, file_or_cell: str) -> list[str]:
 def _versions_of(optimizer: Optimizer) -> list[tuple[int, int]]:
     grads = (p.grad for group in optimizer.param_groups for p in group["params"][:1])
     return [(id(each), version_of(each)) for each in grads if each is not None]
-
-
-def _number(name: str, value: Any) -> float:
-    try:
-        return float(value.detach() if isinstance(value, Tensor) else value)
-    except (TypeError, ValueError, RuntimeError):
-        raise ConfigError(f"run.all_reduce() needs {name!r} as a single number") from None
-
-
-def _as_sent(result: Any) -> Any:
-    """Returns a result after serializing it, as other machines would receive it."""
-    if not tensor_file.is_plain(result):
-        raise ConfigError(
-            f"run.map() cannot send this {type(result).__name__}. Return numbers, strings or "
-            "tensors, also in lists, tuples and dicts"
-        )
-    file = io.BytesIO()
-    tensor_file.save(result, file)
-    return tensor_file.load(file)

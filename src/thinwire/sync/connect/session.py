@@ -7,19 +7,21 @@ import math
 import os
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, closing, nullcontext
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from isal.isal_zlib import crc32
 from torch import Tensor
+from torch.optim import Optimizer
 
 from thinwire.base.device_number import quotient, scale_of
 from thinwire.base.log import LOG
 from thinwire.base.own_time import OWN_TIME
 from thinwire.base.system import POLL_INTERVAL, REAL
 from thinwire.base.traffic import Traffic
-from thinwire.coordination.machine.channel import FIRST_STEP, RUNNING, UNDECIDED
+from thinwire.base.warning import log_warning, warn_once
+from thinwire.coordination.machine.channel import FIRST_STEP, HALTED, RUNNING, STOPPING, UNDECIDED
 from thinwire.coordination.machine.polled import PolledChannel
 from thinwire.coordination.membership.arrival import Arrival
 from thinwire.coordination.membership.rendezvous import SpeedInfo, exchange_shapes
@@ -35,15 +37,21 @@ from thinwire.coordination.store.driver import Driver, followed_steps
 from thinwire.errors import ConfigError
 from thinwire.local_steps.store_rounds.rounds import DEFAULT_STORE_TIMEOUT
 from thinwire.sync.common.batches import checksum_of_data
+from thinwire.sync.common.carried import CarriedStateWatch
 from thinwire.sync.common.memory import compile_kernels
 from thinwire.sync.common.options import MachineOptions
-from thinwire.sync.connect.replica import LoopReplica
-from thinwire.sync.connect.rng import RngState, own_rng, rng_state, set_rng_state
+from thinwire.sync.connect.accumulation import Accumulation, Share
+from thinwire.sync.connect.agreement import Farewell, LoopAgreement, Outcome
+from thinwire.sync.connect.metrics import Metrics
+from thinwire.sync.connect.replica import LoopPosition, LoopReplica
+from thinwire.sync.connect.resume import ResumePoints
+from thinwire.sync.connect.rng import own_rng
 from thinwire.sync.membership.member import Setup
+from thinwire.sync.reducer.frames import BatchLabel, Frames
 from thinwire.sync.reducer.reduction import Contribution
 from thinwire.sync.shared_map import OtherTask, Task, own_items, swap_results
 from thinwire.sync.state.repair import Occasion
-from thinwire.sync.stepper.stepper import Gradient, Stepper, StepperOptions
+from thinwire.sync.stepper.stepper import Gradient, Reduced, Stepper, StepperOptions
 from thinwire.sync.stepper.summary import Advice
 from thinwire.transport.listener import open_place
 
@@ -58,27 +66,12 @@ ADVICE = Advice(
 )
 OPTIMIZER = 0
 """The weights of all optimizers are compared together, under this number."""
-
-
-@dataclass
-class Share:
-    """The part of a step that this machine computes.
-
-    Args:
-        items: the number of micro-batches or samples in the whole step.
-        own: the indices of this machine's items.
-        adds_up: whether the gradients of the items are summed; else they are averaged.
-        counts: False if the machine only repeats an item, since a loop cannot step on no data.
-    """
-
-    items: int
-    own: list[int]
-    adds_up: bool
-    counts: bool = True
-
-    @property
-    def fraction(self) -> float:
-        return len(self.own) / self.items
+STEP_GRACE = 10.0
+"""The seconds for which a machine that was told to stop still waits in its step's exchange."""
+NO_EXACT_STATE = (
+    "the interrupt has stored no state, since the weights have changed after the last complete "
+    "step. The same command continues from the state that was stored before"
+)
 
 
 class Session:
@@ -93,6 +86,8 @@ class Session:
     Attributes:
         manager: meets the other machines.
         tracker: keeps the status for the launcher.
+        accumulation: tracks the gradient that has not been applied yet.
+        carried: watches for a state that the model carries between batches.
         is_skipped: whether some gradient of the current step is not finite.
     """
 
@@ -123,6 +118,7 @@ class Session:
             str(options.listener), None, options.key, follow, traffic, identity.listens
         )
         self._driver = Driver(store, DEFAULT_STORE_TIMEOUT, self._channel)
+        self._driver.stop_grace = STEP_GRACE
         self._plan = Plan.equal("micro-batch", [identity.machine], identity.machines)
         self._shares_buffers = options.settings.get("buffers") != "local"
         self.tracker = StatusTracker(self._channel)
@@ -152,12 +148,24 @@ class Session:
         self._dealer = Dealer(identity.machine)
         self._checksum_of_data = 0
         self._own_seeds = 0
-        self._rng_of_step: RngState = {}
+        self.accumulation = Accumulation(replica.objects)
+        self.carried = CarriedStateWatch()
+        self._agreement = LoopAgreement(identity.machine)
+        self._farewells: dict[int, bytes] = {}
+        self._has_run_ended = False
+        # Only the machine that has the run's folder stores a state when it is interrupted.
+        self._resume_points = ResumePoints(replica) if identity.listens else None
+        self._stored_position: object = None
 
     @property
     def is_stopping(self) -> bool:
-        """Whether this machine was told to stop."""
-        return self._channel.is_stopping()
+        """Whether this machine was told to stop, or the other machines have ended the training."""
+        return self._has_run_ended or self._channel.is_stopping()
+
+    @property
+    def was_signalled(self) -> bool:
+        """Whether this machine's launcher has got a signal, rather than a request to stop."""
+        return self._channel.is_stopping() and not self._channel.has(HALTED)
 
     # Between two steps.
 
@@ -182,19 +190,68 @@ class Session:
         self._stepper.step_is_passed()
         return catch_up.state.entries
 
+    def load(self, state: Mapping[str, Any], loop: int) -> None:
+        """Loads a state that `meet` has returned. `loop` is the program's current loop."""
+        if self._resume_points is not None:
+            self._resume_points.forget()
+        self._replica.load(state, loop)
+        self.accumulation.restart()
+        self._agreement.state_is_loaded()
+        self._farewells = {}
+
+    def loop_continues(self, has_skipped: bool) -> None:
+        """Runs before the first pass after a state was loaded; `has_skipped` in mid-loop."""
+        if not self.tracker.status.taken:
+            self._replica.variables.compare(self._replica.variables_of_run, self._replica.position)
+        if has_skipped and not self._replica.at.is_over:
+            self.carried.batches_are_skipped()
+
+    def step_may_begin(self) -> None:
+        """Runs between two passes of a loop, and before its first."""
+        if self._resume_points is not None and not self.accumulation.is_pending:
+            self._resume_points.step_may_begin()
+
     def step_begins(self) -> None:
         """Runs before the loop's body."""
-        if self.manager.group is None:
-            self.manager.member.take_whole_steps()
-        self._plan = self.manager.member.assignment.newest
+        self._plan = self._next_plan()
         self.is_skipped = False
-        self._rng_of_step = rng_state(self._objects.device)
-        if self._dealer.plans[-1:] != [self._plan]:
-            self._dealer.follow(self.manager.member.assignment.plans)
-            self.tracker.status.share = self._plan.fractions[self._machine]
+        if self.manager.group is not None:
+            self._farewells = self.manager.group.mailbox.farewells
+        assignment = self.manager.member.assignment
+        if self._dealer.plans[-1:] != [assignment.newest]:
+            self._dealer.follow(assignment.plans)
+            self.tracker.status.share = assignment.newest.fractions[self._machine]
 
-    def step_ends(self, left: int | None) -> None:
-        """Runs after the loop's body. `left` is the number of remaining steps, if known."""
+    def share_of(self, cut: Cut, is_in_step: bool) -> int:
+        """Returns the number of items that this machine takes in the current or the next step."""
+        plan = self._plan if is_in_step else self._next_plan()
+        return len(cut.taken(plan.shares, self._machine, cut.items))
+
+    def _next_plan(self) -> Plan:
+        member = self.manager.member
+        group = member.group
+        if group is None:
+            member.take_whole_steps()
+        plan = member.assignment.newest
+        if group is None or group.index:
+            return plan
+        # All founders of a group know each other, so they begin with the shares that they keep.
+        return plan._replace(shares=tuple(int(m in group.members) for m in range(len(plan.shares))))
+
+    def batch_is_passed(self) -> None:
+        """Runs after a loop's body that has not called `all_reduce`."""
+        self.accumulation.batch_is_passed()
+        self.tracker.shows_life()
+
+    def step_ends(self, has_stepped: bool, batches_left: int | None) -> None:
+        """Runs after a loop's body that has reduced a gradient.
+
+        Args:
+            has_stepped: whether some optimizer has stepped.
+            batches_left: the number of steps or batches that the loops have left; None if unknown.
+        """
+        self.accumulation.step_ends(has_stepped or self.is_skipped)
+        left = batches_left and batches_left // self.accumulation.length
         steps = self._replica.position
         status = self.tracker.status
         status.taken += 1
@@ -210,18 +267,54 @@ class Session:
         """Gives all machines the same weights, if they round differently."""
         self._stepper.repair(Occasion(OPTIMIZER, "end", is_final=is_last))
 
-    def store_interrupted(self, repeats_step: bool) -> None:
-        """Stores a listener's state, so that a rerun of its notebook cell resumes from here."""
-        if self._options.identity.listens and self.tracker.status.taken:
-            if repeats_step:
-                set_rng_state(self._rng_of_step, self._objects.device)
-            self._driver.drive(unless_stopped(self.manager.member.writer.store("state", True)))
+    def keep_end_of_loop(self, end: LoopPosition) -> None:
+        """Keeps the state at the end of a loop, for an interrupt before the next loop."""
+        if self._resume_points is not None and self.tracker.status.taken:
+            self._resume_points.loop_ends(end, self.accumulation.is_pending)
 
-    def close(self, is_complete: bool) -> None:
-        """Leaves the run. After an error it waits for nobody."""
+    def keep_left_loop(self, end: LoopPosition, is_complete: bool) -> None:
+        """Like `keep_end_of_loop`, for a loop that was left early; see `ResumePoints`."""
+        if self._resume_points is not None:
+            has_gradients = self.accumulation.is_pending and not is_complete
+            self._resume_points.loop_is_left(end, has_gradients, is_complete)
+
+    def store_interrupted(self, is_within_loop: bool) -> None:
+        """Stores a listener's latest exact state, so that the same command resumes from there."""
+        if self._resume_points is None:
+            return
+        entries = self._resume_points.latest(is_within_loop)
+        if entries is None:
+            if self.tracker.status.taken and self._stored_position is None:
+                self._stored_position = ()
+                log_warning("partial-resume", NO_EXACT_STATE)
+            return
+        at = LoopPosition(**entries["position"])
+        position = at.steps, at.loop, at.index, at.is_over
+        if at.steps == self._replica.joined_at or position == self._stored_position:
+            return
+        self._driver.stop_grace = math.inf  # The listener's own disk takes the state.
         try:
+            with self._replica.showing(entries):
+                self._driver.drive(unless_stopped(self.manager.member.writer.store("state", True)))
+        finally:
+            self._driver.stop_grace = STEP_GRACE
+        self._stored_position = position
+
+    def close(self, is_complete: bool, signalled: int = 0) -> None:
+        """Leaves the run. After an error it waits for nobody.
+
+        Args:
+            is_complete: whether the program has completed its training.
+            signalled: the signal that has interrupted the training; 0 if none has.
+        """
+        try:
+            if signalled and not self._channel.is_stopping():
+                self._channel.mark(STOPPING, str(int(signalled)))
             if is_complete and self.tracker.status.taken and not self.is_stopping:
                 self.manager.store_trained_model(always=True)
+                if self.manager.group is not None:
+                    farewell = Farewell(self._replica.position, self.accumulation.batches)
+                    self.manager.group.mailbox.farewell = farewell.to_bytes()
         except BaseException:
             is_complete = False
             raise
@@ -303,19 +396,31 @@ class Session:
         if self._stepper.has_check(OPTIMIZER):
             self._checksum_of_data = checksum_of_data(data)
         shares = self._plan.shares
-        own = cut.taken(shares, self._machine, self._replica.position, cut.items)
+        own = cut.taken(shares, self._machine, cut.items)
         share = Share(cut.items, own, cut.unit == "micro-batch", shares[self._machine] > 0)
+        if share.fraction == 1:
+            share.copies = len(self._plan.takers)
+        self.accumulation.batch_begins(share)
+        if self.carried.is_relevant:
+            self.carried.rows_are(shares)
         self._replica.placement.part_ends(1.0 if share.adds_up else share.fraction)
         return share
 
     def last_pass_begins(self, share: Share) -> None:
         """Lets the next backward pass send its buckets."""
         means = self._replica.means.by_number
-        if share.counts and self.manager.group is not None and len(means) == 1:
+        is_sent = share.counts and self.accumulation.expects_exchange
+        if is_sent and self.manager.group is not None and len(means) == 1:
             (mean,) = means
             scale = scale_of(self._objects.scaler, self._objects.device)
-            factor = quotient(1 if share.adds_up else len(share.own), scale)
-            self._stepper.last_pass_begins(mean, Contribution(factor, share.fraction == 1))
+            factor = quotient(1 if share.adds_up else share.samples, scale)
+            self._stepper.last_pass_begins(mean, Contribution(factor, self.accumulation.is_whole))
+
+    def optimizer_steps(self, optimizer: Optimizer) -> None:
+        """Runs before an optimizer changes the weights."""
+        self._agreement.optimizer_steps(optimizer)
+        if self._resume_points is not None:
+            self._resume_points.update_begins()
 
     def mark_micro_batches(self) -> None:
         """Notes the start or the end of this machine's micro-batches, to time a whole step."""
@@ -344,61 +449,121 @@ class Session:
         return sorted(missing)[sorted(notes).index(self._machine) :: len(notes)]
 
     def all_reduce(
-        self,
-        number: int,
-        params: list[Tensor],
-        share: Share,
-        weight: float | None,
-        metrics: dict[str, float],
-    ) -> dict[str, float]:
-        """Reduces the gradients of `params`, and returns the whole step's metrics; see `Run`."""
+        self, optimizer: Optimizer | None, share: Share, weight: float | None, metrics: Metrics
+    ) -> dict[str, float] | None:
+        """Reduces the gradients of one optimizer, or of all; see `Run.all_reduce`.
+
+        Returns:
+            The metrics of the whole step; None if this machine must leave the batch out.
+        """
         stepper = self._stepper
-        replica = self._replica
+        accumulation = self.accumulation
+        optimizers = self._objects.optimizers
+        number = 0 if optimizer is None else 1 + optimizers.index(optimizer)
+        params = self._objects.trained(optimizer)
         # A sum over a fraction of the items, divided by that fraction, estimates the whole sum.
         is_sum = share.adds_up and weight is None
         to_whole = 1 / share.fraction if is_sum else 1.0
-        if weight is None:
-            weight = share.fraction if is_sum else len(share.own)
-        metrics = {name: to_whole * value for name, value in metrics.items()}
+        if is_sum:
+            means = {**metrics.means, **metrics.sums}
+            metrics = Metrics({name: to_whole * value for name, value in means.items()}, {})
+        divisor = weight
+        if divisor is None:
+            divisor = share.fraction if is_sum else share.samples
         reduced = None
+        outcome = Outcome.TAKE
         with OWN_TIME:
-            stepper.gradient_is_complete(
-                number, replica.position, share.fraction, self._plan.number
-            )
+            position = self._replica.position
+            stepper.gradient_is_complete(number, position, share.fraction, self._plan.number)
             if self.manager.group is not None:
-                scale = self._objects.loss_scale()
-                gradient = Gradient(
-                    optimizer=OPTIMIZER,
-                    mean=number,
-                    params=params,
-                    step=replica.position + 1,
-                    divisor=weight if share.counts else 0.0,
-                    is_whole=share.fraction == 1,
-                    is_scaled=scale > 1,
-                    losses=[(_metric_key(name), value) for name, value in metrics.items()],
-                    position=(replica.at.loop, replica.at.index),
-                    loss_scale=scale,
-                    is_sum=is_sum,
-                    statistics=self._objects.statistics(),
-                    data=self._checksum_of_data,
-                    has_stepped=len(replica.times.steps) > 1,
-                )
-                reduced = stepper.all_reduce(gradient)
+                chosen = optimizers if optimizer is None else [optimizer]
+                gradient = self._gradient(number, params, chosen, metrics)
+                gradient = gradient._replace(divisor=divisor * share.counts, is_sum=is_sum)
+                reduced, outcome = self._exchange(gradient, chosen)
+            if self._farewells and outcome is Outcome.TAKE:
+                farewells = self._farewells
+                outcome = self._agreement.after_farewells(farewells, position, accumulation.batches)
             if self.manager.group is None:
                 stepper.trains_alone()
             stepper.script_resumes()
+        if outcome is not Outcome.TAKE:
+            self._has_run_ended = outcome is Outcome.END
+            accumulation.batch_is_left_out()
+            return None
+        values = metrics.means | metrics.sums
         if reduced is not None:
             self.is_skipped |= reduced.is_skipped
-            means = reduced.frames.mean_of_losses()
-            metrics = {name: means.get(_metric_key(name), own) for name, own in metrics.items()}
+            values = self._whole_metrics(reduced.frames, metrics, share)
         elif to_whole != 1:
             for p in params:
                 if p.grad is not None:
                     p.grad.mul_(to_whole)
-        if math.isfinite(loss := metrics.get("loss", math.nan)):
+        accumulation.gradient_is_reduced(has_user_weight=weight is not None)
+        if accumulation.is_manual and self._resume_points is not None:
+            self._resume_points.update_begins()
+        if math.isfinite(loss := values.get("loss", math.nan)):
             self.tracker.status.loss_sum += loss
             self.tracker.status.losses += 1
-        return metrics
+        return values
+
+    def _gradient(
+        self, number: int, params: list[Tensor], optimizers: list[Optimizer], metrics: Metrics
+    ) -> Gradient:
+        replica = self._replica
+        accumulation = self.accumulation
+        scale = self._objects.loss_scale()
+        values = metrics.means | metrics.sums
+        return Gradient(
+            optimizer=OPTIMIZER,
+            mean=number,
+            params=params,
+            step=replica.position,
+            is_whole=accumulation.is_whole,
+            is_scaled=scale > 1,
+            rates=self._agreement.rates(optimizers),
+            losses=[(_metric_key(name), value) for name, value in values.items()],
+            joined_at=replica.joined_at,
+            passes=accumulation.passes + 1,
+            loss_scale=scale,
+            statistics=self._objects.statistics(),
+            label=BatchLabel(
+                (replica.at.loop, replica.at.index), accumulation.batches, may_drop=True
+            ),
+            data=self._checksum_of_data,
+            has_stepped=len(replica.times.steps) > 1,
+        )
+
+    def _exchange(
+        self, gradient: Gradient, optimizers: list[Optimizer]
+    ) -> tuple[Reduced | None, Outcome]:
+        """Exchanges a gradient, and does so again while other machines are at earlier batches."""
+        while (reduced := self._stepper.all_reduce(gradient)) is not None:
+            outcome = self._agreement.after_exchange(reduced.frames, optimizers, gradient.step)
+            if outcome is not Outcome.RETRY:
+                return reduced, outcome
+            if self.manager.group is None:
+                break
+        return None, Outcome.TAKE
+
+    def _whole_metrics(self, frames: Frames, metrics: Metrics, share: Share) -> dict[str, float]:
+        means = frames.mean_of_losses()
+        values = {name: means.get(_metric_key(name), own) for name, own in metrics.means.items()}
+        if not metrics.sums:
+            return values
+        # A machine without a share repeats a sample, and a batch too small to split is copied.
+        authors = [machine for machine in self._plan.takers if machine in frames]
+        if self.accumulation.is_whole:
+            authors = authors[:1]
+        elif share.copies > 1:
+            warn_once(
+                "inexact-split",
+                "an accumulation has ended with a batch that is too small to split, so its samples "
+                "count once for each machine in sums=",
+            )
+        sent = [dict(frames.infos[machine].losses) for machine in authors]
+        for name in metrics.sums:
+            values[name] = math.fsum(each.get(_metric_key(name), 0.0) for each in sent)
+        return values
 
     def map(self, name: str, items: int, compute: Callable[[int], Any]) -> list[Any]:
         """Returns the results for all indices, and computes any that no other machine sends."""

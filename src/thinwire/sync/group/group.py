@@ -233,7 +233,7 @@ class StepGroup:
     def leave(self) -> StoreCoroutine[None]:
         """Leaves the group, and returns once no other member can need this member's messages."""
         mailbox = self.mailbox
-        mailbox.announce(Tag(Kind.LEAVING, self.index), b"")
+        mailbox.announce(Tag(Kind.LEAVING, self.index), mailbox.farewell)
         began = yield from now()
         try:
             while True:

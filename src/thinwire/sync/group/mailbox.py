@@ -27,12 +27,16 @@ class Mailbox:
         exchange: the index of the next exchange.
         connections: the connections to the other members, by machine.
         leaving: for each member that has announced to leave, the first exchange that it misses.
+        farewell: the data that this member sends when it announces to leave.
+        farewells: that data from the other members, by machine, if it was not empty.
     """
 
     def __init__(self, machine: int, network: Network, exchange: int, wake: Event) -> None:
         self.exchange = exchange
         self.connections: dict[int, Connection] = {}
         self.leaving: dict[int, int] = {}
+        self.farewell = b""
+        self.farewells: dict[int, bytes] = {}
         self._machine = machine
         self._network = network
         self._wake = wake
@@ -164,6 +168,8 @@ class Mailbox:
         """Queues a message in the connection's thread, so no leaving member awaits this script."""
         self._arrived.append(message)
         if message.tag.kind == Kind.LEAVING and message.author in self.connections:
+            if message.data:
+                self.farewells[message.author] = bytes(message.data)
             self.leaving[message.author] = message.tag.exchange
             self._release_leaving()
         self._wake.set()

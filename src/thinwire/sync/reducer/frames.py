@@ -46,7 +46,8 @@ class GradientInfo(NamedTuple):
         losses: a key and a value for each scalar of the loss.
         changed: the buckets whose gradients changed after they were sent.
         is_scaled: whether the loss scale is above 1, so that overflows are to be expected.
-        position: the number of the loop and the step in it, if the program names them.
+        joined_at: under `connect`, the step at which the member's loop last got the run's state.
+        passes: under `connect`, the number of batches that the gradient accumulates.
     """
 
     layout: int = 0
@@ -58,7 +59,8 @@ class GradientInfo(NamedTuple):
     losses: Sequence[tuple[int, float]] = ()
     changed: Sequence[int] = ()
     is_scaled: bool = False
-    position: tuple[int, int] = (0, 0)
+    joined_at: int = 0
+    passes: int = 0
 
     @property
     def is_sent(self) -> bool:
@@ -225,7 +227,7 @@ class StepFrame(NamedTuple):
         text = json.dumps(extras, separators=(",", ":")).encode() if any(extras) else b""
         counts = len(info.rates), len(info.losses), len(info.missing), len(info.changed)
         head = _HEAD.pack(
-            info.layout, info.divisor, *info.position, *(label.place or (0, 0)),
+            info.layout, info.divisor, info.joined_at, info.passes, *(label.place or (0, 0)),
             label.batches, label.step, label.schedule, label.terms,
             info.overflows, info.is_whole, info.is_scaled, is_newcomer,
             bool(label.place), label.may_drop, label.is_empty, label.is_repeat,
@@ -321,17 +323,13 @@ def read_frame(data: Bytes, machine: int, own: StepFrame) -> StepFrame:
         raise FrameError(f"the frame of machine {machine} has a damaged header") from None
     info = frame.header.gradient
     expected = own.header.gradient
-    is_same_step = info.layout == expected.layout and info.position == expected.position
-    if is_same_step and len(frame.statistics) == len(own.statistics):
+    if info.layout == expected.layout and len(frame.statistics) == len(own.statistics):
         return frame
     if _are_apart([frame.header, own.header]):
         return frame  # It may belong to another optimizer, and the exchange is void.
     where = f"the frame of machine {machine}"
     if info.layout != expected.layout:
         raise Mismatch(f"{where} is of another optimizer, or of other tensors", [machine])
-    if info.position != expected.position:
-        theirs, ours = (f"step {s} of loop {n}" for n, s in (info.position, expected.position))
-        raise Mismatch(f"machine {machine} is at {theirs}, and this one at {ours}", [machine])
     raise FrameError(
         f"{where} has {len(frame.statistics):,} bytes of statistics, and not "
         f"{len(own.statistics):,}"
@@ -340,7 +338,7 @@ def read_frame(data: Bytes, machine: int, own: StepFrame) -> StepFrame:
 
 def _parse(data: Bytes) -> StepFrame:
     (
-        layout, divisor, loop, index, epoch, batch, batches, step, schedule, terms,
+        layout, divisor, joined_at, passes, epoch, batch, batches, step, schedule, terms,
         overflows, is_whole, is_scaled, is_newcomer, has_place, may_drop, is_empty, is_repeat,
         rate_count, loss_count, missing_count, changed_count, text_length,
     ) = _HEAD.unpack_from(data)  # fmt: skip
@@ -364,7 +362,8 @@ def _parse(data: Bytes) -> StepFrame:
         losses=tuple(zip(keys, numbers[values_start:missing_start], strict=True)),
         changed=numbers[changed_start:],
         is_scaled=is_scaled,
-        position=(loop, index),
+        joined_at=joined_at,
+        passes=passes,
     )
     place = (epoch, batch) if has_place else ()
     label = BatchLabel(place, batches, step, may_drop, is_empty, schedule, terms, is_repeat)

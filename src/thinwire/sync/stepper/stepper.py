@@ -126,8 +126,8 @@ class Gradient(NamedTuple):
         optimizer: the number under which its weights are compared and its steps are logged.
         mean: the number of its `GradientMean`.
         params: the tensors whose `grad` attributes make up the gradient.
-        step: the number of the step that the gradient belongs to, starting at 1.
-        divisor, is_whole, is_scaled, rates, losses, position: see `GradientInfo`.
+        step: the number by which messages name the gradient's step.
+        divisor, is_whole, is_scaled, rates, losses, joined_at, passes: see `GradientInfo`.
         loss_scale: the factor by which the gradient is still scaled. The mean is scaled by it, too.
         is_sum: whether the gradient has not been divided by `divisor`.
         statistics: the running statistics that are averaged along with the gradient.
@@ -145,7 +145,8 @@ class Gradient(NamedTuple):
     is_scaled: bool = False
     rates: Sequence[float | None] = ()
     losses: Sequence[tuple[int, float]] = ()
-    position: tuple[int, int] = (0, 0)
+    joined_at: int = 0
+    passes: int = 0
     loss_scale: float = 1.0
     is_sum: bool = False
     statistics: Sequence[Tensor] = ()
@@ -331,7 +332,8 @@ class Stepper:
             is_whole=gradient.is_whole,
             losses=gradient.losses,
             is_scaled=gradient.is_scaled,
-            position=gradient.position,
+            joined_at=gradient.joined_at,
+            passes=gradient.passes,
         )
         check = state.check and state.check._replace(data=gradient.data)
         state.check = None

@@ -40,6 +40,7 @@ from thinwire.script.join_mode.split.whole_steps import WholeSteps
 from thinwire.script.join_mode.watch.activity import Activity
 from thinwire.script.join_mode.watch.advice import option_for_shards
 from thinwire.script.join_mode.watch.roles import LoaderRole, is_first_rank, local_ranks
+from thinwire.sync.common.carried import CarriedStateWatch
 
 KEPT_PARTS = 256
 """The number of recent parts that are kept. No step is expected to have more batches than this."""
@@ -155,6 +156,7 @@ class StepSplitter:
         self._modules: Modules | None = None
         self._divisors = LossDivisors(self.others, TermNames(activity.models))
         self._counts = CountWatch()
+        self._carried = CarriedStateWatch()
         # The operations of each kind of loss that has been probed.
         self._probed: set[tuple[str, ...]] = set()
         self._known_terms: defaultdict[int, KnownTerms] = defaultdict(dict)
@@ -163,6 +165,7 @@ class StepSplitter:
         self._keeps_batches = False
         self._searched_passes = 0
         self._has_warned = False
+        self._is_watching_model = False
         self._logged: set[Cut] = set()
 
     # What is split.
@@ -268,6 +271,8 @@ class StepSplitter:
     def look_at(self, losses: Any) -> None:
         """Inspects and weights the loss of a training backward pass, before that pass runs."""
         self._count_pass()
+        if self._is_watching_model:
+            self._stop_watching_model()
         given = losses if isinstance(losses, list | tuple) else (losses,)
         loss = given[0] if len(given) == 1 else None
         if not isinstance(loss, Tensor) or loss.numel() != 1 or is_capturing():
@@ -427,11 +432,29 @@ class StepSplitter:
         self.on_part()
         self._reads.part_begins()
         self.count += 1
+        if self._carried.is_relevant and part.place and is_first_rank():
+            self._watch_carried_state(part)
+
+    def _watch_carried_state(self, part: StepPart) -> None:
+        if self._carried.is_watching:
+            self._carried.batch_begins(self._activity.models)
+            self._is_watching_model = True
+        # The last batch of an epoch may be too short to be split, and changes no share.
+        if part.fraction < 1 and part.plan is not None:
+            self._carried.rows_are(part.plan.shares)
+        elif part.weight >= self.dealer.cut.items:
+            self._carried.rows_are("all")
+
+    def _stop_watching_model(self) -> None:
+        self._is_watching_model = False
+        self._carried.passes_end()
 
     def batch_ends(self) -> None:
         """Closes the current batch, once the script has asked for the next one."""
         place = self._open_place
         self._open_place = ()
+        if self._is_watching_model:
+            self._stop_watching_model()
         if place and current_thread() is main_thread():
             self.on_batch_end(() if place == self._trained_place else place)
 
@@ -464,6 +487,8 @@ class StepSplitter:
         self.plain_steps = 0
         self._divisors = LossDivisors(self.others, TermNames(self._activity.models))
         self._counts = CountWatch()
+        self._carried.passes_end()
+        self._carried = CarriedStateWatch()
         self._probed = set()
         self._known_terms.clear()
         self._searched_passes = 0

@@ -1,0 +1,246 @@
+"""Keeps the loops of all machines at one batch and one learning rate, and ends them together.
+
+A loop decides by variables of its own, and a machine that joins later has other values in them. So
+where machines disagree, the *reference* is right: the machine whose loop has run for the longest.
+All machines derive the same decisions from the frames of an exchange.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from enum import Enum, auto
+from typing import NamedTuple
+
+from torch.optim import Optimizer
+
+from thinwire.base.warning import log_warning, warn_once
+from thinwire.errors import ConfigError
+from thinwire.sync.common.objects import set_option
+from thinwire.sync.reducer.frames import BatchLabel, Frames
+
+MAX_LEFT_OUT = 16
+MAX_LEFT_OUT_WINDOWS = 3
+"""Machines may disagree in this many exchanges in a row: without accumulation, and with it."""
+RATE_TOLERANCE = 1e-6
+"""The relative difference that two processors' `cos` or `pow` may cause in a learning rate."""
+USE_RUN_STEP = (
+    "On a machine that has joined or resumed, enumerate() and the loop's own counters start at 0. "
+    "Use run.step instead, or pass the variables to connect() in a thinwire.Variables"
+)
+Rates = list[float | None]
+
+
+class Outcome(Enum):
+    """What a machine does with its gradient after an exchange."""
+
+    TAKE = auto()
+    """It takes the step."""
+    RETRY = auto()
+    """It repeats the exchange, since another machine has yet to reach this batch."""
+    LEAVE_OUT = auto()
+    """It leaves the batch out, since another machine has."""
+    END = auto()
+    """It leaves the batch out and ends its loops, since the run has ended."""
+
+
+class Farewell(NamedTuple):
+    """What a machine tells the others when its program has completed the training.
+
+    Args:
+        steps: the number of steps that it has taken.
+        batches: the number of batches that it has passed since its last exchange.
+    """
+
+    steps: int
+    batches: int
+
+    def to_bytes(self) -> bytes:
+        return json.dumps(self).encode()
+
+
+class LoopAgreement:
+    """Compares one machine's loop with those of the others. `machine` is this machine's number."""
+
+    def __init__(self, machine: int) -> None:
+        self._machine = machine
+        self._reference = machine
+        self._disagreements = 0
+        self._left_out = 0
+        self._used_rates: dict[Optimizer, Rates] = {}
+        self._has_warned_of_rates = False
+
+    def state_is_loaded(self) -> None:
+        """Forgets this machine's earlier steps."""
+        self._used_rates = {}
+        self._disagreements = 0
+
+    def optimizer_steps(self, optimizer: Optimizer) -> None:
+        """Records the learning rates with which an optimizer takes a step."""
+        self._used_rates[optimizer] = _rates_of(optimizer)
+
+    def rates(self, optimizers: Sequence[Optimizer]) -> Rates:
+        """Returns the rates for a frame: each group's present rate, then that of its last step."""
+        present: Rates = []
+        used: Rates = []
+        for optimizer in optimizers:
+            own = _rates_of(optimizer)
+            last = self._used_rates.get(optimizer, ())
+            present += own
+            used += last if len(last) == len(own) else [None] * len(own)
+        return present + used
+
+    def after_exchange(self, frames: Frames, optimizers: Sequence[Optimizer], step: int) -> Outcome:
+        """Decides on an exchange, and gives the optimizers the reference's learning rates.
+
+        Raises:
+            ConfigError: this machine's loop has diverged from the reference's.
+        """
+        infos = frames.infos
+        self._reference = min(infos, key=lambda machine: infos[machine].joined_at)
+        if frames.is_void:
+            return self._after_void_exchange(frames, step)
+        self._disagreements = 0
+        own = infos[self._machine]
+        for machine, info in infos.items():
+            if info.passes != own.passes:
+                warn_once(
+                    "inexact-split",
+                    "a machine has left out a batch in the middle of an accumulation, so a step "
+                    "has only the other machines' part of that batch",
+                )
+            if info.rates != own.rates and self._reference in (machine, self._machine):
+                self._align_rates(frames, machine, optimizers, step)
+        return Outcome.TAKE
+
+    def after_farewells(self, farewells: dict[int, bytes], step: int, batches: int) -> Outcome:
+        """Decides on a step that machines have not taken part in, since their training is over.
+
+        Args:
+            farewells: their `Farewell` messages, by machine. Handled messages are removed.
+            step: the number of this machine's step.
+            batches: the number of batches that this machine has passed since its last exchange.
+        """
+        outcome = Outcome.TAKE
+        for machine, theirs in sorted(_parsed(farewells).items()):
+            if theirs.steps == step and theirs.batches >= max(1, batches):
+                self._log_left_out(machine, step)
+                outcome = Outcome.LEAVE_OUT
+                continue
+            del farewells[machine]
+            if machine == self._reference:
+                log_warning(
+                    "loop-variables",
+                    "machine %d has completed the training at step %d, so this machine ends there, "
+                    "although its loop would go on. %s", machine, theirs.steps, USE_RUN_STEP,
+                )  # fmt: skip
+                return Outcome.END
+            log_warning(
+                "loop-variables",
+                "machine %d has ended its loop at step %d, and the training goes on without it. %s",
+                machine, theirs.steps, USE_RUN_STEP,
+            )  # fmt: skip
+        return outcome
+
+    def _after_void_exchange(self, frames: Frames, step: int) -> Outcome:
+        labels = {machine: header.batch for machine, header in frames.headers.items()}
+        own = labels[self._machine]
+        reference = labels[self._reference]
+        self._disagreements += 1
+        accumulates = frames.infos[self._reference].passes > 1
+        has_patience = self._disagreements < (MAX_LEFT_OUT_WINDOWS if accumulates else MAX_LEFT_OUT)
+        staying = {
+            machine: label
+            for machine, label in labels.items()
+            if label.place == reference.place or (has_patience and _has_skipped(label, reference))
+        }
+        if self._machine not in staying:
+            raise ConfigError(
+                f"at step {step}, this machine is at {_shown(own)}, and machine {self._reference} "
+                f"at {_shown(reference)}. All machines need the same data, and must leave their "
+                f"loops at the same step. {USE_RUN_STEP}"
+            )
+        for machine in sorted(labels.keys() - staying.keys()):
+            log_warning(
+                "refused",
+                "training continues without machine %d, since at step %d it is at %s, and not at "
+                "%s. %s", machine, step, _shown(labels[machine]), _shown(reference), USE_RUN_STEP,
+            )  # fmt: skip
+        furthest = max(staying, key=lambda machine: staying[machine].place)
+        if staying[furthest].place == own.place:
+            return Outcome.RETRY
+        self._log_left_out(furthest, step)
+        return Outcome.LEAVE_OUT
+
+    def _log_left_out(self, machine: int, step: int) -> None:
+        self._left_out += 1
+        if math.log10(self._left_out).is_integer():
+            log_warning(
+                "machines-differ",
+                "at step %d, machine %d has passed a batch without run.all_reduce(), so this "
+                "machine leaves it out, too (%d such batches so far)",
+                step, machine, self._left_out, mild=self._left_out == 1,
+            )  # fmt: skip
+
+    def _align_rates(
+        self, frames: Frames, other: int, optimizers: Sequence[Optimizer], step: int
+    ) -> None:
+        """Handles a difference between the rates of this machine and `other`."""
+        is_reference = self._machine == self._reference
+        late = other if is_reference else self._machine
+        right = frames.infos[self._reference].rates
+        given = frames.infos[late].rates
+        groups = [group for each in optimizers for group in each.param_groups]
+        if len(given) != len(right):
+            return
+        for place, (wrong, rate) in enumerate(zip(given, right, strict=True)):
+            if wrong is None or rate is None or wrong == rate:
+                continue
+            is_present = place < len(groups)
+            if is_present and not is_reference:
+                set_option(groups[place], "lr", rate)
+            if math.isclose(wrong, rate, rel_tol=RATE_TOLERANCE):
+                continue
+            difference = (
+                f"machine {late} has the learning rate {wrong:g}, and machine {self._reference} "
+                f"has {rate:g}"
+            )
+            if not (is_present or is_reference):
+                raise ConfigError(
+                    f"in the step before step {step}, {difference}. Set the rate before "
+                    f"run.all_reduce(), which makes it equal. {USE_RUN_STEP}"
+                )
+            if is_present and not self._has_warned_of_rates:
+                self._has_warned_of_rates = True
+                log_warning(
+                    "loop-variables",
+                    "at step %d, %s, which all machines use. The scheduler may be missing from "
+                    "connect(), or follow a variable of the loop. %s",
+                    step, difference, USE_RUN_STEP,
+                )  # fmt: skip
+
+
+def _has_skipped(first: BatchLabel, second: BatchLabel) -> bool:
+    """Returns whether one of two machines is ahead because it has passed more batches."""
+    behind, ahead = sorted((first, second), key=lambda label: label.place)
+    return ahead.batches > behind.batches
+
+
+def _shown(label: BatchLabel) -> str:
+    loop, index = label.place
+    return f"index {index} of its loop number {loop}"
+
+
+def _rates_of(optimizer: Optimizer) -> Rates:
+    rates = [group.get("lr") for group in optimizer.param_groups]
+    return [None if rate is None else float(rate) for rate in rates]
+
+
+def _parsed(farewells: Mapping[int, bytes]) -> dict[int, Farewell]:
+    parsed = {}
+    for machine, data in list(farewells.items()):
+        with suppress(ValueError, TypeError):
+            parsed[machine] = Farewell(*map(int, json.loads(data)))
+    return parsed

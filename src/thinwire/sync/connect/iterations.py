@@ -1,0 +1,406 @@
+"""What happens before and after each pass through the body of a training loop.
+
+A pass is a step if it calls `all_reduce`. In `Run.batches`, any other pass accumulates its batch or
+leaves it out. A pass *without effect* runs the script's code, but changes none of its objects.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from typing import Any, Generic, TypeVar
+
+import torch
+from torch.optim import Optimizer
+from torch.optim.optimizer import register_optimizer_step_pre_hook
+
+from thinwire.base.private_apis.torch import never_compiled
+from thinwire.errors import ConfigError
+from thinwire.local_steps.worker.held import params_of
+from thinwire.sync.common.skips import without_effect
+from thinwire.sync.connect.accumulation import Share
+from thinwire.sync.connect.interrupts import Interrupts
+from thinwire.sync.connect.loops import Item, Loops
+from thinwire.sync.connect.replica import LoopReplica
+from thinwire.sync.connect.session import Session
+
+T = TypeVar("T")
+
+
+class LoopIterator(Generic[T]):
+    """An iterator with a length, for a progress bar.
+
+    Args:
+        items: the generator to iterate over.
+        length: returns the length, or raises a TypeError if it is unknown.
+        on_leave: called when a `for` statement is left early. A progress bar may keep the generator
+            alive, which then does not notice that itself.
+    """
+
+    def __init__(
+        self,
+        items: Generator[T, None, None],
+        length: Callable[[], int],
+        on_leave: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._items = items
+        self._length = length
+        self._on_leave = on_leave
+
+    def __iter__(self) -> Iterator[T]:
+        # With `yield from`, leaving one `for` statement would end the generator for the next.
+        for item in self._items:
+            try:
+                yield item
+            except GeneratorExit:
+                self._on_leave()
+                raise
+
+    def __next__(self) -> T:
+        return next(self._items)
+
+    def __len__(self) -> int:
+        return self._length()
+
+    def __bool__(self) -> bool:
+        return True
+
+    def close(self) -> None:
+        """Ends the loop, as a generator's `close` does."""
+        self._items.close()
+
+
+@dataclass
+class Iteration:
+    """The state of one pass through a loop's body.
+
+    Args:
+        is_replay: see `Item`.
+        share: this machine's share of the step; None until the step's data is split.
+        is_splitting: whether the loop over `split` has yet to end.
+        is_left: whether the program has left the loop: by a `break`, an error, or at its end.
+        is_step: whether all machines have reduced a gradient in this pass.
+        reduced: the optimizers for which `all_reduce` was called in this pass.
+        stepped: the optimizers that have completed a step in this pass.
+        uncleared: the optimizers that still had a reduced gradient when `split` was called.
+        undo: ends a pass without effect, by restoring the script's objects; None in other passes.
+        until_reduced: holds this machine's own RNG state, and hooks that watch the forward pass.
+    """
+
+    is_replay: bool = False
+    share: Share | None = None
+    is_splitting: bool = False
+    is_left: bool = False
+    is_step: bool = False
+    reduced: set[Optimizer] = field(default_factory=set)
+    stepped: set[Optimizer] = field(default_factory=set)
+    uncleared: set[Optimizer] = field(default_factory=set)
+    undo: Callable[[], None] | None = None
+    until_reduced: ExitStack = field(default_factory=ExitStack)
+
+
+class Iterations:
+    """Runs the passes of one program's loops. `session` is None if it has no listener.
+
+    Attributes:
+        current: the current pass; None between two loops.
+        is_interrupted: whether a signal has come, and the training has not been completed since.
+        signal: the number of that signal.
+    """
+
+    def __init__(self, replica: LoopReplica, session: Session | None, loops: Loops) -> None:
+        self.current: Iteration | None = None
+        self.is_interrupted = False
+        self._replica = replica
+        self._objects = replica.objects
+        self._session = session
+        self._loops = loops
+        self._interrupts = Interrupts(self._is_in_step, self._signal_arrives)
+        self._broken_off: Iteration | None = None
+        self._is_in_loop = False
+        self._is_store_due = False
+        self._is_cut_short = False
+        self._was_left_by_signal = False
+        self._skipping = ExitStack()
+        self._hooks = ExitStack()
+        add = self._hooks.enter_context
+        if self._objects.has_optimizer:
+            for each in self._objects.optimizers:
+                add(each.register_step_pre_hook(never_compiled(self._before_step)))
+                add(each.register_step_post_hook(never_compiled(self._after_step)))
+        else:
+            add(register_optimizer_step_pre_hook(never_compiled(self._refuse_optimizer)))
+        if session is not None:
+            self._interrupts.install()
+
+    @property
+    def step(self) -> int:
+        """The number of steps that the run has completed."""
+        current = self.current
+        if current is None:
+            return self._replica.position
+        if current.is_left:
+            return self._replica.position + current.is_step
+        return self._replica.position - current.is_replay
+
+    @property
+    def signal(self) -> int:
+        return self._interrupts.number
+
+    def current_for(self, call: str) -> Iteration:
+        """Returns the current pass; raises a ConfigError that names `call` outside a loop."""
+        if self.current is None:
+            raise ConfigError(f"{call} belongs into a loop over run.steps() or run.batches()")
+        return self.current
+
+    # Loops.
+
+    def loop(self, items: Iterator[Item], may_pass: bool) -> Generator[Any, None, None]:
+        """Yields the value of each item, for one pass.
+
+        Args:
+            items: a loop of `Loops`.
+            may_pass: whether a pass may end without `all_reduce`.
+        """
+        self.end_left_loop()
+        is_after_signal = self.is_interrupted
+        if self._session is not None:
+            self._interrupts.install()
+        self._is_in_loop = True
+        steps = self._replica.position
+        passes = 0
+        last = None
+        try:
+            for value, is_replay in items:
+                last = self._pass_begins(is_replay)
+                try:
+                    yield value
+                except GeneratorExit:
+                    self.leave(last)
+                    raise
+                if self.current is not last:
+                    raise ConfigError("loops over run.steps() or run.batches() cannot be nested")
+                last.is_left = False
+                self._is_in_loop = True
+                if not (last.reduced or is_replay):
+                    self._check_passed(may_pass)
+                    passes += 1
+                self._pass_ends()
+                if self._interrupts.is_waiting and not self._has_pending_gradient():
+                    self._interrupts.deliver()
+            if passes > 1 and steps == self._replica.position and not self._objects.has_optimizer:
+                raise ConfigError("this loop has ended without any call of run.all_reduce()")
+            self._loop_ends(last)
+        except GeneratorExit:
+            raise
+        except BaseException:
+            self._is_in_loop = False
+            self._store_if_due()
+            raise
+        if is_after_signal and not (self._loops.is_in_epoch or self._loops.was_stopped):
+            self.is_interrupted = False
+        self._interrupts.deliver()
+
+    def epochs(self, start: int, stop: int) -> Generator[int, None, None]:
+        """Yields the number of each epoch that the run has not completed."""
+        epochs = self._loops.epochs(start, stop)
+        try:
+            for epoch in epochs:
+                yield epoch
+                if self.current is not None and self.current.is_left:
+                    self.end_left_loop()
+        finally:
+            epochs.close()
+        if not (self._loops.is_in_epoch or self._loops.was_stopped):
+            self.is_interrupted = False
+
+    def leave(self, iteration: Iteration | None) -> None:
+        """Runs when the program leaves a loop in this pass.
+
+        The cause may be an error, so only the program's next call ends the pass.
+        """
+        if iteration is None or iteration is not self.current or iteration.is_left:
+            return
+        iteration.is_left = True
+        self._broken_off = iteration
+        self._is_in_loop = False
+        self._skipping.close()
+        # After an error of the GPU, these calls fail, too, and must not hide that error.
+        with suppress(RuntimeError):
+            self._restore(iteration)
+            if self._session is not None:
+                self._keep_state_of_left_loop(self._session, iteration)
+        self._loops.loop_ends()
+
+    def end_left_loop(self) -> None:
+        """Ends the last pass of a loop that the program has left, and delivers a held signal."""
+        if self.current is not None:
+            self._pass_ends()
+            self._is_in_loop = False
+            self.equalize()
+        self._store_if_due()
+        self._interrupts.deliver()
+
+    def equalize(self) -> None:
+        """Gives all machines the same weights at the end of a loop."""
+        if self._session is not None:
+            self._session.loop_ends(is_last=not self._loops.epochs_left)
+
+    def remove_effect(self, iteration: Iteration) -> None:
+        """Lets the rest of a pass change none of the script's objects."""
+        if iteration.undo is None:
+            iteration.undo = self._objects.undoer()
+
+    # The end.
+
+    def store_interrupted(self) -> None:
+        """Stores the latest exact state, when the program ends by an interrupt."""
+        if not self.is_interrupted:  # The script itself has raised KeyboardInterrupt.
+            self._was_left_by_signal = self.current is not None and self.current is self._broken_off
+        self._is_store_due = True
+        self._store_if_due()
+
+    def close(self) -> None:
+        """Removes all hooks and signal handlers."""
+        current = self.current
+        self.current = None
+        self._is_in_loop = False
+        with self._hooks, self._skipping:
+            self._interrupts.remove()
+            if current is not None:
+                current.until_reduced.close()
+
+    # One pass.
+
+    def _pass_begins(self, is_replay: bool) -> Iteration:
+        iteration = self.current = Iteration(is_replay)
+        self._is_cut_short = False
+        self._was_left_by_signal = False
+        if is_replay:
+            iteration.undo = self._undoer_of_replay()
+        elif self._session is not None:
+            self._session.step_begins()
+        return iteration
+
+    def _check_passed(self, may_pass: bool) -> None:
+        if not may_pass:
+            raise ConfigError(
+                f"step {self.step} has ended without run.all_reduce(). Call it in every step, "
+                "also in one that the optimizer then skips"
+            )
+        if not torch.is_grad_enabled():
+            raise ConfigError(
+                "run.batches() is for training, and this loop computes no gradient. Evaluate with "
+                "run.map(), or loop over the loader itself"
+            )
+
+    def _pass_ends(self) -> None:
+        iteration = self.current
+        assert iteration is not None
+        session = self._session
+        self._restore(iteration)
+        if not iteration.is_replay and (iteration.is_step or not iteration.is_left):
+            self._loops.pass_ends(iteration.is_step)
+        if session is not None and not iteration.is_replay:
+            if iteration.is_step:
+                session.step_ends(bool(iteration.stepped), self._loops.items_left)
+            elif not (iteration.reduced or iteration.is_left):
+                session.batch_is_passed()
+            if not iteration.is_left:
+                session.step_may_begin()
+        self.current = None
+
+    def _loop_ends(self, last: Iteration | None) -> None:
+        self._is_in_loop = False
+        loops = self._loops
+        if self._session is not None and not loops.is_behind:
+            self._session.keep_end_of_loop(loops.position_after_loop(is_step=False))
+        loops.loop_ends()
+        if last is not None and (last.is_replay or not last.reduced):
+            # The script may reduce the rest of an accumulation after its loop.
+            self.current = Iteration(share=last.share, is_left=True)
+            if self._session is not None and last.is_replay:
+                self._session.step_begins()
+        self.equalize()
+
+    def _restore(self, iteration: Iteration) -> None:
+        iteration.until_reduced.close()
+        if iteration.undo is not None:
+            iteration.undo()
+            iteration.undo = None
+
+    def _undoer_of_replay(self) -> Callable[[], None]:
+        undo_objects = self._objects.undoer()
+        rng = self._replica.rng()
+        gradients = {p: p.grad for p in self._objects.trained()}
+        for p in gradients:
+            p.grad = None
+
+        def undo() -> None:
+            undo_objects()
+            self._replica.set_rng(rng)
+            for p, gradient in gradients.items():
+                p.grad = gradient
+
+        return undo
+
+    # The optimizers' hooks.
+
+    def _before_step(self, optimizer: Optimizer, *_: Any) -> None:
+        iteration = self.current_for("optimizer.step()")
+        if optimizer not in iteration.reduced:
+            raise ConfigError(
+                f"at step {self.step}, optimizer.step() would see only this machine's gradients. "
+                "Call run.all_reduce() after the backward pass"
+            )
+        session = self._session
+        if session is None:
+            return
+        if iteration.undo is not None or session.is_skipped:
+            self._skipping.enter_context(without_effect(optimizer))
+        else:
+            session.optimizer_steps(optimizer)
+
+    def _after_step(self, optimizer: Optimizer, *_: Any) -> None:
+        self._skipping.close()
+        if self.current is not None:
+            self.current.stepped.add(optimizer)
+
+    def _refuse_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
+        trained = set(map(id, self._objects.trained()))
+        if self.current is not None and not trained.isdisjoint(map(id, params_of(optimizer))):
+            raise ConfigError(
+                f"connect() needs a model and its optimizer, but has not got this "
+                f"{type(optimizer).__name__}. Without its state, no machine could join or resume"
+            )
+
+    # Signals.
+
+    def _has_pending_gradient(self) -> bool:
+        return self._session is not None and self._session.accumulation.is_pending
+
+    def _is_in_step(self) -> bool:
+        return self._is_in_loop and (self.current is not None or self._has_pending_gradient())
+
+    def _signal_arrives(self, may_enter: bool) -> None:
+        self.is_interrupted = True
+        self._is_cut_short = self._is_in_step()
+        self._is_store_due = True
+        if may_enter:
+            self._store_if_due()
+
+    def _store_if_due(self) -> None:
+        if self._is_store_due and self._session is not None and not self._loops.is_behind:
+            self._is_store_due = False
+            self._session.store_interrupted(self._was_left_by_signal)
+
+    def _keep_state_of_left_loop(self, session: Session, iteration: Iteration) -> None:
+        if iteration.is_replay:
+            return
+        if not iteration.reduced:
+            session.accumulation.loop_is_left()
+        has_stepped = iteration.reduced <= iteration.stepped or session.accumulation.is_manual
+        is_complete = iteration.is_step and has_stepped and not self._is_cut_short
+        self._was_left_by_signal = self.is_interrupted
+        session.keep_left_loop(self._loops.position_after_loop(iteration.is_step), is_complete)
