@@ -133,6 +133,7 @@ if TYPE_CHECKING:
     from thinwire.hub.join import join
     from thinwire.snapshots import Draws, ResumableLoader, Resumed, Snapshots
     from thinwire.sync.connect.run import Run, connect
+    from thinwire.sync.connect.variables import Variables
     from thinwire.sync.gradients.hook import GradientHookState, gradient_hook
 else:  # With this function, type checkers would accept any name.
 

@@ -159,9 +159,9 @@ def test_the_rest_of_an_accumulation_can_follow_its_loop() -> None:
 
 
 def test_an_evaluation_over_the_batches_is_refused() -> None:
-    with tw.connect(*training()) as run, torch.no_grad():
-        with pytest.raises(tw.ConfigError, match=r"Evaluate with run\.map"):
-            list(run.batches(torch.randn(5, 3, 4)))
+    refusal = pytest.raises(tw.ConfigError, match=r"Evaluate with run\.map")
+    with tw.connect(*training()) as run, torch.no_grad(), refusal:
+        list(run.batches(torch.randn(5, 3, 4)))
 
 
 @pytest.mark.parametrize(
@@ -169,7 +169,7 @@ def test_an_evaluation_over_the_batches_is_refused() -> None:
     [
         (lambda step: torch.tensor([True, False]).sum(), True),
         (lambda step: 7, True),
-        (lambda step: float(step), True),
+        (float, True),
         (lambda step: 20.0, False),
         (lambda step: step % 2 * 1.0, False),
         (lambda step: step / 3, False),
