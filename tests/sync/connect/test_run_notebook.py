@@ -80,9 +80,8 @@ def test_a_cell_is_interrupted_runs_again_and_outlives_a_late_kernel(tmp_path: P
         request = first.client.execute(TRAINING, stop_on_error=False)
         until(waits.exists, 120)
         first.manager.interrupt_kernel()
-        time.sleep(
-            2 * REPEAT_SECONDS
-        )  # The step waits for a machine, so only a second one ends it.
+        # The step waits for a machine, so only a second interrupt ends it.
+        time.sleep(2 * REPEAT_SECONDS)
         first.manager.interrupt_kernel()
         assert first.reply(request)["ename"] == "KeyboardInterrupt"
         leaves_nothing()
