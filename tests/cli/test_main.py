@@ -80,7 +80,7 @@ def test_help_of_run_lists_the_common_options_first_and_the_others_in_panels(run
     options = [re.findall(r"^│ (--[\w-]+)", panel, re.MULTILINE) for panel in panels]
     common, *others = filter(None, options)
     assert common == ["--listen", "--join", "--machines", "--log", "--help"]
-    assert [panel[0] for panel in others] == ["--sync", "--restart", "--key", "--preset"]
+    assert [panel[0] for panel in others] == ["--sync", "--restart", "--key", "--min-bits"]
 
 
 def test_version_is_the_packages(run):

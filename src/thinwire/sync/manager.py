@@ -28,7 +28,7 @@ from thinwire.errors import ConfigError, FrameError
 from thinwire.sync.costs.choice import SAFE_BITS, gradients_on_link
 from thinwire.sync.costs.routes import Routes
 from thinwire.sync.gradients.layout import fewest_bits
-from thinwire.sync.gradients.widths import gradient_bytes, width_of_step
+from thinwire.sync.gradients.widths import width_of_step
 from thinwire.sync.group.group import Exchanged, StepGroup
 from thinwire.sync.group.quorum import Dropped
 from thinwire.sync.membership.candidate import Candidate, CatchUp, Freshness
@@ -346,8 +346,8 @@ class Manager:
             return None
         self._note_end_of_exchange(is_typical=bits == self.chosen_bits)
         if exchanged.frames.reports or self._reviewer.is_near(group):
-            size = gradient_bytes(len(mean.flat), bits)
-            member.link.exchange_ends(exchanged.received, group.mailbox.connections, began, size)
+            connections = group.mailbox.connections
+            member.link.exchange_ends(exchanged.received, connections, began, len(mean.flat), bits)
             self._log_routes(group)
         return exchanged
 

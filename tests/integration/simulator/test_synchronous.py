@@ -67,7 +67,7 @@ def test_machines_take_each_sample_once_and_gain_by_their_speeds(seconds, least)
     assert 100 * 4 / seconds_of(cluster) > least
 
 
-@pytest.mark.parametrize(("mbit", "bits"), [(20_000, 16), (500, 4), (110, 2), (45, 1), (22, 0.5)])
+@pytest.mark.parametrize(("mbit", "bits"), [(20_000, 16), (500, 4), (110, 2), (45, 1), (15, 0.5)])
 def test_the_link_decides_the_bits(mbit, bits) -> None:
     cluster = run_of(Hardware(mbit, 4), Hardware(mbit, 4), steps=30)
     assert [machine.scripts[-1].bits[-1] for machine in cluster.machines] == [bits, bits]
@@ -78,7 +78,7 @@ def test_the_users_minimum_limits_the_bits(min_bits) -> None:
     cluster = run_of(*[Hardware(5, 4)] * 2, steps=12, sync="gradients", min_bits=min_bits)
     check(cluster)
     first, _ = scripts_of(cluster)
-    assert first.bits == [max(4, min_bits)] * 4 + [min_bits] * 8
+    assert first.bits == [4 if min_bits < 2 else min_bits] * 4 + [min_bits] * 8
 
 
 def test_scripts_that_differ_in_their_notes_do_not_wait_for_each_other() -> None:

@@ -9,7 +9,7 @@ from thinwire.algorithm.step_report import StepReport
 from thinwire.algorithm.waits import Wait
 from thinwire.coordination.plans.slowdown import MIN_SECONDS, Slowdown
 from thinwire.sync.costs.choice import MIN_STEPS, Choice, StepCosts
-from thinwire.sync.costs.link import KEPT_TIMES, LinkTimer
+from thinwire.sync.costs.link import BURST_SECONDS, KEPT_TIMES, LinkTimer
 from thinwire.sync.costs.slowdown import fastest_subset, slowdown_after
 from thinwire.sync.reducer.frames import Report
 from thinwire.transport.peers.messages import Kind, Message, Tag
@@ -62,10 +62,29 @@ def test_a_transfer_that_a_busy_host_explains_costs_no_bits(host_delay, bits) ->
     for began in range(0, 20 * KEPT_TIMES, 10):
         kinds = Kind.SHARD, Kind.FRAME
         received = [Message(Tag(kind, 0), 1, b"body", began, began + 0.08) for kind in kinds]
-        link.exchange_ends(received, connections, began, body_bytes=1_000_000)
+        link.exchange_ends(received, connections, began, entries=2_000_000, bits=4)
     report = link.report(connections, trips=1)
     costs = StepCosts(0.1, Wait(0.0, report.per_byte), entries=2_000_000)
     choice = Choice(4)
     for _ in range(MIN_STEPS):
         choice = choice.after_step(costs, True, 1.0, report.is_host_busy)
     assert (choice.bits, choice.slow_steps) == (bits, 0)
+
+
+@pytest.mark.parametrize("has_bursts", [False, True])
+def test_small_gradients_that_fit_a_burst_do_not_show_a_faster_link(has_bursts) -> None:
+    link = LinkTimer(False, bytes, int)
+    connections = {1: SimpleNamespace(trip=0.0, host_delay=0.0, leads_to_listener=False)}
+
+    def per_byte_after(times, bits, seconds):
+        for began in times:
+            kinds = Kind.SHARD, Kind.FRAME
+            received = [Message(Tag(kind, 0), 1, b"body", began, began + seconds) for kind in kinds]
+            link.exchange_ends(received, connections, began, entries=8_000_000, bits=bits)
+        return link.report(connections, trips=1).per_byte
+
+    slow = per_byte_after(range(10), 4, 0.85)
+    assert per_byte_after(range(10, 20), 0.5, 0.001 if has_bursts else 0.1) == pytest.approx(slow)
+    # Only a link without bursts shows at once that it has become faster.
+    assert (per_byte_after(range(20, 30), 0.5, 0.001) == slow) == has_bursts
+    assert per_byte_after([20 + BURST_SECONDS], 0.5, 0.001) < slow / 10

@@ -2,6 +2,10 @@
 
 A busy host can only lengthen a transfer. So a link is as fast as the quickest recent one, and a
 transfer whose duration the host's own delays could explain is no reason for fewer than 4 bits.
+
+A rate limiter lets a burst pass at full speed. Its link seems fast once the gradients are small,
+and the run would return to a width that is too slow. So if narrow gradients are at once much
+quicker per byte than the wider ones before them, the wider ones' speed counts for a while.
 """
 
 from __future__ import annotations
@@ -16,7 +20,8 @@ from thinwire.coordination.store.calls import Create, Names, Pause, Remove, Stor
 from thinwire.coordination.store.layout import numbers
 from thinwire.coordination.store.link_probe import probe_link
 from thinwire.sync.costs.admission import PROBE_ERROR
-from thinwire.sync.costs.choice import HiddenTransfer, sizes_of_probe
+from thinwire.sync.costs.choice import MIN_RECOVERY, SAFE_BITS, HiddenTransfer, sizes_of_probe
+from thinwire.sync.gradients.widths import gradient_bytes
 from thinwire.sync.reducer.frames import LinkReport
 from thinwire.transport.peers.messages import Connection, Kind, Message
 
@@ -30,6 +35,9 @@ KEPT_SECONDS = 5.0
 MIN_TIMED_BYTES = 1 << 16
 MIN_TIMED_SECONDS = 0.1
 """A transfer below both of these limits shows how busy the hosts are, not how fast the link is."""
+BURST_SECONDS = 300.0
+"""The seconds for which a wider gradient's transfer counts. Then the run may try that width again,
+so this must be less than `MIN_SLOW_SECONDS`, after which it would turn to local steps for good."""
 WAKE_UPS_OF_MESSAGE = 2
 """The number of times that a message may wait for a core: once on each host."""
 
@@ -72,6 +80,9 @@ class LinkTimer:
         self._exchanges = 0
         # Pairs of an exchange count and a transfer, which is dropped once a later one is quicker.
         self._quickest: deque[tuple[int, TimedTransfer]] = deque()
+        self._bits = 0.0
+        # The quickest transfer at an earlier, wider width, while the link may be passing bursts.
+        self._wider: TimedTransfer | None = None
 
     @property
     def promised(self) -> MeasuredLink:
@@ -82,6 +93,8 @@ class LinkTimer:
     def report(self, connections: Mapping[int, Connection], trips: int) -> LinkReport:
         """Returns the measured part of a report, for a step with `trips` round trips."""
         quickest = self._quickest[0][1] if self._quickest else TimedTransfer(self.probed.up)
+        if self._wider is not None and self._wider.per_byte > quickest.per_byte:
+            quickest = self._wider
         others = [each for machine, each in connections.items() if machine != quickest.slowest]
         return LinkReport(
             latency=trips * max((each.trip for each in connections.values()), default=0.0),
@@ -97,6 +110,7 @@ class LinkTimer:
     def probe(self, entries: int) -> StoreCoroutine[None]:
         """Measures the link to the listener again, for a gradient with `entries` elements."""
         self._quickest.clear()
+        self._wider = None
         if self._is_listener:
             return
         prefix = f"{PROBES}/{self._random_bytes(4).hex()}"
@@ -110,9 +124,17 @@ class LinkTimer:
         received: Sequence[Message],
         connections: Mapping[int, Connection],
         began: float,
-        body_bytes: int,
+        entries: int,
+        bits: float,
     ) -> None:
-        """Times an exchange by its messages. `began` is when this machine's gradient was ready."""
+        """Times an exchange by its messages.
+
+        Args:
+            received: the messages from the other members.
+            connections: the connections to those members.
+            began: the time at which this machine's gradient was ready.
+            entries, bits: the gradient's number of elements, and its width.
+        """
         if not any(each.tag.kind != Kind.FRAME and len(each.data) > 1 for each in received):
             return
         seconds = _busy_seconds(received)
@@ -127,6 +149,7 @@ class LinkTimer:
         others = (m for m, each in connections.items() if not each.leads_to_listener)
         slowest = max(others, key=wait_for, default=-1)
         without = _busy_seconds(each for each in received if each.author != slowest)
+        body_bytes = gradient_bytes(entries, bits)
         per_byte = seconds / body_bytes
         if body_bytes < MIN_TIMED_BYTES and seconds < MIN_TIMED_SECONDS:
             per_byte = min(per_byte, self.probed.up)
@@ -135,7 +158,19 @@ class LinkTimer:
         host_delay = max((each.host_delay for each in connections.values()), default=0.0)
         is_busy = seconds < WAKE_UPS_OF_MESSAGE * messages * host_delay
         overlap = HiddenTransfer(window, share)
+        if bits != self._bits:
+            self._width_changes(bits)
         self._add(TimedTransfer(per_byte, began, overlap, slowest, without / body_bytes, is_busy))
+
+    def _width_changes(self, bits: float) -> None:
+        if bits >= min(SAFE_BITS, self._bits):
+            self._wider = None
+        elif self._wider is None and self._quickest:
+            self._wider = self._quickest[0][1]
+        if min(bits, self._bits) < SAFE_BITS:
+            self._quickest.clear()
+            self._exchanges = 0
+        self._bits = bits
 
     def _add(self, transfer: TimedTransfer) -> None:
         self._exchanges += 1
@@ -148,6 +183,11 @@ class LinkTimer:
             and quickest[0][1].time < transfer.time - KEPT_SECONDS
         ):
             quickest.popleft()
+        if (wider := self._wider) is not None:
+            is_as_slow = MIN_RECOVERY * quickest[0][1].per_byte > wider.per_byte
+            has_no_bursts = self._exchanges == KEPT_TIMES and is_as_slow
+            if has_no_bursts or transfer.time > wider.time + BURST_SECONDS:
+                self._wider = None
 
 
 def _busy_seconds(messages: Iterable[Message], until: float = math.inf) -> float:
