@@ -48,8 +48,8 @@ def measure_one(method: str, script: list[str], job: str) -> stored.Row:
         return measure(HALVES, [*script, *HALF_OF_LORA], None, "split")
     if method == FAST_DDP:
         return measure(DDP, [*script, *FOR_DDP[job]], None, "split", *LINKS[FAST_LINK])
-    if method in SLOW_LINK:
-        return measure(THINWIRE, script, None, "split", SLOW_RATE, 0.0, SLOW_LINK[method])
+    if method == SLOW_LINK:
+        return measure(THINWIRE, script, None, "split", SLOW_RATE, 0.0, ["--sync", "gradients"])
     return measure(THINWIRE, script, None, "split", *LINKS[method])
 
 

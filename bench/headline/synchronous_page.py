@@ -17,16 +17,12 @@ HALVES = "two unconnected halves"
 LINKS = {FAST_LINK: (1e9, 0.0), "two machines, 50 Mbit/s and 50 ms": (RATE, TRIP)}
 """The rate and the round trip of each."""
 SLOW_RATE = 20e6
-SLOW_LINK = {
-    "two machines, 20 Mbit/s": ["--sync", "gradients"],
-    "the same with `--min-bits 0.25`": ["--sync", "gradients", "--min-bits", "0.25"],
-}
-"""The options of each run on that link."""
+SLOW_LINK = "two machines, 20 Mbit/s"
 METHODS = {
     "lora": (ALONE, *LINKS, FAST_DDP, HALVES),
     "banking": (ALONE, FAST_LINK, FAST_DDP),
     "evaluations": (ALONE, FAST_LINK),
-    "slow_link": (ALONE, *SLOW_LINK),
+    "slow_link": (ALONE, SLOW_LINK),
 }
 ABOUT = """\
 The machines have the README's commands, with default settings. They are timed and counted as in
