@@ -44,6 +44,8 @@ def test_a_part_runs_and_finds_nothing_wrong_here(name: str) -> None:
 def test_parts_of_two_ranks_end_in_equal_bits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(os.environ, "TRITON_INTERPRET", "1")
     rounds_of_rows = {
+        "steps": [None] * 4,
+        "hook": [None] * 4,
         "mixed": [None] * 2,
         "overlap": [None] * 2,
         "full_card": [None] * 3,  # Rank 0 reports its memory, and each rank its end.

@@ -1,4 +1,4 @@
-"""`thinwire doctor --gpu` tests kernels and rounds on a GPU, and reports.
+"""`thinwire doctor --gpu` tests kernels, synchronous steps, the DDP hook and rounds on a GPU.
 
 Each part runs in processes of its own. If one fails, hangs or loses the device, only that part
 ends, and the others continue. `make gpu` also runs whole training scripts: see
@@ -21,7 +21,7 @@ from thinwire.errors import ThinwireError
 if TYPE_CHECKING:
     from thinwire.cli.output import Bars
 
-LIMIT = 600.0
+LIMIT = 720.0
 """Seconds for all parts together."""
 
 
@@ -30,27 +30,30 @@ class Part:
     """One part of the tests.
 
     Args:
-        name: the name of its function in `thinwire.cli.dev.gpu.parts`, or in a file of its own.
+        name: the name of its function.
         title: its title in the table.
         limit: seconds after which it is ended.
         N: the number of its processes.
+        file: the module of this package that has the function.
     """
 
     name: str
     title: str
     limit: float
     N: int = 1
+    file: str = "parts"
 
     @property
     def target(self) -> str:
         """The function that its processes run."""
-        file = "speed" if self.name == "speed" else "parts"
-        return f"thinwire.cli.dev.gpu.{file}:{self.name}"
+        return f"thinwire.cli.dev.gpu.{self.file}:{self.name}"
 
 
 PARTS = (
     Part("start", "Every kernel on every GPU: time until the first round can begin", 180),
     Part("operations", "Every operation: bit-identical to the host", 120),
+    Part("steps", "Synchronous steps, on the device and on the host", 90, 2, "synchronous"),
+    Part("hook", "The DDP hook, with 4 bits and with low-rank factors", 60, 2, "synchronous"),
     Part("parameters", "Parameters of each type", 30),
     Part("presets", "Every preset: bit-identical to the host", 90),
     Part("mixed", "A rank on the device and one on the host", 60, 2),
@@ -59,7 +62,7 @@ PARTS = (
     Part("full_card", "A GPU that is nearly full, beside one with room", 120, 2),
     Part("evening", "Orthogonalization, compared with a matrix product and with the host", 30),
     Part("rounds", "Rounds of 100 million parameters, two workers on one GPU", 150, 2),
-    Part("speed", "Speed, compared with a copy and with plain torch", 120),
+    Part("speed", "Speed, compared with a copy and with plain torch", 120, file="speed"),
     Part("long_vectors", "More than 2^31 entries", 90),
     Part("sanitizer", "Under compute-sanitizer", 210),
 )
