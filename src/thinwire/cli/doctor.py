@@ -51,7 +51,7 @@ def doctor(
         bool,
         typer.Option(
             "--gpu",
-            help="Test the GPUs, which takes about ten minutes. This writes thinwire-gpu.json and "
+            help="Test the GPUs, which takes up to 12 minutes. This writes thinwire-gpu.json and "
             "thinwire-gpu.md, which you can attach to a bug report.",
         ),
     ] = False,

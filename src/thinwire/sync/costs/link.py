@@ -133,7 +133,8 @@ class LinkTimer:
             received: the messages from the other members.
             connections: the connections to those members.
             began: the time at which this machine's gradient was ready.
-            entries, bits: the gradient's number of elements, and its width.
+            entries: the number of elements in the gradient.
+            bits: the gradient's width.
         """
         if not any(each.tag.kind != Kind.FRAME and len(each.data) > 1 for each in received):
             return
