@@ -97,7 +97,8 @@ def warnings_in(log: str) -> list[str]:
 
 def forecasts_in(log: str) -> list[float]:
     """Returns the speed-ups that thinwire's log has forecast."""
-    return [float(each) for each in re.findall(r"forecast.*? ([\d.]+) times as fast", log)]
+    found = re.findall(r"forecast.*?([\d.]+)(?: times as fast|x\))", log)
+    return [float(each) for each in found]
 
 
 def speedups_in(log: str) -> list[float]:
@@ -107,7 +108,7 @@ def speedups_in(log: str) -> list[float]:
 
 def bits_in(log: str) -> list[float]:
     """Returns the bits that synchronous steps have had; none after only local steps."""
-    found = re.findall(r"(?:synchronous steps with|gradients now have) ([\d.]+).bit", log)
+    found = re.findall(r"(?:synchronous steps with|switching to) ([\d.]+)-bit", log)
     return sorted({float(each) if "." in each else int(each) for each in found})
 
 

@@ -9,12 +9,19 @@ from thinwire.sync.reducer.frames import Frames, ReplicaCheck, StepFrame, StepHe
 from thinwire.sync.stepper import summary
 
 
-@pytest.mark.parametrize("bits", [2, 4, 16])
 @pytest.mark.parametrize("has_batch_norm", [False, True])
-def test_the_log_names_what_differs_from_one_machine(bits, has_batch_norm) -> None:
-    text = differences_to_one_machine(bits, has_batch_norm)
-    assert ("can move its weights far" in text) == (bits == 2)
-    assert ("BatchNorm" in text) == has_batch_norm
+def test_the_log_names_what_differs_from_one_machine(has_batch_norm) -> None:
+    assert ("BatchNorm" in differences_to_one_machine(has_batch_norm)) == has_batch_norm
+
+
+def test_the_log_names_each_cost_of_few_bits_once(monkeypatch) -> None:
+    logged = []
+    monkeypatch.setattr(summary.LOG, "info", lambda text, *values: logged.append(text % values))
+    steps = summary.StepSummary(StepTimes(), summary.Advice())
+    for bits in (4, 2, 1, 2, 0.5):
+        steps.exchange_begins(bits)
+    assert ["So few bits" in text for text in logged] == [False, True, False, False, False]
+    assert ["low-rank" in text for text in logged] == [False, False, True, False, False]
 
 
 def test_the_optimizers_of_one_batch_count_as_one_step(monkeypatch) -> None:
@@ -26,7 +33,7 @@ def test_the_optimizers_of_one_batch_count_as_one_step(monkeypatch) -> None:
         for optimizer in range(2):
             steps.count_step(optimizer, (0, index))
     steps.log_end(sent=0, received=0)
-    assert logged[-1].startswith("after 3 synchronous steps")
+    assert logged[-1].startswith("finished 3 synchronous steps")
 
 
 def test_data_that_differ_get_the_hint_of_a_seed(monkeypatch) -> None:

@@ -224,7 +224,7 @@ def to_its_end(me, script):
     [
         (other_sizes, "machine 0 has 320 samples, and machine 1 has 328"),
         (other_orders, "read their data in different orders"),
-        (files_in_another_order, "have other content on machine 0 than on machine 1"),
+        (files_in_another_order, "have different content on machine 0 than on machine 1"),
         (other_rates, "the learning rate is 0.01 on machine 0, and 0.011 on machine 1"),
         (other_ends, "machine 1 has finished at step 16"),
         (same_samples_with_noise, "machines [0, 1] train on the same batches"),
@@ -238,7 +238,7 @@ def to_its_end(me, script):
 def test_a_mismatch_is_named_once_with_the_way_out(tmp_path, script, words: str) -> None:
     (run := Run("bucket", 2, tmp_path)).values(to_its_end, script=script)
     (line,) = (line for line in run.logs[0].splitlines() if words in line)
-    advice = {other_rates: "seed a search", epochs_shorter_than_a_round: "give an --H"}
+    advice = {other_rates: "seed any search", epochs_shorter_than_a_round: "give an --H"}
     assert advice.get(script, "--own-data") in line
     assert ("--own-data" in line) == (script not in advice)
 

@@ -67,7 +67,7 @@ def test_a_trainer_is_told_what_sharding_does_to_its_count_of_steps(tmp_path) ->
     job = Job("tests.script.join_trainer_jobs", "resumes_from_one_machine")
     (run := run_in("join", tmp_path)).values(job)
     assert "the trainer resumes at step 4 from a checkpoint that was not" in run.logs[0]
-    assert "as by max_steps, and each machine takes all 18" in run.logs[0]
+    assert "as with max_steps, and each machine takes all 18" in run.logs[0]
     assert "one machine alone would take" not in run.logs[0]
 
 
@@ -90,8 +90,8 @@ def test_ranks_whose_epochs_differ_close_only_their_last_step(tmp_path) -> None:
 @pytest.mark.parametrize(
     ("kind", "words"),
     [
-        ("settings", "have saved the same model, that of step 26 of 39"),
-        ("best", "different models in best-*.pt: those of steps 13 and 26"),
+        ("settings", "have saved the same model, from step 26 of 39"),
+        ("best", "different models in best-*.pt: from steps 13 and 26"),
         ("average", "each has weights that were never shared"),
     ],
 )
@@ -150,7 +150,7 @@ def test_a_second_process_of_a_command_is_a_new_training(tmp_path) -> None:
     with ThreadPoolExecutor() as pool:
         ends = list(pool.map(run, commands))
     assert [end.stdout.split() for end in ends] == [["1.0", "-1.0"]] * 2, ends
-    last_line = "thinwire: all 2 machines have saved the same model, that of step 100 of 100"
+    last_line = "thinwire: all 2 machines have saved the same model, from step 100 of 100"
     assert last_line in [end.stderr.splitlines()[-1] for end in ends]
 
 
@@ -167,7 +167,7 @@ def test_the_files_of_keras_are_compared(tmp_path) -> None:
     run = partial(subprocess.run, capture_output=True, text=True, timeout=240)
     with ThreadPoolExecutor() as pool:
         logs = [end.stderr for end in pool.map(run, commands)]
-    assert "all 2 machines have saved the same model, that of step 100 of 100" in "".join(logs)
+    assert "all 2 machines have saved the same model, from step 100 of 100" in "".join(logs)
 
 
 def test_a_machine_that_restarts_finds_its_training_by_the_arguments(tmp_path) -> None:

@@ -31,7 +31,7 @@ def steady(seconds, paused=0.0):
 def test_all_machines_report_the_longest_span() -> None:
     late = [None] * 6 + steady(0.4)[6:]
     found = sentences([MEASURED, MEASURED, EXTRAPOLATED], [steady(0.5), steady(0.51), late])
-    assert found == {"It took 5 s, and was 2.00 times as fast as the fastest machine alone"}
+    assert found == {"Training took 5 s and was 2.00 times as fast as the fastest machine alone"}
 
 
 def test_evaluations_before_the_span_do_not_count() -> None:
@@ -42,7 +42,7 @@ def test_evaluations_before_the_span_do_not_count() -> None:
 def test_one_machine_has_the_pauses_and_the_shared_evaluations_of_the_span() -> None:
     clocks = [*steady(0.5)[:-1], Clock(10, 10.0, paused=5.0, shared=3.0)]
     (text,) = sentences([MEASURED] * 2, [clocks, clocks])
-    assert "It took 10 s, and was 1.80 times" in text
+    assert "Training took 10 s and was 1.80 times" in text
 
 
 def test_nothing_is_said_without_a_measured_whole_step() -> None:

@@ -80,7 +80,7 @@ def test_a_steady_step_touches_no_file_and_all_report_one_speed_up(run) -> None:
     Path("train.py").write_text(WATCHES + SCRIPT.read_text())
     outputs, logs = run.together("--machines 2 --sync gradients --speed 1", "--speed 1")
     assert [each.splitlines()[-1] for each in outputs] == ["events: []"] * 2
-    (first,), (second,) = (re.findall(r"It took .* times as fast as .*", log) for log in logs)
+    (first,), (second,) = (re.findall(r"Training took .* times as fast .*", log) for log in logs)
     assert first == second
 
 

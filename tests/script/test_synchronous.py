@@ -122,7 +122,7 @@ def test_a_slow_link_gets_low_rank_gradients_down_to_the_highest_minimum(run) ->
     run.steps = 16
     options = "--sync gradients --speed 1 --max-bandwidth 4mbit --min-bits"
     _, logs = run.together(f"{options} 0.25", f"{options} 1")
-    assert all(re.search(r"(with 1-bit gradients|now have 1 bit,).* low-rank", log) for log in logs)
+    assert all(re.search(r"(with|to) 1-bit gradients.* low-rank", log) for log in logs)
     assert not any(re.search(r"0\.2?5.bit", log) for log in logs), logs
     assert warnings_in(logs) == set(), logs
     assert 0 < run.distance(0, 1) < 0.3
@@ -215,7 +215,7 @@ def test_optimizers_that_take_turns_take_a_newcomer(run, ahead) -> None:
     ("style", "options", "reason"),
     [
         ("in_turns", "--sync updates", "SGD and SGD take turns on the same parameters"),
-        ("wrapped_ranks", "", "this script runs rounds of thinwire itself"),
+        ("wrapped_ranks", "", "this script sets up thinwire's rounds itself"),
         pytest.param("own_bucket", "", "by its own group=", marks=pytest.mark.exhaustive),
         pytest.param("copies", "", "If the optimizer holds copies", marks=pytest.mark.exhaustive),
     ],
@@ -275,7 +275,7 @@ def test_machines_that_start_together_print_the_first_loss_of_one(run) -> None:
     expected, *found = (float(re.search(r"loss (\S+)", each)[1]) for each in (alone, *outputs))
     assert [each.splitlines()[0] for each in outputs] == ["computed 12"] * 2
     assert found == [pytest.approx(expected, rel=1e-5)] * 2
-    assert [log.count("the first step's loss is that of") for log in logs] == [0, 1]
+    assert [log.count("the first step's loss covers only") for log in logs] == [0, 1]
 
 
 def test_a_machine_that_has_missed_a_step_gets_the_state_of_the_others(run) -> None:

@@ -231,8 +231,8 @@ def test_50_000_steps_keep_memory_threads_and_folder_flat(pair) -> None:
             samples.append((memory, threads, len(sizes), sum(sizes)))
         time.sleep(5)
     _, logs = ended(*started)
-    assert "after 50,000 synchronous steps" in logs[0]
-    assert logs[0].count("the gradients now have") <= 2
+    assert "finished 50,000 synchronous steps" in logs[0]
+    assert logs[0].count("to suit the measured link") <= 2
     quarter = len(samples) // 4
     spans = samples[quarter : 2 * quarter], samples[-quarter:]
     early, late = ([median(column) for column in zip(*span, strict=True)] for span in spans)

@@ -16,7 +16,7 @@ from thinwire.base.traffic import HEADERS
 from thinwire.base.units import format_size
 
 MIN_SPEEDUP = 1.1
-"""A run with a smaller speed-up does not pay: a forecast is not that exact."""
+"""A smaller speedup counts as none, since a forecast is not that exact."""
 LONG_DELAY = 16
 MANY_ROUNDS = 100
 """A longer delay costs some tasks of the suite much loss, in runs of up to so many rounds."""
@@ -122,13 +122,13 @@ def caution(rest: Forecast) -> str:
     """Returns a remark to append to a forecast if its rounds are few and long; else nothing."""
     if delay(rest.usual) <= LONG_DELAY or rest.rounds > MANY_ROUNDS:
         return ""
-    return ". So few and long rounds can cost loss: compare a short run with one machine's"
+    return ". So few and long rounds can raise the loss: compare a short run with one machine's"
 
 
-def why_it_does_not_pay(rest: Forecast, route: Route) -> str:
+def why_no_speedup(rest: Forecast, route: Route) -> str:
     """Returns where a run's time goes, and what would make it faster, in words."""
     if rest.time < MIN_SPEEDUP * rest.steps:
-        return "Its rounds take little time, but the other machines add too little speed"
+        return "The rounds take little time, but the other machines add too little speed"
     ways = ["train fewer parameters, as with LoRA", "accumulate gradients over more batches"]
     if rest.waited > rest.coding:
         cause = "waiting for the link"
@@ -136,4 +136,4 @@ def why_it_does_not_pay(rest: Forecast, route: Route) -> str:
     else:
         cause = "compressing updates"
     share = max(rest.waited, rest.coding) / rest.time
-    return f"{100 * share:.0f} % of its time goes to {cause}. To gain, {'; or '.join(ways)}"
+    return f"{100 * share:.0f} % of the time goes to {cause}. To speed it up, {'; or '.join(ways)}"

@@ -182,6 +182,19 @@ def share(text: str) -> float:
     return value
 
 
+def format_poor_speedup(speedup: float, noun: str = "machines") -> str:
+    """Returns a clause that describes a speedup too small to be worth having.
+
+    Example:
+        >>> format_poor_speedup(0.72)
+        'several machines are slower than one for this job (0.72x)'
+        >>> format_poor_speedup(1.04, "workers")
+        'several workers are barely faster than one for this job (1.04x)'
+    """
+    comparison = "slower" if round(speedup, 2) < 1 else "barely faster"
+    return f"several {noun} are {comparison} than one for this job ({speedup:.2f}x)"
+
+
 def format_rate(bits: float) -> str:
     """Returns bits per second as a person reads them.
 

@@ -328,8 +328,8 @@ def _bandwidth(text: str) -> float:
     limit = rate_or_volume(text)
     if limit < MIN_BANDWIDTH:
         raise ConfigError(
-            f"--max-bandwidth {brief(text)} is {format_rate(limit)}, which leaves no room beside "
-            f"the heartbeats; give at least {format_rate(MIN_BANDWIDTH)}"
+            f"--max-bandwidth {brief(text)} is {format_rate(limit)}, which leaves no room for more "
+            f"than heartbeats; give at least {format_rate(MIN_BANDWIDTH)}"
         )
     return limit
 
@@ -422,12 +422,12 @@ def _check(chosen: dict[str, Any]) -> None:
     Settings.of(options := resolve({}, "wrapper", chosen)).check()
     if (preset := preset_of(chosen)) != chosen["preset"]:
         name = min(chosen["arguments"].keys() - {"H"})
-        sparse = ", one bit an entry, no denser first rounds" * ("density" in chosen["arguments"])
+        sparse = ", one bit per element, no sparsity warm-up" * ("density" in chosen["arguments"])
         _warn(
             "preset-changed",
             f"--set {name} selects the preset {preset} in place of the default: "
-            f"H={options['H']}{sparse}, and no orthogonalization. That can cost loss. If you want "
-            f"it, add --preset {preset}",
+            f"H={options['H']}{sparse}, and no orthogonalization. That can raise the loss. If you "
+            f"want it, add --preset {preset}",
         )
 
 

@@ -87,7 +87,7 @@ def stop(place: Place, key: Key = None) -> None:
         echo(f"the run in {registry.store} has finished already")
         return
     registry.call(registry.ask_to_stop, 0)
-    echo(f"the machines of {registry.store} are told to stop after a last exchange")
+    echo(f"the machines of {registry.store} will stop after a final exchange")
     ended: set[int] = set()
     while True:
         heartbeats = registry.heartbeats(2 * TAKEOVER_TIMEOUT)
@@ -125,7 +125,9 @@ def open_run(place: str | None, key: Path | None) -> Registry:
     with place_and_key(place, key) as (text, key_file):
         where = place_of(text)
         if "://" not in where and not os.path.isdir(where):
-            raise ConfigError(f"{where} is not a folder; give what the machines give to --join")
+            raise ConfigError(
+                f"{where} is not a folder; pass the same location as the machines' --join"
+            )
         registry = Registry(open_place(where, key=key_file))
     if registry.store.restarts and registry.find(0) is None:
         time.sleep(RESTORE_TIMEOUT)  # A new listener first asks its callers for a run.

@@ -24,7 +24,7 @@ def test_separators_and_the_width_of_integers_are_no_difference() -> None:
     windows = [(f"D:\\data\\{name}", np.arange(n, dtype=np.int32)) for n, name in enumerate(NAMES)]
     own = recipe("Windows", windows, SimpleNamespace(samples=windows))
     assert own.difference(recipe("Linux", linux, SimpleNamespace(samples=linux))) == ""
-    assert "other content" in own.difference(recipe("Linux", linux[::-1]))
+    assert "different content" in own.difference(recipe("Linux", linux[::-1]))
 
 
 def test_one_sample_with_other_line_ends_is_refused_between_systems_with_that_cause() -> None:
@@ -33,8 +33,8 @@ def test_one_sample_with_other_line_ends_is_refused_between_systems_with_that_ca
     difference = own.difference(other)
     assert difference.startswith("1 of 8 samples")
     assert "runs Windows, and that one Linux" in own.advice(other, difference)
-    assert "line ends" in own.advice(other, difference)
-    assert "line ends" not in own.advice(other, "lr of the optimizer is 1 here, and 2 there")
+    assert "line endings" in own.advice(other, difference)
+    assert "line endings" not in own.advice(other, "lr of the optimizer is 1 here, and 2 there")
     assert own.difference(other._replace(facts={})) == "", "that of an earlier release"
 
 
@@ -45,7 +45,7 @@ def test_of_a_fixed_number_of_machines_only_the_data_of_two_systems_is_compared(
     same.facts[SHAPE] = "1 x 8 x 1"
     assert own.difference_between_systems(same) == ""
     assert own.difference_between_systems(recipe("Windows", ["a\n"])) == ""
-    assert "other content" in own.difference_between_systems(recipe("Linux", ["a\n"]))
+    assert "different content" in own.difference_between_systems(recipe("Linux", ["a\n"]))
 
 
 def test_files_that_are_sorted_without_regard_to_case_are_refused() -> None:

@@ -377,11 +377,11 @@ def test_a_plan_for_join_mode_counts_the_load_of_the_listener(tmp_path, capsys) 
     job = "--workers 8 --bandwidth 100mbit --steps 300 --join"
     listener, said = joined(f"{job} listener", tmp_path, capsys)
     assert listener["busiest_link"] == listener["sent_bytes"] == listener["received_bytes"]
-    assert "will not pay" not in said.partition("Synchronous steps (")[0]
+    assert "than one for this job" not in said.partition("Synchronous steps (")[0]
     assert listener["first_step_seconds_with_model"] == pytest.approx(7 * 335, rel=0.05)
     bucket, said = joined(f"{job} bucket", tmp_path, capsys)
     assert bucket["speedup"] < listener["speedup"]
-    assert "will not pay" not in said
+    assert "than one for this job" not in said
     assert bucket["store_bytes"] == pytest.approx(4e9 + 8 * bucket["sent_bytes"], rel=0.05)
 
 
@@ -416,8 +416,8 @@ def test_a_plan_through_a_listener_says_which_steps_the_run_would_take(
     assert f"The run would take {chosen} steps" in said
     other = "updates" if sync == "gradients" else "gradients"
     assert said.index(f"(--sync {sync})") < said.index(f"(--sync {other})")
-    assert f"{plan['speedup']:.2f} times as fast" in said
-    assert f"{plan['synchronous']['speedup']:.2f} times as fast" in said
+    assert f"{plan['speedup']:.2f}x" in said
+    assert f"{plan['synchronous']['speedup']:.2f}x" in said
 
 
 def test_synchronous_steps_wait_for_the_last_buckets_and_one_round_trip(tmp_path, capsys) -> None:

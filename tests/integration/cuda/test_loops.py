@@ -48,7 +48,7 @@ def test_machines_take_synchronous_steps_through_an_overflow(host: Host, sizes) 
     wide = ["--width", 1300, "--lr", 0.001] if sizes == (1, 1) else []
     run = Run(host, "listen", sizes, ["loop.py", "ddp", *wide], options=("--sync", "gradients"))
     host.finish(first := run.start(0), run.start(1, "--overflow-on", 0))
-    assert "after 32 synchronous steps" in first.output
+    assert "finished 32 synchronous steps" in first.output
     run.check(places=[], expected=["slow-rounds"])
 
 
@@ -58,7 +58,10 @@ def test_synchronous_steps_keep_their_buffers_off_a_full_card(host: Host, ranks:
     script = ["loop.py", "ddp", "--width", 1300, "--lr", 0.001]
     run = Run(host, "listen", (ranks, ranks), script, options=("--sync", "gradients"))
     host.finish(first := run.start(0, "--card-mib", 70), second := run.start(1))
-    assert ["buffers are on the host" in each.output for each in (first, second)] == [True, False]
+    assert ["buffers stay in host memory" in each.output for each in (first, second)] == [
+        True,
+        False,
+    ]
     run.check(places=[], expected=["slow-rounds"])
 
 

@@ -32,7 +32,7 @@ def time_beside_one(cluster: Cluster) -> float:
 
 def forecasts(cluster: Cluster) -> list[float]:
     said = "\n".join(line.text for line in cluster.timeline.lines if line.who == "machine 0")
-    return [float(each) for each in re.findall(r"([\d.]+) times as fast", said)]
+    return [float(each) for each in re.findall(r"([\d.]+)(?: times as fast|x\)[.,])", said)]
 
 
 def stages_of(cluster: Cluster) -> Stages:

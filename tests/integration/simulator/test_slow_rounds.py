@@ -191,7 +191,7 @@ def test_a_machine_whose_model_is_not_kept_at_its_end_warns() -> None:
 
 def test_a_run_that_gains_keeps_its_machines() -> None:
     cluster = run_of(*[replace(SLOW_CODING, coding_seconds=3.0)] * 2, steps=160)
-    assert not said(cluster, "slower than one")
+    assert not said(cluster, "2 machines are slower than one")
 
 
 @pytest.mark.exhaustive

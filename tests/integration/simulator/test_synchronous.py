@@ -91,7 +91,7 @@ def test_scripts_that_differ_in_their_notes_do_not_wait_for_each_other() -> None
 def test_a_slow_link_gets_local_steps_at_once() -> None:
     cluster = run_of(Hardware(3, 4), Hardware(3, 4))
     for machine in cluster.machines:
-        assert machine.scripts[-1].sync.why_local.startswith("even gradients of 0.5 bits would add")
+        assert machine.scripts[-1].sync.why_local.startswith("even 0.5-bit gradients would add")
         assert machine.scripts[-1].step == 0
 
 

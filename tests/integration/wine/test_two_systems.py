@@ -229,7 +229,7 @@ IN_ONE_ORDER = "sorted(Path('data').iterdir(), key=Path.as_posix)"
     ("files", "read", "cause"),
     [
         (IN_ONE_ORDER, "open(self.files[index]).read()", ""),
-        (IN_ONE_ORDER, "self.files[index].read_bytes()", "have other content"),
+        (IN_ONE_ORDER, "self.files[index].read_bytes()", "have different content"),
         ("sorted(Path('data').iterdir())", "open(self.files[index]).read()", "in another order"),
     ],
     ids=["agree", "line ends", "order"],
@@ -248,7 +248,7 @@ def test_two_systems_agree_on_their_data_or_the_refusal_names_the_cause(
     if cause:
         assert joined.wait() == 1
         assert cause in joined.output
-        assert "runs Windows, and that one Linux. So check the line ends" in joined.output
+        assert "runs Windows, and that one Linux. So check the line endings" in joined.output
     else:
         pair.train_together(windows, start=1)
         pair.finish()
@@ -266,7 +266,7 @@ def test_machines_that_begin_together_compare_their_data_too(windows, linux) -> 
         for number in range(40):
             computer.write(f"data/{number:02}.txt", "\n" * (number == 0))
     programs = pair.start(linux, "--machines", "2"), pair.start(windows)
-    until(lambda: any("So check the line ends" in each.output for each in programs), TIMEOUT)
+    until(lambda: any("So check the line endings" in each.output for each in programs), TIMEOUT)
 
 
 def test_first_weights_from_randn_are_no_fault_of_the_users(windows, linux) -> None:
@@ -278,4 +278,6 @@ def test_first_weights_from_randn_are_no_fault_of_the_users(windows, linux) -> N
     pair.start(linux, "--machines", "2")
     pair.start(windows)
     pair.finish()
-    assert any("no fault of yours" in program.output for program in pair.programs.values())
+    assert any(
+        "different system or processor" in program.output for program in pair.programs.values()
+    )

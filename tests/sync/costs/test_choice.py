@@ -46,7 +46,7 @@ def test_a_minimum_holds_at_once_and_on_any_link(min_bits: float) -> None:
     slow = costs_at(1)._replace(min_bits=min_bits)
     assert best_bits(slow, may_be_local=False) == min_bits
     assert Choice(0.25).after_step(slow, False, 1.0).bits == min_bits
-    assert f"even gradients of {min_bits} bits" in why_local(slow)
+    assert f"even {min_bits}-bit gradients" in why_local(slow)
     assert best_bits(costs_at(1e6)._replace(min_bits=min_bits)) == 16
 
 

@@ -231,13 +231,13 @@ def a_wrong_state_is_refused(device) -> None:
 
 @case
 def ranks_that_would_decode_differently_all_raise(device) -> None:
-    with pytest.raises(tw.ConfigError, match=r"the bits \[4, 8"):
+    with pytest.raises(tw.ConfigError, match=r"different bits, \[4, 8"):
         Job(device, 8 if dist.get_rank() else 4).backward(0)
     trained, job = Job(device), Job(device)
     trained.backward(0)
     if dist.get_rank() == 1:
         job.state.load_state_dict(trained.state.state_dict())
-    with pytest.raises(tw.ConfigError, match="rank 1 has loaded another state"):
+    with pytest.raises(tw.ConfigError, match="rank 1 has loaded a different state"):
         job.backward(0)
 
 

@@ -181,7 +181,7 @@ def test_a_body_of_another_size_is_refused_before_anything_changes() -> None:
     before = state_of(codec)
     body = codec.encode(normal(0), 4)
     for wrong in (body[:-1], body[:0], body.char(), codec.encode(normal(0), 8)):
-        with pytest.raises(FrameError, match="1000 entries of 4 bits take 544"):
+        with pytest.raises(FrameError, match="1000 elements of 4 bits take 544"):
             codec.check(wrong, 4)
         with pytest.raises(FrameError):
             codec.apply(normal(0), [body, wrong], 4, 0)

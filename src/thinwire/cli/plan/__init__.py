@@ -599,8 +599,8 @@ def auto_prospect(job: Job, auto: AutoPlan) -> str:
     late = f" and {auto.late} step{'s' * (auto.late > 1)} of overlap" * bool(auto.late)
     return (
         f"It measures the link, and should end with H = {auto.H}{late}. The machines are "
-        f"{busy(auto.utilisation)} busy, and so {job.workers * auto.utilisation:.2f} times as fast "
-        f"as one. {whole_run(job, auto.seconds, auto.busiest_link)}"
+        f"{busy(auto.utilisation)} busy, which is a {job.workers * auto.utilisation:.2f}x speedup. "
+        f"{whole_run(job, auto.seconds, auto.busiest_link)}"
     )
 
 

@@ -16,12 +16,12 @@ from thinwire.algorithm.forecast import (
     Forecast,
     caution,
     traffic_in_words,
-    why_it_does_not_pay,
+    why_no_speedup,
 )
 from thinwire.algorithm.routes import MeasuredLink, Route, RouteKind
 from thinwire.algorithm.waits import Timing, Wait, probe_is_done, probe_sizes
 from thinwire.base.traffic import HEADERS
-from thinwire.base.units import format_seconds, format_size
+from thinwire.base.units import format_poor_speedup, format_seconds, format_size
 from thinwire.cli.invitation import VARIABLE
 from thinwire.cli.shells import command_line
 from thinwire.kernels.gradient_format import BLOCK, blocks_of
@@ -293,9 +293,9 @@ def _choice_in_words(
 def _synchronous_rows(plan: SynchronousPlan, job: Job, length: str) -> dict[str, str]:
     verdict = _speedup_in_words(plan.speedup)
     if plan.speedup < MIN_SPEEDUP:
-        verdict = f"These steps will not pay: they are {verdict}"
+        verdict = format_poor_speedup(plan.speedup)
     if job.workers > 2:
-        verdict += f"; {plan.speedup_by_listener:.2f} if the machines can reach only the listener"
+        verdict += f"; {plan.speedup_by_listener:.2f}x if the machines can reach only the listener"
     hourly = format_size(plan.busiest_link * 3600 / plan.seconds)
     compression = ", without the time of compression"
     if widths.is_low_rank(plan.bits):
@@ -309,8 +309,10 @@ def _synchronous_rows(plan: SynchronousPlan, job: Job, length: str) -> dict[str,
         "overlap": f"the backward pass hides another {format_seconds(plan.hidden_seconds)}, but "
         "less if a step has several passes, and none on a machine with several GPUs",
         "traffic": f"{traffic}. {_busiest_in_words(plan.busiest_link)}",
-        "newcomer": f"all wait {format_seconds(plan.newcomer_seconds)} while a machine that comes "
-        "late gets the weights and Adam's state",
+        "newcomer": (
+            f"all machines wait {format_seconds(plan.newcomer_seconds)} while one that joins late "
+            "receives the weights and Adam's state"
+        ),
     }
 
 
@@ -318,7 +320,7 @@ def _local_rows(plan: JoinedPlan, whole: Forecast, job: Job, length: str) -> dic
     route = Route(plan.through, job.workers)
     verdict = _speedup_in_words(plan.speedup)
     if plan.speedup < MIN_SPEEDUP:
-        verdict = f"This run will not pay: it is {verdict}. {why_it_does_not_pay(whole, route)}"
+        verdict = f"{format_poor_speedup(plan.speedup)}. {why_no_speedup(whole, route)}"
     overlap = f", overlapped with the next {plan.late}" if plan.late else ""
     traffic = traffic_in_words(route, whole.update_bytes, plan.seconds)
     return {
@@ -335,7 +337,7 @@ def _local_rows(plan: JoinedPlan, whole: Forecast, job: Job, length: str) -> dic
 
 
 def _speedup_in_words(speedup: float) -> str:
-    return f"{speedup:.2f} times as fast as the fastest machine alone"
+    return f"{speedup:.2f}x speedup over the fastest machine alone"
 
 
 def _busiest_in_words(nbytes: int) -> str:

@@ -212,7 +212,9 @@ def measured(
             "torchrun --nnodes 4 --nproc-per-node 1 ... -m thinwire.cli plan --measure ..."
         )
     if step is None and step_from is None:
-        raise ConfigError("a plan needs the step: --step-time 0.8s, or --step-from module:function")
+        raise ConfigError(
+            "a plan needs the step time: pass --step-time 0.8s, or --step-from module:function"
+        )
     took = step if step_from is None else step_seconds(step_from)
     dist.init_process_group("gloo", timeout=timedelta(seconds=300))
     try:

@@ -35,13 +35,13 @@ def parsed(text: str, alone: bool = True) -> tuple[float, ...]:
         speeds = ()
     if not speeds or not all(1e-3 <= speed <= 1e3 for speed in speeds):
         raise ConfigError(
-            f"--speeds {text}: write how fast the machines are compared with each other, such as "
-            "1,2,8; with more workers than numbers they are repeated"
+            f"--speeds {text}: write the machines' relative speeds, such as 1,2,8; the list "
+            "repeats if there are more workers"
         )
     if not alone:
         raise ConfigError(
-            f"--speeds {text} is for machines of their own with one GPU each; leave out --cores "
-            "and --shards"
+            f"--speeds {text} is for separate machines with one GPU each; leave out --cores and "
+            "--shards"
         )
     return speeds
 

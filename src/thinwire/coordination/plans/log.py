@@ -29,7 +29,7 @@ def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
         LOG.info("%s, so %s", " and ".join(events), result)
     elif plan.shares != before.shares:
         how = "given" if plan.how == "typed" else plan.how or "assumed"
-        LOG.info("by their %s speeds, the machines %s in the ratio %s", how, division, ratio)
+        LOG.info("based on their %s speeds, the machines %s in the ratio %s", how, division, ratio)
     for each in sorted({*joined, *before.takers} & {*plan.members} - {*takers}):
         log_warning(
             "slow-machine", "machine %d %s. You may stop it", each, _why_no_share(plan, cut)
@@ -39,7 +39,7 @@ def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
 def _why_no_share(plan: Plan, cut: Cut) -> str:
     if not plan.splits_steps:
         return (
-            f"is slow: by its given speed, a step takes over {MAX_SLOWDOWN} times as long as on "
+            f"is slow: according to --speed, a step takes over {MAX_SLOWDOWN} times as long as on "
             "the fastest. It would only hold up the others, so it takes no part, and gets their "
             "model at the end"
         )
@@ -47,8 +47,8 @@ def _why_no_share(plan: Plan, cut: Cut) -> str:
     if cut.why:
         return "stands by, since these steps cannot be split"
     if len(plan.takers) == cut.capacity:
-        why = f"is one too many: {len(plan.takers)} machines already share {cut.in_words}"
-    return f"{why}. They take all samples, and do not wait for it"
+        why = f"is not needed: {len(plan.takers)} machines already share {cut.in_words}"
+    return f"{why}. The other machines take all samples, and do not wait for it"
 
 
 def log_stragglers(before: Collection[int], now: Collection[int]) -> None:

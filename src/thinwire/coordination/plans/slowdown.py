@@ -83,13 +83,13 @@ class Slowdown(NamedTuple):
         computing = max(each.seconds for each in takers.values())
         if computing > (1 + 1 / len(takers)) / 2 * self.alone:
             cause = (
-                f"A machine needs {format_seconds(computing)} for its share alone. To gain, use a "
-                "larger batch"
+                f"A machine needs {format_seconds(computing)} just for its share. Try a larger "
+                "batch"
             )
         else:
             cause = (
-                f"The exchange adds {format_seconds(self.period - computing)}. To gain, use a "
-                "larger batch or a faster link"
+                f"The exchange adds {format_seconds(self.period - computing)}. Try a larger batch "
+                "or a faster link"
             )
         log_warning(
             "slow-rounds",

@@ -123,7 +123,7 @@ class SpeedUp:
             return ""
         seconds, alone, machine = self._longest
         ratio = min(alone / seconds, self.limit)
-        return f"It took {format_seconds(seconds)}, and was {_in_words(ratio, machine)}"
+        return f"Training took {format_seconds(seconds)} and was {_in_words(ratio, machine)}"
 
 
 def _is_outpaced(machine: int, reports: Mapping[int, StepReport]) -> bool:

@@ -1,4 +1,4 @@
-"""Tells the user early in a run what it will gain over one machine, or that it will not pay."""
+"""Logs a forecast of the speedup early in a run, and warns if there will be none."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ from thinwire.algorithm.forecast import (
     caution,
     forecast,
     traffic_in_words,
-    why_it_does_not_pay,
+    why_no_speedup,
 )
 from thinwire.algorithm.pacing import Budget, Run
 from thinwire.algorithm.routes import Route
 from thinwire.base.log import LOG
 from thinwire.base.own_time import OWN_TIME
 from thinwire.base.schedules import Stages
-from thinwire.base.units import format_seconds
+from thinwire.base.units import format_poor_speedup, format_seconds
 from thinwire.base.warning import log_warning
 
 MIN_SECONDS = 60.0
@@ -189,9 +189,9 @@ class Forecaster:
         )  # fmt: skip
 
     def _warn(self, speedup: float, rest: Forecast, seconds: float) -> None:
-        why = why_it_does_not_pay(rest, self._route)
+        why = why_no_speedup(rest, self._route)
+        noun = "machines" if "machine" in self._rival else "workers"
         log_warning(
-            "slow-rounds",
-            "forecast: this run will not pay, since it is %.2f times as fast as %s. %s. %s",
-            speedup, self._rival, why, traffic_in_words(self._route, rest.update_bytes, seconds),
+            "slow-rounds", "forecast: %s. %s. %s", format_poor_speedup(speedup, noun), why,
+            traffic_in_words(self._route, rest.update_bytes, seconds),
         )  # fmt: skip

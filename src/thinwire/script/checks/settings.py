@@ -77,8 +77,8 @@ class SettingsCheck(PostedCheck):
             log_warning(
                 "machines-differ",
                 "the optimizers of %ss %d and %d have different settings: %s. They train one "
-                "model, so its result belongs to neither. Give both the same hyperparameters. "
-                "If a search draws them, seed its sampler, as in "
+                "model, so the result matches neither's settings. Give both the same "
+                "hyperparameters. If a search samples them, seed its sampler, as in "
                 "optuna.samplers.TPESampler(seed=0)",
                 self._board.noun, self._board.member, member, "; ".join(differences),
             )  # fmt: skip

@@ -125,7 +125,7 @@ def difference(noun: str, members: tuple[int, int], own: Saves, other: Saves) ->
         text = f"{noun}s {members[0]} and {members[1]} have saved different models{where}: "
         advice = OTHER_STEP
         if steps_differ:
-            text += f"those of steps {first.step:,} and {second.step:,}"
+            text += f"from steps {first.step:,} and {second.step:,}"
         elif first.written_at != second.written_at:
             text += f"written after steps {first.written_at:,} and {second.written_at:,}"
         elif _relative_distance(first, second) < MAX_ROUNDING and first.step != UNKNOWN:
@@ -147,10 +147,10 @@ def described(saves: Saves, last_step: int) -> str:
 
     Example:
         >>> described({LAST_FILE: Saved(96, 96, 1)}, 100)
-        'that of step 96 of 100'
+        'from step 96 of 100'
     """
     last = saves.get(LAST_FILE) or saves[LAST_READ]
     last_step = max(last_step, last.step)  # Another optimizer may have taken fewer steps.
     if last.step == UNKNOWN:
         return f"written after step {last.written_at:,} of {last_step:,}"
-    return f"that of step {last.step:,} of {last_step:,}"
+    return f"from step {last.step:,} of {last_step:,}"

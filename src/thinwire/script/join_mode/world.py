@@ -66,8 +66,8 @@ FAILED_ON_CUT_BATCH = (
     "needs batches of exactly %d samples, start a new run with %s"
 )
 OWN_ROUNDS = (
-    "this script runs rounds of thinwire itself, so --join and --listen cannot add theirs. Use the "
-    "script without thinwire, or give it group=tw.Bucket(...)"
+    "this script sets up thinwire's rounds itself, so --join and --listen cannot add their own. "
+    "Use the script without thinwire, or give it group=tw.Bucket(...)"
 )
 OWN_GROUP = (
     "this script reaches its other workers by its own group=, so --join and --listen add nothing. "

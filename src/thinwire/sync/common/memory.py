@@ -77,8 +77,8 @@ class MeanPlacement:
         if not self._has_logged:
             self._has_logged = True
             LOG.info(
-                "the script leaves %s of GPU memory, and synchronous steps would use up to %s. So "
-                "their buffers are on the host, where they are slower",
+                "the script leaves %s of GPU memory free, but synchronous steps need up to %s. "
+                "Their buffers stay in host memory, which is slower",
                 format_size(free), format_size(needed),
             )  # fmt: skip
         return new(on_host=True)

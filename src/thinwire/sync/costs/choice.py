@@ -15,7 +15,7 @@ from thinwire.algorithm import waits
 from thinwire.algorithm.routes import TWO_WAY, MeasuredLink
 from thinwire.algorithm.waits import Wait
 from thinwire.base.units import format_seconds
-from thinwire.sync.gradients.widths import WIDTHS, format_width, gradient_bytes, is_low_rank
+from thinwire.sync.gradients.widths import WIDTHS, gradient_bytes, is_low_rank
 from thinwire.sync.reducer.buckets import MAX_BUCKETS, MIN_BUCKET
 
 LOCAL = 0
@@ -256,6 +256,6 @@ def why_local(costs: StepCosts) -> str:
     seconds = costs.seconds_by_width()
     bits = min(seconds, key=seconds.__getitem__)
     return (
-        f"even gradients of {format_width(bits)} would add "
-        f"{format_seconds(seconds[bits] - costs.step)} to each step of {format_seconds(costs.step)}"
+        f"even {bits:g}-bit gradients would add {format_seconds(seconds[bits] - costs.step)} to "
+        f"each step of {format_seconds(costs.step)}"
     )

@@ -154,7 +154,7 @@ class GradientCodec:
         """
         self._check_arguments(gradient, bits, factor)
         if not bodies:
-            raise ConfigError("GradientCodec: bodies is empty; give one at least, or skip the step")
+            raise ConfigError("GradientCodec: bodies is empty; pass at least one, or skip the step")
         if own is not None and not (type(own) is int and 0 <= own < len(bodies)):
             whole(self, "own", own, 0, len(bodies) - 1)
         for body in bodies:
@@ -230,7 +230,7 @@ class GradientCodec:
         expected = encoded_bytes(self.entries, bits)
         if not _is_vector(body, torch.uint8, expected):
             raise FrameError(
-                f"a gradient's body is {_described(body)}, but {self.entries} entries of {bits} "
+                f"a gradient's body is {_described(body)}, but {self.entries} elements of {bits} "
                 f"bits take {expected} contiguous bytes: all workers must train the same "
                 "parameters, with the same bits"
             )

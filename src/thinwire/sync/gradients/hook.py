@@ -471,12 +471,15 @@ def _check_arguments(model: object, group: object, scaler: object) -> None:
 def _check_ranks(ranks: Sequence[_RankInfo]) -> None:
     bits = [WIDTHS[each.width] for each in ranks]
     if len(set(bits)) > 1:
-        raise ConfigError(f"gradient_hook: the ranks have the bits {bits}; give all the same")
+        raise ConfigError(
+            f"gradient_hook: the ranks have different bits, {bits}; pass the same value on all "
+            "ranks"
+        )
     states = [(each.steps, each.tensors, each.checksum) for each in ranks]
     for rank, state in enumerate(states):
         if state != states[0]:
             raise ConfigError(
-                f"gradient_hook: rank {rank} has loaded another state than rank 0; load the "
+                f"gradient_hook: rank {rank} has loaded a different state from rank 0; load the "
                 "state of the same step on all ranks, or on none"
             )
 

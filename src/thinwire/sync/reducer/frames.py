@@ -329,7 +329,7 @@ def read_frame(data: Bytes, machine: int, own: StepFrame) -> StepFrame:
         return frame  # It may belong to another optimizer, and the exchange is void.
     where = f"the frame of machine {machine}"
     if info.layout != expected.layout:
-        raise Mismatch(f"{where} is of another optimizer, or of other tensors", [machine])
+        raise Mismatch(f"{where} belongs to a different optimizer or different tensors", [machine])
     raise FrameError(
         f"{where} has {len(frame.statistics):,} bytes of statistics, and not "
         f"{len(own.statistics):,}"

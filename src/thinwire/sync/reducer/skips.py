@@ -52,6 +52,6 @@ class SkipWatch:
             return ""
         return (
             "this machine leaves the run, since its gradient was not finite in "
-            f"{self._own_in_a_row} steps in a row, while that of another machine was. Give it the "
-            "precision of the others, or float32"
+            f"{self._own_in_a_row} steps in a row, while another machine's was. Use the same "
+            "precision as on the other machines, or float32"
         )

@@ -80,7 +80,7 @@ def drift_in(checks: Mapping[int, ReplicaCheck]) -> Drift | None:
         if not check.is_finite:
             broken[machine] = "its weights are not finite"
         elif check.codec != reference.codec:
-            broken[machine] = "its codec's state differs, so that it decodes other gradients"
+            broken[machine] = "its codec's state differs, so it decodes different gradients"
         elif check.model != reference.model:
             differing.append(machine)
             weights = max(weights, distance(check.weights, reference.weights))

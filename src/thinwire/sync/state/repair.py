@@ -250,6 +250,6 @@ class Repairs:
             log_warning(
                 "machines-differ",
                 "%s by more than rounding, and are replaced from time to time. If the script "
-                "writes weights or buffers by its own samples, the model lacks those writes of "
-                "the other machines", text,
+                "updates weights or buffers directly from its samples, the other machines' updates "
+                "are lost", text,
             )  # fmt: skip

@@ -103,8 +103,9 @@ class StateWriter:
     def _refuse(self, name: WarningName, why: str, is_last: bool) -> StoredState:
         if is_last:
             log_warning(
-                name, "the run's folder lacks the latest steps, so a resume or an export will, "
-                "too: %s", why,
+                name,
+                "the run's folder lacks the latest steps, so a resumed run or an export will "
+                "also lack them: %s", why,
             )  # fmt: skip
         elif not self._has_warned:
             log_warning(name, "no state is stored, and no machine can join, since %s", why)

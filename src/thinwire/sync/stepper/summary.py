@@ -5,20 +5,22 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from thinwire.base.log import LOG
-from thinwire.base.units import format_seconds, format_size
+from thinwire.base.units import format_poor_speedup, format_seconds, format_size
 from thinwire.base.warning import log_warning
 from thinwire.coordination.plans.speed_up import Clock, SpeedUp
 from thinwire.coordination.plans.streak import MIN_SPEEDUP
 from thinwire.coordination.plans.timer import StepTimes
 from thinwire.sync.costs.choice import LOCAL, MIN_GAIN, StepCosts
 from thinwire.sync.costs.contention import FIRST_SOLO_STEP, shares_kernel, whole_steps_alone
-from thinwire.sync.gradients.widths import LOW_RANK_COST, format_width, is_low_rank
+from thinwire.sync.gradients.widths import LOW_RANK_COST, is_low_rank
 from thinwire.sync.reducer.frames import Frames, Reports
 
 FORECAST_STEPS = 8
 """A forecast is made once this many steps in a row have had the same plan and bits."""
 SLOW_REVIEWS = 4
 """After this many reviews in a row on a slow link, the log says what would be faster."""
+COARSE_BITS = 2
+"""With this many bits or fewer, the log says once that the model's quality may suffer."""
 
 
 class Advice(NamedTuple):
@@ -33,6 +35,13 @@ class Advice(NamedTuple):
     for_slow_link: str = ""
 
 
+def _cost_of(bits: float) -> str:
+    """Returns a sentence to append to a log line if this bit width can harm the model, or ""."""
+    if is_low_rank(bits):
+        return f". {LOW_RANK_COST}"
+    return ". So few bits can raise the final loss" if bits <= COARSE_BITS else ""
+
+
 class StepSummary:
     """Tracks and logs the exchanges of one machine. `times` holds the durations of its steps."""
 
@@ -41,6 +50,7 @@ class StepSummary:
         self._advice = advice
         self._speed_up = SpeedUp()
         self._bits = 0.0
+        self._logged_costs: set[str] = set()
         self._steps = 0
         self._steps_at_review = 0
         self._contention = 1.0
@@ -62,12 +72,12 @@ class StepSummary:
         """Logs the kind of steps at the first exchange, and any later change of the bits."""
         if bits == self._bits:
             return
-        is_first_low_rank = is_low_rank(bits) and not (self._bits and is_low_rank(self._bits))
-        cost = f". {LOW_RANK_COST}" if is_first_low_rank else ""
+        cost = _cost_of(bits)
+        if cost in self._logged_costs:
+            cost = ""
+        self._logged_costs.add(cost)
         if self._bits:
-            LOG.info(
-                "the gradients now have %s, to suit the measured link%s", format_width(bits), cost
-            )
+            LOG.info("switching to %g-bit gradients to suit the measured link%s", bits, cost)
         else:
             LOG.info("the machines take synchronous steps with %g-bit gradients%s", bits, cost)
         self._bits = bits
@@ -143,14 +153,13 @@ class StepSummary:
         self._has_forecast = True
         shared_work = min(each.shared_work for each in takers.values())
         speed_up = (self._speed_up.whole + shared_work) / period
-        text = f"{self._speed_up.ratio_in_words(speed_up)}, at {format_seconds(period)} per step"
+        step = format_seconds(period)
         if speed_up >= MIN_SPEEDUP:
-            LOG.info("forecast: %s", text)
+            LOG.info("forecast: %s, at %s per step", self._speed_up.ratio_in_words(speed_up), step)
         else:
             log_warning(
-                "slow-rounds",
-                "forecast: only %s. Further machines do not speed up this job; to gain, use a "
-                "larger batch", text,
+                "slow-rounds", "forecast: %s, at %s per step. Try a larger batch",
+                format_poor_speedup(min(speed_up, self._speed_up.limit)), step,
             )  # fmt: skip
 
     def _watch_link(self, costs: StepCosts) -> None:
@@ -160,8 +169,8 @@ class StepSummary:
         if self._slow_reviews == SLOW_REVIEWS:
             log_warning(
                 "slow-rounds",
-                "the link adds %s to each step of %s, and the steps stay synchronous. More samples "
-                "per step would be faster. %s",
+                "the link adds %s to each step of %s, but the steps stay synchronous. A larger "
+                "batch would reduce this overhead. %s",
                 format_seconds(seconds - costs.step), format_seconds(costs.step),
                 self._advice.for_slow_link,
             )  # fmt: skip
@@ -184,7 +193,7 @@ class StepSummary:
         if self._steps > 1:
             gain = self._speed_up.in_words()
             LOG.info(
-                "after %s synchronous steps, this machine has sent %s and received %s%s",
+                "finished %s synchronous steps: sent %s, received %s%s",
                 f"{self._script_steps:,}", format_size(sent), format_size(received),
                 f". {gain}" if gain else "",
             )  # fmt: skip

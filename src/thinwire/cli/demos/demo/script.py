@@ -35,7 +35,7 @@ UNDER_DDP = "thinwire.cli.demos.demo.under_ddp"
 GRACE = 10.0
 """Seconds that a machine gets to end its script."""
 RESULT = r"test accuracy (\S+%) after ([\d.]+) s, loss (\S+)"
-SENT = r"has sent ([\d.]+ \w+)"
+SENT = r"(?:synchronous steps:|DDP has) sent ([\d.]+ \w+)"
 NOT_SHOWN = re.compile(
     rf"thinwire: (this is machine|to add a machine) |on Windows, in |.*{VARIABLE}=|DDP has sent "
 )

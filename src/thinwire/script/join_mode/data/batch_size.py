@@ -49,7 +49,7 @@ def note_on_fixed_steps(steps: int, factor: float, can_split: bool) -> str:
         return ""
     way = "with --batch split, or " if can_split else ""
     return (
-        f"this run has a fixed number of steps, as by max_steps, and each machine takes all "
+        "this run has a fixed number of steps, as with max_steps, and each machine takes all "
         f"{steps:,}. It ends sooner than on one machine only {way}if you have divided the batch "
         f"size or the steps by {factor:.3g}. A forecast compares the times for the same samples"
     )
@@ -61,6 +61,6 @@ def warning_for(steps: int, factor: float) -> str:
         return ""
     return (
         f"this run has only {steps} steps, which leaves too few rounds: it can end at twice the "
-        f"loss of one machine alone. Take {TINY_RUN} steps or more, by a smaller batch or more "
+        f"loss of one machine alone. Take {TINY_RUN} steps or more, with a smaller batch or more "
         "epochs, or train on one machine"
     )

@@ -302,7 +302,7 @@ class DataChecks:
                 "order",
                 "the machines read their data in different orders, so their parts overlap: at the "
                 "same step, machine %d has a sample with checksum %x, and machine %d one with %x. "
-                "Seed the sampler or the stream alike on both, and give both as many workers",
+                "Use the same seed for the sampler or the stream on both, and the same num_workers",
                 machine, own.head_checksum, rank, other.head_checksum,
             )  # fmt: skip
 
@@ -327,10 +327,10 @@ class DataChecks:
                 "machines-differ",
                 "content",
                 "the machines' training data differ: of %d samples with the same indices, %d have "
-                "other content on machine %d than on machine %d. If they are the same files in "
-                "another order, as os.listdir and glob return them, each epoch leaves some out "
-                "and has others twice: sort their list. Otherwise copy the same data to both, "
-                "with the same line ends and encoding. %s",
+                "different content on machine %d than on machine %d. If they are the same files in "
+                "another order, as os.listdir and glob return them, each epoch leaves some out and "
+                "has others twice: sort their list. Otherwise copy the same data to both, with the "
+                "same line endings and encoding. %s",
                 compared, differing, self._data.machine, rank, SEED_HINT,
             )  # fmt: skip
 
@@ -357,8 +357,9 @@ class DataChecks:
                 "machines-differ",
                 "rates",
                 "at step %d the learning rate is %.3g on machine %d, and %.3g on machine %d, so "
-                "they have decided differently. Give both the same rate, seed a search that draws "
-                "it, and let a scheduler follow a validation score, not the training loss",
+                "their scripts have made different decisions. Give both the same rate, seed any "
+                "search that samples it, and let a scheduler follow a validation score, not the "
+                "training loss",
                 own.script.step, own_rate, machine, other_rate, rank,
             )  # fmt: skip
 
@@ -372,7 +373,7 @@ class DataChecks:
                 f"end of {rank}",
                 "machine %d has finished at step %d, and this script trains on at step %d. So they "
                 "save different models, and that machine's part of the data is left out. Give both "
-                "the same data and the same end",
+                "the same data and the same number of steps",
                 rank, step, self._rounds.script_steps,
             )  # fmt: skip
 
@@ -425,8 +426,8 @@ class DataChecks:
                 "local-score",
                 "stale",
                 "the evaluation at step %d scores the same model as the one before, since no round "
-                "lay between them. A script that stops early, or lowers its rate, by that score "
-                "does so too soon: give an --H that divides the steps between two evaluations",
+                "took place between them. Early stopping or a scheduler that follows this score "
+                "will act too soon: give an --H that divides the steps between two evaluations",
                 rounds.script_steps,
             )
 

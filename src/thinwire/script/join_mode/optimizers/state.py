@@ -197,8 +197,8 @@ class StateInStore(StateKeeper):
                 "different-weights",
                 "%s began with other weights than the run, and now receives the run's. A copy made "
                 "before, such as a teacher or an average, still differs between machines. Build "
-                "the model from one seed on all of them. If you have, this is no fault of yours: "
-                "another system or processor can draw other numbers from it", protocol.name,
+                "the model from one seed on all of them. Even then, a different system or "
+                "processor can generate different random numbers", protocol.name,
             )  # fmt: skip
         is_from_start = not script_steps and not self.phase.folder and rounds.worker.site.rank == 0
         if rounds.round and is_from_start and command_options()["join"].get("changed"):
@@ -445,7 +445,7 @@ class StateInStore(StateKeeper):
             log_warning(
                 "uneven-end",
                 "%s: machine %d has finished with a round at step %d, and this script is at step "
-                "%d. Up to there it leaves the finished model as it is, so you may stop it",
+                "%d. Until that step, it leaves the finished model unchanged, so you may stop it",
                 rounds.runner.group.name, most_advanced.rank, most_advanced.step,
                 rounds.script_steps,
             )  # fmt: skip

@@ -109,8 +109,8 @@ def plans_at_start(
     if speed_has_changed and is_first_rank():
         log_warning(
             "slow-machine",
-            "--speed %g is ignored, since this run has begun with another speed for this machine. "
-            "It holds for a new run", options["speed"],
+            "--speed %g is ignored, since this run started with another speed for this machine. "
+            "Start a new run to change it", options["speed"],
         )  # fmt: skip
     plans = yield from read_plans(work)
     if plans:

@@ -44,9 +44,9 @@ FILES = "the checksums of the data's files"
 OF_DATA = ("training data", "of the data", "number of parameters", "last step")
 """Phrases that mark the differences which two operating systems can cause with the same files."""
 BETWEEN_SYSTEMS = (
-    "This machine runs {own}, and that one {other}. So check the line ends of the data's files, "
-    "which git may have changed to CRLF; their order, which needs "
-    "sorted(paths, key=Path.as_posix); and their encoding, which needs encoding='utf-8'"
+    "This machine runs {own}, and that one {other}. So check the line endings of the data's files, "
+    "which git may have changed to CRLF; their order, which needs sorted(paths, "
+    "key=Path.as_posix); and their encoding, which needs encoding='utf-8'"
 )
 
 
@@ -103,8 +103,8 @@ class TrainingRecipe(NamedTuple):
         # Line ends and encodings may change only some samples.
         if 2 * differing >= compared > 0 or (differing and has_other_system):
             return (
-                f"{differing} of {compared} samples of the training data have other content, as "
-                "when a list of files is not sorted"
+                f"{differing} of {compared} samples of the training data have different content, "
+                "as when a list of files is not sorted"
             )
         return ""
 

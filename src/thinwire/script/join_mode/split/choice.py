@@ -10,7 +10,10 @@ from thinwire.coordination.plans.deal import Cut
 from thinwire.script.join_mode.split.cuts import NO_LOADER
 from thinwire.script.join_mode.watch.roles import is_first_rank
 
-TOO_SLOW = "by --speed the fastest machine is done with a whole step before another with its part"
+TOO_SLOW = (
+    "according to --speed, the fastest machine finishes a whole step before another finishes its "
+    "part"
+)
 
 
 def why_not_split(own: Cut, shapes: Sequence[tuple[int, int, int, str]]) -> str:
@@ -38,9 +41,9 @@ def log_fallback(why: str, machines: int) -> None:
     if is_first_rank():
         log_warning(
             "whole-steps",
-            "steps are not split, since %s. Each machine takes whole steps on other data, as with "
-            "--batch keep. A script with a fixed number of steps then ends no sooner, unless you "
-            "divide its %s by %d", why, "batch size" if why == NO_LOADER else "steps", machines,
+            "steps are not split, since %s. Each machine takes whole steps on its own data, as "
+            "with --batch keep. A script with a fixed number of steps then ends no sooner, unless "
+            "you divide its %s by %d", why, "batch size" if why == NO_LOADER else "steps", machines,
         )  # fmt: skip
 
 

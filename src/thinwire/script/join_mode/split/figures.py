@@ -50,9 +50,9 @@ reads sizes."""
 SCALARS = (*READS, "__int__", "__radd__", "__iadd__")
 PARTIAL_FIGURE = (
     "%s, of which this machine has only a part. So len(x), a count of hits and a sum over samples "
-    "are too small, and a figure is wrong if it compares one of them with the size of the dataset "
+    "are too small, and a metric is wrong if it compares one of them with the size of the dataset "
     "or of a whole batch%s. You can trust any evaluation%s. A count over the samples that the loop "
-    "has counted itself is this machine's estimate. For exact figures, use thinwire.connect"
+    "has counted itself is this machine's estimate. For exact metrics, use thinwire.connect"
 )
 WITH_WHOLE_LOSS = (
     ", or with a summed loss",

@@ -46,13 +46,13 @@ KEPT_PARTS = 256
 """The number of recent parts that are kept. No step is expected to have more batches than this."""
 NOT_SPLIT = (
     "each machine now computes whole steps, so the run ends no sooner than on one machine: %s. "
-    "Start a new run with %s, which gives each machine other batches"
+    "Start a new run with %s, which gives each machine its own batches"
 )
 
 
 INEXACT = (
-    "%s, and with local steps a part of a batch has only one weight. So the parts count as under "
-    "DDP. They count exactly if a trainer or Accelerate accumulates micro-batches"
+    "%s, and local steps can weight a part of a batch only as a whole. So the parts are averaged "
+    "as under DDP. The average is exact if a trainer or Accelerate accumulates micro-batches"
 )
 COUNTS_PARTS = (
     "the script's `%s` counts only this machine's part of each step, so a schedule or a limit "
@@ -60,8 +60,8 @@ COUNTS_PARTS = (
 )
 OTHER_TERMS = (
     "the parts of a batch have had different terms in their losses, as under `if mask.any():`, and "
-    "in at least one step such a term has counted as under DDP. For one machine's weights, compute "
-    "each term in every step, with a mask; or weigh the terms yourself, with thinwire.connect"
+    "in at least one step such a term was averaged as under DDP. To match one machine, compute "
+    "each term in every step, with a mask; or weight the terms yourself, with thinwire.connect"
 )
 SEARCHED_PASSES = 2
 """The number of initial passes searched for a loss-based decision, since a GAN has two losses."""
@@ -298,7 +298,10 @@ class StepSplitter:
         self._weights.append(weighing.divisor)
         self._add_loss(loss, graph, weighing)
         if divisors.ignores_parts:
-            self.keep_batches("the loss does not shrink with the batch, so it has other data")
+            self.keep_batches(
+                "the loss does not shrink with the batch, so it must use data from outside the "
+                "batch"
+            )
         # The choice between synchronous and local steps is only made at the first step.
         may_ask = self.others.is_open or self._activity.has_new_optimizer
         is_part = part.fraction < 1 and not is_idle

@@ -208,8 +208,8 @@ class LocalStepping(Stepping):
         if counted != size and rank == 0:
             log_warning(
                 "machines-differ",
-                "%s has %d ranks, but the data was sharded for %d. Its epochs may have another "
-                "length than the others': start a new run to fix that",
+                "%s has %d ranks, but the data was sharded for %d. Its epochs may differ in length "
+                "from the other machines': start a new run to fix that",
                 protocol.name, size, counted,
             )  # fmt: skip
         script_steps = self._roster.steps_of(optimizer)
@@ -323,7 +323,7 @@ class LocalStepping(Stepping):
             )
             why = "more tensors train" if grown else "the model has changed on other machines"
             LOG.info(
-                "step %d: %s, so the rounds begin anew, and the tensors that differ are sent once",
+                "step %d: %s, so the rounds restart, and the tensors that differ are sent once",
                 rounds.script_steps, "the script has replaced the weights" if replaced else why,
             )  # fmt: skip
         self._interrupt(

@@ -28,12 +28,12 @@ from thinwire.transport.listener.messages import Follow
 MIN_TIMEOUT = 30.0
 """A rank waits this many seconds for a note, plus twice the time since its previous part began."""
 DECIDES = (
-    "the script decides by its training loss (%s), so the machines tell each other theirs in every "
-    "step. That costs a round trip, which a decision by a validation score would not"
+    "the script decides by its training loss (%s), so the machines exchange their losses in every "
+    "step. That costs a round trip; using a validation score instead avoids it"
 )
 MISSED = (
-    "machine %d has not told its part of the loss in time, so the others go on without it until it "
-    "has caught up. What a script decides by its training loss may then differ between machines"
+    "machine %d has not sent its part of the loss in time, so the others go on without it until it "
+    "has caught up. Decisions based on the training loss may then differ between machines"
 )
 
 

@@ -29,16 +29,16 @@ Loops that count the accumulated batches themselves never reach the same batch a
 MAX_NOTICES = 8
 """A loop that skips batches before this many steps in a row stops reporting skips at once."""
 DROPPED = (
-    "the script has skipped a batch at step %d on machines %s only, so the others drop it, too "
-    "(%d such batches so far). Their optimizers and schedulers take no step, but the script's own "
-    "counts and sums include that batch. To decide alike on all machines, test the loss, as by "
-    "torch.isnan(loss)"
+    "the script has skipped a batch at step %d on machines %s only, so the others drop it, too (%d "
+    "such batches so far). Their optimizers and schedulers take no step, but the script's own "
+    "counts and sums include that batch. To make the same decision on all machines, test the loss, "
+    "as with torch.isnan(loss)"
 )
 APART = (
     "the machines average gradients of different batches, so the model is not one machine's. The "
-    "script has skipped a batch amid an accumulation on some machines only, or has continued at "
-    "another place in its data. Skip by the loss, as by torch.isnan(loss), and resume the loader "
-    "with the model; or take the steps yourself, with thinwire.connect"
+    "script has skipped a batch during gradient accumulation on some machines only, or has "
+    "continued at another place in its data. Skip based on the loss, as with torch.isnan(loss), "
+    "and resume the loader with the model; or take the steps yourself, with thinwire.connect"
 )
 _NO_BATCH = BatchLabel()
 

@@ -224,7 +224,7 @@ class ScriptReplica:
         own = self.signature()
         for name in sorted(own.keys() & signature.keys()):
             if not may_be_same(own[name], signature[name]):
-                return f"machine {machine} has another frozen tensor {name!r}"
+                return f"machine {machine} has different values in the frozen tensor {name!r}"
         return ""
 
     def signature(self) -> dict[str, str]:

@@ -91,16 +91,16 @@ The limit is `MAX_WHOLE_STEPS`, or `MIN_WHOLE_STEPS` if the steps take over `MAX
 """
 ADVICE = Advice(for_other_data=f"Copy the same data to all machines. {SEED_HINT}")
 CHANGED_BEFORE_MEAN = (
-    "at step %d the script has changed its gradients before the machines had averaged them, so "
-    "that change has seen only this machine's part. This happens at a first step, and at one with "
-    "fewer backward passes than usual. To avoid it, clip with torch.nn.utils.clip_grad_norm_"
+    "at step %d the script changed its gradients before they were averaged, so the change was "
+    "based only on this machine's part. This happens at a first step, and at one with fewer "
+    "backward passes than usual. To avoid it, clip with torch.nn.utils.clip_grad_norm_"
 )
 NOT_FINITE = (
     "the training has ended with weights that are not finite, so its model is of no use. Resume "
     "an earlier checkpoint with a lower learning rate, or with a wider precision"
 )
 FIRST_LOSS = (
-    "the first step's loss is that of this machine's part, and later ones are the whole step's"
+    "the first step's loss covers only this machine's part; later losses cover the whole step"
 )
 LOST_STEPS = (
     "the machines that had the run's state are gone, so this one continues from an earlier state, "
@@ -216,8 +216,7 @@ class SyncSession:
         # The values that were last passed to the dealer, the splitter and the log.
         self._plans: tuple[Plan, ...] = ()
         self._plans_of_dealer: list[Plan] = []
-        self._differences: tuple[float, bool] | None = None
-        self._differences_text = ""
+        self._logged_batch_norm: bool | None = None
         self._whole_steps = 0
         self._whole_since = 0.0
         self._stored_at = -1
@@ -614,12 +613,11 @@ class SyncSession:
             gradient = gradient._replace(data=self._checksum_of_data())
         if not self._means.is_current(trained.number, gradient.params):
             self.replica.note_trained(trained)
-        bits = stepper.manager.chosen_bits
         reduced = stepper.all_reduce(gradient)
         if reduced is None:
             return None
         frames = reduced.frames
-        self._log_differences(bits)
+        self._log_differences()
         if frames.is_void:
             return _Exchanged(furthest=self._drops.furthest_in(frames, gradient.step))
         self._losses.write(frames.mean_of_losses())
@@ -635,16 +633,15 @@ class SyncSession:
             missed=frames.missed_steps().get(self._data.machine, 0),
         )
 
-    def _log_differences(self, bits: float) -> None:
-        causes = bits, self._data.splitter.cuts_batch_norm
-        if causes == self._differences:
-            return
-        if self._differences is None:
+    def _log_differences(self) -> None:
+        """Logs once why the model differs from one machine's, and again if BatchNorm adds to it."""
+        has_batch_norm = self._data.splitter.cuts_batch_norm
+        if self._logged_batch_norm is None:
             warn_of_unused_settings()
-        self._differences = causes
-        if (text := differences_to_one_machine(*causes)) != self._differences_text:
-            self._differences_text = text
-            LOG.info("%s", text)
+        elif self._logged_batch_norm or not has_batch_norm:
+            return
+        self._logged_batch_norm = has_batch_norm
+        LOG.info("%s", differences_to_one_machine(has_batch_norm))
 
     def _count_whole_steps(self, frames: Frames) -> None:
         """Counts consecutive steps that no machine has split, and warns if there are too many."""

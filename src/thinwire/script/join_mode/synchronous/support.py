@@ -16,11 +16,8 @@ from thinwire.local_steps.worker.held import params_of
 from thinwire.local_steps.worker.site import is_sharded
 from thinwire.script.backward_steps import BackwardSteps
 from thinwire.script.manual_steps import ManualSteps
-from thinwire.sync.gradients.widths import format_width
 from thinwire.trainers.site_join import OPEN_BLOCKS
 from thinwire.transport.listener.address import SCHEME
-
-COARSE_BITS = 2
 
 
 def asked_for() -> str:
@@ -50,7 +47,7 @@ def why_command_is_local() -> str:
     if asked_for() == "updates":
         return "the command has --sync updates"
     if options.get("preset") or options.get("arguments"):
-        return "the command sets their method"
+        return "the command sets a preset or its arguments"
     return ""
 
 
@@ -65,13 +62,13 @@ def why_unsupported(optimizer: Optimizer, models: Sequence[nn.Module], has_launc
     if not has_listener():
         return "a bucket or a folder needs several requests for each exchange"
     if not has_launcher:
-        return "the script runs on another host than its launcher"
+        return "the script and its launcher run on separate hosts"
     if isinstance(optimizer, ManualSteps):
         return "the script updates its weights without an optimizer"
     if isinstance(optimizer, BackwardSteps) or in_backward():
         return "the optimizer steps inside the backward pass"
     if isinstance(optimizer, LBFGS):
-        return "LBFGS decides by the loss of its own samples"
+        return "LBFGS depends on the loss of each machine's own samples"
     if any(map(is_sharded, params)) or type(optimizer).__name__ == "ZeroRedundancyOptimizer":
         return "the model or its optimizer is sharded among a machine's ranks"
     if not all(type(p) in (Tensor, nn.Parameter) and not p.is_complex() for p in _trained(params)):
@@ -87,22 +84,19 @@ def _trained(params: Sequence[Tensor]) -> list[Tensor]:
     return [p for p in params if p.requires_grad]
 
 
-def differences_to_one_machine(bits: float, has_batch_norm: bool) -> str:
-    """Returns the log message on how the trained model differs from a single machine's model."""
-    rounding = "the rounding of the gradients"
-    if bits <= COARSE_BITS:
-        rounding = f"gradients of only {format_width(bits)}, which can move its weights far"
-    differences = [rounding, "any random numbers in a step, as for dropout"]
+def differences_to_one_machine(has_batch_norm: bool) -> str:
+    """Returns the log message on why the trained model differs from a single machine's model."""
+    causes = "rounded gradients and random numbers (as in dropout)"
     if has_batch_norm:
-        differences.append("BatchNorm, which normalizes each part of a batch by itself")
-    return f"the model differs from one machine's by {'; by '.join(differences)}"
+        causes = "rounded gradients, random numbers (as in dropout) and per-machine BatchNorm"
+    return f"{causes} make the model differ from one machine's"
 
 
 def log_local_steps(why: str) -> None:
     """Logs that the run takes local steps, and what that means."""
     LOG.info(
         "the machines take local steps, since %s. They exchange updates every few steps, so the "
-        "model ends near that of one machine, and is not the same", why,
+        "model ends up close to one machine's, but not the same", why,
     )  # fmt: skip
 
 
