@@ -51,7 +51,7 @@ class Gossip(Mixing):
             same in all rounds.
         mixing: whether to mix "before" or "after" the local steps. "after" is more robust with
             non-IID data.
-        correction: c, from 0 to below 1. EXTRA uses 0.5. 0 disables the correction, as in the paper
+        correction: c, from 0 to 0.99. EXTRA uses 0.5. 0 disables the correction, as in the paper
             (from memory, not checked against its text).
 
     Source: QPRSGD (arXiv 2004.09125), gossip; the differences as in DCD-PSGD (arXiv 1803.06443);

@@ -126,9 +126,10 @@ class Staleness(Value):
 
     Args:
         most: the largest staleness at which an update has full weight; None for no limit.
-        policy: how to treat staler updates. "accept" applies them in full, and "scale" multiplies
-            them by (1 + most) / (1 + staleness). With "refuse", the worker keeps the whole update
-            in its residual and sends it later.
+        policy: "accept" applies every update in full, and requires `most=None`. The other two
+            policies require `most`, and apply to staler updates. "scale" multiplies such an update
+            by (1 + most) / (1 + staleness). With "refuse", the worker keeps the whole update in its
+            residual and sends it later.
     """
 
     most: int | None = None

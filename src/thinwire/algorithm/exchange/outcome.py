@@ -36,7 +36,8 @@ ExchangeState = dict[str, Tensor]
 
 LEAST_TILE = 1 << 18
 """The lower bound of the tile size limit, in elements. On a device, where memory is scarcer, the
-bound is an eighth of this."""
+bound is an eighth of this. It is four times this if the device must compute each tile of the update
+as a vector (`takes_memory`), since that takes many kernel launches per tile."""
 TILES = 64
 """The approximate number of tiles in a large model. A device uses a quarter as many."""
 

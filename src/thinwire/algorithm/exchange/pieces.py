@@ -96,13 +96,14 @@ class Piece:
 
 
 def cut(ctx: RoundContext, pipeline: int) -> list[list[Piece]]:
-    """Splits each segment into the same number of pieces, of at most `pipeline` elements each.
+    """Splits each segment into the same number of pieces, and returns them by segment.
 
     Segment g of N covers the elements g d // N to (g + 1) d // N, for any N >= 1 and any d.
 
     Args:
         ctx: the round's context.
-        pipeline: the maximum number of elements per piece.
+        pipeline: the maximum number of elements per piece. Pieces are larger if a segment would
+            otherwise need more than `FREE_PARTS // N` of them, since part numbers are limited.
     """
 
     def piece(part: int, low: int, high: int) -> Piece:
