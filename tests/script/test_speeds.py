@@ -135,7 +135,7 @@ def test_typed_speeds_divide_an_epoch_and_all_score_one_model(train, given, leng
     assert all([len(own) for own in end["seen"]] == [BATCH * end["length"]] * 3 for end in ends)
     assert all(end["models"] == ends[0]["models"] and not end["corrects"] for end in ends)
     each_once(ends, padding=7)
-    assert logs[0].count("by their given speeds") == 1
+    assert logs[0].count("based on their given speeds") == 1
     if "wire" in given:
         assert ends[0]["stage"].late
         assert ends[0]["stage"].H % max(ends[0]["ratios"][0]) == 0
@@ -165,7 +165,7 @@ def test_a_wrong_estimate_costs_only_waiting_and_is_mended_in_the_next_run(train
         assert log.count("machine 1 is slow") == log.count("give --speed 0.25 on machine 1") == 1
     ends, logs = train(jobs.epochs, asks=True, count=1, cards=(1.0, 2.0))
     assert [end["length"] for end in ends] == [144, 36]
-    assert "by their remembered speeds, the machines take steps in the ratio 4:1" in logs[0]
+    assert "based on their remembered speeds, the machines take steps in the ratio 4:1" in logs[0]
 
 
 @network

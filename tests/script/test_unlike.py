@@ -210,7 +210,7 @@ def test_the_unequal_exchanges_of_one_step_are_timed_together(pair) -> None:
     _, logs = pair.together()
     assert warnings_in(logs) == set(), logs
     # The second optimizer's first pass costs the first one a further exchange.
-    assert re.search("after 4[01] synchronous steps", logs[0])
+    assert re.search("finished 4[01] synchronous steps", logs[0])
 
 
 @pytest.mark.exhaustive
