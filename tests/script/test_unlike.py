@@ -210,7 +210,7 @@ def test_the_unequal_exchanges_of_one_step_are_timed_together(pair) -> None:
     _, logs = pair.together()
     assert warnings_in(logs) == set(), logs
     # The second optimizer's first pass costs the first one a further exchange.
-    assert re.search("after 4[01] synchronous steps", logs[0])
+    assert re.search("finished 4[01] synchronous steps", logs[0])
 
 
 @pytest.mark.exhaustive
@@ -231,8 +231,8 @@ def test_50_000_steps_keep_memory_threads_and_folder_flat(pair) -> None:
             samples.append((memory, threads, len(sizes), sum(sizes)))
         time.sleep(5)
     _, logs = ended(*started)
-    assert "after 50,000 synchronous steps" in logs[0]
-    assert logs[0].count("the gradients now have") <= 2
+    assert "finished 50,000 synchronous steps" in logs[0]
+    assert logs[0].count("to suit the measured link") <= 2
     quarter = len(samples) // 4
     spans = samples[quarter : 2 * quarter], samples[-quarter:]
     early, late = ([median(column) for column in zip(*span, strict=True)] for span in spans)
