@@ -19,6 +19,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
+from torch.optim.swa_utils import AveragedModel
 
 from thinwire.base import tensor_file
 from thinwire.base.flat import unwrapped_name
@@ -41,8 +42,15 @@ _FROZEN = "frozen "
 class ManualUpdates(Optimizer):
     """Holds the parameters of a loop that has no optimizer, and updates its weights itself."""
 
-    def __init__(self, params: Sequence[nn.Parameter]) -> None:
-        super().__init__([{"params": params}], {})
+    def __init__(self, modules: Sequence[nn.Module]) -> None:
+        trained = [
+            module
+            for module in modules
+            if any(p.requires_grad for p in module.parameters())
+            and not isinstance(module, AveragedModel)
+        ]
+        params = dict.fromkeys(p for module in trained for p in module.parameters())
+        super().__init__([{"params": list(params)}], {})
 
 
 class Objects:
@@ -63,7 +71,7 @@ class Objects:
         self.optimizers = [each for each in objects if isinstance(each, Optimizer)]
         self.has_optimizer = bool(self.optimizers)
         if not self.has_optimizer:
-            self.optimizers = [ManualUpdates(self._parameters())]
+            self.optimizers = [ManualUpdates(self.modules())]
         self._generators = [each for each in objects if isinstance(each, GENERATORS)]
         self._scalers = [each for each in objects if isinstance(each, torch.amp.GradScaler)]
         # The ids of the parameters that have changed or may change; a loop may freeze them later.

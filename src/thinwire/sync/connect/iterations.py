@@ -34,27 +34,29 @@ class LoopIterator(Generic[T]):
     Args:
         items: the generator to iterate over.
         length: returns the length, or raises a TypeError if it is unknown.
-        on_leave: called when a `for` statement is left early. A progress bar may keep the generator
-            alive, which then does not notice that itself.
+        iterations: is told when a `for` statement is left early. A progress bar may keep the
+            generator alive, which then does not notice that itself.
     """
 
     def __init__(
         self,
         items: Generator[T, None, None],
         length: Callable[[], int],
-        on_leave: Callable[[], None] = lambda: None,
+        iterations: Iterations | None = None,
     ) -> None:
         self._items = items
         self._length = length
-        self._on_leave = on_leave
+        self._iterations = iterations
 
     def __iter__(self) -> Iterator[T]:
         # With `yield from`, leaving one `for` statement would end the generator for the next.
         for item in self._items:
+            iteration = self._iterations.current if self._iterations else None
             try:
                 yield item
             except GeneratorExit:
-                self._on_leave()
+                if self._iterations is not None:
+                    self._iterations.leave(iteration)
                 raise
 
     def __next__(self) -> T:
@@ -106,7 +108,6 @@ class Iterations:
     Attributes:
         current: the current pass; None between two loops.
         is_interrupted: whether a signal has come, and the training has not been completed since.
-        signal: the number of that signal.
     """
 
     def __init__(self, replica: LoopReplica, session: Session | None, loops: Loops) -> None:
@@ -146,6 +147,7 @@ class Iterations:
 
     @property
     def signal(self) -> int:
+        """The number of the last signal that the script has received; 0 if there was none."""
         return self._interrupts.number
 
     def current_for(self, call: str) -> Iteration:

@@ -7,13 +7,13 @@ import math
 import os
 import signal
 import sys
-from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sized
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 from weakref import WeakSet, ref
 
 from isal.isal_zlib import crc32
@@ -198,7 +198,8 @@ class Run:
         numbers = range(start) if stop is None else range(start, stop)
         self._check_open()
         items = self._loops.steps(numbers.start, numbers.stop)
-        return self._iterator(self._iterations.loop(items, may_pass=False), numbers)
+        loop = self._iterations.loop(items, may_pass=False)
+        return LoopIterator(loop, numbers.__len__, self._iterations)
 
     def epochs(self, count: int, stop: int | None = None) -> LoopIterator[int]:
         """Yields epoch numbers like `range`, so `epochs(1, 4)` yields 1, 2 and 3.
@@ -226,7 +227,8 @@ class Run:
         check_dim(dim)
         self._check_open()
         layout = BatchLayout(loader, dim, is_strict=self._session is not None)
-        return self._iterator(self._shares_of_batches(loader, layout), loader)
+        shares = self._shares_of_batches(loader, layout)
+        return LoopIterator(shares, lambda: len(cast(Sized, loader)), self._iterations)
 
     def share(self, samples: int) -> int:
         """Returns the number of samples that `batches` now gives this machine from `samples`.
@@ -396,10 +398,6 @@ class Run:
     def _check_open(self) -> None:
         if self._is_closed:
             raise ConfigError("this run is closed: call connect() again")
-
-    def _iterator(self, items: Generator[T, None, None], sized: Any) -> LoopIterator[T]:
-        iterations = self._iterations
-        return LoopIterator(items, lambda: len(sized), lambda: iterations.leave(iterations.current))
 
     def _shares_of_batches(
         self, loader: Iterable[T], layout: BatchLayout
