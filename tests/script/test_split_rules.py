@@ -86,9 +86,9 @@ def test_two_machines_split_only_what_keeps_the_loss(recipe, unit) -> None:
     assert (cut.unit, bool(cut.why)) == (unit, unit == "batch")
 
 
-def test_shares_keep_shapes_steady_unless_that_costs_time() -> None:
+def test_shares_come_to_whole_items_in_every_step() -> None:
     assert 64 % sum(shares_for([1, 0.43], Cut("sample", 64))) == 0
-    assert shares_for([1, 0.6], Cut("micro-batch", 4)) == (5, 3)
+    assert shares_for([1, 0.6], Cut("micro-batch", 4)) == (3, 1)
     assert shares_for([1, 0.1, 1], Cut("sample", 32, least=8)) == (1, 0, 1)
 
 

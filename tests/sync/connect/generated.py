@@ -89,12 +89,12 @@ class Training:
             self.optimizer = torch.optim.SGD(self.model.parameters(), 0.1, momentum=0.5)
             self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizer, 0.95)
             self.objects += [self.optimizer, self.scheduler]
-        self.ticks = 0
+        self._ticks = 0
 
     def tick(self) -> None:
-        self.ticks += 1
+        self._ticks += 1
         name, _, at = os.environ.get("TEST_SIGNAL", "").partition(" ")
-        if at == str(self.ticks):
+        if at == str(self._ticks):
             signal.raise_signal(signal.Signals[name])
 
     def show(self, name, value) -> None:
@@ -196,7 +196,7 @@ class Training:
             losses = run.map(self.evaluate, torch.arange(10, 70).split(20))
             self.show(f"epoch {epoch}", [progress.steps, progress.hits, progress.total, *losses])
         weights = {"model": self.model.state_dict(), "ema": self.ema.state_dict()}
-        torch.save(weights | {"ticks": self.ticks}, "gpt.pt")
+        torch.save(weights | {"ticks": self._ticks}, "gpt.pt")
 
 
 def main(seed: int, is_plain: bool) -> None:

@@ -180,7 +180,7 @@ class LoopAgreement:
             log_warning(
                 "machines-differ",
                 "at step %d, machine %d has passed a batch without run.all_reduce(), so this "
-                "machine leaves it out, too (%d such batches so far)",
+                "machine leaves it out, too (%d so far)",
                 step, machine, self._left_out, mild=self._left_out == 1,
             )  # fmt: skip
 

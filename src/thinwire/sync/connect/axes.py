@@ -163,7 +163,8 @@ class BatchLayout:
             return False
         if len(values) not in self._sizes:
             return False
-        if is_array and first.ndim == 2 and {each.shape[1] for each in values} == {len(values)}:
+        may_be_fields = is_array and first.ndim > 1 and len(values) <= MAX_ALIKE_FIELDS
+        if may_be_fields and {each.shape[1] for each in values} == {len(values)}:
             return False  # These may be time-first fields, which `_check_other_size` reports.
         if (is_array and first.ndim) or isinstance(first, list | tuple):
             if {len(each) for each in values} == {len(values)}:

@@ -16,6 +16,7 @@ from thinwire.sync.costs.choice import (
     StepCosts,
     best_bits,
 )
+from thinwire.sync.gradients.widths import DENSE_WIDTHS
 from thinwire.sync.reducer.frames import LinkReport, Report, Reports
 
 PROBE_ERROR = 2.0
@@ -52,7 +53,10 @@ class Outlook(NamedTuple):
 def is_too_slow(probed: StepCosts) -> bool:
     """Returns whether a probe rules out synchronous steps. In doubt, real steps decide."""
     link = Wait(probed.link.latency, probed.link.per_byte / PROBE_ERROR)
-    return best_bits(probed._replace(link=link)) == LOCAL
+    # A link that needs low-rank factors even then gets no benefit of the doubt: they cost time that
+    # a first step does not show, and a wrong guess would leave the run no faster than one machine.
+    hopeful = probed._replace(link=link, min_bits=max(probed.min_bits, min(DENSE_WIDTHS)))
+    return best_bits(hopeful) == best_bits(probed) == LOCAL
 
 
 def relative_speed(first_step: float, leader: Outlook) -> float:

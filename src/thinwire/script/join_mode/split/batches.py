@@ -99,7 +99,7 @@ class BatchCutter:
         if whole_steps.has_ended:
             return False
         dealer = self._splitter.dealer
-        if dealer.skims or dealer.machine not in plan.takers:
+        if dealer.skims or dealer.machine not in plan.takers or self._splitter.needs_steady_rows:
             whole_steps.end()
         return whole_steps.takes_whole(self._role, len(self._loading) + len(self._arrived))
 

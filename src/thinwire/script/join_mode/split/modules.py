@@ -8,6 +8,7 @@ from typing import NamedTuple
 from torch import nn
 
 from thinwire.base.heap import objects_of
+from thinwire.sync.common.carried import RECURRENT_LAYERS
 
 SHARDED_CLASSES = re.compile("FSDP|FullySharded|DeepSpeedEngine")
 COUPLED_CLASSES = re.compile(
@@ -43,11 +44,13 @@ class Modules(NamedTuple):
         coupled_by, has_batch_norm: see `Recipe`.
         has_backward_hooks: whether an engine such as FSDP would mistake any pass through the graph
             for the script's backward pass.
+        is_recurrent: whether some layer may carry a state for each row from batch to batch.
     """
 
     coupled_by: str = ""
     has_batch_norm: bool = False
     has_backward_hooks: bool = False
+    is_recurrent: bool = False
 
 
 def inspect_modules(made_after: object) -> Modules:
@@ -56,7 +59,8 @@ def inspect_modules(made_after: object) -> Modules:
     coupled = (type(each).__name__ for each in modules if _couples_samples(each))
     has_batch_norm = any(isinstance(each, BATCH_NORMS) and _may_train(each) for each in modules)
     has_hooks = any(SHARDED_CLASSES.match(name) for name in {type(m).__name__ for m in modules})
-    return Modules(min(coupled, default=""), has_batch_norm, has_hooks)
+    is_recurrent = any(isinstance(each, RECURRENT_LAYERS) for each in modules)
+    return Modules(min(coupled, default=""), has_batch_norm, has_hooks, is_recurrent)
 
 
 def _couples_samples(module: nn.Module) -> bool:

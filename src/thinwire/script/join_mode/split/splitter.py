@@ -242,6 +242,11 @@ class StepSplitter:
         is_cut = self.dealer.cut.unit == "sample" and self.applies(self.dealer.cut)
         return is_cut and self._modules is not None and self._modules.has_batch_norm
 
+    @property
+    def needs_steady_rows(self) -> bool:
+        """Whether the model may carry a state that a whole batch between cut ones would not fit."""
+        return self._modules is not None and self._modules.is_recurrent
+
     def keep_batches(self, why: str) -> None:
         """Falls back to sharded data, or stops cutting batches if it is too late for that."""
         if self.fall_back is not None:
