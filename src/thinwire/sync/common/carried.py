@@ -125,4 +125,4 @@ class CarriedStateWatch:
 def _storages_in(values: Any) -> set[StorageWeakRef]:
     tensors: Iterable[Tensor] = tensors_in(values)
     states = (each for each in tensors if each.is_floating_point() and each.dim() > 1)
-    return {StorageWeakRef(each.untyped_storage()) for each in states}
+    return {StorageWeakRef(each.untyped_storage()) for each in states}  # type: ignore[no-untyped-call]

@@ -136,7 +136,7 @@ def _script_numbers() -> Numbers:
         attributes = getattr(values.get("self"), "__dict__", {})
         values |= {f"self.{name}": value for name, value in attributes.items()}
         for name, value in values.items():
-            if name in numbers or name.startswith("_"):
+            if name in numbers or name.startswith(("_", "self._")):
                 continue
             if value is None or type(value) in (int, float):
                 numbers[name] = value

@@ -59,7 +59,7 @@ def steps(rank: int, N: int, args: Args, emit: Emit) -> None:
         job = _Job(device, args)
         with _connect(job, rank, folder) as run:
             for x in run.batches(job.batches):
-                _loss(job.model, x).backward()
+                _backward(job.model, x)
                 run.all_reduce()
                 job.update()
             has_met = run.machines == N
@@ -78,7 +78,7 @@ def hook(rank: int, N: int, args: Args, emit: Emit) -> None:
             ddp = nn.parallel.DistributedDataParallel(job.model, bucket_cap_mb=1)
             ddp.register_comm_hook(tw.GradientHookState(ddp, bits=bits), tw.gradient_hook)
             for x in job.batches:
-                _loss(ddp, x[rank::N]).backward()
+                _backward(ddp, x[rank::N])
                 job.update()
             if rank == 0:
                 _report(job, bits, args, emit)
@@ -104,15 +104,15 @@ def _report(job: _Job, bits: float, args: Args, emit: Emit, **columns: str) -> N
     plain = _Job(host.CPU, args)
     start = plain.weights()
     for x in plain.batches:
-        _loss(plain.model, x).backward()
+        _backward(plain.model, x)
         plain.update()
     distance = float((job.weights() - plain.weights()).norm() / (plain.weights() - start).norm())
     is_near = distance < MAX_DISTANCES[bits]
     emit("row", bits=bits, distance_from_the_plain_loop=round(distance, 5), ok=is_near, **columns)
 
 
-def _loss(model: nn.Module, x: Tensor) -> Tensor:
-    return nn.functional.mse_loss(model(x), x.roll(1, 1).tanh())
+def _backward(model: nn.Module, x: Tensor) -> None:
+    torch.autograd.backward(nn.functional.mse_loss(model(x), x.roll(1, 1).tanh()))
 
 
 def _digest(weights: list[Tensor]) -> str:
