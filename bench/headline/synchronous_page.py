@@ -31,21 +31,20 @@ median of the runs. Each has another seed, and is compared with one machine's of
 of one seed were timed one after the other."""
 BANKING = """\
 A `Trainer` fine-tunes all 22.7 M weights of all-MiniLM-L6-v2 for one epoch of Banking77, in 313
-steps of 32 samples. This table is the only comparison of that job with DDP. It has a quieter host
-and an older commit than the other tables."""
+steps of 32 samples."""
 EVALUATIONS = """\
 The same job evaluates 3,080 samples after every 50 steps, and the machines share that work."""
 ON_SLOW_LINK = """\
-The same job without evaluations has `--sync gradients`, and sends low-rank factors."""
+The same job without evaluations has `--sync gradients`, and sends low-rank factors. One core
+needs about a tenth of a second per step to compute them, and the embedding's rows leave only after
+the backward pass."""
 NOTES = """\
-On both links the run chose gradients of 4 bits. A step's loss on two machines is the mean of what
-they have logged. The two unconnected halves show the limit of this host. Its cores are shared, and
-each switches between two speeds, 1.5 times apart. Connected machines wait for the slower core in
-every step, also under DDP, and differences of a tenth between two rows mean nothing.
+On both links the run chose 4-bit gradients. A step's loss on two machines is the mean of what they
+have logged. The two unconnected halves show the limit of this host: connected machines also wait
+for the slower core in every step, as DDP does. The host's speed varies, so a difference of a tenth
+between two rows means nothing.
 
-On the slower link, four bits take 210 ms. The backward pass hides most of that, and the slower
-machine waits for about 25 ms in a step. The first step, with the meeting and the probe of the link,
-and the saving take about 18 s together. That row was timed half an hour after one machine's."""
+On the slower link, a gradient takes 210 ms, and the backward pass hides most of that."""
 DRIFT = """\
 Two copies of AdamW clip and apply the same random gradients, and nothing repairs them. A cell has
 the distance between their weights, as a share of how far those have moved."""

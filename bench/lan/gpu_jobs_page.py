@@ -62,7 +62,8 @@ before it turns from synchronous steps that do not pay to local ones.
 
 The model has only half a million parameters. Below 2 bits it therefore also sleeps for the real
 job's matrix products, at {GPU_FLOPS / 1e12:g} TFLOP/s and for tiles of {TILE_SIDE} x {TILE_SIDE}.
-It does not show a GPU's time for rounding each element, or for a round of local steps.
+It does not show a GPU's time for rounding each element, or for a round of local steps. The emulated
+link lets 6 kB pass at once, which hides part of the last bucket's transfer at these widths.
 
 thinwire has default settings. QLoRA's trainer accumulates micro-batches, and each machine takes
 whole ones. YOLO's loop accumulates by hand, so both methods cut each of its batches, as Ultralytics
