@@ -69,7 +69,8 @@ def test_machines_take_each_sample_once_and_gain_by_their_speeds(seconds, least)
 
 @pytest.mark.parametrize(("mbit", "bits"), [(20_000, 16), (500, 4), (110, 2), (45, 1), (15, 0.5)])
 def test_the_link_decides_the_bits(mbit, bits) -> None:
-    cluster = run_of(Hardware(mbit, 4), Hardware(mbit, 4), steps=30)
+    sync = "gradients" if bits < 1 else "auto"  # At that speed, local steps would be faster.
+    cluster = run_of(Hardware(mbit, 4), Hardware(mbit, 4), steps=30, sync=sync)
     assert [machine.scripts[-1].bits[-1] for machine in cluster.machines] == [bits, bits]
 
 

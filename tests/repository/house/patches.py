@@ -308,6 +308,14 @@ PATCHES = {
             "trainers.lightning.strategy:_end_fit",
         ),
     ],
+    "`tw.connect` with a listener": [
+        Patch(
+            "signal handlers",
+            "end the step, and store the state",
+            "sync.connect.interrupts:install sync.connect.interrupts:remove "
+            "sync.connect.interrupts:_receive",
+        ),
+    ],
     "`Snapshots`": [
         Patch(
             "signal handlers",

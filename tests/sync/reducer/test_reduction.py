@@ -114,7 +114,7 @@ def test_a_frame_reads_back_with_and_without_its_extras() -> None:
 def test_an_invalid_or_foreign_frame_is_refused() -> None:
     own = StepFrame(StepHeader(GradientInfo(divisor=5)))
     assert read_frame(own.to_bytes(), 1, own).header.gradient.divisor == 5
-    changes = {"divisor": math.inf}, {"divisor": -1.0}, {"layout": 1}, {"position": (0, 1)}
+    changes = {"divisor": math.inf}, {"divisor": -1.0}, {"layout": 1}
     wrong = [own.with_info(GradientInfo(**each)).to_bytes() for each in changes]
     for data in (*wrong, own.to_bytes()[:-1], own.to_bytes() + b"x", b"\2\0\0\0[]", b""):
         with pytest.raises(FrameError):

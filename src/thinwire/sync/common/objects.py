@@ -10,12 +10,10 @@ trains           the `requires_grad` of each parameter
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
@@ -35,7 +33,6 @@ from thinwire.trainers.rollouts import tensors_in
 
 OF_MACHINE = ("fused", "foreach", "capturable")
 """Optimizer options that choose an implementation, and so are not copied from another machine."""
-GENERATORS = (torch.Generator, np.random.Generator, np.random.RandomState, random.Random)
 _FROZEN = "frozen "
 
 
@@ -72,7 +69,7 @@ class Objects:
         self.has_optimizer = bool(self.optimizers)
         if not self.has_optimizer:
             self.optimizers = [ManualUpdates(self.modules())]
-        self._generators = [each for each in objects if isinstance(each, GENERATORS)]
+        self._generators = [each for each in objects if _is_generator(each)]
         self._scalers = [each for each in objects if isinstance(each, torch.amp.GradScaler)]
         # The ids of the parameters that have changed or may change; a loop may freeze them later.
         self._changing: set[int] = set()
@@ -295,7 +292,7 @@ class Objects:
         for number, each in enumerate(self._objects):
             what = f"argument {number + 1} of connect(), a {type(each).__name__},"
             has_state = hasattr(each, "state_dict") and hasattr(each, "load_state_dict")
-            if not (has_state or isinstance(each, GENERATORS)):
+            if not (has_state or _is_generator(each)):
                 raise ConfigError(
                     f"{what} lacks state_dict() or load_state_dict(). Put plain values into a "
                     "thinwire.Variables, and give options by name, as in "
@@ -331,7 +328,7 @@ class Objects:
 def set_option(group: dict[str, Any], key: str, value: Any) -> None:
     """Sets an option of a parameter group. A tensor keeps its address, for CUDA graphs."""
     if isinstance(group.get(key), Tensor):
-        group[key].copy_(torch.as_tensor(value))
+        group[key].copy_(torch.as_tensor(value, device=group[key].device))
     else:
         group[key] = value
 
@@ -344,22 +341,26 @@ def _accepts_hooks(optimizer: Optimizer) -> bool:
     return True
 
 
+def _is_generator(given: Any) -> bool:
+    """Returns whether an object is a random number generator of torch, NumPy or Python."""
+    accessors = ("get_state", "bit_generator", "getstate")
+    return not hasattr(given, "state_dict") and any(hasattr(given, name) for name in accessors)
+
+
 def _state_of(given: Any) -> Any:
-    if isinstance(given, torch.Generator | np.random.RandomState):
-        return given.get_state()
-    if isinstance(given, np.random.Generator):
+    if not _is_generator(given):
+        return given.state_dict()
+    if hasattr(given, "bit_generator"):
         return given.bit_generator.state
-    if isinstance(given, random.Random):
-        return given.getstate()
-    return given.state_dict()
+    return given.get_state() if hasattr(given, "get_state") else given.getstate()
 
 
 def _load_state(given: Any, state: Any) -> None:
-    if isinstance(given, torch.Generator | np.random.RandomState):
-        given.set_state(state)
-    elif isinstance(given, np.random.Generator):
-        given.bit_generator.state = state
-    elif isinstance(given, random.Random):
-        given.setstate(state)
-    else:
+    if not _is_generator(given):
         given.load_state_dict(state)
+    elif hasattr(given, "bit_generator"):
+        given.bit_generator.state = state
+    elif hasattr(given, "set_state"):
+        given.set_state(state)
+    else:
+        given.setstate(state)

@@ -1,4 +1,4 @@
-"""`thinwire.connect`: synchronous steps for a loop that calls them itself. It patches nothing.
+"""`thinwire.connect`: synchronous steps for a loop that calls them, without patching torch.
 
 run.py           the public calls, and the checks of their arguments; start here
 iterations.py    what happens before and after each pass through the loop's body

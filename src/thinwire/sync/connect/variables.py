@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import inspect
 import sys
-import time
 from collections.abc import Iterator, Mapping, MutableMapping
 from types import FrameType
 from typing import Any
@@ -13,6 +12,7 @@ from torch import Tensor
 
 from thinwire.base.callers import package_of
 from thinwire.base.private_apis.python import names_of
+from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
 
@@ -146,7 +146,7 @@ def _script_numbers() -> Numbers:
 
 
 def _is_timer(value: float | None) -> bool:
-    clocks = time.time(), time.monotonic(), time.perf_counter()
+    clocks = REAL.time(), REAL.monotonic()
     is_reading = isinstance(value, float) and not value.is_integer() and value > 1
     return is_reading and any(0 <= now - value < CLOCK_SECONDS for now in clocks)  # type: ignore[operator]
 
