@@ -43,13 +43,17 @@ def loop_of(seed: int) -> Loop:
     kinds = ["loader", "permutation", "time first", "list", "own generator", "split"]
     data = kinds[seed % len(kinds)]
     accumulation = 1 if data == "split" else draw.choice([1, 1, 2, 3])
+    update = draw.choice(["sgd", "sgd", "by hand"])
+    schedule = draw.choice(["step", "epoch", "plateau"])
+    skips = data != "split" and accumulation == 1 and draw.random() < 0.6
     return Loop(
         data=data,
         accumulation=accumulation,
-        update=draw.choice(["sgd", "sgd", "by hand"]),
-        schedule=draw.choice(["step", "epoch", "plateau"]),
-        skips_bad_batches=data != "split" and accumulation == 1 and draw.random() < 0.6,
-        breaks=accumulation == 1 and draw.random() < 0.3,
+        update=update,
+        schedule=schedule,
+        skips_bad_batches=skips,
+        # A machine could reach the `break` in a batch that another has left out, which is an error.
+        breaks=accumulation == 1 and draw.random() < 0.3 and not skips,
         has_bar=draw.random() < 0.5,
         catches=draw.random() < 0.4,
         first_epoch=draw.choice([0, 1]),
