@@ -1,5 +1,7 @@
 """Patches a library once a process under `thinwire run` has imported it.
 
+The name is that of the command's form: `thinwire run` is a prefix to the user's own command.
+
 `startup/` calls the functions here. The rest of thinwire is imported only when a model is wrapped
 or begins to train, so a launcher or a data loader's worker process never pays for that import.
 """
@@ -47,7 +49,7 @@ def in_loader_worker(seed: int | None) -> None:
 
 
 def in_safetensors(module: Any) -> None:
-    """Lets the follower see the models that safetensors saves."""
+    """Lets `ScriptFollower` see the models that safetensors saves."""
     from thinwire.script.libraries.torch import watch_saves
 
     watch_saves(module, "save_file", "tensors", "filename")
@@ -55,7 +57,7 @@ def in_safetensors(module: Any) -> None:
 
 
 def in_keras(module: Any) -> None:
-    """Lets the follower see the models that Keras saves. Its torch backend uses torch modules."""
+    """Lets `ScriptFollower` see the models that Keras saves. Its torch backend uses torch modules."""
     if "torch" in sys.modules:
         from thinwire.script.libraries.torch import watch_saves
 
@@ -64,7 +66,7 @@ def in_keras(module: Any) -> None:
 
 
 def in_distributed_checkpoint(module: Any) -> None:
-    """Lets the follower see the checkpoints of `torch.distributed.checkpoint`."""
+    """Lets `ScriptFollower` see the checkpoints of `torch.distributed.checkpoint`."""
     from thinwire.script.libraries.torch import watch_saves
 
     for name in ("save", "async_save"):

@@ -21,7 +21,7 @@ def stand_by(
     log_after: float = 0.0,
     offline_after: float = math.inf,
 ) -> StoreCoroutine[None]:
-    """Waits until `awaited` returns no machines.
+    """Waits until `awaited` returns no machines, or the store has been offline for too long.
 
     Args:
         channel: the channel to the launcher, which reads the heartbeats.

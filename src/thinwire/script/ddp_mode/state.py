@@ -60,7 +60,10 @@ class StateInOptimizer(StateKeeper):
         return trainable_as_saved(self._rounds.inner)
 
     def keeps_model(self) -> bool:
-        """Returns False for a worker that ends independently: it always sends its last steps."""
+        """Returns whether the script's chosen weights stay, instead of those of a last round.
+
+        A worker that ends independently of other ranks always sends its last steps.
+        """
         worker = self._rounds.worker
         ends_with_other_ranks = worker.members.fixed or worker.site.size > 1
         return ends_with_other_ranks and self._rounds.model_is_chosen
@@ -119,7 +122,7 @@ class StateInOptimizer(StateKeeper):
             # One rank must not drop a round that its site applies together. The next round picks
             # up the write.
             return
-        if rounds.global_model_state.model.trains_on_from_others():
+        if rounds.global_model_state.model.continues_from_other_weights():
             rounds.runner.drop_local_steps()
             worker.note_replaced()
 

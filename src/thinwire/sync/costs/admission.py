@@ -1,4 +1,4 @@
-"""Estimates what a machine on a slow link is worth to a run, and when it should try again."""
+"""Estimates what a machine on a slow link is worth to a run, and whether a newcomer catches up."""
 
 from __future__ import annotations
 
@@ -28,8 +28,9 @@ FIRST_STEP_ERROR = 2.0
 MIN_PROGRESS = 0.25
 """A newcomer gains on the run if one pass through its missed steps closes this share of the gap."""
 WEIGHT_BYTES = 4
+"""The bytes per parameter that a newcomer receives with local steps: the weights."""
 STATE_BYTES = 16
-"""The bytes per parameter that a newcomer receives: with local and with synchronous steps."""
+"""The same with synchronous steps, which also need the state of the optimizer and the codec."""
 NO_GAIN = (
     "with local steps the run would end no sooner than without this machine. To take them anyway, "
     "start it with --sync updates"

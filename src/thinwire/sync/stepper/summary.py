@@ -83,7 +83,7 @@ class StepSummary:
         self._bits = bits
 
     def add_first_step(self, seconds: float, alone: float) -> None:
-        """Counts a training's first step, which has the meeting; see `SpeedUp.add_first_step`."""
+        """Counts a training's first step, including the wait for the other machines to connect."""
         self._speed_up.add_first_step(seconds, alone)
 
     def step_ends(self, now: float) -> None:
@@ -110,7 +110,7 @@ class StepSummary:
             self._latest = None
 
     def span(self) -> tuple[float, ...]:
-        """Returns `StepReport.span`."""
+        """Returns the count and the times of the shared steps, for `StepReport.span`."""
         if self._latest is not None:
             self._speed_up.step_ends(self._latest)
         return self._speed_up.span()
@@ -126,7 +126,8 @@ class StepSummary:
         contention = self._contention
         if timed:  # Only the fastest machine is the baseline, so only its correction counts.
             contention = min(whole[m] for m in timed) / min(reports[m].step.whole for m in timed)
-        if plan == self._steady[0]:  # The machines have slowed each other before it was measured.
+        # Machines that share a host have slowed each other in the earlier steps, too.
+        if plan == self._steady[0]:
             self._speed_up.correct(contention / self._contention)
         self._contention = contention
         if (plan, self._bits) != self._steady:

@@ -87,7 +87,7 @@ class SinceStep:
             return False
         return self.versions_at_step != self.versions() or self.holds_other_weights()
 
-    def trains_on_from_others(self) -> bool:
+    def continues_from_other_weights(self) -> bool:
         """Returns whether training is about to continue from other weights than the last step's.
 
         Writes of the size of a few steps, as Lookahead makes them, are part of a local update.

@@ -346,7 +346,7 @@ class StateInStore(StateKeeper):
         if not (is_suspected or may_be_written) or is_capturing():
             return False
         rounds.evaluation.put_back()
-        if not model.trains_on_from_others() or self._holds_global_model():
+        if not model.continues_from_other_weights() or self._holds_global_model():
             return False
         previous = self.replaced_at
         self.replaced_at = max(previous, step)

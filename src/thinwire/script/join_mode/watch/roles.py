@@ -246,8 +246,8 @@ class LoaderRoles:
         is_new = activity.has_new_optimizer or role.created_at_step == activity.counts.steps
         is_in_train_mode = not activity.is_evaluating
         if is_largest:
-            # It may be new in eval mode: a script loads a pretrained model, or evaluates first.
-            # It may be old in train mode: a script creates the loader of a later phase up front.
+            # One sign is enough. The model may be in eval mode, if it is pretrained or evaluated
+            # first. And the loader may be old, if the script creates a later phase's up front.
             return is_new or is_in_train_mode
         # A smaller loader needs both other signs, as when a script fine-tunes on less data.
         return is_new and is_in_train_mode

@@ -65,7 +65,10 @@ class Window:
         self.scale = length / len(self.own)
 
     def in_order(self) -> list[tuple[Any, bool]]:
-        """Returns all micro-batches in the trainer's order, each with whether it is run here."""
+        """Returns the micro-batches to give the trainer, each with whether it is run here.
+
+        The last one is run here, since the trainer steps its optimizer after that one.
+        """
         own = [(batch, True) for batch in self.own]
         return [*own[:-1], *((batch, False) for batch in self.others), *own[-1:]]
 
