@@ -57,7 +57,7 @@ def in_safetensors(module: Any) -> None:
 
 
 def in_keras(module: Any) -> None:
-    """Lets `ScriptFollower` see the models that Keras saves. Its torch backend uses torch modules."""
+    """Lets `ScriptFollower` see the models that Keras saves with its torch backend."""
     if "torch" in sys.modules:
         from thinwire.script.libraries.torch import watch_saves
 

@@ -39,6 +39,13 @@ def test_a_late_machine_that_has_missed_a_break_leaves_and_names_enumerate() -> 
         LoopAgreement(LATE).after_exchange(frames, [], 60)
 
 
+def test_a_late_machine_that_accumulates_past_the_step_leaves() -> None:
+    frames = frames_of((1, 9, 2), (2, 3, 6), passes=6)
+    assert LoopAgreement(EARLY).after_exchange(frames, [], 60) is Outcome.RETRY
+    with pytest.raises(tw.ConfigError, match=r"run\.index"):
+        LoopAgreement(LATE).after_exchange(frames, [], 60)
+
+
 def test_accumulations_that_never_meet_end_with_an_error() -> None:
     late = LoopAgreement(LATE)
     frames = frames_of((1, 3, 4), (1, 5, 6), passes=4)

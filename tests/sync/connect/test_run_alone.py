@@ -2,6 +2,7 @@
 
 import random
 import time
+from itertools import islice
 from types import SimpleNamespace
 
 import numpy as np
@@ -159,9 +160,25 @@ def test_the_rest_of_an_accumulation_can_follow_its_loop() -> None:
 
 
 def test_an_evaluation_over_the_batches_is_refused() -> None:
-    refusal = pytest.raises(tw.ConfigError, match=r"Evaluate with run\.map")
-    with tw.connect(*training()) as run, torch.no_grad(), refusal:
-        list(run.batches(torch.randn(5, 3, 4)))
+    for context in (torch.no_grad(), torch.enable_grad()):
+        refusal = pytest.raises(tw.ConfigError, match=r"Evaluate with run\.map")
+        with tw.connect(*training()) as run, context, refusal:
+            list(run.batches(torch.randn(5, 3, 4)))
+
+
+def test_a_loop_can_be_taken_in_chunks_with_evaluations_between_them() -> None:
+    model, optimizer = training()
+    indices = []
+    with tw.connect(model, optimizer) as run:
+        batches = run.batches(torch.randn(6, 3, 4))
+        for _ in range(3):
+            for x in islice(batches, 2):
+                indices.append(run.index)
+                model(x).mean().backward()
+                run.all_reduce()
+                optimizer.step()
+            run.map(abs, [-1])
+    assert (indices, run.step) == ([*range(6)], 6)
 
 
 @pytest.mark.parametrize(

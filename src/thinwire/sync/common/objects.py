@@ -101,8 +101,12 @@ class Objects:
         for generator, state in zip(self._generators, states, strict=False):
             _load_state(generator, state)
 
-    def undoer(self) -> Callable[[], None]:
-        """Returns a function that restores all but the trained weights and optimizer state."""
+    def undoer(self, with_weights: bool) -> Callable[[], None]:
+        """Returns a function that restores the objects, except for the optimizers' state.
+
+        Args:
+            with_weights: whether the trained weights are restored, too.
+        """
         others = [
             each
             for number, each in enumerate(self._objects)
@@ -110,7 +114,7 @@ class Objects:
         ]
         groups = [group for each in self.optimizers for group in each.param_groups]
         settings = [{k: v for k, v in group.items() if k != "params"} for group in groups]
-        buffers = self.buffers()
+        buffers = self.buffers() + [p.data for p in self.trained() if with_weights]
         kept = [_state_of(each) for each in others], buffers
         copies = {id(each): copy_to_host(each.detach()) for each in tensors_in(kept)}
         states, values = deepcopy(kept, copies)

@@ -111,6 +111,13 @@ class Accumulation:
             self.passes += 1
             self.is_pending = True
 
+    def exchange_begins(self) -> None:
+        """Forgets the earlier batches if `zero_grad` has discarded their gradient since."""
+        if self.passes and self._gradients:
+            first = self._gradients[0]()
+            if not any(each is first for each in self._present_gradients()):
+                self.passes = 0
+
     def loop_is_left(self) -> None:
         """Runs after a `break` before `all_reduce`. Other machines do not skip such a batch."""
         self.batch_is_passed()

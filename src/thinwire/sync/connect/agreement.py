@@ -28,7 +28,7 @@ RATE_TOLERANCE = 1e-6
 """The relative difference that two processors' `cos` or `pow` may cause in a learning rate."""
 USE_RUN_STEP = (
     "On a machine that has joined or resumed, enumerate() and the loop's own counters start at 0. "
-    "Use run.step instead, or pass the variables to connect() in a thinwire.Variables"
+    "Use run.index or run.step, or pass the variables to connect() in a thinwire.Variables"
 )
 Rates = list[float | None]
 
@@ -154,7 +154,8 @@ class LoopAgreement:
         staying = {
             machine: label
             for machine, label in labels.items()
-            if label.place == reference.place or (has_patience and _has_skipped(label, reference))
+            if label.place == reference.place
+            or (has_patience and _has_skipped(frames, machine, self._reference))
         }
         if self._machine not in staying:
             raise ConfigError(
@@ -222,10 +223,13 @@ class LoopAgreement:
                 )  # fmt: skip
 
 
-def _has_skipped(first: BatchLabel, second: BatchLabel) -> bool:
-    """Returns whether one of two machines is ahead because it has passed more batches."""
-    behind, ahead = sorted((first, second), key=lambda label: label.place)
-    return ahead.batches > behind.batches
+def _has_skipped(frames: Frames, *machines: int) -> bool:
+    """Returns whether one of two machines is ahead because it has left out a batch."""
+    headers = (frames.headers[machine] for machine in machines)
+    behind, ahead = sorted(headers, key=lambda header: header.batch.place)
+    if not behind.batch.batches:  # The other machine has left this batch after its first exchange.
+        return ahead.batch.batches > 0
+    return ahead.batch.batches > max(behind.batch.batches, ahead.gradient.passes)
 
 
 def _shown(label: BatchLabel) -> str:

@@ -108,7 +108,7 @@ class BatchLayout:
             samples: the number of samples in this machine's share.
         """
         with ExitStack() as hooks:
-            if self._dim is None and fields[0].samples > 1 and fields[0].samples not in self._sizes:
+            if self._dim is None and fields[0].samples > 1:
                 shapes = {(samples, field.shape[1]) for field in fields if len(field.shape) > 1}
                 check = partial(self._check_layer, shapes)
                 for layer in (each for model in models for each in model.modules()):

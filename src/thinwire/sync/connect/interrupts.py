@@ -15,6 +15,8 @@ from threading import current_thread, main_thread
 from types import FrameType
 from typing import Any
 
+from torch.utils.data import get_worker_info
+
 from thinwire.base.callers import package_of
 from thinwire.base.log import LOG
 from thinwire.base.platforms import signals_named
@@ -72,10 +74,16 @@ class Interrupts:
         if self.is_waiting:
             self._deliver(self._waiting_number, None, may_enter=True)
 
+    def give_up(self) -> None:
+        """Counts a signal that was held back as received, since an error has ended its step."""
+        self.is_waiting = False
+        self.number = self._waiting_number
+
     def _receive(self, number: int, frame: FrameType | None) -> None:
-        if os.getpid() != self._process:  # A loader's worker has inherited this handler.
-            signal.signal(number, self._handlers[number])
-            signal.raise_signal(number)
+        if os.getpid() != self._process:  # A forked child has inherited this handler.
+            if get_worker_info() is None:  # The step may need a worker's next batch.
+                signal.signal(number, self._handlers[number])
+                signal.raise_signal(number)
             return
         now = REAL.monotonic()
         is_repeat = now - self._received_at < REPEAT_SECONDS

@@ -6,6 +6,8 @@ leaves it out. A pass *without effect* runs the script's code, but changes none 
 
 from __future__ import annotations
 
+import inspect
+import sys
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
@@ -15,7 +17,8 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from thinwire.base.private_apis.torch import never_compiled
+from thinwire.base.private_apis.torch import never_compiled, versions_of
+from thinwire.base.warning import warn_once
 from thinwire.errors import ConfigError
 from thinwire.local_steps.worker.held import params_of
 from thinwire.sync.common.skips import without_effect
@@ -26,6 +29,14 @@ from thinwire.sync.connect.replica import LoopReplica
 from thinwire.sync.connect.session import Session
 
 T = TypeVar("T")
+EVALUATES = (
+    "run.batches() is for training, and this loop computes no gradient. Evaluate with run.map(), "
+    "or loop over the loader itself"
+)
+OPEN_ACCUMULATION = (
+    "a loop that this machine has entered in its middle ends with a gradient that is not reduced. "
+    "If it finds its last batch with enumerate(), which has started at 0, use run.index instead"
+)
 
 
 class LoopIterator(Generic[T]):
@@ -49,6 +60,8 @@ class LoopIterator(Generic[T]):
         self._iterations = iterations
 
     def __iter__(self) -> Iterator[T]:
+        # A script may return to an iterator that it holds, as with `islice`, but a bar does not.
+        is_in_bar = bool(sys._getframe(1).f_code.co_flags & inspect.CO_GENERATOR)
         # With `yield from`, leaving one `for` statement would end the generator for the next.
         for item in self._items:
             iteration = self._iterations.current if self._iterations else None
@@ -56,7 +69,7 @@ class LoopIterator(Generic[T]):
                 yield item
             except GeneratorExit:
                 if self._iterations is not None:
-                    self._iterations.leave(iteration)
+                    self._iterations.leave(iteration, is_final=is_in_bar)
                 raise
 
     def __next__(self) -> T:
@@ -118,6 +131,7 @@ class Iterations:
         self._session = session
         self._loops = loops
         self._interrupts = Interrupts(self._is_in_step, self._signal_arrives)
+        self._latest: Iteration | None = None
         self._broken_off: Iteration | None = None
         self._is_in_loop = False
         self._is_store_due = False
@@ -150,6 +164,16 @@ class Iterations:
         """The number of the last signal that the script has received; 0 if there was none."""
         return self._interrupts.number
 
+    @property
+    def is_replay(self) -> bool:
+        """Whether the current pass repeats the loop's last one, without effect."""
+        return self.current is not None and self.current.is_replay
+
+    @property
+    def holds_signal(self) -> bool:
+        """Whether a signal waits for the end of the current step."""
+        return self._interrupts.is_waiting
+
     def current_for(self, call: str) -> Iteration:
         """Returns the current pass; raises a ConfigError that names `call` outside a loop."""
         if self.current is None:
@@ -166,11 +190,13 @@ class Iterations:
             may_pass: whether a pass may end without `all_reduce`.
         """
         self.end_left_loop()
+        self._latest = None
         is_after_signal = self.is_interrupted
         if self._session is not None:
             self._interrupts.install()
         self._is_in_loop = True
         steps = self._replica.position
+        gradients = self._gradient_marks()
         passes = 0
         last = None
         try:
@@ -179,10 +205,15 @@ class Iterations:
                 try:
                     yield value
                 except GeneratorExit:
-                    self.leave(last)
+                    self.leave(last, is_final=True)
                     raise
-                if self.current is not last:
+                if self._latest is not last:
                     raise ConfigError("loops over run.steps() or run.batches() cannot be nested")
+                if self.current is None:  # The script has paused this loop, to call `Run.map`.
+                    self._is_in_loop = True
+                    if not last.is_step:
+                        self._loops.pass_ends(is_step=False)
+                    continue
                 last.is_left = False
                 self._is_in_loop = True
                 if not (last.reduced or is_replay):
@@ -191,8 +222,10 @@ class Iterations:
                 self._pass_ends()
                 if self._interrupts.is_waiting and not self._has_pending_gradient():
                     self._interrupts.deliver()
-            if passes > 1 and steps == self._replica.position and not self._objects.has_optimizer:
-                raise ConfigError("this loop has ended without any call of run.all_reduce()")
+                if is_replay and last.reduced:
+                    break
+            if passes > 1 and steps == self._replica.position and not self._loops.was_stopped:
+                self._check_loop_without_step(gradients)
             self._loop_ends(last)
         except GeneratorExit:
             raise
@@ -217,13 +250,19 @@ class Iterations:
         if not (self._loops.is_in_epoch or self._loops.was_stopped):
             self.is_interrupted = False
 
-    def leave(self, iteration: Iteration | None) -> None:
-        """Runs when the program leaves a loop in this pass.
+    def leave(self, iteration: Iteration | None, is_final: bool) -> None:
+        """Runs when the program leaves a loop in this pass; `is_final` if it cannot return.
 
         The cause may be an error, so only the program's next call ends the pass.
         """
-        if iteration is None or iteration is not self.current or iteration.is_left:
+        if iteration is None or iteration is not self.current:
             return
+        if not iteration.is_left:
+            self._loop_is_left(iteration)
+        if is_final and self._session is not None and not iteration.is_replay:
+            self._session.left_loop_is_over()
+
+    def _loop_is_left(self, iteration: Iteration) -> None:
         iteration.is_left = True
         self._broken_off = iteration
         self._is_in_loop = False
@@ -252,12 +291,17 @@ class Iterations:
     def remove_effect(self, iteration: Iteration) -> None:
         """Lets the rest of a pass change none of the script's objects."""
         if iteration.undo is None:
-            iteration.undo = self._objects.undoer()
+            iteration.undo = self._objects.undoer(self._is_manual())
 
     # The end.
 
     def store_interrupted(self) -> None:
         """Stores the latest exact state, when the program ends by an interrupt."""
+        if self._interrupts.is_waiting:
+            # The signal has also ended a loader's workers, whose error has cut the step short.
+            self._interrupts.give_up()
+            if self.current is not None and self.current.stepped:
+                return
         if not self.is_interrupted:  # The script itself has raised KeyboardInterrupt.
             self._was_left_by_signal = self.current is not None and self.current is self._broken_off
         self._is_store_due = True
@@ -276,7 +320,7 @@ class Iterations:
     # One pass.
 
     def _pass_begins(self, is_replay: bool) -> Iteration:
-        iteration = self.current = Iteration(is_replay)
+        iteration = self.current = self._latest = Iteration(is_replay)
         self._is_cut_short = False
         self._was_left_by_signal = False
         if is_replay:
@@ -292,10 +336,17 @@ class Iterations:
                 "also in one that the optimizer then skips"
             )
         if not torch.is_grad_enabled():
-            raise ConfigError(
-                "run.batches() is for training, and this loop computes no gradient. Evaluate with "
-                "run.map(), or loop over the loader itself"
-            )
+            raise ConfigError(EVALUATES)
+
+    def _check_loop_without_step(self, gradients_before: object) -> None:
+        if self._gradient_marks() == gradients_before:
+            raise ConfigError(EVALUATES)
+        if not self._objects.has_optimizer:
+            raise ConfigError("this loop has ended without any call of run.all_reduce()")
+
+    def _gradient_marks(self) -> object:
+        gradients = [p.grad for p in self._objects.trained() if p.grad is not None]
+        return [*map(id, gradients)], versions_of(gradients)
 
     def _pass_ends(self) -> None:
         iteration = self.current
@@ -317,14 +368,22 @@ class Iterations:
         self._is_in_loop = False
         loops = self._loops
         if self._session is not None and not loops.is_behind:
-            self._session.keep_end_of_loop(loops.position_after_loop(is_step=False))
+            self._session.keep_end_of_loop(loops.position_after_loop())
+            if loops.has_skipped and self._session.accumulation.passes:
+                warn_once("loop-variables", OPEN_ACCUMULATION)
         loops.loop_ends()
         if last is not None and (last.is_replay or not last.reduced):
             # The script may reduce the rest of an accumulation after its loop.
             self.current = Iteration(share=last.share, is_left=True)
             if self._session is not None and last.is_replay:
                 self._session.step_begins()
+        elif loops.was_stopped or loops.is_behind:
+            # Such a call has no gradient to reduce here, and must have no effect.
+            self.current = Iteration(share=Share(1, [0], False), is_left=True, undo=lambda: None)
         self.equalize()
+
+    def _is_manual(self) -> bool:
+        return self._session is not None and self._session.accumulation.is_manual
 
     def _restore(self, iteration: Iteration) -> None:
         iteration.until_reduced.close()
@@ -333,7 +392,7 @@ class Iterations:
             iteration.undo = None
 
     def _undoer_of_replay(self) -> Callable[[], None]:
-        undo_objects = self._objects.undoer()
+        undo_objects = self._objects.undoer(self._is_manual())
         rng = self._replica.rng()
         gradients = {p: p.grad for p in self._objects.trained()}
         for p in gradients:
@@ -405,4 +464,5 @@ class Iterations:
         has_stepped = iteration.reduced <= iteration.stepped or session.accumulation.is_manual
         is_complete = iteration.is_step and has_stepped and not self._is_cut_short
         self._was_left_by_signal = self.is_interrupted
-        session.keep_left_loop(self._loops.position_after_loop(iteration.is_step), is_complete)
+        end = self._loops.position_after_loop(iteration.is_step, is_over=False)
+        session.keep_left_loop(end, is_complete)

@@ -35,6 +35,8 @@ STARTS_OVER = (
     "step %d has the data of the loop's first step, so an iterator seems to have started over. "
     "Choose the data by the step's number, or use run.batches()"
 )
+MAX_REPLAYS = 64
+"""A loop that accumulates needs several passes to reach `all_reduce`, and to assign its results."""
 MAX_LOOPS_AFTER_END = 100_000
 _END = object()
 
@@ -45,7 +47,8 @@ class Item(NamedTuple):
     Args:
         value: the step's number, or the whole batch.
         is_replay: whether the pass must have no effect. A program that resumes after the last step
-            of a loop makes one such pass, since the code after the loop may read its variables.
+            of a loop makes such passes until one calls `all_reduce`, since the code after the loop
+            may read its variables.
     """
 
     value: Any
@@ -59,6 +62,7 @@ class Loops:
         was_stopped: whether a request to stop, or the end of the run, has ended a loop.
         epochs_left: the number of epochs that follow the current one in `epochs`.
         is_in_epoch: whether the program is inside a loop over `epochs`.
+        has_skipped: whether this machine has skipped some steps of the current loop.
         items_left: the number of steps or batches that follow the current one; None if unknown.
     """
 
@@ -66,6 +70,7 @@ class Loops:
         self.was_stopped = False
         self.epochs_left = 0
         self.is_in_epoch = False
+        self.has_skipped = False
         self.items_left: int | None = None
         self._replica = replica
         self._session = session
@@ -130,7 +135,8 @@ class Loops:
             yield Item(batch)
         if first is not _END and self._lacks_pass(0):
             self._pass_begins(0)
-            yield Item(first, is_replay=True)
+            for _ in range(min(self._replica.at.index, MAX_REPLAYS)):
+                yield Item(first, is_replay=True)
 
     def epochs(self, start: int, stop: int) -> Generator[int, None, None]:
         """Yields the number of each epoch that the run has not completed."""
@@ -182,14 +188,19 @@ class Loops:
         self._replica.at.advance(is_step)
         self._is_met = False
 
-    def position_after_loop(self, is_step: bool) -> LoopPosition:
-        """Returns the position of the current loop's end; `is_step` counts an unfinished pass."""
+    def position_after_loop(self, is_step: bool = False, is_over: bool = True) -> LoopPosition:
+        """Returns the position at which the program has left the current loop.
+
+        Args:
+            is_step: whether the last pass is a step that has not been counted yet.
+            is_over: False if the program may enter the loop again.
+        """
         at = self._replica.at
         return replace(
             at,
             steps=at.steps + is_step,
             index=at.index + is_step,
-            is_over=not self.was_stopped,
+            is_over=is_over and not self.was_stopped,
             loader_rng=[each.get_state() for each in self._generators],
         )
 
@@ -217,6 +228,7 @@ class Loops:
         self._loops += 1
         self._replica.epochs |= self._ended_epochs
         self._has_yielded = False
+        self.has_skipped = False
         self._generators = []
         self._loops_after_end += self.was_stopped
         if self._loops_after_end > MAX_LOOPS_AFTER_END:
@@ -242,6 +254,7 @@ class Loops:
         self._is_resumed_step = at is not self._yielded_at and at.index > start
         if self._session is not None and at is not self._yielded_at:
             self._session.loop_continues(self._is_resumed_step)
+        self.has_skipped |= self._is_resumed_step and not at.is_over
         self._yielded_at = at
         self._has_yielded = True
 
@@ -255,8 +268,9 @@ class Loops:
         session = self._session
         if session is None:
             return True
-        # A newcomer could not receive the gradient that the other machines have accumulated.
-        self._is_met |= session.accumulation.is_pending and self._replica.at is self._yielded_at
+        # Neither a newcomer nor a stored state could have the gradient that is accumulating.
+        if session.accumulation.is_pending and self._replica.at is self._yielded_at:
+            return not self._replica.at.is_over
         while not (self._is_met or self._is_over() or session.is_stopping):
             state = session.meet()
             self._is_met = state is None

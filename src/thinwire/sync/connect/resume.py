@@ -112,6 +112,11 @@ class ResumePoints:
             position = dict(vars(self._position_at(boundary)))
             self._within_loop = entries | {"position": position, "rng": boundary.rng}
 
+    def left_loop_is_over(self) -> None:
+        """Records that the program cannot enter the loop again that it has left last."""
+        if self._end_of_loop is not None:
+            self._end_of_loop.entries["position"]["is_over"] = True
+
     def latest(self, is_within_loop: bool) -> Entries | None:
         """Returns the entries of the latest exact state; None if there is none.
 

@@ -168,6 +168,11 @@ class Run:
         return self._iterations.step
 
     @property
+    def index(self) -> int:
+        """The current batch's index in its loader. Unlike `enumerate`, it survives a resume."""
+        return self._replica.at.index - self._iterations.is_replay
+
+    @property
     def machine(self) -> int:
         """This machine's number. The listener has 0."""
         return self._session.manager.member.machine if self._session else 0
@@ -479,7 +484,7 @@ class Run:
         if isinstance(error, KeyboardInterrupt):
             return True
         if not (error is None or isinstance(error, SystemExit)):
-            return False
+            return self._iterations.holds_signal
         # Under `thinwire run`, the launcher's signal may end the loops before the script gets it.
         was_stopped = self._loops.was_stopped and self._session and self._session.was_signalled
         return self._iterations.is_interrupted or bool(was_stopped)

@@ -43,7 +43,7 @@ from thinwire.sync.common.options import MachineOptions
 from thinwire.sync.connect.accumulation import Accumulation, Share
 from thinwire.sync.connect.agreement import Farewell, LoopAgreement, Outcome
 from thinwire.sync.connect.metrics import Metrics
-from thinwire.sync.connect.replica import LoopPosition, LoopReplica
+from thinwire.sync.connect.replica import GRADIENTS, LoopPosition, LoopReplica
 from thinwire.sync.connect.resume import ResumePoints
 from thinwire.sync.connect.rng import own_rng
 from thinwire.sync.membership.member import Setup
@@ -68,6 +68,10 @@ OPTIMIZER = 0
 """The weights of all optimizers are compared together, under this number."""
 STEP_GRACE = 10.0
 """The seconds for which a machine that was told to stop still waits in its step's exchange."""
+PARTIAL_GRADIENT = (
+    "the last loop has ended in the middle of an accumulation, so the first step after a resume "
+    "lacks the other machines' samples of those batches"
+)
 NO_EXACT_STATE = (
     "the interrupt has stored no state, since the weights have changed after the last complete "
     "step. The same command continues from the state that was stored before"
@@ -278,6 +282,11 @@ class Session:
             has_gradients = self.accumulation.is_pending and not is_complete
             self._resume_points.loop_is_left(end, has_gradients, is_complete)
 
+    def left_loop_is_over(self) -> None:
+        """Records that the program cannot enter the loop again that it has left last."""
+        if self._resume_points is not None:
+            self._resume_points.left_loop_is_over()
+
     def store_interrupted(self, is_within_loop: bool) -> None:
         """Stores a listener's latest exact state, so that the same command resumes from there."""
         if self._resume_points is None:
@@ -292,6 +301,8 @@ class Session:
         position = at.steps, at.loop, at.index, at.is_over
         if at.steps == self._replica.joined_at or position == self._stored_position:
             return
+        if not self.accumulation.is_whole and any(name.startswith(GRADIENTS) for name in entries):
+            log_warning("partial-resume", PARTIAL_GRADIENT)
         self._driver.stop_grace = math.inf  # The listener's own disk takes the state.
         try:
             with self._replica.showing(entries):
@@ -458,6 +469,7 @@ class Session:
         """
         stepper = self._stepper
         accumulation = self.accumulation
+        accumulation.exchange_begins()
         optimizers = self._objects.optimizers
         number = 0 if optimizer is None else 1 + optimizers.index(optimizer)
         params = self._objects.trained(optimizer)
