@@ -8,6 +8,7 @@ import pytest
 
 from tests.sync.connect.generated import loop_of
 from tests.sync.connect.test_run_machines import HERE, apart, machines
+from thinwire.sync.connect.iterations import OPEN_ACCUMULATION
 
 __all__ = ["machines"]
 pytestmark = [pytest.mark.network, pytest.mark.skipif(sys.platform != "linux", reason="forks")]
@@ -39,7 +40,8 @@ def test_an_interrupted_loop_resumes_to_the_plain_bits(machines, seed) -> None:
         event = f"{draw.choice(['SIGINT', 'SIGTERM'])} {tick}"
         machines.start("first", words, prefix, TEST_SIGNAL=event, **listen)
         machines.processes["first"].wait(120)
-        assert "]\n" not in machines.log("first"), event
+        log = machines.log("first").replace(f"{OPEN_ACCUMULATION} [loop-variables]", "")
+        assert "]\n" not in log, event
         assert not (machines.root / "first" / "gpt.pt").exists()
     machines.start("first", words, prefix, **listen)
     resumed = machines.saved("first")

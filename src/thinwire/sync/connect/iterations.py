@@ -369,7 +369,9 @@ class Iterations:
         loops = self._loops
         if self._session is not None and not loops.is_behind:
             self._session.keep_end_of_loop(loops.position_after_loop())
-            if loops.has_skipped and self._session.accumulation.passes:
+            # In a group, the next exchange shows whether the other machines have done the same.
+            is_alone = self._session.manager.group is None
+            if is_alone and loops.has_skipped and self._session.accumulation.passes:
                 warn_once("loop-variables", OPEN_ACCUMULATION)
         loops.loop_ends()
         if last is not None and (last.is_replay or not last.reduced):
