@@ -90,8 +90,9 @@ def test_steps_of_one_sample_need_only_the_number_of_machines(machines, monkeypa
 
 
 @pytest.mark.exhaustive
-@pytest.mark.parametrize(("options", "steps", "size"), [("", 300, 4), ("--batch keep", 150, 8)])
+@pytest.mark.parametrize(("options", "steps", "size"), [("", 297, 4), ("--batch keep", 150, 8)])
 def test_the_first_machine_chooses_for_all(machines, monkeypatch, options, steps, size) -> None:  # noqa: F811
+    # Machines that split their 300 batches keep three of them whole, to time a step.
     first, start = invited(machines, monkeypatch, f"--machines 2 {options}", (*PYTHON, "8", "0"))
     outputs, _ = ended(first, start())
     assert [each.count(f"stepped on {size}") for each in outputs] == [steps, steps]
