@@ -64,6 +64,10 @@ class Store(ABC):
         """Returns how often it has connected; 0 if it cannot tell."""
         return 0
 
+    def seconds_unheard(self) -> float:
+        """Returns the seconds since a listener's last message; 0 for other stores."""
+        return 0.0
+
     def free_bytes(self) -> int | None:
         """Returns the room on its disk; None if it cannot tell."""
         return None
@@ -285,6 +289,9 @@ class EncryptedStore(Store):
 
     def connections(self) -> int:
         return self._store.connections()
+
+    def seconds_unheard(self) -> float:
+        return self._store.seconds_unheard()
 
     def free_bytes(self) -> int | None:
         return self._store.free_bytes()

@@ -66,6 +66,18 @@ def in_own_thread(stream: Any) -> AbstractContextManager[Any]:
     return context
 
 
+@contextmanager
+def _on_stream(stream: Any) -> Iterator[None]:
+    """Like `torch.cuda.stream`, but opens no CUDA context on the thread's current device.
+
+    That context manager ends by selecting the earlier device's stream, which initializes the
+    device. A script that only writes `.to("cuda:1")` has never used its current device, GPU 0.
+    `torch.cuda.device` returns to the earlier device without initializing it.
+    """
+    with _cuda.device(stream.device), _cuda.stream(stream):
+        yield
+
+
 class SideStream:
     """Runs short kernels ahead of all that a script has queued; on a CPU, it does nothing."""
 
@@ -74,7 +86,7 @@ class SideStream:
 
     def __call__(self) -> AbstractContextManager[Any]:
         """Returns a context for work whose inputs the device has already computed."""
-        return nullcontext() if self._stream is None else _cuda.stream(self._stream)
+        return nullcontext() if self._stream is None else _on_stream(self._stream)
 
     def follow(self) -> None:
         """Lets the later work on this stream wait for all that the current stream has queued."""

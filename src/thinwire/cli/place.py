@@ -5,15 +5,17 @@ from __future__ import annotations
 import os
 import re
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from thinwire.base.encryption import read_key_file
 from thinwire.base.location import locate, shown
 from thinwire.base.text import brief
+from thinwire.cli.deputies import known_deputies
 from thinwire.cli.invitation import VARIABLE, Invitation, looks_like_one, take_from_environment
 from thinwire.cli.listener_key import ADDRESS_FILE, KEY_FILE
 from thinwire.cli.reach import find_listener
@@ -94,9 +96,8 @@ def place_and_key(text: str | None, key: Path | None) -> Iterator[tuple[str, Pat
         invitation = take_from_environment() if is_listener and key is None else None
     if invitation is not None:
         with invitation.key_file() as file:
-            if text is None and invitation.alternatives:
-                text = find_listener(invitation.addresses, file, timeout=0.0).target
-            yield text or invitation.address.target, file
+            addresses = invitation.addresses if text is None else [Address.of(place_of(text))]
+            yield _serving_port(addresses, file), file
         return
     if text is None:
         raise ConfigError(f"with --key, give the run's PLACE, and not only {VARIABLE}")
@@ -106,4 +107,15 @@ def place_and_key(text: str | None, key: Path | None) -> Iterator[tuple[str, Pat
         # The folder of a later optimizer or training lies inside the run's.
         files = (each / KEY_FILE for each in (folder, *folder.parents[:2]))
         key = next((f for f in files if os.path.isfile(f.with_name(ADDRESS_FILE))), None)
+    if key is not None and where.startswith(SCHEME):
+        text = _serving_port([Address.of(where)], key)
     yield text, key
+
+
+def _serving_port(listeners: Sequence[Address], key: Path) -> str:
+    """Returns the place of a listener, or of the deputy that a launcher on this machine uses."""
+    deputies = known_deputies(read_key_file(key), listeners[0])
+    found = listeners[0]
+    if deputies or len(listeners) > 1:
+        found = find_listener(listeners, key, 0.0, deputies)
+    return str(found).removeprefix(SCHEME)

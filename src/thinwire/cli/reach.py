@@ -33,7 +33,10 @@ class _Caller:
         refusal: the error if a listener is there that this machine cannot use.
     """
 
-    def __init__(self, address: Address, key: Path, done: threading.Event) -> None:
+    def __init__(
+        self, address: Address, key: Path, done: threading.Event, is_deputy: bool = False
+    ) -> None:
+        self._is_deputy = is_deputy
         self.address = address
         self.has_answered = False
         self.failure = ""
@@ -45,7 +48,9 @@ class _Caller:
     def _call(self) -> None:
         while not self._done.is_set():
             try:
-                self._store.names("machines")
+                names = self._store.names("machines")
+                if self._is_deputy and "deputy" not in names:
+                    raise ConnectionError("it does not serve the run")
             except ConfigError as error:
                 self.refusal = error
                 self.failure = "another listener"
@@ -58,38 +63,46 @@ class _Caller:
                 return
 
 
-def find_listener(addresses: Sequence[Address], key: Path, timeout: float) -> Address:
+def find_listener(
+    addresses: Sequence[Address], key: Path, timeout: float, deputies: Sequence[Address] = ()
+) -> Address:
     """Calls all addresses at once, and returns one at which the listener answers.
 
     Args:
         addresses: the likeliest first.
         key: the listener's key file.
         timeout: the seconds for which it keeps trying; with 0 it gives up in place of a log line.
+        deputies: peer ports that may serve the run instead. One that does so is returned, too.
 
     Raises:
         ConfigError: none answers in time, or the listener there has another key.
     """
     done = threading.Event()
     try:
-        return _await_answer([_Caller(each, key, done) for each in addresses], timeout)
+        callers = [_Caller(each, key, done) for each in addresses]
+        others = [_Caller(each, key, done, is_deputy=True) for each in deputies]
+        return _await_answer(callers, others, timeout)
     finally:
         done.set()
 
 
-def _await_answer(callers: Sequence[_Caller], timeout: float) -> Address:
+def _await_answer(
+    callers: Sequence[_Caller], deputies: Sequence[_Caller], timeout: float
+) -> Address:
     began = time.monotonic()
     answered_at = None
     has_explained = False
+    everyone = [*callers, *deputies]
     while True:
         time.sleep(POLL_INTERVAL)
         waited = time.monotonic() - began
-        if answered := [each for each in callers if each.has_answered]:
+        if answered := [each for each in everyone if each.has_answered]:
             answered_at = answered_at or waited
-            earlier = callers[: callers.index(answered[0])]
+            earlier = everyone[: everyone.index(answered[0])]
             if all(each.failure for each in earlier) or waited > answered_at + HEAD_START:
                 return answered[0].address
             continue
-        if waited < EXPLAIN_AFTER and not all(each.failure for each in callers):
+        if waited < EXPLAIN_AFTER and not all(each.failure for each in everyone):
             continue
         for each in callers:
             if each.refusal is not None:

@@ -166,12 +166,22 @@ def run(
             rich_help_panel=NETWORK,
         ),
     ] = None,
+    peer_port: Annotated[
+        str | None,
+        typer.Option(
+            metavar="[HOST:]PORT",
+            help="Use this port for other machines, so that a container or a router can publish "
+            "it. They call it at HOST, or at the address from which this machine reaches the "
+            "listener.",
+            rich_help_panel=NETWORK,
+        ),
+    ] = None,
     no_peer_port: Annotated[
         bool,
         typer.Option(
             "--no-peer-port",
             help="Do not open a port for other machines. With three or more machines, each opens "
-            "one by default, so that their traffic can bypass the listener.",
+            "one by default, so that they can bypass the listener, and continue without it.",
             rich_help_panel=NETWORK,
         ),
     ] = False,
@@ -252,9 +262,9 @@ def run(
         own_data
         or restart
         or no_peer_port
-        or (join, listen, machine, machines, speed, batch) != (None,) * 6
+        or (join, listen, machine, machines, speed, batch, peer_port) != (None,) * 7
     ):
-        from thinwire.cli.join.options import check, parse_join_options
+        from thinwire.cli.join.options import check, parse_join_options, parse_peer_port
 
         joining = parse_join_options(
             join,
@@ -272,7 +282,7 @@ def run(
             restarts=restart,
             sync=sync,
             min_bits=min_bits,
-            peer_port=not no_peer_port,
+            peer_port=parse_peer_port(_peer_port(peer_port, no_peer_port), "--peer-port", joining),
         )
         if batch is not None:
             joining = replace(joining, batch=batch)
@@ -321,6 +331,13 @@ def run(
         chosen["key"] = key and str(key.resolve())
         code = run_machine(joining, command, key, shared, variables, limit, alternatives)
     native.exit_like(code)
+
+
+def _peer_port(chosen: str | None, is_forbidden: bool) -> bool | str:
+    """Combines `--peer-port` and `--no-peer-port` into one value."""
+    if chosen is not None and is_forbidden:
+        raise ConfigError(f"--peer-port {chosen} contradicts --no-peer-port; give only one of them")
+    return not is_forbidden if chosen is None else chosen
 
 
 def _bandwidth(text: str) -> float:

@@ -101,7 +101,9 @@ def stop(place: Place, key: Key = None) -> None:
         try:
             registry.call(registry.poll, 0)
         except ConfigError:
-            if any(r.state in ("starting", "training") for r in heartbeats.values()):
+            # A machine that was switched off still has its last heartbeat in the store.
+            heard = (r for m, r in heartbeats.items() if registry.seen[m].at is not None)
+            if any(r.state in ("starting", "training") for r in heard):
                 registry.call(registry.poll, 2 * TAKEOVER_TIMEOUT)
             else:
                 break  # The listener has exited with the last machine.

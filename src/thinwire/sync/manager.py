@@ -10,7 +10,9 @@
     manager.repair(occasion, weights)          if `repairs` says that a repair is due
 
 No fault of another machine or of the listener raises an error here. This machine then continues
-with the members that are left, or alone, and meets the others again before a later step.
+with the members that are left, or alone, and meets the others again before a later step. If the
+listener is lost, the launcher directs the store and the connections to another machine's port; see
+cli/join/failover.py.
 """
 
 from __future__ import annotations
@@ -21,7 +23,12 @@ from typing import TypeVar
 
 from thinwire.base.host import Bytes
 from thinwire.base.warning import log_warning
-from thinwire.coordination.machine.channel import RUNNING, ClusterView, ExchangeStatus
+from thinwire.coordination.machine.channel import (
+    RUNNING,
+    SYNCHRONOUS,
+    ClusterView,
+    ExchangeStatus,
+)
 from thinwire.coordination.plans.plan import Plan
 from thinwire.coordination.store.calls import Offline, Stopped, StoreCoroutine, unless_stopped
 from thinwire.errors import ConfigError, FrameError
@@ -45,7 +52,7 @@ from thinwire.sync.state.repair import Occasion, Repairs, Weights
 
 R = TypeVar("R")
 OFFLINE_AFTER = 120.0
-"""Seconds without the listener after which a machine continues alone."""
+"""Seconds without the listener or a deputy after which a machine continues alone."""
 MEETING_INTERVAL = 0.5
 """The seconds between two checks for newcomers and requests, if steps are shorter than that."""
 
@@ -150,10 +157,14 @@ class Manager:
         is_offline = self._is_offline and not self._setup.channel.view().is_connected
         catch_up = None if is_offline else self._run(self._meet())
         self._is_offline = False
-        member.has_trained |= catch_up is None
+        if catch_up is None and not member.has_trained:
+            member.has_trained = True
+            if member.fallback is None:
+                self._setup.channel.mark(SYNCHRONOUS)
         member.expected = set()
         if self.group is None and catch_up is None:
             member.take_whole_steps()
+            member.steps_alone_from(self._setup.replica.position)
         return catch_up
 
     def all_gather(
@@ -288,7 +299,7 @@ class Manager:
         self._met_at = self._clock()
         self._view_at_meeting = self._setup.channel.view()
         if member.group is not None:
-            yield from member.quorum.show_presence()
+            yield from member.show_membership(member.group)
         while True:
             if member.group is None and (catch_up := (yield from self._candidate.find_group())):
                 return catch_up
@@ -349,6 +360,9 @@ class Manager:
             size = gradient_bytes(len(mean.flat), bits)
             member.link.exchange_ends(exchanged.received, group.mailbox.connections, began, size)
             self._log_routes(group)
+            # Each change of the members leads to a review, so no branch is missed here.
+            branch = f"{group.view.group}.{exchanged.view}.{len(exchanged.frames)}"
+            member.lineage.follow(branch, self._setup.replica.position)
         return exchanged
 
     def _note_end_of_exchange(self, is_typical: bool) -> None:

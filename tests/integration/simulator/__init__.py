@@ -10,8 +10,10 @@ lies below and above it:
 
     scheduler.py    processes, threads and clocks
     network.py      links with a bandwidth and a latency
+    cuts.py         parts of the network that do not reach each other
     stores.py       a bucket, and a listener with its clients
     peers.py        the connections between scripts
+    peer_port.py    the port with which a machine stands in for the listener
     machine.py      a machine: its disk, its restart loop, its port
     script.py       a training script, whose small model stands for a large one
     synchronous.py  the same with a `Manager`, in place of rounds

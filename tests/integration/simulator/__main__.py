@@ -12,6 +12,7 @@ from tests.integration.simulator.scenario import (
     from_seed,
     low_rank_from_seed,
     many_from_seed,
+    survivors_from_seed,
     synchronous_from_seed,
     unlike_from_seed,
 )
@@ -30,6 +31,7 @@ def main() -> int:
     parser.add_argument("--unlike", action="store_true", help="the same with machines that differ")
     parser.add_argument("--many", action="store_true", help="the same with up to 16 machines")
     parser.add_argument("--low-rank", action="store_true", help="those three on slower links")
+    parser.add_argument("--survivors", action="store_true", help="the listener fails, and others")
     given = parser.parse_args()
     torch.set_num_threads(1)
     failed = 0
@@ -42,6 +44,8 @@ def main() -> int:
         draw = many_from_seed
     if given.low_rank:
         draw = low_rank_from_seed
+    if given.survivors:
+        draw = survivors_from_seed
     for seed in range(given.first, given.end or given.first + 1):
         cluster = play(draw(seed))
         if given.end is None:

@@ -13,13 +13,14 @@ from contextlib import contextmanager
 from typing import NamedTuple
 from unittest import mock
 
+from tests.integration.simulator.cuts import Cuts
 from tests.integration.simulator.data import Samples
 from tests.integration.simulator.machine import Machine
 from tests.integration.simulator.network import Link, Network
 from tests.integration.simulator.scenario import Fault, Scenario
 from tests.integration.simulator.scheduler import Scheduler
 from tests.integration.simulator.script import PARAMETERS, Script
-from tests.integration.simulator.stores import UPDATE, Objects, Weights
+from tests.integration.simulator.stores import UPDATE, Listener, Objects, Weights
 from thinwire.algorithm import waits
 from thinwire.algorithm.compress import staged
 from thinwire.base.log import LOG
@@ -88,6 +89,7 @@ class Cluster:
     """The machines of a scenario, and their store.
 
     Attributes:
+        peer_ports: every peer port that has been opened, by its address.
         struck: the faults that have happened.
         healthy_since: the time from which no fault lasts, and no machine is switched off.
         decided: for each round, its manifests; several if a store was lost.
@@ -100,6 +102,8 @@ class Cluster:
         self.scenario = scenario
         self.scheduler = Scheduler()
         self.network = Network(self.scheduler)
+        self.cuts = Cuts(self.scheduler)
+        self.peer_ports: dict[str, Listener] = {}
         self.timeline = Timeline(self.scheduler)
         self.weights = Weights(scenario.parameters / PARAMETERS)
         self.struck: list[Fault] = []
@@ -108,7 +112,7 @@ class Cluster:
         self.models: dict[object, Samples] = {}
         self.exchanges: defaultdict[tuple, set[tuple[int, int]]] = defaultdict(set)
         self.troubled_steps: set[int] = set()
-        self.callers: dict[str, object] = {}
+        self.callers: dict[tuple, object] = {}
         self._updates: dict[tuple[int, int], Samples] = {}
         self.is_closed = False
         self._random = random.Random(scenario.seed)

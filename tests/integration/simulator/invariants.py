@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Iterator
-from itertools import pairwise, product
+from itertools import combinations, pairwise, product
 
 import torch
 
@@ -14,6 +14,7 @@ from tests.integration.simulator.data import READ_AHEAD
 from tests.integration.simulator.machine import Machine
 from tests.integration.simulator.script import Attempt, Script
 from thinwire.base.schedules import H_at, Stages
+from thinwire.cli.join.hangs import HANG_TIMEOUT
 from thinwire.errors import ConfigError
 
 RETURN_SECONDS = 120.0
@@ -23,6 +24,13 @@ RETURN_ROUNDS = 3
 models cross the slowest link for each other machine, plus the local steps of so many rounds."""
 SYNCHRONOUS_REACH = 3
 """A fault amid an exchange may cost parts of that step, and of the next."""
+SILENT_SECONDS = 30.0
+"""A longer wait must be logged."""
+WAIT_SECONDS = HANG_TIMEOUT + 120.0
+WAIT_MODELS = 20
+"""A member waits for at most these seconds, plus the time of so many models on the slowest link."""
+MAX_STEPS_BEHIND = 4
+"""A group takes at most so many steps, or a second's, before it gives way to a better model."""
 
 
 class Violation(AssertionError):
@@ -45,6 +53,9 @@ def violations(cluster: Cluster) -> Iterator[str]:
     yield from _all_end(cluster)
     if cluster.scenario.sync != "updates":
         yield from _members_agree(cluster)
+        yield from _survivors_stay_together(cluster)
+        yield from _waits_are_logged_and_end(cluster)
+        yield from _the_most_advanced_model_wins(cluster)
     if cluster.scenario.window:
         yield from _split_steps_hold(cluster)
         return
@@ -155,6 +166,55 @@ def _members_agree(cluster: Cluster) -> Iterator[str]:
         protocol = getattr(script, "sync", None)
         if protocol and protocol.why_local and cluster.scenario.sync == "gradients":
             yield f"machine {script.rank} takes local steps, since {protocol.why_local}"
+
+
+def _survivors_stay_together(cluster: Cluster) -> Iterator[str]:
+    """Two machines without a fault that have shared a step share all later ones."""
+    faults = cluster.struck
+    if any(f.kind == "partition" and cluster.machines[f.machine].listens for f in faults):
+        return  # It takes all links down.
+    splits = [{fault.machine, *fault.others} for fault in faults if fault.kind == "split"]
+    struck = {fault.machine for fault in faults if fault.kind != "split"}
+    sound = [m for m in cluster.machines if m.number not in struck and len(m.scripts) == 1]
+    for pair in combinations(sound, 2):
+        is_split = any(len({m.number in side for m in pair}) > 1 for side in splits)
+        if is_split or not any(m.listens or m.hardware.is_reachable for m in pair):
+            continue
+        first, second = (machine.scripts[0].taken for machine in pair)
+        has_shared = False
+        for step in sorted(first.keys() & second.keys()):
+            is_shared = first[step].exchange == second[step].exchange is not None
+            if has_shared and not is_shared:
+                yield f"machines {[m.number for m in pair]} have trained step {step} separately"
+                break
+            has_shared |= is_shared
+
+
+def _waits_are_logged_and_end(cluster: Cluster) -> Iterator[str]:
+    scenario = cluster.scenario
+    bound = WAIT_SECONDS + WAIT_MODELS * len(scenario.machines) * scenario.crossing_seconds()
+    for machine in cluster.machines:
+        if any(f.kind == "pause" and f.machine == machine.number for f in cluster.struck):
+            continue  # It cannot log while it stands still.
+        own = (line for line in cluster.timeline.lines if line.who == machine.node.name)
+        times = [line.time for line in own if line.text.startswith("log: ")]
+        for call, began, ended in (wait for script in machine.scripts for wait in script.waits):
+            what = (
+                f"machine {machine.number} has waited in {call} from {began:.0f} s to {ended:.0f} s"
+            )
+            if ended - began > SILENT_SECONDS and not any(began <= t <= ended for t in times):
+                yield f"{what} in silence"
+            # A machine that stands by waits in `meet` for as long as the others train.
+            if ended - began > bound and call != "meet":
+                yield f"{what}; the bound is {bound:.0f} s"
+
+
+def _the_most_advanced_model_wins(cluster: Cluster) -> Iterator[str]:
+    machines = cluster.scenario.machines
+    most = MAX_STEPS_BEHIND + len(machines) / min(each.step_seconds for each in machines)
+    for script in (script for machine in cluster.machines for script in machine.scripts):
+        if script.steps_behind > most * max(1, len(cluster.struck)):
+            yield f"machine {script.rank} has taken {script.steps_behind} steps behind a better model"
 
 
 def _split_steps_hold(cluster: Cluster) -> Iterator[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -9,6 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from tests.integration.simulator.network import Link
+from tests.integration.simulator.peer_port import LISTENER, PeerPort
 from tests.integration.simulator.peers import PeerNetwork
 from tests.integration.simulator.scenario import Fault
 from tests.integration.simulator.scheduler import Node, Process, Thread
@@ -23,6 +25,7 @@ from tests.integration.simulator.stores import (
 )
 from tests.integration.simulator.synchronous import SynchronousScript
 from thinwire.base.store import Store
+from thinwire.cli.join.failover import DEPUTY, Failover
 from thinwire.cli.join.host import Admission, Claim
 from thinwire.cli.join.launcher import Launcher
 from thinwire.cli.join.options import JoinOptions, registry_for
@@ -32,7 +35,7 @@ from thinwire.cli.join.resize import settle_size
 from thinwire.cli.signals import Interrupted
 from thinwire.coordination.machine.channel import STOPPING, Channel, ClusterView, Status
 from thinwire.errors import ConfigError, ThinwireError
-from thinwire.transport.listener.address import Address
+from thinwire.transport.listener.address import Address, Deputy
 from thinwire.transport.listener.connection import SILENCE
 from thinwire.transport.listener.messages import Follow
 
@@ -54,6 +57,8 @@ class Disk:
     checkpoint: ScriptCheckpoint | None = None
     caches: dict[int, Objects] = field(default_factory=dict)
     claims: dict[int, Claim] = field(default_factory=dict)
+    peer_folders: dict[int, Objects] = field(default_factory=dict)
+    deputies: list[str] = field(default_factory=list)
 
     def cache_of(self, run: int) -> Objects:
         return self.caches.setdefault(run, Objects(lambda name, data: None))
@@ -151,6 +156,9 @@ class Command:
     def training_has_failed(self) -> bool:
         return bool(self._error)
 
+    def has_died(self, process: int) -> bool:
+        return False
+
     def error(self) -> str:
         return self._error
 
@@ -221,16 +229,41 @@ class Machine:
         for process in self._processes:
             process.kill()
 
-    def open_store(self, process: Process, follow: Follow | None = None) -> Store:
+    def open_store(
+        self,
+        process: Process,
+        follow: Follow | None = None,
+        deputy: Callable[[], Deputy | None] | None = None,
+        has_faults: bool = True,
+    ) -> Store:
+        """Returns a client. By default it follows the deputy that the script is told of."""
         cluster = self._cluster
-        client = Client(process, self.link, cluster.network, cluster.weights, self._on_call)
+        deputy = deputy or (self._command.channel.deputy if self._command else lambda: None)
+
+        def on_call(process: Process, kind: str, name: str, is_after: bool) -> None:
+            is_local = (found := deputy()) is not None and found.is_own
+            if has_faults:
+                self._on_call(process, kind, name, is_after, is_local)
+            else:
+                self._check_outage(process)
+
+        client = Client(process, self.link, cluster.network, cluster.weights, on_call, cluster.cuts)
         client.free_bytes = self.scenario.free_bytes
         if self.scenario.listener is None:
             return BucketStore(client, cluster.bucket, cluster.bucket_link)
-        return PortStore(client, lambda: cluster.machines[self.scenario.listener].listener, follow)
+        return PortStore(client, lambda: self.port_of(deputy()), follow)
+
+    def port_of(self, deputy: Deputy | None) -> Listener | None:
+        """Returns a deputy's port or the listener's; None if the call is refused."""
+        cluster = self._cluster
+        if deputy is None:
+            return cluster.machines[self.scenario.listener].listener
+        port = cluster.peer_ports[deputy.target]
+        owner = next(each for each in cluster.machines if each.node is port.node)
+        return None if owner is not self and owner._has_outage else port
 
     def open_network(self, process: Process) -> PeerNetwork:
-        self._network = PeerNetwork(self._cluster, self, process)
+        self._network = PeerNetwork(self._cluster, self, process, self._command.channel)
         return self._network
 
     def on_message(self, process: Process, name: str, is_after: bool) -> None:
@@ -274,17 +307,34 @@ class Machine:
             own_data=False, restarts=scenario.restarts,
             numbering="elastic" if scenario.is_elastic else "user",
         )  # fmt: skip
-        store = self.disk.folder if self.listens else self.open_store(process)
-        registry = registry_for(options, store, process)
         if not self.listens:
+            failover = None
+            if scenario.listener is not None:
+                port = PeerPort(self._cluster, self, process)
+                failover = Failover(LISTENER, port, process, self._deputy_at_start())
+            store = self.open_store(process, deputy=failover.deputy if failover else None)
+            registry = registry_for(options, store, process)
             options = replace(options, where=str(store), listen=None)
-            return Launcher(options, registry, self).run(None)
+            return Launcher(options, registry, self, failover).run(None)
+        registry = registry_for(options, self.disk.folder, process)
         settle_size(registry, decides=True)
         self._is_claimed = False
         process.wait_until(lambda: self.listener is None or not self.listener.is_open)
         self.listener = Listener(self.disk.folder, self.link, process)
         keeper = PortKeeper(self, Registry(self.disk.folder, None, process), self.number)
         return Launcher(options, registry, self).run(keeper)
+
+    def _deputy_at_start(self) -> str:
+        """Returns a deputy that this machine remembers and reaches, if the listener is away."""
+
+        def answers(port: Listener | None) -> bool:
+            is_open = port is not None and port.is_open and port.is_public
+            return is_open and not self._cluster.cuts.is_cut((self.node, port.node))
+
+        if answers(self.port_of(None)):
+            return ""
+        ports = ((target, self.port_of(Deputy(target))) for target in self.disk.deputies)
+        return next((t for t, port in ports if answers(port) and port.objects.get(DEPUTY)), "")
 
     def _launcher_has_exited(self) -> None:
         self._launcher = self._command = None
@@ -375,12 +425,22 @@ class Machine:
         """Adds a fault to a run that is under way."""
         self._faults.append(fault)
 
-    def _on_call(self, process: Process, kind: str, name: str, is_after: bool) -> None:
-        if is_after:
-            self.on_call(process, kind, name)
-        if self._scheduler.now < self._outage_until and not self.listens:
+    @property
+    def _has_outage(self) -> bool:
+        return self._scheduler.now < self._outage_until and not self.listens
+
+    def _check_outage(self, process: Process) -> None:
+        if self._has_outage:
             process.sleep(1e-3)
             raise ConnectionError("the network is unreachable")
+
+    def _on_call(
+        self, process: Process, kind: str, name: str, is_after: bool, is_local: bool = False
+    ) -> None:
+        if is_after:
+            self.on_call(process, kind, name)
+        if not is_local:
+            self._check_outage(process)
         for index, fault in enumerate(self._faults):
             if fault.step > self._furthest_step or fault.is_after != is_after:
                 continue
@@ -410,6 +470,10 @@ class Machine:
         self._cluster.note_trouble()
         self.received_before_fault = self.link.received
         self._cluster.trouble_until(fault.seconds)
+        if fault.is_silent or fault.kind == "split":
+            nodes = [self.node, *(self._cluster.machines[each].node for each in fault.others)]
+            seconds = math.inf if fault.kind == "departure" else fault.seconds
+            self._cluster.cuts.separate(nodes, seconds)
         if fault.kind == "lost folder":
             self._cluster.bucket.remove(list(self._cluster.bucket.data))
         if fault.kind in ("kill", "empty disk", "lost listener", "lost folder"):
@@ -457,6 +521,7 @@ class Machine:
             self._launcher.interrupt(Interrupted(signal.SIGTERM))
 
     def _pause(self, seconds: float) -> None:
+        self.node.paused_at = self._scheduler.now
         self.node.paused_until = self._scheduler.now + seconds
         self._change_link(is_stalled=True)
         self._scheduler.after(seconds, lambda: self._change_link(is_stalled=self.node.is_paused))

@@ -7,6 +7,7 @@ from functools import partial
 from itertools import pairwise
 
 from tests.integration.simulator.network import latency
+from thinwire.transport.listener.stream import HANDSHAKE_TIMEOUT
 from thinwire.transport.listener.switchboard import PAIRING_TIMEOUT
 from thinwire.transport.peers.dialer import DIRECT_TIMEOUT
 from thinwire.transport.peers.messages import Call, Kind, Message
@@ -16,12 +17,14 @@ from thinwire.transport.peers.tcp import SILENCE_TIMEOUT
 class PeerNetwork:
     """The `Network` of one script. Each message counts as a write, at which a fault may strike."""
 
-    def __init__(self, cluster, machine, process) -> None:
+    def __init__(self, cluster, machine, process, channel) -> None:
+        self.channel = channel
         self.cluster = cluster
         self.machine = machine
         self.process = process
         self.connections: list[PeerConnection] = []
         process.on_exit.append(self.cut)
+        cluster.cuts.on_change.append(self._cuts_change)
 
     def connect(self, call: Call) -> PeerConnection:
         self.connections.append(PeerConnection(self, call))
@@ -37,6 +40,11 @@ class PeerNetwork:
     def cut(self) -> None:
         for connection in self.connections:
             connection.close()
+
+    def _cuts_change(self) -> None:
+        for connection in self.connections:
+            if connection.state == "open":
+                self.cluster.scheduler.after(SILENCE_TIMEOUT + 1e-6, connection.close_if_silent)
 
     def fall_silent(self, seconds: float) -> None:
         if seconds > SILENCE_TIMEOUT:
@@ -62,23 +70,60 @@ class PeerConnection:
         self._hops = []
         self._under_way = 0
         self._is_closing = False
-        self._other = other = cluster.callers.pop(call.name, None)
+        self._other = None
+        self._requested_at = self._scheduler.now
+        self._has_port = bool(network.channel.view().announced_port)
+        self._listener = listener = self._machine.port_of(network.channel.deputy())
+        self._path = [self._machine.node, *([listener.node] if listener else [])]
+        if cluster.cuts.is_cut(self._path):
+            self._scheduler.after(HANDSHAKE_TIMEOUT, self.close)
+            return
+        if listener is None or not listener.is_open:
+            self._scheduler.after(2 * self._machine.link.latency + 1e-3, self.close)
+            return
+        listener.on_close.append(self._listener_closes)
+        other = cluster.callers.pop((call.name, listener), None)
         if other is None or not other.is_alive:
-            self._other = None
-            cluster.callers[call.name] = self
+            cluster.callers[call.name, listener] = self
             self._scheduler.after(PAIRING_TIMEOUT, lambda: self._other or self.close())
             return
+        self._other = other
         other._other = self
-        machines = self._machine, other._machine
+        ends = self, other
         is_direct = any(
-            m.listens or (m.hardware.is_reachable and call.may_listen) for m in machines
+            end._machine.node is listener.node
+            or (end._machine.hardware.is_reachable and end._has_port)
+            for end in ends
         )
         self.is_relayed = other.is_relayed = not is_direct
         seconds = 8 * latency(self._machine.link, other._machine.link)
-        if call.may_listen and not is_direct:
-            seconds += 2 * DIRECT_TIMEOUT
-        for end in (self, other):
-            self._scheduler.after(seconds, end._open)
+        if not is_direct:
+            seconds += DIRECT_TIMEOUT * sum(end._has_port for end in ends)
+        for end in ends:
+            end._path = [end._machine.node, listener.node, end._other._machine.node]
+            self._scheduler.after(seconds, partial(cluster.cuts.when_open, end._path, end._open))
+            self._scheduler.after(seconds + HANDSHAKE_TIMEOUT, end._give_up_call)
+
+    @property
+    def heard_at(self) -> float:
+        time = self._requested_at
+        if self.state == "open":
+            quiet_since = self._cluster.cuts.quiet_since(self._path)
+            time = self._scheduler.now if quiet_since is None else quiet_since
+        return time + self._machine.node.clock_offset
+
+    def close_if_silent(self) -> None:
+        since = self._cluster.cuts.since(self._path)
+        if since is not None and self._scheduler.now - since >= SILENCE_TIMEOUT:
+            self.close()
+
+    def _give_up_call(self) -> None:
+        if self.state == "connecting":
+            self.close()
+
+    def _listener_closes(self) -> None:
+        if self.state == "connecting" or self.is_relayed:
+            self._cluster.cuts.when_open([self._machine.node, self._listener.node], self.close)
 
     @property
     def is_alive(self) -> bool:
@@ -101,7 +146,8 @@ class PeerConnection:
             self._cluster.network.cancel(transfer)
         self._changed()
         if self._other is not None:
-            self._scheduler.after(self.trip / 2, self._other.close)
+            tell = partial(self._cluster.cuts.when_open, self._path, self._other.close)
+            self._scheduler.after(self.trip / 2, tell)
 
     def _hook(self, name: str, is_after: bool) -> None:
         if self._scheduler.current is not None:  # Else a receiving thread answers.
@@ -116,17 +162,18 @@ class PeerConnection:
         self._machine.node.notify()
 
     def _open(self) -> None:
-        host = self._cluster.machines[self._cluster.scenario.listener]
-        if not (self.is_alive and host.listener.is_open):
+        listener = self._listener
+        if not (self.is_alive and listener.is_open):
             self.close()
             return
         links = [self._machine.link, self._other._machine.link]
         if self.is_relayed:
-            links.insert(1, host.link)
-            host.listener.on_close.append(self.close)
+            links.insert(1, listener.link)
+        else:
+            self._path = [self._machine.node, self._other._machine.node]
         self._hops = list(pairwise(links))
         self.trip = 2 * sum(latency(*hop) for hop in self._hops)
-        self.leads_to_listener = self._other._machine.listens
+        self.leads_to_listener = self._other._machine.node is listener.node
         self.state = "open"
         self._queue = deque((message, self._scheduler.now) for message, _ in self._queue)
         self._send_next()
@@ -142,7 +189,8 @@ class PeerConnection:
             size = (len(message.data) - 1) * self._cluster.weights.scale if is_large else 0
             if tag.kind == Kind.UPDATE and message.data:
                 size = self._cluster.weights.of("rounds/0/0", message.data)
-            deliver = partial(self._deliver, message, departed)
+            arrive = partial(self._deliver, message, departed)
+            deliver = partial(self._cluster.cuts.when_open, self._path, arrive)
             self._under_way += 1
             if size <= 0:
                 self._scheduler.after(self.trip / 2, deliver)

@@ -12,6 +12,7 @@ from thinwire.cli.join.options import MAX_ELASTIC_MACHINES
 FaultKind = Literal[
     "kill", "crash", "SIGTERM", "pause", "hang", "slow steps", "slow link", "empty disk",
     "lost listener", "failed call", "outage", "lost folder", "deadlock", "departure", "partition",
+    "split",
 ]  # fmt: skip
 """
 kill            the machine loses its power, and returns with its disk
@@ -29,6 +30,7 @@ outage          all its store calls fail
 lost folder     a shared folder is emptied, and this machine's disk with it; no seed draws this
 departure       it loses its power, and never returns
 partition       it cannot reach the store; if it is the listener, no other machine can
+split           it and some others reach only each other, and no connection is reset
 """
 
 
@@ -44,6 +46,8 @@ class Fault:
         counts: which calls count: the "writes" or "all" of the script, or the "launcher"'s.
         is_after: whether the last of them has had its effect.
         seconds: for how long the machine is away, or the trouble lasts.
+        is_silent: whether a machine that loses its power resets no connection.
+        others: the machines on its side of a split.
     """
 
     kind: FaultKind
@@ -53,6 +57,8 @@ class Fault:
     counts: Literal["writes", "all", "launcher"] = "launcher"
     is_after: bool = False
     seconds: float = 2.0
+    is_silent: bool = False
+    others: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -304,6 +310,61 @@ def many_from_seed(seed: int) -> Scenario:
     )  # fmt: skip
 
 
+def survivors_from_seed(seed: int) -> Scenario:
+    """Returns synchronous steps of 2 to 16 machines whose listener fails at some message.
+
+    Further faults follow, often while the run moves to a deputy or back.
+    """
+    draw = random.Random(f"survivors {seed}")
+    N = draw.choice((2, 3, 3, 3, 3, 3, 4, 4, 4, 5, 6)) if seed % 100 else draw.choice((8, 12, 16))
+    behind_nat = draw.choice((0, 0, 0, 0.4))
+    late = draw.choice((0, 0, 0, 25))
+    machines = tuple(
+        Hardware(
+            mbit=1000,
+            step_seconds=4.0 * N,
+            latency=draw.choice((0.0002, 0.005, 0.04)),
+            starts_at=late if number == N - 1 else 0,
+            is_reachable=draw.random() >= behind_nat,
+        )
+        for number in range(N)
+    )
+    first_step = draw.randrange(2, 6)
+
+    def fault(machine: int, step: int, kinds: tuple[FaultKind, ...]) -> Fault:
+        kind = draw.choice(kinds)
+        others = [each for each in range(N) if each != machine and draw.random() < 0.4]
+        return Fault(
+            kind, machine, step, draw.randrange(6 * N), draw.choice(("writes", "writes", "all")),
+            is_after=draw.random() < 0.5,
+            seconds=draw.choice((2.0, 6.0, 12.0, 25.0, 40.0)),
+            is_silent=kind in ("kill", "departure") and draw.random() < 0.6,
+            others=tuple(others) if kind == "split" else (),
+        )  # fmt: skip
+
+    deaths = (
+        "kill",
+        "kill",
+        "kill",
+        "departure",
+        "departure",
+        "split",
+        "split",
+        "crash",
+        "SIGTERM",
+    )
+    faults = [fault(0, first_step, (*deaths, "pause", "lost listener"))]
+    for _ in range(draw.choice((0, 1, 1, 2))):
+        step = first_step + draw.choice((0, 0, 1, 3, 6))
+        faults.append(fault(draw.randrange(N), step, (*deaths, "pause", "hang", "failed call")))
+    if seed % 40 == 7:
+        faults.append(Fault("deadlock", draw.randrange(N), first_step + 2, counts="all"))
+    return Scenario(
+        14e6, machines, 16, faults=tuple(faults), window=16, is_elastic=True, sync="gradients",
+        swaps_notes=draw.random() < 0.3, status_interval=1.0, restarts=seed % 40 == 7, seed=seed,
+    )  # fmt: skip
+
+
 def _drawn(seed: int) -> Scenario:
     """Returns a short run with up to three faults."""
     draw = random.Random(seed)
@@ -339,7 +400,7 @@ def _drawn(seed: int) -> Scenario:
 
 
 def _fault(draw: random.Random, scenario: Scenario) -> Fault:
-    kind = draw.choice(get_args(FaultKind)[:-4])
+    kind = draw.choice(get_args(FaultKind)[:-5])
     machine = draw.randrange(len(scenario.machines))
     if kind == "lost listener" and scenario.listener is not None:
         machine = scenario.listener

@@ -51,6 +51,7 @@ class Node:
         self.scheduler = scheduler
         self.name = name
         self.clock_offset = clock_offset
+        self.paused_at = 0.0
         self.paused_until = 0.0
         self.waiting: dict[Thread, Callable[[], bool]] = {}
 

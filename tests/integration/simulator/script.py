@@ -114,6 +114,7 @@ class Script:
             scenario.is_elastic,
         )
         self.rank = admission.machine
+        self._seed = admission.seed
         self._is_alone = False
         self._was_cut_off = False
         self._tracker = RoundStatusTracker(channel, process)

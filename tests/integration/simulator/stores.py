@@ -6,12 +6,14 @@ would: see `Weights`.
 
 from __future__ import annotations
 
+import math
 import re
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from tests.integration.simulator.cuts import Cuts
 from tests.integration.simulator.network import SMALL, Link, Network, Transfer
 from tests.integration.simulator.scheduler import Process
 from thinwire.algorithm.serialization.frame import HEADER
@@ -24,6 +26,9 @@ from thinwire.transport.listener.volatile import is_ephemeral, is_volatile
 
 UPDATE = re.compile(r"rounds/(\d+)/(\d+)")
 _OF_MODEL_SIZE = re.compile(r"(pieces|frozen)/.*/\d+|(step-)?probes/.*|states/.*-\d+")
+RETRANSMIT_SECONDS = 1.0
+KEEPALIVE_SECONDS = 150.0
+"""After this time a listener ends the session of a client that it does not reach."""
 _TEXT = bytes(range(32, 127))
 
 
@@ -102,6 +107,7 @@ class Client:
     network: Network
     weights: Weights
     on_call: CallHook
+    cuts: Cuts
     free_bytes: float | None = None
 
 
@@ -192,9 +198,15 @@ class BucketStore(_Remote):
 
 
 class Listener:
-    """An open port that serves a folder; see listener/served.py."""
+    """An open port that serves a folder; see listener/served.py.
 
-    def __init__(self, objects: Objects, link: Link, process: Process) -> None:
+    Unless it `is_public`, calls from other machines get no answer, as behind NAT.
+    """
+
+    def __init__(
+        self, objects: Objects, link: Link, process: Process, is_public: bool = True
+    ) -> None:
+        self.is_public = is_public
         self.objects = objects
         self.link = link
         self.node = process.node
@@ -204,6 +216,8 @@ class Listener:
         process.on_exit.append(self.close)
 
     def close(self) -> None:
+        if not self.is_open:
+            return
         self.is_open = False
         self.end_sessions()
         self.objects.remove(["steps/"])
@@ -212,7 +226,7 @@ class Listener:
 
     def end_sessions(self) -> None:
         for session in list(self.sessions):
-            session.close()
+            session.end()
 
     def create(self, creator: _Session, name: str, data: bytes) -> bool:
         creator.credit = creator.follow.ahead
@@ -242,21 +256,58 @@ class _Session:
         self._changes = changes
         self._queue: deque[tuple[float, threading.Event]] = deque()
         self._transfer: Transfer | None = None
+        self.path = client.process.node, listener.node
+        self.closed_at = math.inf
+        # The followed objects as the client has last seen them, while its path is cut.
+        self.frozen: Objects | None = None
+        self._scheduler = listener.node.scheduler
         listener.sessions.append(self)
+        client.cuts.on_change.append(self._cuts_change)
 
     def close(self) -> None:
+        """Ends the session on the client's side. The listener learns of that if it can."""
         if not self.is_open:
             return
+        self.closed_at = self.heard_at
         self.is_open = False
-        self.listener.sessions.remove(self)
-        self.listener.objects.remove(self.ephemeral)
+        cuts = self._client.cuts
+        cuts.on_change = [each for each in cuts.on_change if each != self._cuts_change]
+        cuts.when_open(self.path, self._release)
+        if cuts.is_cut(self.path):
+            self._scheduler.after(KEEPALIVE_SECONDS, self._release)
         if self._transfer is not None:
             self._client.network.cancel(self._transfer)
         self._client.process.node.notify()
 
+    def end(self) -> None:
+        """Ends the session on the listener's side. The client learns of that if it can."""
+        self._release()
+        self._client.cuts.when_open(self.path, self.close)
+
+    @property
+    def heard_at(self) -> float:
+        quiet_since = self._client.cuts.quiet_since(self.path)
+        return min(self.closed_at, self._scheduler.now if quiet_since is None else quiet_since)
+
+    def _release(self) -> None:
+        if self in self.listener.sessions:
+            self.listener.sessions.remove(self)
+            self.listener.objects.remove(self.ephemeral)
+
+    def _cuts_change(self) -> None:
+        if not self._client.cuts.is_cut(self.path):
+            self.frozen = None
+        elif self.frozen is None:
+            frozen = self.frozen = Objects(lambda name, data: None)
+            for name, data in self.listener.objects.data.items():
+                if name.partition("/")[0] in self.follow.names:
+                    frozen.create(name, data)
+            self._scheduler.after(SILENCE, lambda: self.frozen is frozen and self.close())
+        self._client.process.node.notify()
+
     def report(self, name: str, data: bytes, pushes: bool) -> None:
         top = name.partition("/")[0]
-        if top not in self.follow.names:
+        if top not in self.follow.names or self.frozen is not None:
             return
         if pushes and self.credit and top in self.follow.objects and not self.muted.has(name):
             self.credit -= not is_piece(name)
@@ -293,7 +344,7 @@ class _Session:
 
 
 class PortStore(_Remote):
-    """A client of a listener; see listener/store.py. `find` returns the present listener."""
+    """A client of a listener; see listener/store.py. `find` returns the port that it should use."""
 
     restarts = True
 
@@ -306,10 +357,18 @@ class PortStore(_Remote):
         self._follow = follow or Follow()
         self._session: _Session | None = None
         self._unanswered: set[str] = set()
+        self._created_at = client.process.node.scheduler.now
         client.process.on_exit.append(self._disconnect)
 
     def __str__(self) -> str:
         return "thinwire://listener"
+
+    def seconds_unheard(self) -> float:
+        heard_at = self._session.heard_at if self._session else self._created_at
+        return self._process.node.scheduler.now - heard_at
+
+    def close(self) -> None:
+        self._disconnect()
 
     def _disconnect(self) -> None:
         if self._session is not None:
@@ -323,38 +382,63 @@ class PortStore(_Remote):
             raise
 
     def _connected(self) -> _Session:
-        if self._session is not None and self._session.is_open:
+        if self._session is not None and not self._has_ended(self._session):
             return self._session
+        self._disconnect()
         listener = self._find()
-        if listener is not None and listener.node.is_paused:
-            self._process.sleep(min(SILENCE / 2, self._paused_for(listener)))
+        if listener is not None:
+            self._await_answer(listener)
         self._process.sleep(6 * self._client.link.latency + 1e-3)
-        if listener is None or not listener.is_open or listener.node.is_paused:
+        if listener is None or not listener.is_open or self._is_silent(listener):
             raise ConnectionError("Connection refused")
         self._session = _Session(listener, self._client, self._follow, self.changes)
         return self._session
 
-    def _paused_for(self, listener: Listener) -> float:
-        return listener.node.paused_until - listener.node.scheduler.now
+    def _is_silent(self, listener: Listener) -> bool:
+        node = self._process.node
+        if listener.node is node:
+            return False
+        return (
+            not listener.is_public
+            or self._client.cuts.quiet_since((node, listener.node)) is not None
+        )
+
+    def _await_answer(self, listener: Listener) -> None:
+        """Waits while a new call gets no answer, until its timeout or a move of the run."""
+        deadline = self._process.monotonic() + SILENCE / 2
+        while self._is_silent(listener) and self._find() is listener:
+            if self._process.monotonic() >= deadline:
+                return
+            self._process.wait_until(lambda: self._find() is not listener, RETRANSMIT_SECONDS)
+
+    def _has_ended(self, session: _Session) -> bool:
+        return not session.is_open or self._find() is not session.listener
+
+    def _await_path(self, session: _Session) -> None:
+        """Waits while the listener is paused or cut off, and raises if the session ends."""
+        while self._is_silent(session.listener) and not self._has_ended(session):
+            self._process.wait_until(lambda: self._has_ended(session), RETRANSMIT_SECONDS)
+        self._check(session)
 
     def _request(self, session: _Session, size: float = 0.0) -> Objects:
         """Sends a request, and returns the folder when the listener has read it."""
         listener = session.listener
-        self._move(self._client.link, listener.link, size, lambda: not session.is_open)
-        while listener.node.is_paused and session.is_open:
-            self._process.wait_until(lambda: not session.is_open, self._paused_for(listener))
-        self._check(session)
+        self._move(self._client.link, listener.link, size, lambda: self._has_ended(session))
+        self._await_path(session)
         return listener.objects
 
     def _answer(self, session: _Session, size: float = 0.0, queues: bool = False) -> None:
         if size <= SMALL and (session.is_idle or not queues):
             self._move(session.listener.link, self._client.link, size)
         else:
-            self._process.wait(session.download(size), unless=lambda: not session.is_open)
+            self._process.wait(session.download(size), unless=lambda: self._has_ended(session))
+        if session.frozen is not None:
+            self._await_path(session)
         self._check(session)
 
     def _check(self, session: _Session) -> None:
-        if not session.is_open:
+        if self._has_ended(session):
+            session.close()
             raise ConnectionError("the listener has ended the session")
 
     def mute(self, folder: str, stems) -> None:
@@ -380,11 +464,14 @@ class PortStore(_Remote):
     def get(self, name: str) -> bytes | None:
         self._hook("get", name, False)
         session = self._connected()
-        if self._is_followed(name) and session.listener.objects.get(name) is None:
+        if (
+            self._is_followed(name)
+            and (session.frozen or session.listener.objects).get(name) is None
+        ):
             return None
         if name in session.unread:
             data, arrived = session.unread.pop(name)
-            if not self._process.wait(arrived, unless=lambda: not session.is_open):
+            if not self._process.wait(arrived, unless=lambda: self._has_ended(session)):
                 self._check(session)
         else:
             data = self._request(session).get(name)
@@ -396,7 +483,7 @@ class PortStore(_Remote):
         self._hook("names", folder, False)
         session = self._connected()
         if self._is_followed(folder):
-            return session.listener.objects.names(folder)
+            return (session.frozen or session.listener.objects).names(folder)
         names = self._request(session).names(folder)
         self._answer(session, 16 * len(names), queues=True)
         return names

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
 from functools import partial
+from typing import NamedTuple
 from zlib import crc32
 
 import torch
@@ -25,6 +27,7 @@ from thinwire.sync.costs.choice import StepCosts
 from thinwire.sync.group.notes import Notes
 from thinwire.sync.manager import Manager, is_wanted
 from thinwire.sync.membership.candidate import CatchUp
+from thinwire.sync.membership.meeting import OFFERS, WANTS, Want, can_answer
 from thinwire.sync.membership.member import Setup
 from thinwire.sync.membership.review import Measurements
 from thinwire.sync.reducer.checksums import are_finite
@@ -38,6 +41,21 @@ BUCKETS = 2
 """In every other step, the second is sent ahead."""
 
 
+class Waited(NamedTuple):
+    """A call of the manager that has taken long, by its name and its virtual times."""
+
+    call: str
+    began: float
+    ended: float
+
+
+class Taken(NamedTuple):
+    """When a script has trained a step, and its `last_exchange` in that step."""
+
+    time: float
+    exchange: tuple[str, int, int] | None
+
+
 class SynchronousScript(Script):
     """It is its own `Replica`. With a loader it is a plain loop, and else a trainer that can skip.
 
@@ -46,7 +64,17 @@ class SynchronousScript(Script):
         notes: how many it has swapped with others.
         repairs: how often it has got the leader's weights.
         last_exchange: the group, index and view of its last step; None if it was alone in that.
+        taken: the steps that it has trained, by their number.
+        waits: its calls of the manager that have taken over a second.
+        steps_behind: how many steps it has trained while a more advanced machine was asking for it.
     """
+
+    def __init__(self, *arguments) -> None:
+        super().__init__(*arguments)
+        self.sync: Manager | None = None
+        self.taken: dict[int, Taken] = {}
+        self.waits: list[Waited] = []
+        self.steps_behind = 0
 
     def run(self) -> int:
         scenario = self._scenario
@@ -65,7 +93,6 @@ class SynchronousScript(Script):
         self.repairs = 0
         self._check: ReplicaCheck | None = None
         self.last_exchange: tuple[str, int, int] | None = None
-        self.sync: Manager | None = None
         self._mean: GradientMean | None = None
         self._sizes: torch.Tensor | None = None
         self._target = self.position = self.step
@@ -85,7 +112,7 @@ class SynchronousScript(Script):
         if self.step == scenario.steps:
             self.saved = self._weights()
         self._tracker.has_trained("")
-        self.sync.close()
+        self._timed(self.sync.close)
         return 0
 
     def _take_step(self) -> None:
@@ -119,11 +146,12 @@ class SynchronousScript(Script):
     def _swap_notes(self) -> None:
         """Most steps have none. In some, the scripts differ in their notes' count or topic."""
         count = {0: 1, 3: 2, 5: self.rank}.get(self.step % 8, 0)
+        all_gather = partial(self._timed, self.sync.all_gather)
         for number in range(count):
             topic = str(self.rank * number)
             if self.sync.is_newcomer:
                 return
-            rows = self._notes.swap(self.step, topic, [self.step], self.sync.all_gather)
+            rows = self._notes.swap(self.step, topic, [self.step], all_gather)
             assert all(row == [self.step] for row in rows), rows
             self.notes += bool(rows)
 
@@ -148,19 +176,30 @@ class SynchronousScript(Script):
         local_steps = "allowed" if self._scenario.sync == "auto" else "forbidden"
         network = self._machine.open_network(self.process)
         keeps_machines = self._scenario.sync == "gradients"
+        kept = self._machine.disk.peer_folders.get(self._seed)
         setup = Setup(
             identity, self._channel, driver, network, self, local_steps, keeps_machines,
-            self._scenario.min_bits,
+            self._scenario.min_bits, kept and Driver(kept, 0.0, None, self.process),
         )  # fmt: skip
         self.sync = Manager(setup, dealer.plans)
         self.sync.member.transfers.on_change = self._tracker.set_transfer
         self._notes = Notes(self.rank)
         self._is_needed = True
 
-    def _call(self, method, *arguments):
+    def _timed(self, method, *arguments):
+        scheduler = self.process.node.scheduler
+        began = scheduler.now
         self._tracker.wait_begins()
-        result = method(*arguments)
+        try:
+            result = method(*arguments)
+        finally:
+            if scheduler.now - began > 1:
+                self.waits.append(Waited(method.__name__, began, scheduler.now))
         self._tracker.wait_ends()
+        return result
+
+    def _call(self, method, *arguments):
+        result = self._timed(method, *arguments)
         self.windows.dealer.follow(self.sync.member.assignment.plans)
         self._is_needed = self.sync.is_needed()
         return result
@@ -205,6 +244,8 @@ class SynchronousScript(Script):
         if not is_skipped:
             weight.data.add_(weight.grad, alpha=-LEARNING_RATE * (1 + hardware.rounding))
         self.windows.in_model.update(samples)
+        self.taken[self.step] = Taken(self.process.node.scheduler.now, self.last_exchange)
+        self.steps_behind += self._is_outranked()
         if self.last_exchange is not None:
             rounds_alike = not any(each.rounding for each in self._scenario.machines)
             digest = self.digest() if rounds_alike else crc32(self._mean.flat.numpy())
@@ -214,6 +255,19 @@ class SynchronousScript(Script):
             self._mean = self._sizes = None
         else:
             self._equalize(is_skipped)
+
+    def _is_outranked(self) -> bool:
+        """Returns whether a machine with a more advanced model waits in this script's store."""
+        port = self._machine.port_of(self._channel.deputy())
+        peers = self._channel.view().peers
+        for name in port.objects.names(WANTS) if port and port.is_open else ():
+            want = Want(*json.loads(port.objects.get(f"{WANTS}/{name}")))
+            peer = peers.get(want.machine)
+            is_there = peer and peer.incarnation == want.incarnation and can_answer(peer)
+            is_open = is_there and not peer.is_late and not port.objects.get(f"{OFFERS}/{name}")
+            if is_open and want.has_own_model and want.trained > self.position:
+                return True
+        return False
 
     def _equalize(self, was_skipped: bool) -> None:
         weight = self._model.trained

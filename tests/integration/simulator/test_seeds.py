@@ -50,7 +50,7 @@ def test_further_seeds_keep_all_invariants(first: int) -> None:
 def test_the_quick_seeds_have_every_fault_with_a_listener_and_with_a_bucket() -> None:
     scenarios = [from_seed(seed) for seed in range(QUICK_SEEDS)]
     drawn = {(f.kind, each.listener is None) for each in scenarios for f in each.faults}
-    kinds = set(FaultKind.__args__) - {"lost folder", "departure", "partition"}
+    kinds = set(FaultKind.__args__) - {"lost folder", "departure", "partition", "split"}
     every = {(kind, is_bucket) for kind in kinds for is_bucket in (False, True)}
     assert every - drawn == {("lost listener", True)}
 

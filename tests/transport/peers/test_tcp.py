@@ -4,6 +4,7 @@ import os
 import socket
 import struct
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from queue import SimpleQueue
 
@@ -13,34 +14,48 @@ from tests.helpers.waiting import until
 from thinwire.base.encryption import SharedKey
 from thinwire.base.platforms import linux
 from thinwire.base.traffic import Traffic
-from thinwire.transport.listener import stream
+from thinwire.transport.listener import stream, switchboard
 from thinwire.transport.listener.acceptor import Acceptor
 from thinwire.transport.listener.address import Address
 from thinwire.transport.listener.stream import MAGIC, MAX_RECORD, Stream
 from thinwire.transport.listener.switchboard import Switchboard
-from thinwire.transport.peers import tcp
-from thinwire.transport.peers.dialer import Dialer
+from thinwire.transport.peers import dialer, tcp
+from thinwire.transport.peers.dialer import Dialer, Ports
 from thinwire.transport.peers.messages import Call, Kind, Message, Tag
 
 KEY = SharedKey(bytes(32))
 TAG = Tag(Kind.SHARD, 1 << 40, 3, 0xFFFFFFFF, 5)
 
 
-class Pair:
-    """Two processes, and the listener's port."""
+def _port(stack, traffic):
+    board = Switchboard(KEY, socket.socket, traffic)
+    port = stack.enter_context(closing(Acceptor("127.0.0.1", 0, board.serve, 8)))
+    stack.callback(board.close)
+    return port
 
-    def __init__(self, stack, is_listener=False, may_listen=(True, True), machines=3):
+
+class Pair:
+    """Two processes, the listener's port, and a peer port for each process that `may_listen`."""
+
+    def __init__(self, stack, is_listener=False, may_listen=(True, True)):
         self.relayed = Traffic()
-        board = Switchboard(KEY, socket.socket, self.relayed)
-        self.port = stack.enter_context(closing(Acceptor("127.0.0.1", 0, board.serve, 8)))
-        address = Address("127.0.0.1", self.port.port)
-        self.dialers = [Dialer(address, KEY, is_listener and not n, may_listen[n]) for n in (0, 1)]
+        self.port = _port(stack, self.relayed)
+        self.peer_ports = [_port(stack, Traffic()) if each else None for each in may_listen]
         self.received = SimpleQueue()
-        self.ends = []
-        for number, dialer in enumerate(self.dialers):
-            network = stack.enter_context(closing(tcp.TcpNetwork(dialer, Traffic())))
-            call = Call("pair", not number, machines > 2, self.received.put, lambda: None)
-            self.ends.append(network.connect(call))
+        self.networks = []
+        for number, own in enumerate(self.peer_ports):
+            target = f"127.0.0.1:{own.port}" if own else ""
+            listener = Address("127.0.0.1", self.port.port)
+            ports = Ports(listener, is_listener and not number, target, target)
+            network = tcp.TcpNetwork(Dialer(lambda ports=ports: ports, KEY), Traffic())
+            self.networks.append(stack.enter_context(closing(network)))
+        self.connect("pair")
+
+    def connect(self, name):
+        self.ends = [
+            network.connect(Call(name, not number, self.received.put, lambda: None))
+            for number, network in enumerate(self.networks)
+        ]
         until(lambda: all(each.state == "open" for each in self.ends))
 
     def carries(self, size=3 * MAX_RECORD):
@@ -61,13 +76,12 @@ def stack():
 @pytest.mark.parametrize("takes_socket", [linux.IS_PRESENT, False])
 def test_the_listeners_process_needs_no_further_port(stack, monkeypatch, takes_socket) -> None:
     monkeypatch.setattr(linux, "IS_PRESENT", takes_socket)
-    pair = Pair(stack, is_listener=True, machines=2)
+    pair = Pair(stack, is_listener=True, may_listen=(False, False))
     if takes_socket:
         until(lambda: not pair.port._served)
         pair.port.close()
     assert all(map(pair.carries, (0, 1, MAX_RECORD, 3 * MAX_RECORD)))
     assert [end.leads_to_listener for end in pair.ends] == [False, True]
-    assert [dialer._port for dialer in pair.dialers] == [None, None]
     assert pair.relayed.on_link() == (0, 0)
 
 
@@ -75,7 +89,6 @@ def test_the_listeners_process_needs_no_further_port(stack, monkeypatch, takes_s
 def test_one_open_port_is_enough_and_else_the_listener_relays(stack, may_listen) -> None:
     pair = Pair(stack, may_listen=may_listen)
     assert pair.carries()
-    assert tuple(dialer._port is not None for dialer in pair.dialers) == may_listen
     assert {end.is_relayed for end in pair.ends} == {not any(may_listen)}
     assert (pair.relayed.on_link()[0] > MAX_RECORD) == (not any(may_listen))
 
@@ -83,10 +96,10 @@ def test_one_open_port_is_enough_and_else_the_listener_relays(stack, may_listen)
 @pytest.mark.parametrize("sent", ["noise", "another key", "a long record"])
 def test_a_caller_without_the_key_is_sent_away_at_once(stack, sent) -> None:
     pair = Pair(stack)
-    for port in (pair.port.port, pair.dialers[0]._port.port):
+    for port in (pair.port.port, pair.peer_ports[0].port):
         with socket.create_connection(("127.0.0.1", port), 5) as caller, suppress(ConnectionError):
             if sent == "another key":
-                Stream(caller, SharedKey(b"x" * 32), "peer", True).say("pair")
+                Stream(caller, SharedKey(b"x" * 32), switchboard.PURPOSE, True).say("far pair")
             elif sent == "a long record":
                 caller.sendall(MAGIC + bytes(32) + struct.pack("<ii", 1000, ~1000))
             else:
@@ -112,3 +125,44 @@ def test_a_wrong_message_ends_the_connection(stack, monkeypatch, fault) -> None:
     pair.ends[0].send(Message(TAG, 0, bytes(2 * MAX_RECORD)))
     until(lambda: {end.state for end in pair.ends} == {"broken"}, 5)
     assert pair.received.empty()
+
+
+def test_a_direct_connection_that_drops_large_packets_gives_way_to_the_relay(stack, monkeypatch):
+    write = Stream._write
+    monkeypatch.setattr(dialer, "TEST_TIMEOUT", 0.5)
+    with monkeypatch.context() as patch:
+        patch.setattr(Stream, "_write", lambda self, data: len(data) > 1500 or write(self, data))
+        pair = Pair(stack)
+    assert all(end.is_relayed for end in pair.ends)
+    assert pair.carries()
+
+
+def test_direct_connections_that_keep_going_silent_give_way_to_the_relay(stack, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(tcp, "SILENCE_TIMEOUT", 0.2)
+        pair = Pair(stack)
+        for attempt in range(2 * dialer.MAX_SILENCES):
+            if not pair.ends[0].is_relayed:
+                until(lambda: {end.state for end in pair.ends} == {"broken"})
+                pair.connect(f"again.{attempt}")
+    assert all(end.is_relayed for end in pair.ends)
+
+
+def test_a_long_connection_gets_fresh_keys(monkeypatch) -> None:
+    monkeypatch.setattr(stream, "KEY_BYTES", 3000)
+    first, second = socket.socketpair()
+    with first, second, ThreadPoolExecutor(1) as pool:
+        opening = pool.submit(Stream, second, KEY, "test", False)
+        sender = Stream(first, KEY, "test", True)
+        receiver = opening.result()
+        ciphers = []
+        for _ in range(9):
+            ciphers.append(sender._sending)
+            sender.send(data := os.urandom(1000))
+            assert receiver.receive(memoryview(bytearray(1000))) == data
+    assert len({bytes(each.encrypt(bytes(12), b"", None)) for each in ciphers}) == 3
+
+
+def test_a_port_tells_a_caller_the_address_that_it_sees(stack) -> None:
+    with socket.create_connection(("127.0.0.1", _port(stack, Traffic()).port), 5) as caller:
+        assert switchboard.host_as_seen(caller, KEY) == "127.0.0.1"

@@ -12,6 +12,7 @@ tests/integration/simulator can run them, too:
     resize.py       continues a stopped run with another number of machines
     peer_log.py     logs what has happened to the other machines
     port_keeper.py  keeps a listener's port open for as long as other machines need it
+    failover.py     finds another port to serve the run while the listener does not answer
     registry.py     reads and writes the heartbeats in the run's store
     heartbeat.py    the heartbeat format, and conclusions drawn from all machines' heartbeats
     meter.py        turns the script's counters into speed, loss and waiting time
@@ -25,6 +26,7 @@ These modules implement the connection to the operating system:
     child.py        runs the command, as a `ProcessTree` of thinwire/base/platforms/
     sidecar.py      the launcher that `thinwire.connect` starts
     serving.py      opens the port, also in a process that outlives the launcher
+    peer_port.py    opens the port of a machine that is not the listener
     command.py      hashes and redacts command lines, which may contain tokens
     sources.py      finds the files that belong to a command
 

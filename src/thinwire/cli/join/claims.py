@@ -9,14 +9,14 @@ from contextlib import suppress
 from pathlib import Path
 
 from thinwire.cli.addresses import hardware_addresses
+from thinwire.cli.deputies import cache_folder
 from thinwire.cli.join.host import Claim
 
 
 def _folder(seed: int) -> Path:
-    cache = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     # One computer may run several machines, each with its own checkpoints.
     directory = zlib.crc32(os.getcwdb())
-    return Path(cache, "thinwire", "machines", f"{seed:08x}-{directory:08x}")
+    return cache_folder() / "machines" / f"{seed:08x}-{directory:08x}"
 
 
 def read_claims(seed: int) -> list[Claim]:

@@ -23,6 +23,7 @@ from thinwire.cli.join.heartbeat import ENDED, Heartbeat
 from thinwire.cli.join.host import Command
 from thinwire.cli.join.registry import Registry
 from thinwire.coordination.machine.channel import FIRST_STEP, UNDECIDED, Status
+from thinwire.coordination.membership.waits import WaitLog
 from thinwire.errors import ConfigError
 
 REPLACES = "to begin a new experiment"
@@ -71,6 +72,7 @@ class ExperimentChoice:
         self._may_replace = may_replace
         self._versions = {other: seen.version for other, seen in registry.seen.items()}
         self._waits_since: float | None = None
+        self._waits = WaitLog()
         self._holds_script = False
         if self.verdict == "pending":
             self._hold(has_changed or bool(self._deciders()))
@@ -105,9 +107,11 @@ class ExperimentChoice:
             self._waits_since = now
         replaces = self._may_replace and steps == "0" and not trainers
         # Such a machine may be saving its checkpoint, may have died, or may be reconnecting.
-        is_unclear = any(e.state in ("training", "stopping") for e in self._recent().values())
-        if is_awaiting or (replaces and is_unclear):
+        unclear = [m for m, e in self._recent().items() if e.state in ("training", "stopping")]
+        if is_awaiting or (replaces and unclear):
             if now - self._waits_since < DECISION_TIMEOUT:
+                awaited = self._deciders() if is_awaiting else unclear
+                self._waits.remind(self._waits_since, now, awaited, "to keep or leave the old run")
                 return
             replaces = False
         if replaces:

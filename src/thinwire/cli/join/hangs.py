@@ -30,6 +30,8 @@ class HangWatch:
 
     Attributes:
         is_hung: whether the script has made no progress for longer than its timeout.
+        is_stalled: whether the script is hung, or would be if that applied to its first step and
+            to the time after its last step, in which other members may wait for it, too.
         is_hopeless: whether the hang has lasted `KILL_FACTOR` times the timeout, while another
             machine is working, waiting or has finished.
         seconds: the time since the script last made progress.
@@ -37,11 +39,15 @@ class HangWatch:
 
     def __init__(self, earlier_kills: int = 0) -> None:
         self.is_hung = False
+        self.is_stalled = False
         self.is_hopeless = False
         self.seconds = 0.0
         self._timeout = HANG_TIMEOUT * 2**earlier_kills
         self._progress: tuple[object, ...] = ()
         self._looked_at = 0.0
+        # These two are `seconds` and `_timeout` for `is_stalled`.
+        self._stalled_seconds = 0.0
+        self._stall_timeout = self._timeout
 
     def look(self, status: Status, machines: Iterable[Heartbeat], now: float) -> None:
         """Updates the attributes from the script's status and the other machines' heartbeats."""
@@ -54,15 +60,23 @@ class HangWatch:
         is_left_behind = any(e.state == "finished" and e.step > status.step for e in others)
         # Once the run has finished, a script that has not taken a step can hang, too.
         must_progress = trains or (is_left_behind and not status.taken)
-        if progress != self._progress or waits or status.moving_since or not must_progress:
+        is_active = progress != self._progress or waits or status.moving_since
+        self._progress = progress
+        # Cap the increment, so that time spent suspended does not count as a hang.
+        elapsed = min(now - self._looked_at, HANG_TIMEOUT / 4)
+        self._looked_at = now
+        if is_active or not must_progress:
             self._timeout = max(self._timeout, PAUSE_FACTOR * self.seconds)
-            self._progress = progress
             self.seconds = 0.0
         else:
-            # Cap the increment, so that time spent suspended does not count as a hang.
-            self.seconds += min(now - self._looked_at, HANG_TIMEOUT / 4)
-        self._looked_at = now
+            self.seconds += elapsed
+        if is_active or not status.trains:
+            self._stall_timeout = max(self._stall_timeout, PAUSE_FACTOR * self._stalled_seconds)
+            self._stalled_seconds = 0.0
+        else:
+            self._stalled_seconds += elapsed
         self.is_hung = self.seconds > self._timeout
+        self.is_stalled = self.is_hung or self._stalled_seconds > self._stall_timeout
         # If all scripts are stalled, they may just be busy with a long task.
         is_only_one = any(each.state in RUNNING and not each.is_hung for each in others)
         has_lasted = self.seconds > KILL_FACTOR * self._timeout

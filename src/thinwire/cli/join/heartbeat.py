@@ -53,9 +53,11 @@ class Heartbeat:
         shares: if steps are split, the latest changes of the machine's share of a step, as
             `[step, share]` pairs.
         since_step, since_round: the seconds since the script's last step and round; -1 for none.
-        is_hung: see `HangWatch`.
+        is_hung, is_stalled: see `HangWatch`.
         sent, received: the bytes sent and received over the machine's link since this start.
         exchange: see `Status`.
+        peer_port: the HOST:PORT at which other machines can call this one; "" if they cannot.
+        restarts: whether the launcher has `--restart`.
     """
 
     state: State = "starting"
@@ -97,6 +99,9 @@ class Heartbeat:
     shares: list[list[float]] = field(default_factory=list)
     behind: int = 0
     exchange: list[Any] = field(default_factory=list)
+    is_stalled: bool = False
+    peer_port: str = ""
+    restarts: bool = False
 
     @property
     def step_of_run(self) -> int:
@@ -120,7 +125,8 @@ class Heartbeat:
         script = (self.first_step, self.holds, self.has_rounds, self.idle_at, self.is_hung)
         link = (self.is_transferring, self.transfer[:3], bool(self.upload))
         models = (self.trains, self.alone, bool(self.unpublished_step))
-        return self.state, self.reason, script, link, models, self.may_replace
+        member = (self.is_stalled, self.peer_port)
+        return self.state, self.reason, script, link, models, member, self.may_replace
 
     def to_bytes(self) -> bytes:
         """Serializes the heartbeat into the format that `read` parses."""

@@ -6,6 +6,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+from thinwire.base.store import Store
 from thinwire.cli.join.registry import DataOptions, Numbering
 from thinwire.coordination.machine.channel import Channel
 
@@ -67,6 +68,9 @@ class Command(Protocol):
     def training_has_failed(self) -> bool:
         """Returns whether a training process has exited with an error."""
 
+    def has_died(self, process: int) -> bool:
+        """Returns whether one of the command's processes has ended since an earlier call."""
+
     def error(self) -> str:
         """Returns the error that ended the command, with secrets redacted; "" if there is none."""
 
@@ -105,3 +109,42 @@ class Port(Protocol):
 
     def hand_over(self, machines: list[int]) -> None:
         """Starts a successor process that keeps serving these machines."""
+
+
+class OpenPort(NamedTuple):
+    """The HOST:PORT of a peer port for its own machine, and for others; "" if they have none."""
+
+    own: str = ""
+    announced: str = ""
+
+
+class PeerPort(Protocol):
+    """The port of a machine that is not the listener, and that machine's way to other ports."""
+
+    def assign(self, seed: int, machine: int) -> None:
+        """Chooses the port's folder. It must be called first, and again for each start.
+
+        Raises:
+            ConfigError: the port that the user has chosen cannot be opened.
+        """
+
+    def announce(self, is_needed: bool) -> OpenPort:
+        """Opens the port to other machines if that is needed and allowed; returns its addresses."""
+
+    def withdraw(self) -> OpenPort:
+        """Closes the port to other machines for good, and returns its addresses."""
+
+    def open(self) -> OpenPort:
+        """Opens the port at least to this machine; raises a ConfigError if that fails."""
+
+    def store(self) -> Store:
+        """Returns the folder that the port serves."""
+
+    def connect(self, target: str) -> Store:
+        """Returns a new client of the port at this HOST:PORT."""
+
+    def remember(self, deputies: list[str]) -> None:
+        """Saves the ports that may serve the run, for other commands on this machine."""
+
+    def close(self, keeps_states: bool) -> None:
+        """Closes the port, and removes its folder unless that holds states which must be kept."""

@@ -23,6 +23,7 @@ from thinwire.cli.join.experiment import (
     recent_heartbeats,
     remaining_trainers,
 )
+from thinwire.cli.join.failover import Failover
 from thinwire.cli.join.heartbeat import BY_REQUEST, MAX_REASON, RECENT, Heartbeat
 from thinwire.cli.join.host import Admission, Command, Host
 from thinwire.cli.join.numbering import take_number
@@ -68,9 +69,13 @@ class Launcher:
         options: the join options, which specify the run and this machine's number.
         registry: provides the run's store and the clock.
         host: the host that starts the command.
+        failover: chooses the port that serves the run, if this machine joins a listener.
     """
 
-    def __init__(self, options: JoinOptions, registry: Registry, host: Host) -> None:
+    def __init__(
+        self, options: JoinOptions, registry: Registry, host: Host, failover: Failover | None = None
+    ) -> None:
+        self._failover = failover
         self._options = options
         self._machine = options.machine
         self._registry = registry
@@ -157,12 +162,17 @@ class Launcher:
                 "another machine still trains a run, and has stored it in this empty folder. "
                 "This machine continues that run. For a new run, stop all machines first",
             )
+        code = None
         try:
             code = self._start_until_done()
         except ConfigError:
             if port is not None:
                 port.serve_after_command(has_failed=True, stopped_by=0)
             raise
+        finally:
+            if self._failover is not None:
+                with suppress(Interrupted):
+                    self._failover.close(has_ended=code == 0)
         if port is not None:
             port.serve_after_command(code != 0, self._stopped_by)
         return code
@@ -250,6 +260,8 @@ class Launcher:
             self._send_only(last, start, "stopped", BY_REQUEST)
             return 0
 
+        if self._failover is not None:
+            self._failover.start(registry, self._machine)
         admission = Admission(
             seed,
             1 + self._system.random_bits(30),
@@ -270,13 +282,15 @@ class Launcher:
             command=last.command,
             may_replace=may_replace,
             reached=last.reached,
+            restarts=self._options.restarts,
         )
         with self._host.new_command() as command:
             kills = self._hangs if self._options.restarts else None
             choice = ExperimentChoice(registry, self._machine, command, has_changed, may_replace)
             supervisor = Supervisor(
-                registry, self._machine, first, command, checksum, self._intervals(), kills, choice
-            )
+                registry, self._machine, first, command, checksum, self._intervals(), kills, choice,
+                self._failover,
+            )  # fmt: skip
             began = self._system.monotonic()
             code = self._supervise(supervisor, command, admission, choice)
             status = command.channel.status() or Status()

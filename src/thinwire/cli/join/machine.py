@@ -8,15 +8,20 @@ import socket
 import tempfile
 import threading
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import psutil
+
+from thinwire.base.encryption import read_key_file
 from thinwire.base.log import LOG, show_log
 from thinwire.base.platforms import native
+from thinwire.base.system import REAL
 from thinwire.base.traffic import Traffic
 from thinwire.cli.addresses import WILDCARD_HOSTS, why_nobody_comes, why_unreachable
+from thinwire.cli.deputies import known_deputies
 from thinwire.cli.invite import show_invitation
 from thinwire.cli.join import registry as timing
 from thinwire.cli.join import slurm
@@ -31,9 +36,11 @@ from thinwire.cli.join.command import (
     training_has_failed,
 )
 from thinwire.cli.join.experiment import NewExperiment
+from thinwire.cli.join.failover import Failover, Service
 from thinwire.cli.join.host import Admission, Claim, Command
 from thinwire.cli.join.launcher import MAX_FUTILE_STARTS, Launcher
 from thinwire.cli.join.options import JoinOptions, registry_for
+from thinwire.cli.join.peer_port import RealPeerPort
 from thinwire.cli.join.registry import Registry
 from thinwire.cli.join.serving import Server
 from thinwire.cli.join.shutdown import SAVE_TIMEOUT
@@ -73,16 +80,22 @@ def run_machine(
     """
     show_log()
     traffic = Traffic(max_bandwidth)
+    new_host = new_host or RealHost
     if options.where.startswith(SCHEME):
         assert key is not None
-        timeout = timing.CONNECT_TIMEOUT * (MAX_FUTILE_STARTS if options.restarts else 1)
-        address = find_listener([Address.of(options.where), *alternatives], key, timeout)
-        options = replace(options, where=str(address))
+        listeners, deputy = _find_run(options, alternatives, key)
+        options = replace(options, where=str(listeners[0]))
+        port = RealPeerPort(listeners, key, options.peer_port, traffic)
+        failover = Failover(listeners[0].target, port, REAL, deputy)
+        store = open_place(options.where, key=key, traffic=traffic, deputy=failover.deputy)
+        host = new_host(options, command, str(store), shared, variables, traffic)
+        host.peer_port = port
+        return Launcher(options, registry_for(options, store), host, failover).run(None)
     moved = None
     while True:
         # A listener reads the store from its own disk, which is not network traffic.
         store = open_place(options.where, key=key, traffic=None if options.listen else traffic)
-        host = (new_host or RealHost)(options, command, str(store), shared, variables, traffic)
+        host = new_host(options, command, str(store), shared, variables, traffic)
         try:
             return _launch(options, registry_for(options, store), host, key)
         except NewExperiment as old:
@@ -91,6 +104,30 @@ def run_machine(
                 raise cannot_move(options.where, why) from None
             moved = old.seed
         _begin_experiment(Path(options.where), moved, key, options.is_sidecar)
+
+
+def _find_run(
+    options: JoinOptions, alternatives: Sequence[Address], key: Path
+) -> tuple[list[Address], str]:
+    """Returns the listener's addresses, the best first, and the deputy that answers for it, or "".
+
+    Raises:
+        ConfigError: neither the listener nor a deputy answers in time.
+    """
+    given = [Address.of(options.where), *alternatives]
+    timeout = timing.CONNECT_TIMEOUT * (MAX_FUTILE_STARTS if options.restarts else 1)
+    deputies = known_deputies(read_key_file(key), given[0])
+    found = find_listener(given, key, timeout, deputies)
+    service = None
+    with suppress(OSError), closing(open_place(str(found), key=key)) as store:
+        service = Service.read(store)
+    if service is None and found in given:
+        return list(dict.fromkeys([found, *given])), ""
+    if service is not None and found in given:  # The user has named a deputy's own address.
+        given = [Address.of(f"{service.listener}/{found.folder}")]
+    elif service is not None:  # The deputy has found out which of the addresses works.
+        given.sort(key=lambda each: each.target != service.listener)
+    return given, found.target
 
 
 def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path | None) -> int:
@@ -103,7 +140,6 @@ def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path 
     server = Server(
         Path(options.where), options.listen, key.resolve(), options.machine, host.traffic
     )
-    server.has_successors = not options.is_sidecar
     with closing(server):
         try:
             launcher.check_stored_run()  # This rejects a wrong key before the port opens.
@@ -131,7 +167,11 @@ def _begin_experiment(folder: Path, seed: int, key: Path | None, is_sidecar: boo
 
 
 class RealHost:
-    """The `Host` for this process. `place` is the name of the run's store in log messages."""
+    """The `Host` for this process. `place` is the name of the run's store in log messages.
+
+    Attributes:
+        peer_port: the port of a machine that joins a listener; otherwise None.
+    """
 
     status_interval = 0.1
 
@@ -146,6 +186,7 @@ class RealHost:
     ) -> None:
         self.words = words
         self.traffic = traffic
+        self.peer_port: RealPeerPort | None = None
         self._options = options
         self._place = place
         self._shared = shared
@@ -187,6 +228,7 @@ class RealHost:
         environment = (
             dict(os.environ) if is_srun else slurm.single_node_environment(os.environ, self.words)
         )
+        kept = self.peer_port and self.peer_port.kept_folder()
         environment |= self._variables({
             "where": where,
             "machine": options.machine,
@@ -199,7 +241,7 @@ class RealHost:
             "sync": options.sync,
             "min_bits": options.min_bits,
             "speed": options.speed,
-            "peer_port": options.peer_port,
+            "kept": kept and str(kept),
             "command": digest(self.words, options.machine).hex()[:16],
             "seed": admission.seed,
             "life": admission.incarnation,
@@ -272,6 +314,7 @@ class _RealCommand:
         self.channel = channel
         self._host = host
         self._child = Child(channel)
+        self._script: psutil.Process | None = None
 
     @property
     def stopped_by(self) -> int:
@@ -306,6 +349,18 @@ class _RealCommand:
 
     def training_has_failed(self) -> bool:
         return training_has_failed(self.channel.folder)
+
+    def has_died(self, process: int) -> bool:
+        if self._script is None or self._script.pid != process:
+            self._script = None
+            with suppress(psutil.Error):
+                # In a container that the command has started, the ID means another process.
+                if process and psutil.Process() in (found := psutil.Process(process)).parents():
+                    self._script = found
+            return False
+        with suppress(psutil.NoSuchProcess):
+            return not self._script.is_running() or self._script.status() == psutil.STATUS_ZOMBIE
+        return True
 
     def error(self) -> str:
         return redact_secrets(read_error(self.channel.folder), self._host.words, os.environ)

@@ -52,7 +52,8 @@ class JoinOptions:
         sync: "gradients" or "updates" if the user has chosen what machines exchange.
         min_bits: the fewest bits per gradient element that the user allows; None if not given.
         numbering: who gives the machines their numbers; see `Numbering`.
-        peer_port: whether this machine's script may open a port for other machines.
+        peer_port: whether this machine may open a port for other machines, or the address that
+            the user has chosen for it. The host 0.0.0.0 means the one that the listener sees.
         is_sidecar: whether the launcher was started by a program that calls `thinwire.connect`.
     """
 
@@ -68,7 +69,7 @@ class JoinOptions:
     numbering: Numbering = "user"
     sync: str | None = None
     min_bits: float | None = None
-    peer_port: bool = True
+    peer_port: bool | Address = True
     is_sidecar: bool = False
 
     @property
@@ -177,6 +178,26 @@ def parse_join_options(
     if address.host in WILDCARD_HOSTS:
         raise ConfigError(f"--listen {listen}: under Slurm, give the name of the job's first node")
     return JoinOptions(str(address), None, number, N, own_data)
+
+
+def parse_peer_port(value: bool | int | str, name: str, options: JoinOptions) -> bool | Address:
+    """Returns `JoinOptions.peer_port`; raises a ConfigError that has the option's `name`."""
+    if isinstance(value, bool):
+        return value
+    text = str(value)
+    try:
+        address = Address.of(f"0.0.0.0:{text}" if text.isdecimal() else text)
+    except ConfigError:
+        raise ConfigError(
+            f"{name} {brief(text)}: give a PORT from 1 to 65535, or the HOST:PORT at which other "
+            "machines reach it"
+        ) from None
+    if not options.where.startswith(SCHEME):
+        raise ConfigError(
+            f"{name} {text} is for a machine that joins a listener; leave it out. Other machines "
+            "call the listener at its own port"
+        )
+    return address
 
 
 def _parse_machine(machine: str) -> tuple[int, int]:

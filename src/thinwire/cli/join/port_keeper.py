@@ -4,8 +4,9 @@ The launcher serves while its command runs, and after a normal end. If the comma
 preempted, the launcher must exit, so that a loop can restart it. A successor process then serves
 the port.
 
-The successor also stays for a while to tell absent machines that the run has ended, so that their
-restart loops end, too. It exits when a new launcher wants the port.
+The successor also stays for a while to tell absent machines that the run has ended, if something is
+known to start them again, so that their restart loops end, too. It exits when a new launcher wants
+the port.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ class PortKeeper:
                 if late := self._running():
                     LOG.info(
                         "the command has ended, and the port stays open for machines %s. Ctrl-C "
-                        "closes it; they then wait until you run this command again", late,
+                        "closes it", late,
                     )  # fmt: skip
                 self._serve_while(self._running)
             if waiting := self._need_successor(has_failed, stopped_by):
@@ -102,7 +103,14 @@ class PortKeeper:
 
     def _running(self, states: Container[State] = (*RUNNING, "stopping")) -> list[int]:
         """Returns the other machines that need the port now."""
-        return [machine for machine, each in self._others().items() if each.state in states]
+        running = {m: each for m, each in self._others().items() if each.state in states}
+        if any(each.is_hung or each.is_stalled for each in running.values()) and self._has_ended():
+            # A hung script may never end, and a run that is over has no use for it.
+            return [m for m, each in running.items() if not (each.is_hung or each.is_stalled)]
+        return list(running)
+
+    def _has_ended(self) -> bool:
+        return self._registry.stop or self._registry.finisher() is not None
 
     def _unstarted(self) -> list[int]:
         """Returns the other machines without a heartbeat, which may be connecting right now."""
@@ -113,9 +121,11 @@ class PortKeeper:
     def _uninformed(self) -> list[int]:
         """Returns the other machines that do not know yet that the run has ended."""
         others = self._others()
-        if not self._registry.stop and self._registry.finisher() is None:
+        if not self._has_ended():
             return []
-        return [machine for machine, each in others.items() if _may_return(each)]
+        # Machines with fixed numbers are the jobs of a scheduler, which starts them again.
+        is_elastic = self._registry.is_elastic
+        return [m for m, e in others.items() if _may_return(e) and (e.restarts or not is_elastic)]
 
     def _serve_while(self, is_needed: Callable[[], object], timeout: float = math.inf) -> None:
         """Waits until `is_needed()` is false, the folder is gone, or the timeout expires."""

@@ -9,6 +9,7 @@
     machines/records/stop.over  the run has continued since, in a store that deletes nothing; the
                                 next request is then named stop-1
     machines/records/wanted     `thinwire export` waits for a machine that trains alone
+    machines/deputy             this store stands in for the listener's; see failover.py
     machines/history/2.3.17     machine 2's steps and losses over time
 
 No store can replace an object safely, so each heartbeat is a new object, and older ones are
@@ -22,6 +23,7 @@ finished.
 from __future__ import annotations
 
 import json
+import math
 import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
@@ -59,6 +61,8 @@ CONNECT_TIMEOUT = 300.0
 """Seconds for which a machine waits at its start for a listener, or for machine 0."""
 RESTORE_TIMEOUT = 3.0
 """Seconds for which a listener with an empty folder waits for a machine that has the run."""
+MOVE_SECONDS = 5.0
+"""Seconds within which all machines that are running should have followed a move of the store."""
 MAX_MACHINES = 1 << 16
 RUN = "machines/run"
 HEARTBEATS = "machines/records"
@@ -167,6 +171,12 @@ class Registry:
         self.watched = 0.0
         self._polled_at: float | None = None
         self._has_reached_store = False
+        # The value of `watched` at the last move of the store, and the versions seen by then.
+        self._moved_at = -math.inf
+        self._versions_at_move: dict[int, Version] = {}
+        self._lost_with_store: set[int] = set()
+        # The outdated heartbeats that the current store had when it took over.
+        self._outdated: dict[int, Version] = {}
 
     @property
     def is_elastic(self) -> bool:
@@ -353,6 +363,8 @@ class Registry:
         self.has_other_run = False
         for machine, (version, name) in _newest(names, self.N).items():
             old = self.seen.get(machine)
+            if old is not None and self._is_outdated(machine, version, old.version):
+                continue
             if old is not None and not reads_all and _says_the_same(old.version, version):
                 heartbeat: Heartbeat | None = old.heartbeat
             else:
@@ -367,6 +379,15 @@ class Registry:
         stop = self._stop_name()
         self.stop = stop in names and self._get(f"{HEARTBEATS}/{stop}") == self._stop_request()
 
+    def _is_outdated(self, machine: int, version: Version, known: Version) -> bool:
+        """Returns whether a heartbeat is left over from an earlier time in the current store.
+
+        A machine that returns with an empty disk counts anew, so a low version that changes counts.
+        """
+        if version >= known or self._moved_at == -math.inf:
+            return False
+        return self._outdated.setdefault(machine, version) == version
+
     def _get(self, name: str) -> bytes | None:
         try:
             return self.store.get(name)
@@ -376,6 +397,22 @@ class Registry:
     def silent_for(self, machine: int) -> float:
         """Returns the seconds for which this reader has seen no new heartbeat of a machine."""
         return self.watched - (self.seen[machine].at or 0.0)
+
+    def is_late(self, machine: int) -> bool:
+        """Returns whether a machine's heartbeats are overdue; see `Peer.is_late`."""
+        if machine in self._lost_with_store and not self._has_beaten_since_move(machine):
+            return True
+        # The first poll after a move may add the time of two heartbeats to `watched`.
+        may_follow = self.watched - self._moved_at < 2 * HEARTBEAT_INTERVAL + MOVE_SECONDS
+        return self.silent_for(machine) > TAKEOVER_TIMEOUT and not may_follow
+
+    def is_heard_here(self, machine: int) -> bool:
+        """Returns whether a machine has recently sent a heartbeat to the current store."""
+        is_recent = self.silent_for(machine) <= TAKEOVER_TIMEOUT
+        return is_recent and self._has_beaten_since_move(machine)
+
+    def _has_beaten_since_move(self, machine: int) -> bool:
+        return self.seen[machine].version != self._versions_at_move.get(machine)
 
     def heartbeats(self, timeout: float = SILENCE_TIMEOUT) -> dict[int, Heartbeat]:
         """Returns all heartbeats; a machine that has sent none for `timeout` seconds is silent."""
@@ -497,6 +534,10 @@ class Registry:
         if self.stop:
             return
         self.continue_run()  # A stop request from another run may occupy the name.
+        self.repeat_stop()
+
+    def repeat_stop(self) -> None:
+        """Stores the request to stop, unless the store has it."""
         self.store.create(f"{HEARTBEATS}/{self._stop_name()}", self._stop_request())
 
     def continue_run(self) -> None:
@@ -518,6 +559,34 @@ class Registry:
 
     def _stop_request(self) -> bytes:
         return f"stop run {self.seed}".encode()
+
+    # A store that another port takes over.
+
+    def store_moves(self, lost: Iterable[int]) -> None:
+        """Records that another port serves the run, since the `lost` machines do not answer."""
+        self._versions_at_move = {m: seen.version for m, seen in list(self.seen.items())}
+        self._lost_with_store = set(lost)
+        self._outdated = {}
+        self._moved_at = self.watched
+
+    def copy_heartbeats(self, store: Store, without: int) -> None:
+        """Writes the last heartbeats of all machines but one into a deputy's store."""
+        for machine, seen in list(self.seen.items()):
+            if machine != without:
+                name = ".".join(map(str, (machine, *seen.version)))
+                store.create(f"{HEARTBEATS}/{name}", seen.heartbeat.to_bytes())
+
+    def could_continue_in(self, store: Store) -> bool:
+        """Returns whether a listener's store holds this run, or nothing that `restore` spares."""
+        other = Registry(store, None, self.system)
+        return other.stored_seed() == self.seed or not other._has_trained_other_than(self.seed)
+
+    def _has_trained_other_than(self, seed: int) -> bool:
+        for _, name in _newest(self.store.names(HEARTBEATS), MAX_MACHINES).values():
+            other = Heartbeat.read(self._get(f"{HEARTBEATS}/{name}"))
+            if other is not None and other.run != seed and (other.reached or other.holds):
+                return True
+        return False
 
     # A store that has lost the run.
 
@@ -547,10 +616,8 @@ class Registry:
         The store must hold either no run, or a run that has not trained yet.
         """
         store = self.store
-        for _, name in _newest(store.names(HEARTBEATS), MAX_MACHINES).values():
-            other = Heartbeat.read(self._get(f"{HEARTBEATS}/{name}"))
-            if other is not None and other.run != self.seed and (other.reached or other.holds):
-                return False
+        if self._has_trained_other_than(self.seed):
+            return False
         for machine, seen in self.seen.items():
             if seen.heartbeat.state == "finished":  # A finished machine sends no more heartbeats.
                 self.write(HEARTBEATS, machine, seen.version, seen.heartbeat.to_bytes())

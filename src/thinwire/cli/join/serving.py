@@ -42,9 +42,6 @@ class Server:
         key: the run's key file.
         machine: the listener's machine number.
         traffic: counts the bytes that the listener exchanges with other machines.
-
-    Attributes:
-        has_successors: whether a successor process may outlive the launcher.
     """
 
     def __init__(
@@ -55,7 +52,6 @@ class Server:
         machine: int,
         traffic: Traffic | None = None,
     ) -> None:
-        self.has_successors = True
         self._traffic = traffic
         self._folder = folder
         self._address = address
@@ -108,8 +104,6 @@ class Server:
         return self._claim.exists()
 
     def hand_over(self, machines: list[int]) -> None:
-        if not self.has_successors:
-            return
         with suppress(OSError):
             os.close(os.open(self._claim, os.O_CREAT | os.O_WRONLY | native.NO_FOLLOW, 0o600))
             arguments = (self._folder, self._address.target, self._key, self._machine)

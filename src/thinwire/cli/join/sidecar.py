@@ -21,17 +21,21 @@ from typing import Any
 
 from thinwire.base.command import VARIABLE
 from thinwire.base.log import LOG
+from thinwire.base.platforms import native
 from thinwire.base.system import REAL
 from thinwire.cli.invitation import Invitation
 from thinwire.cli.invite import invitation_in, key_of_listener
 from thinwire.cli.join.command import redact_secrets
 from thinwire.cli.join.host import Admission, Command
 from thinwire.cli.join.machine import RealHost, run_machine
-from thinwire.cli.join.options import JoinOptions, parse_join_options
+from thinwire.cli.join.options import JoinOptions, parse_join_options, parse_peer_port
 from thinwire.coordination.machine.channel import STOPPING, FolderChannel
 from thinwire.errors import ConfigError
 from thinwire.sync.connect.sidecar import Ending, Request
 from thinwire.transport.listener.address import Address
+
+LAST_WORD_TIMEOUT = 0.5
+"""Seconds in which an `Ending` is read that the parent has written just before it exited."""
 
 
 def _tell(*message: Any) -> None:
@@ -47,8 +51,11 @@ class _ParentLog(logging.Handler):
 class _SidecarHost(RealHost):
     """A `Host` whose command is already running, and cannot be restarted."""
 
-    def __init__(self, invitation: Invitation, started: threading.Event, *arguments: Any) -> None:
+    def __init__(
+        self, invitation: Invitation, parent: int, started: threading.Event, *arguments: Any
+    ) -> None:
         super().__init__(*arguments)
+        self.parent = parent
         self.invitation = invitation
         self._started = started
 
@@ -88,6 +95,7 @@ class _Parent:
         options = json.loads(host.environment(admission, self.channel.folder)[VARIABLE])
         _tell("ready", options, host.invitation.text)
         REAL.start_thread(self._await_ending, "thinwire-parent")
+        REAL.start_thread(self._await_death, "thinwire-parent")
         self._has_ended.wait()
         if self._ending.is_interrupted:
             self.stopped_by = signal.SIGINT
@@ -99,6 +107,12 @@ class _Parent:
             self._ending = Ending(*json.loads(_read_line()))
         self._has_ended.set()
 
+    def _await_death(self) -> None:
+        # The pipe does not end with the parent if its children, such as loader workers, live on.
+        native.wait_for_parent(self._host.parent)
+        self._has_ended.wait(LAST_WORD_TIMEOUT)
+        self._has_ended.set()
+
     def signal(self, number: int) -> None:
         self.channel.mark(STOPPING, str(int(number)))
 
@@ -107,6 +121,9 @@ class _Parent:
 
     def training_has_failed(self) -> bool:
         return bool(self._ending.error)
+
+    def has_died(self, process: int) -> bool:
+        return False  # `run` returns when the parent has died.
 
     def error(self) -> str:
         return redact_secrets(self._ending.error, self._host.words, os.environ)
@@ -122,7 +139,8 @@ def _serve(request: Request) -> None:
     given = None if request.invitation is None else Invitation.read(request.invitation)
     place = request.folder if given is None else given.address.target
     options = parse_join_options(place, request.listen, None, False, [""], has_invitation=True)
-    options = replace(options, is_sidecar=True)
+    peer_port = parse_peer_port(request.peer_port, "connect: peer_port", options)
+    options = replace(options, is_sidecar=True, peer_port=peer_port)
     with ExitStack() as stack:
         if given is None:
             assert options.listen is not None
@@ -134,7 +152,7 @@ def _serve(request: Request) -> None:
         def variables(join: dict[str, Any]) -> dict[str, str]:
             return {VARIABLE: json.dumps({"key": str(key.resolve()), "join": join})}
 
-        new_host = partial(_SidecarHost, invitation, threading.Event())
+        new_host = partial(_SidecarHost, invitation, request.parent, threading.Event())
         run_machine(
             options, request.experiment, key, [], variables, None, invitation.alternatives, new_host
         )

@@ -12,6 +12,7 @@ from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
 from thinwire.cli.join import registry as timing
 from thinwire.cli.join.experiment import ExperimentChoice
+from thinwire.cli.join.failover import Failover
 from thinwire.cli.join.hangs import HangWatch
 from thinwire.cli.join.heartbeat import ENDED, Heartbeat
 from thinwire.cli.join.host import Command
@@ -27,7 +28,9 @@ from thinwire.cli.join.registry import (
 )
 from thinwire.cli.join.shutdown import Shutdown
 from thinwire.coordination.machine.channel import (
+    NO_PEER_PORT,
     RESTART,
+    SYNCHRONOUS,
     ClusterView,
     Peer,
     State,
@@ -68,6 +71,7 @@ class Supervisor:
         kills: how many times the command was killed for hanging; None if nothing would restart it,
             in which case a hung command is not killed.
         choice: decides whether the command belongs to this run.
+        failover: chooses the port that serves the run; None for a listener, a folder or a bucket.
 
     Attributes:
         shutdown: ends the command after `thinwire stop`, or when the run is done.
@@ -85,11 +89,15 @@ class Supervisor:
         intervals: Intervals,
         kills: int | None,
         choice: ExperimentChoice,
+        failover: Failover | None = None,
     ) -> None:
         self.shutdown = Shutdown(registry, command)
         self.why_restart = ""
         self.hung_for = 0.0
         self._choice = choice
+        self._failover = failover
+        self._deputy = failover and failover.deputy()
+        self._has_lost_script = False
         self._hangs = HangWatch(kills or 0)
         self._ends_hangs = kills is not None
         self._began = registry.system.monotonic()
@@ -132,6 +140,7 @@ class Supervisor:
 
     def start(self) -> None:
         """Sends the first heartbeat, gives the command its first view, and starts the thread."""
+        self._update_failover()
         self._registry.call(self._send_heartbeat)
         self._publish_view()
         self._thread = self._system.start_thread(self._run, "thinwire-heartbeats")
@@ -172,7 +181,7 @@ class Supervisor:
                 has_failed = True  # The command uses the same store, and reports its failures.
                 self._registry.store.renew()
             if has_failed:
-                self._channel.publish(self._channel.view()._replace(is_connected=False))
+                self._publish(self._channel.view()._replace(is_connected=False))
 
     @property
     def _sleep_seconds(self) -> float:
@@ -221,14 +230,27 @@ class Supervisor:
             error=reason if state == "failed" else heartbeat.error,
             command=self._checksum if status.taken else heartbeat.command,
             is_hung=self._hangs.is_hung and state == "training",
+            is_stalled=(self._hangs.is_stalled or self._has_lost_script) and state not in ENDED,
             may_replace=self._choice.may_replace,
         )
+        self._update_failover()
         if before.urgent != self._heartbeat.urgent:
             self._changed_at = now
         if event := event_between(before, self._heartbeat):
             self._history.add_event(replace(heartbeat, time=round(self._system.time(), 1)), event)
 
+    def _update_failover(self) -> None:
+        failover = self._failover
+        if failover is None:
+            return
+        failover.may_serve = self._status.taken > 0 and self._channel.has(SYNCHRONOUS)
+        failover.update_port(is_allowed=not self._channel.has(NO_PEER_PORT))
+        if failover.own.announced != self._heartbeat.peer_port:
+            self._heartbeat = replace(self._heartbeat, peer_port=failover.own.announced)
+
     def _watch_for_hang(self, status: Status, now: float) -> None:
+        # A shell or a pipe may outlive the script, whose children then keep its sockets open.
+        self._has_lost_script = self._command.has_died(status.process) and bool(status.trains)
         hangs = self._hangs
         was_hung = hangs.is_hung
         others = (each.heartbeat for m, each in self._registry.seen.items() if m != self._machine)
@@ -284,6 +306,7 @@ class Supervisor:
         self._polled_at = now
         saves = self._saves_requests(now)
         reads_all = now - self._read_all_at > (IDLE_REFRESH if saves else READ_ALL_INTERVAL)
+        self._follow_move()
         registry.poll(reads_all)
         if registry.has_other_run or self._sent_name not in registry.names:
             self._check_run()
@@ -311,6 +334,26 @@ class Supervisor:
             self._read_all_at = now
         self.shutdown.end_if_done(self._heartbeat, self._status, reads_all, now)
 
+    def _follow_move(self) -> None:
+        """Brings a request to stop into a store that has just taken over the run."""
+        deputy = self._failover and self._failover.deputy()
+        if deputy == self._deputy:
+            return
+        if self._registry.stop:
+            self._registry.repeat_stop()
+        self._deputy = deputy
+        self._sent = None
+
+    def _publish(self, view: ClusterView) -> None:
+        if (failover := self._failover) is not None:
+            deputy = failover.deputy()
+            view = view._replace(
+                deputy=deputy.target if deputy else "",
+                own_port=deputy.target if deputy and deputy.is_own else failover.own.own,
+                announced_port=failover.own.announced,
+            )
+        self._channel.publish(view)
+
     def _publish_view(self) -> dict[int, Heartbeat]:
         """Publishes the other machines' status to the command, and returns all heartbeats."""
         registry = self._registry
@@ -337,10 +380,12 @@ class Supervisor:
                 alone=tuple(heartbeat.alone),
                 is_hung=heartbeat.is_hung,
                 unpublished_step=heartbeat.unpublished_step,
+                is_stalled=heartbeat.is_stalled or heartbeat.is_hung,
+                is_late=heartbeat.state not in ENDED and registry.is_late(machine),
             )
         is_wanted = WANTED in registry.names
         view = ClusterView(peers, registry.stop, self._store_was_lost, wants_model=is_wanted)
-        self._channel.publish(view)
+        self._publish(view)
         return heartbeats
 
     # A store that has lost this run, or holds a different run.
@@ -393,9 +438,10 @@ class Supervisor:
         registry = self._registry
         if not (self._backup and registry.restore(self._backup)):
             return False
-        log_warning(
-            "unreachable", "%s has lost the run, and this machine puts it back", registry.store
-        )
+        if not self._deputy:  # A deputy's store always begins without the run.
+            log_warning(
+                "unreachable", "%s has lost the run, and this machine puts it back", registry.store
+            )
         self._sent = None
         self._store_was_lost = True
         return True

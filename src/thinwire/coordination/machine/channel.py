@@ -8,6 +8,8 @@
     notified        exists for a few steps after SIGUSR1 or SIGUSR2, which may mean "save and exit"
     restart         the script has saved nothing yet, and must start again with sharded data
     undecided       from the launcher: the run may yet be replaced by a new experiment
+    synchronous     exists while the script takes synchronous steps, which need no particular store
+    no_peer_port    the script has forbidden a port for other machines
     first_step      the script's step count when it reached its first step
     begun, trained  the last training that a process of the command has begun, and has finished
     trains.123      the process with this ID has rounds
@@ -30,6 +32,7 @@ from typing import Any, Literal, NamedTuple
 
 from thinwire.base.platforms import native
 from thinwire.base.units import format_seconds, format_size
+from thinwire.transport.listener.address import Deputy
 
 State = Literal["starting", "training", "stopping", "stopped", "failed", "finished", "silent"]
 """What a machine is doing. It is "silent" if its launcher has sent no heartbeat for a while."""
@@ -39,6 +42,8 @@ HALTED = "halted"
 NOTIFIED = "notified"
 RESTART = "restart"
 UNDECIDED = "undecided"
+SYNCHRONOUS = "synchronous"
+NO_PEER_PORT = "no_peer_port"
 FIRST_STEP = "first_step"
 BEGUN = "begun"
 TRAINED = "trained"
@@ -141,6 +146,10 @@ class Peer(NamedTuple):
         uploads: whether the machine is storing the model in the background.
         trains, alone, unpublished_step: see `Status`.
         is_hung: whether the script has made no progress for minutes.
+        is_stalled: whether the script is hung or dead, even before its first step or after its
+            last. Synchronous steps do not wait for such a machine.
+        is_late: whether several of the machine's heartbeats in a row are missing. That alone may
+            be a congested link.
     """
 
     state: State
@@ -159,6 +168,8 @@ class Peer(NamedTuple):
     alone: tuple[str, ...] = ()
     is_hung: bool = False
     unpublished_step: int = 0
+    is_stalled: bool = False
+    is_late: bool = False
 
 
 class ClusterView(NamedTuple):
@@ -171,6 +182,9 @@ class ClusterView(NamedTuple):
             run's name there.
         is_connected: False while the store does not answer; the other fields are then out of date.
         wants_model: whether `thinwire export` waits for a model that the store lacks.
+        deputy: the HOST:PORT of the peer port that serves the run; "" while the listener does.
+        own_port, announced_port: the HOST:PORT of this machine's peer port, for its own processes
+            and for other machines; "" if they cannot use it.
     """
 
     peers: dict[int, Peer]
@@ -178,6 +192,9 @@ class ClusterView(NamedTuple):
     store_was_lost: bool = False
     is_connected: bool = True
     wants_model: bool = False
+    deputy: str = ""
+    own_port: str = ""
+    announced_port: str = ""
 
 
 @dataclass
@@ -213,6 +230,7 @@ class Status:
         share: the fraction of each step that this machine computes; -1 unless steps are split.
         behind: the number of steps by which the run is ahead of the script.
         exchange: an `ExchangeStatus`; empty unless the script takes synchronous steps with others.
+        process: the ID of the process that reports.
     """
 
     first_step: int = -1
@@ -242,6 +260,7 @@ class Status:
     share: float = -1.0
     behind: int = 0
     exchange: Sequence[float] = ()
+    process: int = 0
 
 
 class Channel(ABC):
@@ -282,6 +301,11 @@ class Channel(ABC):
     @abstractmethod
     def status(self) -> Status | None:
         """Returns the script's status; None if there is none, or it is just being written."""
+
+    def deputy(self) -> Deputy | None:
+        """Returns the port that serves the run instead of the listener's, if any."""
+        view = self.view()
+        return Deputy(view.deputy, view.deputy == view.own_port) if view.deputy else None
 
     def is_stopping(self) -> bool:
         """Returns whether this machine was told to stop."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from threading import RLock
 
 from thinwire.base.system import REAL, System
@@ -25,7 +26,7 @@ class StatusTracker:
     """
 
     def __init__(self, channel: Channel, system: System = REAL) -> None:
-        self.status = Status()
+        self.status = Status(process=os.getpid())
         self.reports = False
         self._channel = channel
         self._system = system

@@ -1,9 +1,9 @@
-"""Distinguishes machines that are transferring data from absent ones, and logs a round's waits."""
+"""Distinguishes machines that are transferring data from absent ones, and logs long waits."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from thinwire.base.log import LOG
 from thinwire.base.system import System
@@ -17,6 +17,36 @@ OFFLINE_AFTER = 120.0
 """The seconds without the store after which a machine with split steps continues alone."""
 MAX_LINE_INTERVAL = 600.0
 """The maximum seconds between two log lines about a wait; the interval doubles after each line."""
+LONG_WAIT = 25.0
+"""The seconds after which `WaitLog` first logs a wait."""
+
+
+class WaitLog:
+    """Logs whom a long wait is for, at growing intervals. It follows one wait at a time."""
+
+    def __init__(self) -> None:
+        self._began = math.nan
+        self._next_line = LONG_WAIT
+
+    def remind(self, began: float, now: float, machines: Collection[int], purpose: str) -> None:
+        """Logs a line if one is due.
+
+        Args:
+            began: the time at which the wait began, which also identifies it.
+            now: the current time.
+            machines: the machines that are still awaited.
+            purpose: what they are expected to do, such as "to vote".
+        """
+        if began != self._began:
+            self._began = began
+            self._next_line = LONG_WAIT
+        waited = now - began
+        if waited < self._next_line or not machines:
+            return
+        self._next_line = waited + min(waited, MAX_LINE_INTERVAL)
+        noun = "machine" if len(machines) == 1 else "machines"
+        numbers = ", ".join(map(str, sorted(machines)))
+        LOG.info("waiting for %s %s %s (%.0f s so far)", noun, numbers, purpose, waited)
 
 
 class TransferWaits:

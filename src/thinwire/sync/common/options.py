@@ -8,12 +8,15 @@ from pathlib import Path
 from typing import Any
 
 from thinwire.base.encryption import read_key_file
+from thinwire.base.store import open_store
 from thinwire.base.traffic import Traffic
+from thinwire.coordination.machine.channel import NO_PEER_PORT, Channel, FolderChannel
 from thinwire.coordination.machine.identity import MachineId
+from thinwire.coordination.store.driver import Driver
 from thinwire.errors import ConfigError
 from thinwire.sync.common.step_log import StepLog
 from thinwire.transport.listener.address import SCHEME, Address
-from thinwire.transport.peers.dialer import Dialer
+from thinwire.transport.peers.dialer import Dialer, Ports
 from thinwire.transport.peers.tcp import TcpNetwork
 
 
@@ -27,10 +30,11 @@ class MachineOptions:
         key: the run's key file.
         channel: the folder that the training process shares with its launcher.
         seed: the run's random seed.
-        speed, max_bandwidth, log, peer_port: the options of `thinwire run` with these names.
+        speed, max_bandwidth, log: the options of `thinwire run` with these names.
         settings: the values given with `--set`.
         keeps_machines: whether the command has `--sync`, so that no machine is dropped for speed.
         min_bits: the value of `--min-bits`; 0 without one.
+        kept: the folder of this machine's peer port, if that holds states; see `kept_states`.
     """
 
     identity: MachineId
@@ -41,10 +45,10 @@ class MachineOptions:
     speed: float
     max_bandwidth: float | None
     log: str | None
-    peer_port: bool
     settings: Mapping[str, object]
     keeps_machines: bool
     min_bits: float
+    kept: str | None
 
     @staticmethod
     def of(options: Mapping[str, Any]) -> MachineOptions:
@@ -59,21 +63,33 @@ class MachineOptions:
             speed=join.get("speed") or 0.0,
             max_bandwidth=options.get("max_bandwidth"),
             log=options.get("log"),
-            peer_port=join.get("peer_port", True),
             settings=options.get("settings", {}),
             keeps_machines=bool(join.get("sync")),
             min_bits=join.get("min_bits") or 0.0,
+            kept=join.get("kept"),
         )
 
     def step_log(self, parameters: int) -> StepLog | None:
         """Returns the writer of the `--log` file, if any. `parameters` counts trained elements."""
         return StepLog(Path(self.log), parameters) if self.log else None
 
-    def network(self, traffic: Traffic) -> TcpNetwork:
+    def kept_states(self, folder: str = "") -> Driver | None:
+        """Returns `Setup.kept_states` for the training that has this folder in the run's store."""
+        if self.kept is None:
+            return None
+        return Driver(open_store(f"{self.kept}{folder}", key=self.key), timeout=0.0)
+
+    def network(self, traffic: Traffic, channel: Channel) -> TcpNetwork:
         """Returns the network that connects this process to the other machines' processes."""
-        key = read_key_file(self.key)
-        dialer = Dialer(self.listener, key, self.identity.listens, self.peer_port)
-        return TcpNetwork(dialer, traffic)
+
+        def ports() -> Ports:
+            view = channel.view()
+            own = view.own_port, view.announced_port
+            if view.deputy:
+                return Ports(Address.of(view.deputy), view.deputy == view.own_port, *own)
+            return Ports(self.listener, self.identity.listens, *own)
+
+        return TcpNetwork(Dialer(ports, read_key_file(self.key)), traffic)
 
 
 def check_command(options: Mapping[str, Any]) -> None:
@@ -93,3 +109,14 @@ def check_command(options: Mapping[str, Any]) -> None:
     } | {f"--set {name}": True for name in settings}
     for option in filter(refused.get, refused):
         raise ConfigError(f"connect() takes only synchronous steps, so leave out {option}")
+
+
+def restrict_peer_port(options: Mapping[str, Any], peer_port: bool | int | str) -> None:
+    """Applies `connect`'s argument under `thinwire run`, whose launcher holds the peer port."""
+    if not isinstance(peer_port, bool):
+        raise ConfigError(
+            f"connect() has got peer_port={peer_port!r}, but under `thinwire run` the launcher "
+            f"opens that port. Give it --peer-port {peer_port} instead"
+        )
+    if not peer_port:
+        FolderChannel(Path(options["join"]["launcher"])).mark(NO_PEER_PORT)

@@ -31,7 +31,7 @@ from thinwire.coordination.plans.deal import Cut
 from thinwire.errors import ConfigError
 from thinwire.sync.common.batches import samples_in, select
 from thinwire.sync.common.objects import Objects
-from thinwire.sync.common.options import MachineOptions, check_command
+from thinwire.sync.common.options import MachineOptions, check_command, restrict_peer_port
 from thinwire.sync.common.skips import without_effect
 from thinwire.sync.connect.loops import Loops
 from thinwire.sync.connect.replica import LoopReplica
@@ -51,7 +51,7 @@ def connect(
     invitation: str | None = None,
     machines: int = 1,
     folder: str | Path | None = None,
-    peer_port: bool = True,
+    peer_port: bool | int | str = True,
     min_bits: float | None = None,
 ) -> Run:
     """Connects a training loop to the same loop on other machines.
@@ -68,7 +68,8 @@ def connect(
         invitation: the listener's `Run.invitation`.
         machines: the number of machines that the first step waits for. More can join at any time.
         folder: where a listener stores the run; by default `thinwire-run-PORT`.
-        peer_port: False keeps a machine that joins from opening a port for other machines.
+        peer_port: False keeps a machine that joins from opening a port for other machines. A PORT
+            or "HOST:PORT" fixes that port, so that a container can publish it.
         min_bits: the fewest bits per gradient element that the run may choose: 16, 8, 4, 2, 1,
             0.5 or 0.25. By default it is 0.5. If the machines' values differ, the highest applies.
 
@@ -112,22 +113,18 @@ def connect(
     sidecar = None
     if options:
         check_command(options)
+        restrict_peer_port(options, peer_port)
         for callback in ON_CONNECT:
             callback()
     else:
         port = str(listen) if invitation is None else None
         place = None if folder is None else str(folder)
-        sidecar = Sidecar(
-            Request(
-                port, invitation, place, _experiment(given, sys._getframe(1).f_code.co_filename)
-            )
-        )
+        experiment = _experiment(given, sys._getframe(1).f_code.co_filename)
+        sidecar = Sidecar(Request(port, invitation, place, experiment, peer_port))
         options = sidecar.options
     try:
         own = MachineOptions.of(options)
-        own = replace(
-            own, peer_port=own.peer_port and peer_port, min_bits=max(own.min_bits, asked_bits)
-        )
+        own = replace(own, min_bits=max(own.min_bits, asked_bits))
         replica = LoopReplica(given, own.settings.get("outer_on"))
         session = Session(own, replica, machines, sidecar.check if sidecar else lambda: None)
         return Run(replica, session, sidecar)

@@ -119,9 +119,9 @@ class Session:
             )
         traffic = self._traffic = Traffic(options.max_bandwidth)
         follow = followed_steps(identity.machines)
-        store = open_place(
-            str(options.listener), None, options.key, follow, traffic, identity.listens
-        )
+        where = str(options.listener)
+        deputy = self._channel.deputy
+        store = open_place(where, None, options.key, follow, traffic, identity.listens, deputy)
         self._driver = Driver(store, DEFAULT_STORE_TIMEOUT, self._channel)
         self._plan = Plan.equal("micro-batch", [identity.machine], identity.machines)
         self._shares_buffers = options.settings.get("buffers") != "local"
@@ -131,11 +131,12 @@ class Session:
             identity=identity,
             channel=self._channel,
             driver=self._driver,
-            network=options.network(traffic),
+            network=options.network(traffic, self._channel),
             replica=replica,
             local_steps="impossible",
             keeps_machines=options.keeps_machines,
             min_bits=options.min_bits,
+            kept_states=options.kept_states(),
         )
         stepping = StepperOptions(
             device=self._objects.device,

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import subprocess
 import sys
 import threading
@@ -27,12 +28,17 @@ END_TIMEOUT = 10.0
 
 
 class Request(NamedTuple):
-    """The arguments of `connect`. `experiment` holds strings that identify the training."""
+    """The arguments of `connect`.
+
+    `experiment` holds strings that identify the training, and `parent` is the caller's process ID.
+    """
 
     listen: str | None
     invitation: str | None
     folder: str | None
     experiment: list[str]
+    peer_port: bool | int | str = True
+    parent: int = 0
 
 
 class Ending(NamedTuple):
@@ -65,7 +71,7 @@ class Sidecar:
         self._reader = threading.Thread(target=self._read, name="thinwire-launcher", daemon=True)
         self._reader.start()
         try:
-            self._write(request)
+            self._write(request._replace(parent=os.getpid()))
             while not self._has_answered.wait(POLL_INTERVAL):  # Windows cannot interrupt a wait.
                 pass
             self.check()

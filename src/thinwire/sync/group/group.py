@@ -13,27 +13,31 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from thinwire.base.host import Bytes
+from thinwire.coordination.membership.waits import WaitLog
 from thinwire.coordination.store.calls import Pause, StoreCoroutine, now
 from thinwire.coordination.store.driver import Driver
 from thinwire.sync.costs.routes import Routes, best_routes
 from thinwire.sync.group.mailbox import Mailbox, MailOfAttempt
-from thinwire.sync.group.quorum import MAX_POLL, RECONNECT_SECONDS, Quorum
+from thinwire.sync.group.quorum import MAX_POLL, RECONNECT_SECONDS, Quorum, mark_as_left
 from thinwire.sync.group.view import Members, View, Vote
 from thinwire.sync.reducer.frames import Frames, Mismatch, StepFrame
 from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.reduction import Contribution, Reduction, Roles
-from thinwire.transport.peers.messages import Kind, Message, Network, Tag
+from thinwire.transport.peers.messages import Connection, Kind, Message, Network, Tag
 
 LOOK_INTERVAL = 0.1
 """The seconds between two polls of the listener and the heartbeats, while messages keep coming."""
 DEVICE_POLL = 1e-4
 """The seconds between two polls of a GPU. A blocking wait would leave arriving shards unsummed."""
+QUIET_SECONDS = 8.0
+"""A connection without any traffic for this long is given up if there is a second sign of a fault:
+its member's heartbeats are overdue, or the listener through which it was made has been replaced."""
 MAX_FAILED_CALLS = 5
 """A member counts as unreachable once connections to it have failed in this many views in a row."""
 
 
 class Exchanged(NamedTuple):
-    """A completed exchange: all frames, the number of its view, and the messages received."""
+    """A completed exchange: all frames, the token of its view, and the messages received."""
 
     frames: Frames
     view: int
@@ -68,6 +72,9 @@ class StepGroup:
         self._system = driver.system
         self._wake = driver.store.changes  # A message then also wakes a paused driver.
         self._failed_calls = 0
+        self._waits = WaitLog()
+        self._listener = quorum.listener()
+        self._of_earlier_listener: list[Connection] = []
         self._ahead: Reduction | None = None
         self.routes: Routes | None = None
         self.notes = 0
@@ -113,7 +120,7 @@ class StepGroup:
             if reduction is None or reduction.mean.layout != mean.layout:
                 reduction = self._new_reduction(mean, bits)
             reduction.mean = mean
-            view = self.view.number
+            view = self.view.token
             needed = Kind.FRAME, Kind.SUM if self.routes.owners else Kind.SHARD
             if frames := (yield from self._attempt(reduction, frame(), own)):
                 self.notes = 0
@@ -131,7 +138,7 @@ class StepGroup:
     def _new_reduction(self, mean: GradientMean, bits: float) -> Reduction:
         assert self.routes is not None
         roles = Roles(self._machine, tuple(self.members), self.routes.owners)
-        mail = MailOfAttempt(self.mailbox, self.index, self.view.number)
+        mail = MailOfAttempt(self.mailbox, self.index, self.view.token)
         return Reduction(mean, bits, roles, mail, lambda: self._system.sleep(DEVICE_POLL))
 
     def _attempt(
@@ -157,7 +164,7 @@ class StepGroup:
 
     def _compare_routes(self) -> StoreCoroutine[None]:
         connections = self.mailbox.connections
-        tag = Tag(Kind.ROUTES, self.index, self.view.number)
+        tag = Tag(Kind.ROUTES, self.index, self.view.token)
         if not (yield from self._wait(self._unconnected)):
             return
         relayed = [machine for machine, each in connections.items() if each.is_relayed]
@@ -209,13 +216,13 @@ class StepGroup:
 
     def await_gradient(self, machine: int, timeout: float) -> StoreCoroutine[None]:
         """Waits until a member has completed its gradient for the next exchange."""
-        yield from self.collect(Tag(Kind.FRAME, self.index, self.view.number), [machine], timeout)
+        yield from self.collect(Tag(Kind.FRAME, self.index, self.view.token), [machine], timeout)
 
     def _have_gone_on(self) -> set[int]:
         later = (
             *(tag for tag in self.mailbox.tags(Kind.NOTE) if tag >= self._next_note),
-            Tag(Kind.ROUTES, self.index, self.view.number),
-            Tag(Kind.FRAME, self.index, self.view.number),
+            Tag(Kind.ROUTES, self.index, self.view.token),
+            Tag(Kind.FRAME, self.index, self.view.token),
         )
         return {*self.mailbox.leaving}.union(*map(self.mailbox.received, later))
 
@@ -239,9 +246,10 @@ class StepGroup:
             while True:
                 released = mailbox.received(Tag(Kind.RELEASE, self.index))
                 awaited = {*self.members} - {self._machine, *released, *mailbox.leaving}
-                waited = (yield from now()) - began
+                time = yield from now()
+                waited = time - began
                 if waited > RECONNECT_SECONDS:
-                    awaited = set(filter(mailbox.is_connected, awaited))
+                    awaited &= self._connected()
                 awaited |= mailbox.still_reading()
                 awaited -= self._quorum.gone(self.view, awaited, waited)
                 if not awaited:
@@ -249,8 +257,9 @@ class StepGroup:
                 if (yield from self._quorum.is_called_for(self.view, self.index - 1, ())):
                     yield from self._change_view(waited)
                 else:
+                    self._waits.remind(began, time, awaited, "to complete the last shared step")
                     yield Pause(MAX_POLL)
-            yield from self._quorum.leave(self.view)
+            yield from mark_as_left(self.view, self._machine)
         finally:
             mailbox.close(flushes=True)
 
@@ -271,13 +280,32 @@ class StepGroup:
                 self._wake.clear()
                 continue
             looked_at = time
+            self._close_dead_connections()
             if self._quorum.gone(self.view, missing, time - began):
                 break
             if (yield from self._quorum.is_called_for(self.view, self.index, missing)):
                 break
+            self._waits.remind(began, time, missing, "to send this step's messages")
             yield Pause(MAX_POLL)
         yield from self._change_view(time - began)
         return False
+
+    def _close_dead_connections(self) -> None:
+        """Ends the connections to machines that were switched off, which send no reset."""
+        connections = self.mailbox.connections
+        if (listener := self._quorum.listener()) != self._listener:
+            self._listener = listener
+            self._of_earlier_listener = list(connections.values())
+        late = self._quorum.late()
+        time = self._system.monotonic()
+        for machine, connection in connections.items():
+            is_suspect = machine in late or connection in self._of_earlier_listener
+            if is_suspect and time - connection.heard_at > QUIET_SECONDS:
+                connection.close()
+
+    def _connected(self) -> set[int]:
+        self._close_dead_connections()
+        return set(filter(self.mailbox.is_connected, self.mailbox.connections))
 
     def _change_view(self, waited: float, admitted: Members = ()) -> StoreCoroutine[None]:
         mailbox = self.mailbox
@@ -286,13 +314,10 @@ class StepGroup:
             self.dismiss(list(mailbox.connections))
             if self.view.exchange <= self.index:
                 return
-        connected = list(filter(mailbox.is_connected, mailbox.connections))
-        # A pair has opened no ports, but a larger group may, so a relayed connection is made anew.
-        if admitted and len(self.view.members) == 2:
-            connected = [m for m in connected if not mailbox.connections[m].is_relayed]
         failed = {m for m, each in mailbox.connections.items() if each.state == "failed"}
+        connected = sorted(self._connected())
         vote = Vote(self.index, self.members, connected, sorted(self.newcomers), admitted)
-        self._adopt((yield from self._quorum.agree(self.view, vote, mailbox.is_connected, waited)))
+        self._adopt((yield from self._quorum.agree(self.view, vote, self._connected, waited)))
         failed &= {*self.members}
         self._failed_calls = self._failed_calls + 1 if failed else 0
         if self._failed_calls >= MAX_FAILED_CALLS:

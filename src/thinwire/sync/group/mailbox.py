@@ -56,9 +56,8 @@ class Mailbox:
                 continue
             first, second = sorted((machine, self._machine))
             call = Call(
-                name=f"{view.group}.{view.number}.{first}.{second}",
+                name=f"{view.group}.{view.name}.{first}.{second}",
                 is_first=first == self._machine,
-                may_listen=len(view.members) > 2,
                 on_message=self._take,
                 on_change=self._wake.set,
             )
@@ -128,7 +127,10 @@ class Mailbox:
                     self.connections[machine].send(Message(tag, author, by_author[author]))
 
     def exchange_ends(self, view: int, kept: Collection[Kind]) -> list[Message]:
-        """Ends an exchange, frees all but the `kept` kinds, and returns the received messages."""
+        """Ends an exchange, frees all but the `kept` kinds, and returns the received messages.
+
+        `view` is the token of the view in which the exchange was completed.
+        """
         ended = self.exchange
         self.exchange += 1
         self._held = {
@@ -176,7 +178,7 @@ class Mailbox:
 
 
 class MailOfAttempt(NamedTuple):
-    """The `Mail` of one exchange in one view."""
+    """The `Mail` of one exchange in one view, which `view` identifies by its token."""
 
     mailbox: Mailbox
     exchange: int

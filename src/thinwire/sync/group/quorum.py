@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
 from thinwire.coordination.machine.channel import RUNNING, Channel
 from thinwire.coordination.machine.identity import MachineId
+from thinwire.coordination.membership.waits import WaitLog
 from thinwire.coordination.store.calls import (
     Create,
     Get,
@@ -18,7 +20,7 @@ from thinwire.coordination.store.calls import (
     get,
     now,
 )
-from thinwire.sync.group.view import LEFT, PRESENT, VIEW, View, Vote, next_view
+from thinwire.sync.group.view import LEFT, NEXT, PRESENT, View, Vote, next_view
 
 RECONNECT_SECONDS = 5.0
 """The seconds that a member gets to return after it has also lost its listener connection."""
@@ -27,17 +29,44 @@ VOTE_TIMEOUT = 60.0
 HEARTBEAT_LAG = 10.0
 """Seconds by which a heartbeat may lag, and in which a script that stops may take a last step."""
 MAX_POLL = 1.0
+_PRESENCE_NAME = re.compile(r"(\d{1,5})\.(\d{1,12})\.(\d{1,12})\.(\d{1,12})")
 
 
 class Dropped(Exception):
-    """This machine is no longer a member of its group, or the listener has lost the group."""
+    """This machine is no longer a member of its group."""
+
+
+class Presence(NamedTuple):
+    """A machine that is connected to the listener, and the number and the token of its view."""
+
+    machine: int
+    incarnation: int
+    number: int
+    token: int
+
+
+def read_presences() -> StoreCoroutine[list[Presence]]:
+    """Returns the members of all groups that are connected to the listener."""
+    matches = map(_PRESENCE_NAME.fullmatch, (yield Names(PRESENT)))
+    return [Presence(*map(int, found.groups())) for found in matches if found]
 
 
 class _Ballot(NamedTuple):
-    """The exchange at which each member has voted, and the members that have left."""
+    """What the store shows of a view's members.
+
+    Args:
+        voted: the exchange at which each member has voted.
+        left: the members that have left.
+        present: the members that are in this view, and are connected to the listener.
+        elsewhere: the members that are in a later view, or in a rival of this one.
+        is_over: whether the next view has been decided.
+    """
 
     voted: Mapping[int, int]
     left: Collection[int]
+    present: Collection[int]
+    elsewhere: Collection[int]
+    is_over: bool
 
 
 class Quorum:
@@ -45,30 +74,43 @@ class Quorum:
 
     def __init__(self, identity: MachineId, channel: Channel) -> None:
         self._machine = identity.machine
+        self._incarnation = identity.incarnation
         self._name = f"{identity.machine}.{identity.incarnation}"
         self._channel = channel
+        self._waits = WaitLog()
+        self._is_shown = False
 
-    def show_presence(self) -> StoreCoroutine[list[str]]:
-        """Marks this machine as connected, and returns the names of all connected machines."""
-        present: list[str] = yield Names(PRESENT)
-        if self._name not in present:
-            yield Create(f"{PRESENT}/{self._name}", b"")
-        return present
+    def show_presence(self, view: View) -> StoreCoroutine[None]:
+        """Marks this machine as connected to the listener, and as a member of a view."""
+        own = f"{self._name}.{view.name}"
+        if own not in (yield Names(PRESENT)):
+            self._is_shown = True
+            yield Create(f"{PRESENT}/{own}", b"")
+            yield from self._remove_presences(but=own)
+
+    def withdraw(self) -> StoreCoroutine[None]:
+        """Shows that this machine is in no group, so that nobody waits for its vote."""
+        if self._is_shown:
+            yield from self._remove_presences(but="")
+            self._is_shown = False
 
     def is_called_for(
         self, view: View, exchange: int, awaited: Collection[int]
     ) -> StoreCoroutine[bool]:
-        """Returns whether a member that waits at this exchange must vote.
-
-        Raises:
-            Dropped: the view no longer exists in the store.
-        """
-        yield from self.show_presence()
+        """Returns whether a member that waits at this exchange must vote."""
         ballot = yield from self._ballot(view)
         # A member that is ahead has already sent everything that this exchange needs.
         has_votes = any(at <= exchange for at in ballot.voted.values())
-        is_over = VIEW in (yield Names(view.folder(1)))
-        return has_votes or is_over or any(machine in ballot.left for machine in awaited)
+        are_lost = any(m in ballot.left or m in ballot.elsewhere for m in awaited)
+        return has_votes or ballot.is_over or are_lost
+
+    def late(self) -> set[int]:
+        """Returns the machines whose heartbeats are overdue."""
+        return {machine for machine, peer in self._channel.view().peers.items() if peer.is_late}
+
+    def listener(self) -> str:
+        """Returns a value that changes when another port takes over the run."""
+        return self._channel.view().deputy
 
     def gone(self, view: View, awaited: Collection[int], waited: float) -> set[int]:
         """Returns the `awaited` members whose heartbeats show them gone after `waited` seconds."""
@@ -78,7 +120,7 @@ class Quorum:
             peer = peers.get(machine)
             if peer is None or peer.incarnation != incarnation or peer.state == "stopping":
                 return waited > HEARTBEAT_LAG
-            if peer.state not in RUNNING or peer.is_hung:
+            if peer.state not in RUNNING or peer.is_stalled:
                 return True
             # The machine's training has ended, although its script is still running.
             return waited > VOTE_TIMEOUT and not peer.trains
@@ -86,56 +128,85 @@ class Quorum:
         return {m for m, incarnation in view.members if m in awaited and is_gone(m, incarnation)}
 
     def agree(
-        self, view: View, vote: Vote, is_connected: Callable[[int], bool], waited: float
+        self, view: View, vote: Vote, connected: Callable[[], Collection[int]], waited: float
     ) -> StoreCoroutine[View]:
-        """Votes, and returns the next view. This member has already waited `waited` seconds.
+        """Votes, and returns the next view.
+
+        Args:
+            view: the view that this member gives up.
+            vote: this member's vote.
+            connected: returns the members to which this member still has a connection.
+            waited: the seconds for which this member has already waited.
 
         Raises:
-            Dropped: that view lacks this machine, or the listener has lost the group.
+            Dropped: the next view lacks this machine.
         """
-        yield from self._ballot(view)
-        yield Create(f"{view.folder()}/{self._machine}.{vote.exchange}", json.dumps(vote).encode())
         began = (yield from now()) - waited
-        incarnations = {each[0]: each[1] for each in view.members}
+        # The times since which members have had no connection to this member, and to the listener.
         cut_off: dict[int, float] = {}
         absent: dict[int, float] = {}
-        while (agreed := (yield from get(f"{view.folder(1)}/{VIEW}"))) is None:
-            present = yield from self.show_presence()
+        while (agreed := (yield from get(f"{view.folder}/{NEXT}"))) is None:
             ballot = yield from self._ballot(view)
+            if self._machine not in ballot.voted:
+                name = f"{view.folder}/{self._machine}.{vote.exchange}"
+                yield Create(name, json.dumps(vote).encode())
+                # If the store has changed, the others need time to reach it, too.
+                cut_off = {}
+                absent = {}
+                continue
             time = yield from now()
             awaited = {*vote.members} - {*ballot.voted, *ballot.left}
             awaited -= self.gone(view, awaited, time - began)
-            cut_off = {m: cut_off.get(m, time) for m in awaited if not is_connected(m)}
-            away = (m for m in cut_off if f"{m}.{incarnations[m]}" not in present)
-            absent = {m: absent.get(m, time) for m in away}
+            reachable = {*connected()} - {*ballot.elsewhere}
+            cut_off = {m: cut_off.get(m, time) for m in awaited - reachable}
+            absent = {m: absent.get(m, time) for m in cut_off if m not in ballot.present}
+            awaited -= cut_off.keys() & self.late()
             awaited -= {m for m, since in cut_off.items() if time - since > VOTE_TIMEOUT}
             awaited -= {m for m, since in absent.items() if time - since > RECONNECT_SECONDS}
             if awaited:
+                self._waits.remind(began, time, awaited, "to agree on the group's members")
                 yield Pause(MAX_POLL)
             else:
                 yield from self._propose(view, ballot)
         following = View(*json.loads(agreed))
-        if [self._machine, incarnations[self._machine]] not in following.members:
+        if [self._machine, self._incarnation] not in following.members:
             raise Dropped
         return following
 
-    def leave(self, view: View) -> StoreCoroutine[None]:
-        """Tells the others not to wait for this machine's vote."""
-        yield Create(f"{view.folder()}/{self._machine}.{LEFT}", b"")
+    def _remove_presences(self, but: str) -> StoreCoroutine[None]:
+        names = yield Names(PRESENT)
+        if old := [each for each in names if each.startswith(f"{self._name}.") and each != but]:
+            yield Remove(tuple(f"{PRESENT}/{each}" for each in old))
 
     def _propose(self, view: View, ballot: _Ballot) -> StoreCoroutine[None]:
-        voted = {m: at for m, at in ballot.voted.items() if m not in ballot.left}
-        found = yield Get(tuple(f"{view.folder()}/{m}.{at}" for m, at in voted.items()))
-        if self._machine not in voted or None in found:
+        if self._machine in ballot.left:
             raise Dropped
+        voted = {m: at for m, at in ballot.voted.items() if m not in ballot.left}
+        found = yield Get(tuple(f"{view.folder}/{m}.{at}" for m, at in voted.items()))
+        if None in found:  # The store has changed since the ballot was read.
+            return
         votes = {m: Vote(*json.loads(data)) for m, data in zip(voted, found, strict=True)}
-        if (yield Create(f"{view.folder(1)}/{VIEW}", next_view(view, votes).to_bytes())):
-            yield Remove((f"{view.folder(-1)}/",))
+        if (yield Create(f"{view.folder}/{NEXT}", next_view(view, votes).to_bytes())):
+            yield Remove((f"{view.previous_folder}/",))
 
     def _ballot(self, view: View) -> StoreCoroutine[_Ballot]:
-        names = yield Names(view.folder())
-        if VIEW not in names:
-            raise Dropped
-        pairs = [name.split(".") for name in sorted(names) if name != VIEW]
+        """Restores this member's objects if the store lacks them, and reads those of all."""
+        names = yield Names(view.folder)
+        is_over = NEXT in names
+        if view.previous_token and not is_over and NEXT not in (yield Names(view.previous_folder)):
+            # Other members may not have read this view before the store lost it.
+            yield Create(f"{view.previous_folder}/{NEXT}", view.to_bytes())
+        yield from self.show_presence(view)
+        members = {(machine, incarnation) for machine, incarnation in view.members}
+        presences = [each for each in (yield from read_presences()) if each[:2] in members]
+        present = {each.machine for each in presences if each.token == view.token}
+        elsewhere = {each.machine for each in presences if each.number >= view.number} - present
+        pairs = [name.split(".") for name in sorted(names) if name != NEXT]
         voted = {int(machine): int(word) for machine, word in pairs if word != LEFT}
-        return _Ballot(voted, [int(machine) for machine, word in pairs if word == LEFT])
+        left = [int(machine) for machine, word in pairs if word == LEFT]
+        return _Ballot(voted, left, present, elsewhere, is_over)
+
+
+def mark_as_left(view: View, machine: int) -> StoreCoroutine[None]:
+    """Tells the members of a view not to wait for a machine."""
+    yield Create(f"{view.folder}/{machine}.{LEFT}", b"")

@@ -1,12 +1,18 @@
 """A view lists the members of a group. The members agree on each new view in the listener's store.
 
-    steps/5e0c1d2f/3/view    view 3 of that group
-    steps/5e0c1d2f/3/2.17    the `Vote` by which machine 2 has given up that view, at exchange 17
-    steps/5e0c1d2f/3/2.left  machine 2 has left
-    steps/present/2.81723    exists while that incarnation of machine 2 is connected to the listener
+    steps/5e0c1d2f/3.907/2.17    the `Vote` by which machine 2 has given up view 3, at exchange 17
+    steps/5e0c1d2f/3.907/2.left  machine 2 has left
+    steps/5e0c1d2f/3.907/next    the view that follows
+    steps/present/2.81723.3.907  exists while that incarnation of machine 2 is in that view, and is
+                                 connected to the listener
 
 A member that has voted completes no further exchange in that view. Once all have voted or are gone,
 each proposes the next view. The listener creates an object only once, so the first proposal holds.
+
+The store may lose these objects, or another machine's store may take its place. Each member then
+writes its own objects again. Two stores may decide on different successors of a view, so names and
+messages carry a view's *token*, here 907, which is a checksum of the view and of its history. A
+member adopts only one successor, so members of rival views complete no exchange with each other.
 
 An exchange needs a frame from every member, so two votes differ by at most one exchange. If they
 differ, a member that has completed the exchange forwards its messages. Otherwise all repeat it.
@@ -18,9 +24,10 @@ import json
 from collections.abc import Mapping, Sequence
 from itertools import combinations
 from typing import NamedTuple
+from zlib import crc32
 
 PRESENT = "steps/present"
-VIEW = "view"
+NEXT = "next"
 LEFT = "left"
 Members = Sequence[Sequence[int]]
 """The machine number and the incarnation of each member."""
@@ -38,6 +45,8 @@ class View(NamedTuple):
         behind: the members that have not completed the previous exchange.
         donor: the member that forwards its messages to the members in `behind`.
         connected: the pairs of members that keep their connection.
+        token: a positive 32-bit number that distinguishes the view from its rivals.
+        previous_token: the token of the view that this one follows; 0 for a group's first view.
     """
 
     group: str
@@ -48,10 +57,23 @@ class View(NamedTuple):
     behind: Sequence[int] = ()
     donor: int = -1
     connected: Sequence[Sequence[int]] = ()
+    token: int = 1
+    previous_token: int = 0
 
-    def folder(self, later: int = 0) -> str:
-        """Returns the store folder of this view, or of the view that comes `later` views after."""
-        return f"steps/{self.group}/{self.number + later}"
+    @property
+    def name(self) -> str:
+        """The view's number and token, as they appear in the store."""
+        return f"{self.number}.{self.token}"
+
+    @property
+    def folder(self) -> str:
+        """The store folder of this view's votes, and of its successor."""
+        return f"steps/{self.group}/{self.name}"
+
+    @property
+    def previous_folder(self) -> str:
+        """The `folder` of the view that this one follows."""
+        return f"steps/{self.group}/{self.number - 1}.{self.previous_token}"
 
     def to_bytes(self) -> bytes:
         """Returns the view as a JSON list."""
@@ -90,7 +112,7 @@ def next_view(view: View, votes: Mapping[int, Vote]) -> View:
     staying = sorted(set(votes).intersection(*(vote.members for vote in ahead.values())))
     admitted = [list(each) for vote in ahead.values() for each in vote.admitted]
     earlier = {machine for vote in ahead.values() for machine in vote.newcomers}
-    return View(
+    following = View(
         group=view.group,
         number=view.number + 1,
         members=[list(each) for each in view.members if each[0] in staying] + admitted,
@@ -103,4 +125,6 @@ def next_view(view: View, votes: Mapping[int, Vote]) -> View:
             for a, b in combinations(staying, 2)
             if a in votes[b].connected and b in votes[a].connected
         ],
+        previous_token=view.token,
     )
+    return following._replace(token=crc32(following.to_bytes()) or 1)

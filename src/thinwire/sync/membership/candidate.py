@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Mapping
+from contextlib import closing
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
@@ -17,17 +18,18 @@ from typing import NamedTuple
 from thinwire.base.log import LOG
 from thinwire.base.units import format_seconds
 from thinwire.base.warning import log_warning
-from thinwire.coordination.machine.channel import RUNNING
 from thinwire.coordination.machine.ending import refuse_after_end
 from thinwire.coordination.membership.standby import log_standby
+from thinwire.coordination.membership.waits import WaitLog
 from thinwire.coordination.plans.slowdown import seconds_to_retry
 from thinwire.coordination.store.calls import Create, Names, Pause, Remove, StoreCoroutine, now
 from thinwire.coordination.store.layout import SETTINGS
 from thinwire.errors import ConfigError
 from thinwire.sync.costs import admission
 from thinwire.sync.costs.choice import Choice
-from thinwire.sync.group.quorum import MAX_POLL
+from thinwire.sync.group.quorum import MAX_POLL, mark_as_left
 from thinwire.sync.group.view import View
+from thinwire.sync.membership.lineage import Lineage
 from thinwire.sync.membership.meeting import (
     OFFERS,
     WANTS,
@@ -36,7 +38,9 @@ from thinwire.sync.membership.meeting import (
     Offer,
     Standing,
     Want,
+    can_answer,
     insist,
+    log_discarded,
     read_offer,
     read_why_local,
 )
@@ -101,6 +105,21 @@ class Retry:
     stalls: int = 0
 
 
+@dataclass
+class _Search:
+    """What one call of `Candidate.find_group` knows of the other machines' bids.
+
+    Args:
+        bids_due_since: the time from which the timeout for missing bids runs.
+        bids: the bids at the last read.
+        forgotten: the machines whose better bids a store has lost, and which have not bid again.
+    """
+
+    bids_due_since: float
+    bids: Mapping[int, Bid] = field(default_factory=dict)
+    forgotten: set[int] = field(default_factory=set)
+
+
 class Candidate:
     """Asks for one machine's admission to a group, and follows the leader's answer."""
 
@@ -112,6 +131,8 @@ class Candidate:
         self._channel = member.setup.channel
         self._replica = member.setup.replica
         self._needs_probe = True
+        self._kept_states = member.setup.kept_states
+        self._waits = WaitLog()
 
     def find_group(self) -> StoreCoroutine[CatchUp | None]:
         """Returns when this machine has the best bid, or has got an answer to its want.
@@ -121,6 +142,9 @@ class Candidate:
         """
         member = self._member
         retry = self.retry
+        if catch_up := self._resume_kept_state():
+            return catch_up
+        yield from member.quorum.withdraw()
         began = yield from now()
         if retry.trains_meanwhile and began < retry.at:
             return None
@@ -130,10 +154,14 @@ class Candidate:
             yield from insist(self._setup.identity)
         want = ""
         has_waited = self.freshness is not Freshness.CURRENT
+        search = _Search(bids_due_since=began)
         while member.fallback is None:
             yield from self._probe()  # Probe before bidding: a bid makes a leader wait for a want.
-            bids = yield from member.read_bids()
-            if not retry.stands_by_for <= bids.keys() or (yield from now()) >= retry.at:
+            yield from self._withdraw_wants(but=want)
+            bids = yield from self._read_bids(search)
+            time = yield from now()
+            awaited = self._awaited_bidders(search, time) - bids.keys()
+            if not retry.stands_by_for <= {*bids, *awaited} or time >= retry.at:
                 retry.stands_by_for = set()
             is_outbid = yield from self._is_outbid(bids)
             if want and (offer := (yield from read_offer(want))) is not None:
@@ -145,7 +173,7 @@ class Candidate:
             member.fall_back((yield from read_why_local()))
             if member.fallback is None and (is_outbid or is_new) and SETTINGS in (yield Names("")):
                 member.fall_back(HAS_ROUNDS)
-            if not (is_outbid or self._awaits_bids(bids, (yield from now()) - began, is_new)):
+            if not (is_outbid or awaited):
                 if not want or (yield Create(f"{OFFERS}/{want}", WITHDRAWN)):
                     break
                 continue  # This machine has just been admitted.
@@ -158,6 +186,7 @@ class Candidate:
             elif is_outbid and not retry.stands_by_for and want not in (yield Names(WANTS)):
                 want = yield from self._ask()
             elif member.fallback is None:
+                self._log_wait(began, time, bids if is_outbid else {}, awaited)
                 yield Pause(MAX_POLL)
         if not has_waited or (member.fallback and SETTINGS in (yield Names(""))):
             return None
@@ -195,8 +224,33 @@ class Candidate:
             if is_new and not self._replica.position:
                 refuse_after_end(self._channel.view().peers)
             return None
+        if steps := self._member.steps_alone():
+            log_warning(
+                "machine-away",
+                "the more advanced model is kept: the stored one of step %d. This discards the %d "
+                "steps that machine %d has taken alone",
+                sum(state.steps.values()), steps, self._member.machine,
+            )  # fmt: skip
+        return self._continue_from(state)
+
+    def _resume_kept_state(self) -> CatchUp | None:
+        """Returns the newest state on this machine's own disk, once, if it is ahead of the script.
+
+        The listener lacks that state, so this machine must load it before it bids.
+        """
+        driver = self._kept_states
+        self._kept_states = None
+        if driver is None:
+            return None
+        progress = partial(self._member.transfers.update, "model")
+        with closing(driver):
+            state = driver.drive(read_newest_state(self._replica.position, progress))
+        return None if state is None else self._continue_from(state)
+
+    def _continue_from(self, state: TrainingState) -> CatchUp:
         self._member.take_whole_steps()
         self._member.has_resumed = True
+        self._member.lineage = Lineage()
         LOG.info("the run's stored state is at step %d, and continues", max(state.steps.values()))
         return CatchUp(state.steps, state)
 
@@ -213,15 +267,52 @@ class Candidate:
             yield from self._member.bid(standing)
         return bidder.is_outbid(bids)
 
-    def _awaits_bids(self, bids: Mapping[int, Bid], waited: float, is_new: bool) -> bool:
-        """Returns whether to keep waiting for a machine that has not posted its bid yet."""
-        peers = self._channel.view().peers
-        running = {m for m, peer in peers.items() if peer.state in RUNNING}
-        awaited = self._member.expected & running
-        if is_new:
-            awaited |= {m for m in running if peers[m].trains}
+    def _read_bids(self, search: _Search) -> StoreCoroutine[Mapping[int, Bid]]:
+        """Returns the other machines' bids, and notes the better ones that a store has lost."""
+        bidder = self._member.bidder
+        better = {m for m, bid in search.bids.items() if bidder.is_outbid({m: bid})}
+        search.bids = yield from self._member.read_bids(self.freshness is Freshness.CURRENT)
+        if better and bidder.own is None:
+            search.forgotten |= better
+            search.bids_due_since = yield from now()
+        search.forgotten -= search.bids.keys()
+        return search.bids
+
+    def _awaited_bidders(self, search: _Search, time: float) -> set[int]:
+        """Returns the machines whose bids this machine must see before it may train on."""
         timeout = BID_TIMEOUT if self._replica.position else FIRST_BID_TIMEOUT
-        return bool(awaited - bids.keys()) and waited < timeout
+        if time - search.bids_due_since >= timeout:
+            return set()
+        peers = {m: peer for m, peer in self._channel.view().peers.items() if can_answer(peer)}
+        awaited = peers.keys() & (self._member.expected | search.forgotten)
+        if self.freshness is Freshness.UNKNOWN:
+            return awaited | {m for m, peer in peers.items() if peer.trains}
+        if self.freshness is Freshness.CURRENT:
+            return {m for m in awaited if not peers[m].is_late}
+        return awaited
+
+    def _log_wait(
+        self, began: float, time: float, bids: Mapping[int, Bid], awaited: set[int]
+    ) -> None:
+        """Logs a long wait for the best of these bids, or else for the `awaited` machines' bids."""
+        if not bids:
+            self._waits.remind(began, time, awaited, "to reach a training step")
+            return
+        best = max(bids.values(), key=lambda bid: bid.strength)
+        purpose = "to need this machine" if self.retry.stands_by_for else "to admit this machine"
+        self._waits.remind(began, time, [best.machine], purpose)
+
+    def _withdraw_wants(self, but: str) -> StoreCoroutine[None]:
+        """Withdraws the wants that this machine has left in a store before it lost that store."""
+        machine = self._member.machine
+        for name in sorted((yield Names(WANTS))):
+            if name == but or not name.startswith(f"{machine}."):
+                continue
+            if not (yield Create(f"{OFFERS}/{name}", WITHDRAWN)):
+                offer = yield from read_offer(name)
+                if offer is not None and offer.view:
+                    yield from mark_as_left(View(*offer.view), machine)
+            yield Remove((f"{WANTS}/{name}",))
 
     def _probe(self) -> StoreCoroutine[None]:
         if self._needs_probe and not self.retry.stands_by_for:
@@ -245,6 +336,9 @@ class Candidate:
             slow_probes=self.retry.slow_probes,
             has_local_steps=self._setup.local_steps != "impossible",
             min_bits=self._setup.min_bits,
+            trained=replica.position,
+            has_own_model=self._has_own_model,
+            lineage=self._member.lineage.branches,
         )
         name = f"{want.machine}.{self._setup.driver.system.random_bytes(4).hex()}"
         yield Create(f"{WANTS}/{name}", json.dumps(want).encode())
@@ -272,6 +366,9 @@ class Candidate:
             if state is None:
                 yield from member.leave_group()
                 return None
+            log_discarded(member.machine, offer.discarded, offer.leader, sum(offer.steps.values()))
+        if offer.state or offer.view:
+            member.lineage = Lineage(offer.lineage)
         member.assignment = member.assignment.with_stored(offer.plans, offer.planner)
         if offer.view:
             member.choice = Choice(*offer.choice)

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import math
 import re
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 
 from thinwire.algorithm.routes import MeasuredLink
+from thinwire.base.log import LOG
 from thinwire.base.warning import log_warning
 from thinwire.coordination.machine.channel import HALTED
-from thinwire.coordination.store.calls import Create, Names, Pause, Remove, StoreCoroutine, now
+from thinwire.coordination.membership.waits import WaitLog
+from thinwire.coordination.store.calls import Names, Pause, Remove, StoreCoroutine, now
 from thinwire.sync.costs import admission
 from thinwire.sync.costs.choice import (
     DEFAULT_MIN_BITS,
@@ -20,14 +23,16 @@ from thinwire.sync.costs.choice import (
     why_local,
 )
 from thinwire.sync.group.group import StepGroup
-from thinwire.sync.group.quorum import MAX_POLL, Dropped
-from thinwire.sync.group.view import LEFT, VIEW, View
+from thinwire.sync.group.quorum import MAX_POLL, mark_as_left, read_presences
+from thinwire.sync.group.view import View
+from thinwire.sync.membership.lineage import Lineage
 from thinwire.sync.membership.meeting import (
     Bid,
     Offer,
     Standing,
     Want,
     declare_local,
+    log_discarded,
     post_offer,
     read_wants,
     read_why_local,
@@ -69,6 +74,7 @@ class Leader:
         self._has_served_export = False
         # The steps by which each newcomer was behind when it last asked.
         self._gaps: dict[int, int] = {}
+        self._waits = WaitLog()
 
     def lead(self, admits: bool) -> StoreCoroutine[Orders | None]:
         """Returns what the members must know in this step; None if a better bid has come."""
@@ -79,6 +85,9 @@ class Leader:
         if wants is None:
             return None
         if wants:
+            why = yield from self._refuse_mismatches(wants)
+        dissolves = admits and not why and (yield from self._must_dissolve(wants))
+        if wants and not (why or dissolves):
             why = yield from self._answer(wants)
         is_asked = view.wants_model and not self._has_served_export
         self._has_served_export = view.wants_model
@@ -86,7 +95,7 @@ class Leader:
         is_due = member.group is not None and (yield from now()) > member.writer.due_at
         if (is_asked or stop or is_due) and not why:
             yield from member.writer.store("export" if is_asked else "state", is_last=stop)
-        return Orders(stop, why)
+        return Orders(stop, why, dissolves)
 
     def _await_wants(self) -> StoreCoroutine[Wants | None]:
         """Returns the wants to answer once all expected ones have arrived; None if outbid."""
@@ -103,11 +112,12 @@ class Leader:
                 # Two machines that train alone must not take turns in being ahead.
                 alone = (bid for bid in bids.values() if bid.standing == Standing.ALONE)
                 awaited |= {bid.machine for bid in alone if bid not in self._ignored}
-            elif member.bidder.own is None:
-                raise Dropped  # The listener has lost its memory.
-            if awaited <= {want.machine for want in wants.values()}:
+            awaited -= {want.machine for want in wants.values()}
+            if not awaited:
                 break
-            if (yield Pause(MAX_POLL)) - began > ASK_TIMEOUT:
+            time = yield Pause(MAX_POLL)
+            self._waits.remind(began, time, awaited, "to ask for this machine's state")
+            if time - began > ASK_TIMEOUT:
                 self._ignored = set(bids.values())
                 break
         position = sum(self._replica.steps.values())
@@ -116,11 +126,42 @@ class Leader:
         return {
             name: want
             for name, want in wants.items()
-            if want.position <= position and want.machine not in members
+            if (want.position <= position or self._outranks_group(want))
+            and want.machine not in members
         }
 
-    def _answer(self, wants: Wants) -> StoreCoroutine[str]:
-        """Answers each want and returns "", or returns why these machines need local steps."""
+    def _outranks_group(self, want: Want) -> bool:
+        is_ahead = want.has_own_model and want.trained > self._replica.position
+        return is_ahead and self._member.group is not None
+
+    def _must_dissolve(self, wants: Wants) -> StoreCoroutine[bool]:
+        """Returns whether the group must give way to a more advanced machine, or meet a group."""
+        group = self._member.group
+        if group is None:
+            return False
+        for want in filter(self._outranks_group, wants.values()):
+            LOG.info(
+                "machine %d is at step %d, and machines %s are at step %d, so they ask for its "
+                "state", want.machine, want.trained, group.members, self._replica.position,
+            )  # fmt: skip
+            return True
+        other_views: defaultdict[int, set[int]] = defaultdict(set)
+        for each in (yield from read_presences()):
+            if each.machine not in group.members and each.token != group.view.token:
+                other_views[each.token].add(each.machine)
+        for machines in other_views.values():
+            if min(machines) > min(group.members):
+                continue
+            bids = yield from self._member.read_bids()
+            rivals = [m for m in machines if m in bids and bids[m].standing == Standing.IN_GROUP]
+            # A single machine may just not have noticed yet that this group has dropped it.
+            if len(rivals) > 1 and min(rivals) < min(group.members):
+                LOG.info("machines %s have trained separately, and are met again", sorted(rivals))
+                return True
+        return False
+
+    def _refuse_mismatches(self, wants: Wants) -> StoreCoroutine[str]:
+        """Refuses and removes the wants of other programs, or returns why they need local steps."""
         for name, want in list(wants.items()):
             if want.has_local_steps == (self._setup.local_steps == "impossible"):
                 yield from self._refuse(name, wants.pop(name), OTHER_CALLER)
@@ -129,6 +170,10 @@ class Leader:
                     yield from declare_local(why)
                     return why
                 yield from self._refuse(name, wants.pop(name), refusal)
+        return ""
+
+    def _answer(self, wants: Wants) -> StoreCoroutine[str]:
+        """Answers each want and returns "", or returns why these machines need local steps."""
         while wants and admission.is_too_slow(costs := self._costs_with([*wants.values()])):
             why = why_local(costs)
             if (yield from self._why_not_local(why)):
@@ -208,22 +253,31 @@ class Leader:
                 yield from self._refuse(name, wants[name], stored.why_not)
             wants = near = {name: wants[name] for name in sorted(equal)}
         member.has_met = True
-        if member.group is None:
-            bids = yield from member.read_bids()
-            if any(bid.standing == Standing.IN_GROUP for bid in bids.values()):
-                return  # Another machine has founded a group meanwhile; a second would end it.
+        if member.group is None and member.bidder.is_outbid((yield from member.read_bids())):
+            return  # Another machine has founded a group meanwhile, or has a better model.
         offer = Offer(replica.steps, stored.path, *member.assignment.to_json(), member.machine)
+        offer = offer._replace(lineage=member.lineage.branches)
         for name in sorted(wants.keys() - near.keys()):
-            yield from post_offer(name, offer._replace(state="") if name in waiting else offer)
+            yield from self._offer(name, wants[name], offer, has_state=name not in waiting)
         if not near:
             return
         group = member.group or (yield from self._found_group(costs))
         yield from group.admit(sorted({(w.machine, w.incarnation) for w in near.values()}))
         offer = offer._replace(view=group.view, choice=member.choice or ())
         for name, want in near.items():
-            own = offer._replace(state="") if name in equal else offer
-            if not (yield from post_offer(name, own)):  # The machine has withdrawn its want.
-                yield Create(f"{group.view.folder()}/{want.machine}.{LEFT}", b"")
+            if not (yield from self._offer(name, want, offer, has_state=name not in equal)):
+                yield from mark_as_left(group.view, want.machine)
+
+    def _offer(self, name: str, want: Want, offer: Offer, has_state: bool) -> StoreCoroutine[bool]:
+        """Answers a want; returns False if its machine has withdrawn it."""
+        if not has_state:
+            return (yield from post_offer(name, offer._replace(state="")))
+        position = self._replica.position
+        steps = Lineage(want.lineage).steps_missing_in(self._member.lineage, want.trained, position)
+        if not (yield from post_offer(name, offer._replace(discarded=steps))):
+            return False
+        log_discarded(want.machine, steps, self._member.machine, position)
+        return True
 
     def _waits_for(self, want: Want, costs: StepCosts) -> bool:
         """Returns whether the run pauses while a newcomer's script catches up to the run's step."""
@@ -236,8 +290,9 @@ class Leader:
 
     def _found_group(self, costs: StepCosts) -> StoreCoroutine[StepGroup]:
         member = self._member
-        earlier = sorted(filter(_GROUP_NAME.fullmatch, (yield Names("steps"))))
-        yield Remove(tuple(f"steps/{name}/" for name in earlier))
+        if not (yield from read_presences()):
+            earlier = sorted(filter(_GROUP_NAME.fullmatch, (yield Names("steps"))))
+            yield Remove(tuple(f"steps/{name}/" for name in earlier))
         bits = best_bits(costs, may_be_local=False)
         # A probe is short, so a large gradient gets more bits only once steps have shown the link.
         if costs.entries > SMALL_GRADIENT:
@@ -246,6 +301,6 @@ class Leader:
         member.choice = member.choice.afresh() if member.choice else Choice(bits)
         name = self._setup.driver.system.random_bytes(4).hex()
         view = View(name, 1, [[member.machine, self._setup.identity.incarnation]])
-        yield Create(f"{view.folder()}/{VIEW}", view.to_bytes())
+        group = yield from member.enter(view)
         yield from member.bid(Standing.IN_GROUP)
-        return (yield from member.enter(view))
+        return group

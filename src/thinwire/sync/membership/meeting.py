@@ -8,6 +8,10 @@
 
 The machine with the best bid trains on, and all others ask it for its state. An answer is created
 once, so a machine is admitted once at most, and never after it has withdrawn.
+
+A group's bid is the best, whatever its position. If a more advanced machine asks, the group
+dissolves, and its members bid as single machines. Of two groups, the one with the higher machine
+numbers dissolves first. So the most advanced model wins, and is compared while it stands still.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ from contextlib import suppress
 from enum import IntEnum
 from typing import Any, NamedTuple
 
+from thinwire.base.warning import log_warning
 from thinwire.coordination.machine.channel import RUNNING, Channel, Peer
 from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.store.calls import Create, Names, Remove, StoreCoroutine, get
@@ -68,6 +73,11 @@ class Bid(NamedTuple):
         return self.standing, self.position, -self.machine
 
 
+def can_answer(peer: Peer) -> bool:
+    """Returns whether another machine's script is running, and has not stalled."""
+    return peer.state in RUNNING and not peer.is_stalled
+
+
 class Bidder:
     """Maintains one machine's bid in the store. `own` is None while the store has no such bid."""
 
@@ -78,7 +88,7 @@ class Bidder:
         self._protocols: dict[tuple[int, int], bytes] = {}
 
     def read(self) -> StoreCoroutine[dict[int, Bid]]:
-        """Returns the best bid of each other running machine."""
+        """Returns the best bid of each other machine that can answer."""
         matches = map(_BID_NAME.fullmatch, (yield Names(BIDS)))
         bids = [Bid(*map(int, found.groups())) for found in matches if found]
         if self.own not in bids:
@@ -88,7 +98,7 @@ class Bidder:
         if stale := [bid.name for bid in bids if bid.machine == machine and bid != self.own]:
             yield Remove(tuple(stale))
         peers = self._channel.view().peers
-        running = {m: peer.incarnation for m, peer in peers.items() if peer.state in RUNNING}
+        running = {m: peer.incarnation for m, peer in peers.items() if can_answer(peer)}
         valid = (bid for bid in bids if running.get(bid.machine) == bid.incarnation)
         return {bid.machine: bid for bid in sorted(valid, key=lambda each: each.strength)}
 
@@ -108,6 +118,12 @@ class Bidder:
             self.own = bid
             if old is not None:
                 yield Remove((old.name,))
+
+    def is_in_store(self) -> StoreCoroutine[bool]:
+        """Returns whether the store still has this machine's bid, and forgets the bid otherwise."""
+        if self.own is not None and self.own.name.rpartition("/")[2] not in (yield Names(BIDS)):
+            self.own = None
+        return self.own is not None
 
     def is_outbid(self, bids: Mapping[int, Bid]) -> bool:
         """Returns whether any of the given bids is better than this machine's bid."""
@@ -136,6 +152,9 @@ class Want(NamedTuple):
         slow_probes: how many times in a row the machine has had to stand by for a slow link.
         has_local_steps: False for a program that calls `thinwire.connect`.
         min_bits: see `Setup`.
+        trained: the number of steps that the machine's weights have been trained for.
+        has_own_model: whether those weights may replace the group's, if they are more advanced.
+        lineage: the branches of their `Lineage`.
     """
 
     machine: int
@@ -150,6 +169,9 @@ class Want(NamedTuple):
     slow_probes: int = 0
     has_local_steps: bool = True
     min_bits: float = 0.0
+    trained: int = 0
+    has_own_model: bool = False
+    lineage: Sequence[Any] = ()
 
 
 class Offer(NamedTuple):
@@ -165,6 +187,8 @@ class Offer(NamedTuple):
         choice: the group's `Choice`.
         why_refused: the reason why the machine cannot be given the state; otherwise "".
         why_later: the reason why the machine must stand by and ask again; otherwise "".
+        lineage: the branches of the state's `Lineage`.
+        discarded: the number of the machine's own steps that the state lacks.
     """
 
     steps: Steps
@@ -176,6 +200,8 @@ class Offer(NamedTuple):
     choice: Sequence[Any] = ()
     why_refused: str = ""
     why_later: str = ""
+    lineage: Sequence[Any] = ()
+    discarded: int = 0
 
 
 def read_wants(bids: Mapping[int, Bid]) -> StoreCoroutine[dict[str, Want]]:
@@ -187,7 +213,9 @@ def read_wants(bids: Mapping[int, Bid]) -> StoreCoroutine[dict[str, Want]]:
         data = yield from get(f"{WANTS}/{name}")
         with suppress(ValueError, TypeError):
             want = Want(*json.loads(data or b""))
-            if want.machine in bids and bids[want.machine].incarnation == want.incarnation:
+            bid = bids.get(want.machine)
+            # A member of a group has left its want behind in a store that it could not reach.
+            if bid and bid.incarnation == want.incarnation and bid.standing != Standing.IN_GROUP:
                 wants[name] = want
     return wants
 
@@ -204,6 +232,17 @@ def read_offer(name: str) -> StoreCoroutine[Offer | None]:
 def post_offer(name: str, offer: Offer) -> StoreCoroutine[bool]:
     """Answers a want; returns False if its machine has withdrawn it."""
     return bool((yield Create(f"{OFFERS}/{name}", json.dumps(offer).encode())))
+
+
+def log_discarded(machine: int, steps: int, leader: int, position: int) -> None:
+    """Logs that a machine's last `steps` steps give way to a leader's model at this position."""
+    if steps:
+        log_warning(
+            "machine-away",
+            "the more advanced model is kept: that of machine %d at step %d. This discards %d %s "
+            "that machine %d has taken without it",
+            leader, position, steps, "step" if steps == 1 else "steps", machine,
+        )  # fmt: skip
 
 
 def insist(identity: MachineId) -> StoreCoroutine[None]:

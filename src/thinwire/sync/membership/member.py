@@ -9,7 +9,7 @@ from typing import Literal, NamedTuple
 
 from thinwire.algorithm.waits import Wait
 from thinwire.base.warning import warn_once
-from thinwire.coordination.machine.channel import Channel
+from thinwire.coordination.machine.channel import SYNCHRONOUS, Channel
 from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.machine.transfers import TransferMeter
 from thinwire.coordination.plans.plan import FEWER, Plan
@@ -20,8 +20,9 @@ from thinwire.errors import ConfigError, FrameError
 from thinwire.sync.costs.choice import Choice, StepCosts
 from thinwire.sync.costs.link import LinkTimer
 from thinwire.sync.group.group import StepGroup
-from thinwire.sync.group.quorum import Dropped, Quorum
+from thinwire.sync.group.quorum import Dropped, Quorum, read_presences
 from thinwire.sync.group.view import View
+from thinwire.sync.membership.lineage import Lineage
 from thinwire.sync.membership.meeting import Bid, Bidder, Standing, declare_local
 from thinwire.sync.state.replica import Replica
 from thinwire.sync.state.writer import StateWriter
@@ -42,6 +43,8 @@ class Setup:
             or "impossible" for this caller.
         keeps_machines: whether the user's `--sync` forbids dropping machines that slow the run.
         min_bits: the fewest bits per gradient element that the user allows; 0 for the default.
+        kept_states: accesses the states that this machine's peer port has stored in an earlier
+            start, while it stood in for the listener; None if there are none.
     """
 
     identity: MachineId
@@ -52,6 +55,7 @@ class Setup:
     local_steps: Literal["allowed", "forbidden", "impossible"] = "allowed"
     keeps_machines: bool = False
     min_bits: float = 0.0
+    kept_states: Driver | None = None
 
 
 class Fallback(NamedTuple):
@@ -74,6 +78,7 @@ class Member:
         has_met: whether the machine has been in a group, or has given its state to another one.
         has_trained: whether the machine has taken a step.
         has_resumed: whether the machine has loaded a stored state.
+        lineage: the history of the machine's weights.
     """
 
     def __init__(self, setup: Setup, plans: Sequence[Plan]) -> None:
@@ -91,6 +96,8 @@ class Member:
         self.has_met = False
         self.has_trained = False
         self.has_resumed = False
+        self.lineage = Lineage()
+        self._own_branch = f"{identity.machine}.{identity.incarnation}"
 
         self.bidder = Bidder(identity, setup.channel)
         self.quorum = Quorum(identity, setup.channel)
@@ -108,8 +115,12 @@ class Member:
         """The number of machines that train together."""
         return len(self.group.members) if self.group else 1
 
-    def read_bids(self) -> StoreCoroutine[dict[int, Bid]]:
+    def read_bids(self, is_current: bool = True) -> StoreCoroutine[dict[int, Bid]]:
         """Returns the bids of the machines with which this machine can take synchronous steps.
+
+        Args:
+            is_current: whether this machine's weights are up to date. It then ignores machines
+                that are probably dead, unless their bids are more advanced.
 
         Raises:
             ConfigError: this machine is new, and could train with the others only by local steps.
@@ -124,16 +135,37 @@ class Member:
                 warn_once("refused", f"training continues without a machine, since {why}")
             else:
                 raise ConfigError(f"{why}, so their steps cannot be synchronous. Upgrade all")
-        return bids
+        if not (is_current and bids):
+            return bids
+        present = {each.machine for each in (yield from read_presences())}
+        in_group = {m for m, bid in bids.items() if bid.standing == Standing.IN_GROUP}
+        doubtful = self.quorum.late() | (in_group - present)
+        position = self.setup.replica.position
+        return {m: bid for m, bid in bids.items() if m not in doubtful or bid.position > position}
 
     def bid(self, standing: Standing) -> StoreCoroutine[None]:
         """Posts a bid that tells the other machines this machine's standing and step count."""
         yield from self.bidder.post(standing, self.setup.replica.position)
 
+    def show_membership(self, group: StepGroup) -> StoreCoroutine[None]:
+        """Writes this member's presence and bid again, if the store has lost them."""
+        yield from self.quorum.show_presence(group.view)
+        if not (yield from self.bidder.is_in_store()):
+            yield from self.bid(Standing.IN_GROUP)
+
+    def steps_alone_from(self, position: int) -> None:
+        """Records that any steps from this position on are this machine's own."""
+        self.lineage.follow(self._own_branch, position)
+
+    def steps_alone(self) -> int:
+        """Returns the number of steps that this machine has taken since it was last with others."""
+        own = (each for each in self.lineage.branches[-1:] if each.name == self._own_branch)
+        return max([0, *(self.setup.replica.position - each.first for each in own)])
+
     def enter(self, view: View) -> StoreCoroutine[StepGroup]:
         """Becomes a member of a group."""
         setup = self.setup
-        yield from self.quorum.show_presence()
+        yield from self.quorum.show_presence(view)
         self.group = group = StepGroup(self.machine, view, self.quorum, setup.network, setup.driver)
         self.has_met = True
         self.writer.group_begins((yield from now()))
@@ -143,6 +175,7 @@ class Member:
         """Drops out of the group without notifying the other members."""
         if self.group is not None:
             self.group.mailbox.close(flushes=False)
+            self.steps_alone_from(self.setup.replica.position)
         self.group = None
 
     def leave_group(self) -> StoreCoroutine[None]:
@@ -158,6 +191,7 @@ class Member:
         if not why or self.fallback is not None:
             return
         self.fallback = Fallback(why)
+        self.setup.channel.unmark(SYNCHRONOUS)
         *earlier, plan = self.assignment.plans
         if plan.how == FEWER:
             # Machines that were dropped for synchronous steps come to the rounds as newcomers.

@@ -74,7 +74,7 @@ class Reviewer:
     def is_due(self, group: StepGroup) -> bool:
         """Returns whether this member's frame for the next exchange must carry a report."""
         view = group.view
-        has_same_members = self._membership == (view.group, view.number, group.members)
+        has_same_members = self._membership == (view.group, view.token, group.members)
         return group.index >= self._next or not has_same_members
 
     def is_near(self, group: StepGroup) -> bool:

@@ -85,18 +85,20 @@ class Verdicts:
             self.follow(header.orders)
         broken = self._compare(frames)
         staying = headers.keys() - too_slow - broken.keys()
+        dissolves = any(header.orders and header.orders.dissolves for header in headers.values())
         if member.machine in too_slow:
             cost = self._reviewer.cost_of_retry(frames.reports, measurements.workload())
             yield from self._candidate.schedule_retry(staying, cost)
         elif member.machine in staying:
-            member.expected = set(broken)
+            member.expected = {*broken, *(staying if dissolves else ())} - {member.machine}
         else:
             member.expected = staying
             self._candidate.freshness = Freshness.OUTDATED
         if member.fallback is not None:
             yield from member.leave_group()
             yield from declare_local(member.fallback.why)
-        elif member.machine not in staying or len(staying) < 2:
+        elif member.machine not in staying or len(staying) < 2 or dissolves:
+            member.steps_alone_from(member.setup.replica.position + 1)
             # Update the bid first, or the others would ask this machine for its state.
             yield from member.bid(
                 Standing.ALONE if member.machine in staying else Standing.STANDS_BY

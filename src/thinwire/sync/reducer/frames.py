@@ -96,10 +96,13 @@ class Orders(NamedTuple):
     Args:
         stop: whether `thinwire stop` was called, and the state is stored.
         why_local: the reason for switching to local steps after this step; "" if there is none.
+        dissolves: whether the group ends after this step, so that its members can meet machines
+            that have trained separately.
     """
 
     stop: bool = False
     why_local: str = ""
+    dissolves: bool = False
 
 
 class LinkReport(NamedTuple):

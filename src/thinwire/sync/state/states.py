@@ -87,8 +87,14 @@ def store_state(state: TrainingState, token: str, progress: Progress) -> StoreCo
         The state's path; "" if the disk is full.
     """
     name = f"{sum(state.steps.values())}.{token}"
-    if not (yield from write_state(f"{STATES}/{name}", state, progress)):
-        return ""
+    while True:
+        if not (yield from write_state(f"{STATES}/{name}", state, progress)):
+            return ""
+        written = sorted((each for each in (yield Names(STATES)) if each.startswith(name)), key=len)
+        if len(written) == 1 + sum(1 for _ in pieces_of(state.entries)):
+            break
+        # Another machine's store has taken over during the transfer, and lacks the first pieces.
+        yield Remove(tuple(f"{STATES}/{each}" for each in written))
     earlier = [
         each for each in (yield from stored_states()) if position_of(each) <= position_of(name)
     ]

@@ -10,7 +10,7 @@ is in stream.py.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -20,7 +20,7 @@ from thinwire.base.location import locate
 from thinwire.base.store import EncryptedStore, Store, open_backend, open_store
 from thinwire.base.traffic import CountedStore, Traffic
 from thinwire.errors import ConfigError
-from thinwire.transport.listener.address import SCHEME, Address
+from thinwire.transport.listener.address import SCHEME, Address, Deputy
 from thinwire.transport.listener.messages import Follow
 
 
@@ -45,6 +45,7 @@ def open_place(
     follow: Follow | None = None,
     traffic: Traffic | None = None,
     is_own: bool = False,
+    deputy: Callable[[], Deputy | None] | None = None,
 ) -> Store:
     """Opens a listener's store for "thinwire://host:port", and otherwise acts like `open_store`.
 
@@ -55,6 +56,7 @@ def open_place(
         follow: the changes and objects that a listener pushes without being asked.
         traffic: counts the bytes of all calls.
         is_own: whether the listener runs on this machine, so that no byte crosses a link.
+        deputy: returns the port that serves the run instead of the listener's, if any.
 
     Raises:
         ConfigError: the store cannot be opened, or the key is missing.
@@ -73,4 +75,4 @@ def open_place(
     with loading_grpc():
         from thinwire.transport.listener.store import PortStore
     shared = read_key_file(key)
-    return EncryptedStore(PortStore(address, shared, follow, traffic, is_own), shared)
+    return EncryptedStore(PortStore(address, shared, follow, traffic, is_own, deputy), shared)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from thinwire.base.location import shown
 from thinwire.base.text import brief
@@ -60,3 +61,15 @@ class Address:
 
     def __str__(self) -> str:
         return f"{SCHEME}{self.target}/{self.folder}".rstrip("/")
+
+
+class Deputy(NamedTuple):
+    """A machine's peer port that serves the run while the listener does not answer.
+
+    Args:
+        target: the port's address, as HOST:PORT.
+        is_own: whether the port is on this machine.
+    """
+
+    target: str
+    is_own: bool = False

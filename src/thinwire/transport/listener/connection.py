@@ -8,7 +8,7 @@ import os
 import re
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import count
 
 import grpc
@@ -41,6 +41,9 @@ from thinwire.transport.listener.view import View
 
 SILENCE = 30.0
 """Seconds without any message, after which a listener counts as gone."""
+CHECK_INTERVAL = 0.25
+"""The seconds between two checks of whether a pending call should be given up."""
+MOVED = "the run has moved to another port"
 DIALLING = (
     # Otherwise the channels of one process would share a failed connection, and its wait.
     ("grpc.use_local_subchannel_pool", 1),
@@ -66,8 +69,10 @@ class Connection:
         changes: an event that is set whenever a name is added to the view.
         lanes: the number of TCP connections that the session uses.
         traffic: counts the session's messages; None if neither side should count them.
+        has_moved: returns whether another port serves the run now, which ends the session.
 
     Attributes:
+        heard_at: the time of the listener's last message, by `time.monotonic`.
         trip: the seconds that the session's first request took.
         receiver: the thread that receives the listener's messages.
 
@@ -84,7 +89,9 @@ class Connection:
         changes: threading.Event,
         lanes: int = 1,
         traffic: Traffic | None = None,
+        has_moved: Callable[[], bool] = bool,
     ) -> None:
+        self._has_moved = has_moved
         self._address, self._ahead, self._changes = address, follow.ahead, changes
         self._outbox, self._view, self._numbers = Outbox(), View(), count(1)
         self._awaited: dict[int, _Answer] = {}
@@ -117,7 +124,7 @@ class Connection:
                 (IS_OWN, bytes([traffic is None])),
             )
             self._calls.append(left_to_parent(call(self._turns.of(lane), metadata=headers)))
-        self._heard = began = time.monotonic()
+        self.heard_at = began = time.monotonic()
         received = decrypted(in_turn(self._calls), key, b"down " + b"".join(proofs))
         self.receiver = threading.Thread(target=self._receive, args=(received,), daemon=True)
         self.receiver.start()
@@ -138,6 +145,11 @@ class Connection:
             channel.close()
 
     def _challenge(self, refused: grpc.Call, key: SharedKey) -> bytes:
+        has_ended = threading.Event()
+        if refused.add_callback(has_ended.set):
+            while refused.is_active() and not has_ended.wait(CHECK_INTERVAL):
+                if self._has_moved():
+                    raise ConnectionError(MOVED)
         headers = dict(refused.trailing_metadata() or ())
         if refused.code() == grpc.StatusCode.UNIMPLEMENTED:
             raise ConfigError(
@@ -156,8 +168,10 @@ class Connection:
 
     def is_open(self) -> bool:
         """Returns whether the session is open, after closing it if the listener has gone silent."""
-        if time.monotonic() - self._heard > SILENCE:
+        if time.monotonic() - self.heard_at > SILENCE:
             self.close(f"the listener has been silent for {SILENCE:g} s")
+        elif self._has_moved():
+            self.close(MOVED)
         return self._ended is None
 
     def close(self, why: str = "the connection was closed") -> None:
@@ -203,7 +217,7 @@ class Connection:
         return self.ask(Kind.GET, name) if answer is None else self._wait(answer)
 
     def _wait(self, answer: _Answer) -> tuple[bool, bytes]:
-        while self.is_open() and not answer.done.wait(SILENCE / 30):
+        while self.is_open() and not answer.done.wait(CHECK_INTERVAL):
             pass
         if answer.kind is None:
             raise ConnectionError(self._ended)
@@ -218,7 +232,7 @@ class Connection:
         why = "the listener has ended the session"
         try:
             for message in received:
-                self._heard = time.monotonic()
+                self.heard_at = time.monotonic()
                 self._traffic.receive(message.size)
                 with self._lock:
                     self._take(message)

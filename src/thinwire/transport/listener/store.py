@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import threading
+import time
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from thinwire.base.encryption import START, SharedKey
 from thinwire.base.forks import check_not_forked
@@ -13,7 +14,7 @@ from thinwire.base.store import Store
 from thinwire.base.system import REAL
 from thinwire.base.traffic import Traffic
 from thinwire.errors import ConfigError
-from thinwire.transport.listener.address import Address, checked_name
+from thinwire.transport.listener.address import Address, Deputy, checked_name
 from thinwire.transport.listener.connection import Connection
 from thinwire.transport.listener.lanes import LANES
 from thinwire.transport.listener.messages import PIECE, Follow, Kind, Muted
@@ -38,6 +39,7 @@ class PortStore(Store):
         follow: the changes and objects that the listener should push without being asked.
         traffic: counts the messages.
         is_own: whether the listener runs on this machine; neither side then counts the messages.
+        deputy: returns the port to use instead of the listener's, if any. It may change any time.
     """
 
     restarts = True
@@ -49,8 +51,12 @@ class PortStore(Store):
         follow: Follow | None = None,
         traffic: Traffic | None = None,
         is_own: bool = False,
+        deputy: Callable[[], Deputy | None] | None = None,
     ) -> None:
-        self._traffic = None if is_own else traffic or Traffic()
+        self._traffic = traffic or Traffic()
+        self._is_own = is_own
+        self._deputy = deputy or (lambda: None)
+        self._created_at = time.monotonic()
         self._address, self._key, self._follow = address, key, follow or Follow()
         self.changes: threading.Event = threading.Event()
         self._connection: Connection | None = None
@@ -63,9 +69,10 @@ class PortStore(Store):
         self._unanswered: dict[str, set[bytes]] = {}
 
     def __str__(self) -> str:
-        if self._traffic is None:  # The listener's own script connects to a loopback address.
-            return f"this machine's own folder {self._address.folder}".rstrip("/ ")
-        return str(self._address)
+        address, is_own = self._port_of(self._deputy())
+        if is_own:  # A machine's own script connects to a loopback address.
+            return f"this machine's own folder {address.folder}".rstrip("/ ")
+        return str(address)
 
     def create(self, name: str, data: bytes) -> bool:
         connection = self._connected()
@@ -122,6 +129,10 @@ class PortStore(Store):
     def connections(self) -> int:
         return self._connections
 
+    def seconds_unheard(self) -> float:
+        connection = self._connection
+        return time.monotonic() - (connection.heard_at if connection else self._created_at)
+
     def free_bytes(self) -> int | None:
         is_known, number = self._connected().ask(Kind.FREE_BYTES, self._address.folder)
         return int(number) if is_known else None
@@ -138,6 +149,12 @@ class PortStore(Store):
     def _follows(self, name: str) -> bool:
         return name.partition("/")[0] in self._follow.names
 
+    def _port_of(self, deputy: Deputy | None) -> tuple[Address, bool]:
+        """Returns the address that serves the folder, and whether it is on this machine."""
+        if deputy is None:
+            return self._address, self._is_own
+        return Address.of(f"{deputy.target}/{self._address.folder}"), deputy.is_own
+
     def _connected(self) -> Connection:
         check_not_forked()
         if self._is_closed:
@@ -147,9 +164,19 @@ class PortStore(Store):
                 return self._connection
             if self._is_narrow:
                 self._lanes = 1
+            # The session must not refer to this store, whose finalizer closes it.
+            current_deputy = self._deputy
+            deputy = current_deputy()
+            address, is_own = self._port_of(deputy)
             try:
                 self._connection = Connection(
-                    self._address, self._key, self._follow, self.changes, self._lanes, self._traffic
+                    address,
+                    self._key,
+                    self._follow,
+                    self.changes,
+                    self._lanes,
+                    None if is_own else self._traffic,
+                    has_moved=lambda: current_deputy() != deputy,
                 )
             except ConfigError as error:
                 if self._connection is None:

@@ -6,6 +6,7 @@
 Each direction has its own key, derived from the run's key, from the random bytes of both sides, and
 from the connection's purpose. A record's nonce is its number. So nobody without the key can forge,
 repeat, drop or reorder a record. A record's length is checked before its bytes are read.
+After every `KEY_BYTES` in one direction, both sides derive a fresh key for that direction.
 
 Nothing is read ahead, so another process can take over the socket between two records.
 """
@@ -14,15 +15,23 @@ from __future__ import annotations
 
 import socket
 import struct
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import count
+from typing import TYPE_CHECKING
 
 from thinwire.base.encryption import PIECE_TAG, SECRET, SharedKey
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 MAGIC = b"twPeers1"
 MAX_RECORD = 1 << 18
 MAX_WORD = 256
 """The maximum size in bytes of a record that is sent while a connection is being set up."""
 HANDSHAKE_TIMEOUT = 20.0
+KEY_BYTES = 1 << 36
+"""The number of bytes after which a key is replaced. TLS 1.3 allows AES-GCM about 389 GB."""
 _LENGTH = struct.Struct("<ii")
 OVERHEAD = _LENGTH.size + PIECE_TAG
 
@@ -52,8 +61,12 @@ class Stream:
             raise ConnectionError("the other side is no machine of this release of thinwire")
         other = bytes(self._read(SECRET))
         name = purpose.encode()
-        self._sending = key.cipher(own + other, b"thinwire stream %d %b" % (is_first, name))
-        self._receiving = key.cipher(other + own, b"thinwire stream %d %b" % (not is_first, name))
+        self._sending_keys = _ciphers(key, own + other, b"%d %b" % (is_first, name))
+        self._receiving_keys = _ciphers(key, other + own, b"%d %b" % (not is_first, name))
+        self._sending = next(self._sending_keys)
+        self._receiving = next(self._receiving_keys)
+        self._bytes_sent_with_key = 0
+        self._bytes_received_with_key = 0
         self._sent = 0
         self._received = 0
 
@@ -67,7 +80,12 @@ class Stream:
         self._sent += 1
         self._sending.encrypt_into(nonce, data, None, record[_LENGTH.size :])
         self._write(record)
-        return len(record)
+        size = len(record)
+        self._bytes_sent_with_key += size
+        if self._bytes_sent_with_key >= KEY_BYTES:
+            self._sending = next(self._sending_keys)
+            self._bytes_sent_with_key = 0
+        return size
 
     def receive(self, room: memoryview) -> memoryview:
         """Decrypts the next record into the start of `room`, and returns the filled part."""
@@ -83,6 +101,10 @@ class Stream:
             self._receiving.decrypt_into(nonce, self._read(length + PIECE_TAG), None, room[:length])
         except InvalidTag:
             raise ConnectionError("a record was altered or repeated, or has another key") from None
+        self._bytes_received_with_key += length + OVERHEAD
+        if self._bytes_received_with_key >= KEY_BYTES:
+            self._receiving = next(self._receiving_keys)
+            self._bytes_received_with_key = 0
         return room[:length]
 
     def say(self, word: str) -> None:
@@ -99,17 +121,24 @@ class Stream:
             with suppress(TimeoutError):
                 data = data[self.socket.send(data) :]
 
-    def _read(self, count: int) -> memoryview:
-        """Reads `count` bytes into a buffer that the next call overwrites."""
-        if len(self._arriving) < count:
-            self._arriving = bytearray(count)
-        data = rest = memoryview(self._arriving)[:count]
+    def _read(self, size: int) -> memoryview:
+        """Reads `size` bytes into a buffer that the next call overwrites."""
+        if len(self._arriving) < size:
+            self._arriving = bytearray(size)
+        data = rest = memoryview(self._arriving)[:size]
         while rest:
             received = self.socket.recv_into(rest)
             if not received:
                 raise ConnectionError("the other side has closed the connection")
             rest = rest[received:]
         return data
+
+
+def _ciphers(key: SharedKey, random: bytes, direction: bytes) -> Iterator[AESGCM]:
+    """Yields the successive ciphers of one direction of a stream."""
+    yield key.cipher(random, b"thinwire stream %b" % direction)
+    for number in count(1):
+        yield key.cipher(random, b"thinwire renewal %d of stream %b" % (number, direction))
 
 
 def prepare(connected: socket.socket, timeout: float | None) -> None:

@@ -1,7 +1,7 @@
-"""Shares the listener's one port between its store and the connections of training processes.
+"""Shares a launcher's one port between its store and the connections of training processes.
 
 A connection that begins like a `Stream` is one of a pair of connections that give the same name. If
-one of them comes from the listener's own training process, that process receives the other socket
+one of them comes from the machine's own training process, that process receives the other socket
 itself, so that its gradients pass through no other process. Otherwise, and on systems other than
 Linux, the switchboard relays the pair's bytes unchanged. All other connections are forwarded to the
 store's gRPC server.
@@ -9,6 +9,8 @@ store's gRPC server.
     caller         "own NAME" or "far NAME"
     switchboard    "": the other side follows on this connection. Or a local socket's name
     caller         after such a name: "yes" if it has connected there, and gets the socket; else ""
+
+A caller that says "whence" instead is told the host from which its connection has arrived.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ DEAD_AFTER = 120.0
 """The seconds without an acknowledgement after which a connection counts as dead. Retransmissions
 take half a minute on a congested link."""
 RELAYED_BYTES = 1 << 17
+_WHENCE = "whence"
 
 
 @dataclass
@@ -69,6 +72,9 @@ class Switchboard:
             return
         stream = Stream(accepted, self._key, PURPOSE, is_first=False)
         side, _, name = stream.hear().partition(" ")
+        if side == _WHENCE:
+            stream.say(accepted.getpeername()[0].removeprefix("::ffff:"))
+            return
         caller = _Caller(stream, side == "own")
         with self._lock:
             if self._is_closed:
@@ -119,17 +125,30 @@ class Switchboard:
         return True
 
 
-def call(connected: socket.socket, key: SharedKey, name: str, is_own: bool) -> socket.socket:
-    """Returns a socket to the other caller with this name: either `connected`, or a new socket.
+def host_as_seen(connected: socket.socket, key: SharedKey) -> str:
+    """Returns this machine's address as a port sees it, which differs from its own behind NAT."""
+    stream = Stream(connected, key, PURPOSE, is_first=True)
+    stream.say(_WHENCE)
+    return stream.hear()
+
+
+def call(connected: socket.socket, key: SharedKey, name: str, is_own: bool) -> Stream:
+    """Asks a switchboard for the other caller with this name, and returns without waiting for it.
 
     Args:
-        connected: a socket that is connected to the listener's port.
+        connected: a socket that is connected to the switchboard's port.
         key: the run's shared key.
         name: the name that both callers of the pair give.
-        is_own: whether the listener runs on this machine.
+        is_own: whether the switchboard runs on this machine.
     """
     stream = Stream(connected, key, PURPOSE, is_first=True)
     stream.say(f"{'own' if is_own else 'far'} {name}")
+    return stream
+
+
+def await_other_caller(stream: Stream, is_own: bool) -> socket.socket:
+    """Completes a `call`, and returns a socket to the other caller: the stream's, or a new one."""
+    connected = stream.socket
     local_name = stream.hear()
     if not (local_name and is_own):
         return connected

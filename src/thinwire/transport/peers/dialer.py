@@ -1,8 +1,13 @@
 """Sets up a stream between two training processes.
 
 Both processes connect to the listener's port, which always works. If neither runs on the listener's
-machine, they exchange their own addresses over that relayed connection, and try to connect directly
-in both directions. The first direct connection replaces the relayed one.
+machine, they exchange the addresses of their machines' peer ports over that relayed connection, and
+try to connect directly in both directions. A direct connection replaces the relayed one once it has
+carried a large record each way, since a switch may pass a handshake and drop full-sized packets.
+
+    caller    "yes" if it has reached the other machine's peer port; else "", and the turn ends
+    callee    "yes" if it fetches that call from its port; else "", and the turn ends
+    both      test the direct connection, and say "yes" if it has worked; else ""
 """
 
 from __future__ import annotations
@@ -10,19 +15,18 @@ from __future__ import annotations
 import http.client
 import math
 import socket
-import threading
 from base64 import b64encode
 from collections.abc import Callable
 from contextlib import suppress
-from queue import Empty, SimpleQueue
+from functools import partial
 from typing import NamedTuple
 from urllib.parse import unquote, urlsplit
 from urllib.request import getproxies
 
 from thinwire.base.encryption import SharedKey
 from thinwire.base.system import REAL
+from thinwire.errors import ConfigError
 from thinwire.transport.listener import switchboard
-from thinwire.transport.listener.acceptor import Acceptor
 from thinwire.transport.listener.address import Address
 from thinwire.transport.listener.stream import HANDSHAKE_TIMEOUT, Stream, prepare
 from thinwire.transport.peers.messages import Call
@@ -31,134 +35,156 @@ DIRECT_TIMEOUT = 3.0
 RECALL_AFTER = 3600.0
 """`DIRECT_TIMEOUT` is the timeout of a direct connection attempt. An address that has never
 answered is tried again after `RECALL_AFTER`. Both are in seconds."""
-MAX_HANDSHAKES = 64
-_PURPOSE = "peer"
+TEST_TIMEOUT = 5.0
+"""The seconds for which the test of a direct connection waits for its next bytes."""
+TEST_BYTES = 12_000
+"""The size of a test record. It fills a jumbo frame, and fits into any socket's send buffer."""
+MAX_SILENCES = 2
+"""A machine is relayed if so many direct connections to it have gone silent in `RECALL_AFTER`."""
 _LISTENER = "listener"
+_YES = "yes"
 
 Hold = Callable[[socket.socket], socket.socket]
 """Registers a socket to be closed with the connection, and returns the socket."""
 
 
+class Ports(NamedTuple):
+    """The ports through which a training process connects.
+
+    Args:
+        listener: the address of the port that currently serves the run.
+        is_listener: whether that port is on this machine.
+        own: the HOST:PORT at which this process reaches its machine's peer port; "" without one.
+        announced: the HOST:PORT at which other machines reach that peer port; "" if they may not.
+    """
+
+    listener: Address
+    is_listener: bool = False
+    own: str = ""
+    announced: str = ""
+
+
 class Dialed(NamedTuple):
-    """A stream to another member; see `Connection` for the other fields."""
+    """A stream to another member; see `Connection` for the flags.
+
+    `on_silence` must be called if the stream ends because nothing arrives on it.
+    """
 
     stream: Stream
     is_relayed: bool = False
     leads_to_listener: bool = False
+    on_silence: Callable[[], None] = lambda: None
 
 
 class Dialer:
     """Opens streams from one process to other members. Any thread may use it.
 
     Args:
-        listener: the listener's address.
+        ports: returns the current ports, which change when the listener is lost.
         key: the run's shared key.
-        is_listener: whether the listener runs on this machine.
-        may_listen: False if the user has forbidden opening an additional port.
     """
 
-    def __init__(
-        self, listener: Address, key: SharedKey, is_listener: bool, may_listen: bool
-    ) -> None:
-        self._listener = listener
+    def __init__(self, ports: Callable[[], Ports], key: SharedKey) -> None:
+        self._ports = ports
         self._key = key
-        self._is_listener = is_listener
-        self._may_listen = may_listen
-        self._port: Acceptor | None = None
-        self._host = ""
-        self._expected: dict[str, SimpleQueue[Stream]] = {}
+        # These three are keyed by the address that the other machine has announced.
         self._not_before: dict[str, float] = {}
         self._have_answered: set[str] = set()
-        self._lock = threading.Lock()
+        self._silent_at: dict[str, list[float]] = {}
 
     def dial(self, call: Call, hold: Hold) -> Dialed:
         """Returns a stream to the member that makes the same call; raises an OSError on failure."""
-        to_port = hold(self._connect_to_listener())
+        ports = self._ports()
+        to_port = hold(_connect_to_listener(ports))
         prepare(to_port, switchboard.PAIRING_TIMEOUT + HANDSHAKE_TIMEOUT)
-        connected = hold(switchboard.call(to_port, self._key, call.name, self._is_listener))
+        calling = switchboard.call(to_port, self._key, call.name, ports.is_listener)
+        connected = hold(switchboard.await_other_caller(calling, ports.is_listener))
         prepare(connected, HANDSHAKE_TIMEOUT)
         stream = Stream(connected, self._key, call.name, call.is_first)
-        accepted = self._expected[call.name] = SimpleQueue()
-        try:
-            stream.say(self._own_address(call, to_port.getsockname()[0]))
-            other = stream.hear()
-            if self._is_listener or other == _LISTENER:
-                return Dialed(stream, leads_to_listener=other == _LISTENER)
-            for is_caller in (call.is_first, not call.is_first):
-                direct = None
-                if is_caller:
-                    direct = self._call_directly(other, call.name, hold)
-                    stream.say("yes" if direct else "")
-                elif stream.hear():
-                    direct = accepted.get(timeout=HANDSHAKE_TIMEOUT)
-                    hold(direct.socket)
-                if direct is not None:
-                    return Dialed(direct)
-            return Dialed(stream, is_relayed=True)
-        except Empty:
-            raise ConnectionError("a direct call has not arrived") from None
-        finally:
-            with self._lock:
-                del self._expected[call.name]
-            while not accepted.empty():
-                accepted.get().socket.close()
+        stream.say(_LISTENER if ports.is_listener else ports.announced)
+        other = stream.hear()
+        if ports.is_listener or other == _LISTENER:
+            return Dialed(stream, leads_to_listener=other == _LISTENER)
 
-    def close(self) -> None:
-        """Closes this machine's port."""
-        self._may_listen = False
-        if self._port is not None:
-            self._port.close()
-            self._port = None
+        direct_call = call._replace(name=f"{call.name}.direct")
+        for is_caller in (call.is_first, not call.is_first):
+            if is_caller:
+                pending = self._call_directly(other, direct_call.name, hold)
+                stream.say(_YES if pending else "")
+                if pending is None or not stream.hear():
+                    continue
+            else:
+                if not stream.hear():
+                    continue
+                pending = self._fetch_call(ports.own, other, direct_call.name, hold)
+                stream.say(_YES if pending else "")
+                if pending is None:
+                    continue
+            direct = self._tested(pending, direct_call, not is_caller, hold)
+            stream.say(_YES if direct else "")
+            if stream.hear() and direct is not None:
+                return Dialed(direct, on_silence=partial(self._note_silence, other))
+            break  # A call in the other direction would take the same path.
+        return Dialed(stream, is_relayed=True)
 
-    def _connect_to_listener(self) -> socket.socket:
-        address = self._listener.host.strip("[]"), self._listener.port
-        proxies = getproxies()  # gRPC, which connects to the same port, also uses these proxies.
-        proxy = next((proxies[name] for name in ("grpc", "https", "http") if name in proxies), "")
-        try:
-            return socket.create_connection(address, DIRECT_TIMEOUT if proxy else HANDSHAKE_TIMEOUT)
-        except OSError:
-            if self._is_listener or not proxy:
-                raise
-        return _through_proxy(proxy, *address)
-
-    def _own_address(self, call: Call, host: str) -> str:
-        """Returns the address at which other members can connect to this process.
-
-        `host` is the local address from which this process reaches the listener.
-        """
-        if self._is_listener:
-            return _LISTENER
-        with self._lock, suppress(OSError):
-            if self._port is None and self._may_listen and call.may_listen:
-                self._port = Acceptor(host, 0, self._answer, MAX_HANDSHAKES)
-                self._host = host
-        port = self._port
-        return "" if port is None else f"{self._host} {port.port}"
-
-    def _call_directly(self, address: str, name: str, hold: Hold) -> Stream | None:
-        if not address or REAL.monotonic() < self._not_before.get(address, -math.inf):
+    def _call_directly(self, other: str, name: str, hold: Hold) -> Stream | None:
+        """Calls another machine's peer port; returns None if that fails, or is not worth a try."""
+        is_early = REAL.monotonic() < self._not_before.get(other, -math.inf)
+        if not other or is_early or self._keeps_going_silent(other):
             return None
-        with suppress(OSError, ValueError, OverflowError):
-            host, port = address.split()
-            connected = socket.create_connection((host, int(port)), DIRECT_TIMEOUT)
-            self._have_answered.add(address)
-            prepare(hold(connected), HANDSHAKE_TIMEOUT / 2)
-            stream = Stream(connected, self._key, _PURPOSE, is_first=True)
-            stream.say(name)
-            if stream.hear() == name:
-                return stream
-        if address not in self._have_answered:
-            self._not_before[address] = REAL.monotonic() + RECALL_AFTER
+        with suppress(OSError, ConfigError, UnicodeError):
+            connected = hold(connect_to(Address.of(other), DIRECT_TIMEOUT))
+            self._have_answered.add(other)
+            prepare(connected, TEST_TIMEOUT)
+            return switchboard.call(connected, self._key, name, is_own=False)
+        if other not in self._have_answered:
+            self._not_before[other] = REAL.monotonic() + RECALL_AFTER
         return None
 
-    def _answer(self, accepted: socket.socket) -> None:
-        stream = Stream(accepted, self._key, _PURPOSE, is_first=False)
-        name = stream.hear()
-        with self._lock:
-            if name in self._expected:
-                stream.say(name)
-                stream.socket = accepted.dup()
-                self._expected[name].put(stream)
+    def _fetch_call(self, own: str, other: str, name: str, hold: Hold) -> Stream | None:
+        """Asks this machine's peer port for another machine's call; returns None to decline it."""
+        if self._keeps_going_silent(other):
+            return None
+        with suppress(OSError, ConfigError):
+            connected = hold(connect_to(Address.of(own), DIRECT_TIMEOUT))
+            prepare(connected, TEST_TIMEOUT)
+            return switchboard.call(connected, self._key, name, is_own=True)
+        return None
+
+    def _tested(self, pending: Stream, call: Call, is_own: bool, hold: Hold) -> Stream | None:
+        """Completes a direct call; returns None unless the other side's test record arrives."""
+        with suppress(OSError):
+            connected = hold(switchboard.await_other_caller(pending, is_own))
+            prepare(connected, TEST_TIMEOUT)
+            direct = Stream(connected, self._key, call.name, call.is_first)
+            direct.send(bytes(TEST_BYTES))
+            direct.receive(memoryview(bytearray(TEST_BYTES)))
+            return direct
+        return None
+
+    def _note_silence(self, other: str) -> None:
+        times = [*self._silent_at.get(other, ()), REAL.monotonic()]
+        self._silent_at[other] = times[-MAX_SILENCES:]
+
+    def _keeps_going_silent(self, other: str) -> bool:
+        times = self._silent_at.get(other, ())
+        return len(times) == MAX_SILENCES and REAL.monotonic() - times[0] < RECALL_AFTER
+
+
+def connect_to(address: Address, timeout: float) -> socket.socket:
+    """Returns a TCP connection to an address; raises an OSError on failure."""
+    return socket.create_connection((address.host.strip("[]"), address.port), timeout)
+
+
+def _connect_to_listener(ports: Ports) -> socket.socket:
+    proxies = getproxies()  # gRPC, which connects to the same port, also uses these proxies.
+    proxy = next((proxies[name] for name in ("grpc", "https", "http") if name in proxies), "")
+    try:
+        return connect_to(ports.listener, DIRECT_TIMEOUT if proxy else HANDSHAKE_TIMEOUT)
+    except OSError:
+        if ports.is_listener or not proxy:
+            raise
+    return _through_proxy(proxy, ports.listener.host.strip("[]"), ports.listener.port)
 
 
 def _through_proxy(url: str, host: str, port: int) -> socket.socket:

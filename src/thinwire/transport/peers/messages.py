@@ -39,7 +39,7 @@ class Tag(NamedTuple):
     Args:
         kind: a `Kind`.
         exchange: the index of the exchange that the message belongs to, or precedes.
-        view: the number of the view in which the message is valid; 0 if it is valid in any view.
+        view: the token of the view in which the message is valid; 0 if it is valid in any view.
         key, number: values that distinguish messages of the same kind.
     """
 
@@ -79,14 +79,12 @@ class Call(NamedTuple):
     Args:
         name: the connection's name, which is used only once.
         is_first: True on exactly one side.
-        may_listen: whether this machine may open a port for the connection.
         on_message: called with each received message, from any thread.
         on_change: called when the connection's state changes, from any thread.
     """
 
     name: str
     is_first: bool
-    may_listen: bool
     on_message: Callable[[Message], None]
     on_change: Callable[[], None]
 
@@ -100,6 +98,7 @@ class Connection(Protocol):
         leads_to_listener: whether the other member runs on the listener's machine.
         trip: the round-trip time, in seconds.
         host_delay: the seconds for which this machine's threads have recently waited to run.
+        heard_at: when bytes have last arrived, or else when the connection was requested.
     """
 
     state: ConnectionState
@@ -107,6 +106,7 @@ class Connection(Protocol):
     leads_to_listener: bool
     trip: float
     host_delay: float
+    heard_at: float
 
     def send(self, message: Message) -> None:
         """Queues a message; any thread may call this."""

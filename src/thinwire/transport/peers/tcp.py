@@ -63,7 +63,6 @@ class TcpNetwork:
             deadline = REAL.monotonic() + CLOSE_TIMEOUT
             for connection in self._connections:
                 connection.thread.join(max(0.0, deadline - REAL.monotonic()))
-        self._dialer.close()
 
 
 class TcpConnection:
@@ -75,6 +74,7 @@ class TcpConnection:
         self.leads_to_listener = False
         self.trip = 0.0
         self.host_delay = 0.0
+        self.heard_at = REAL.monotonic()
         self._call = call
         self._traffic = traffic
         self._queue: SimpleQueue[tuple[Message, float] | None] = SimpleQueue()
@@ -93,6 +93,8 @@ class TcpConnection:
         self._queue.put(None)
         if not flushes or self.state != "open":
             self._is_closed = True
+            if self.state == "connecting":  # Its thread may be blocked in a call to a dead host.
+                self.state = "failed"
             for each in list(self._sockets):
                 shut_down(each)
 
@@ -104,8 +106,13 @@ class TcpConnection:
 
     def _run(self, dialer: Dialer) -> None:
         sender = None
+        dialed = None
         try:
-            stream, self.is_relayed, self.leads_to_listener = dialer.dial(self._call, self._hold)
+            dialed = dialer.dial(self._call, self._hold)
+            stream = dialed.stream
+            self.is_relayed = dialed.is_relayed
+            self.leads_to_listener = dialed.leads_to_listener
+            self.heard_at = REAL.monotonic()
             for unused in {*self._sockets} - {stream.socket}:
                 shut_down(unused)
                 unused.close()
@@ -117,6 +124,8 @@ class TcpConnection:
                 self._receive(stream)
         except (OSError, MemoryError, struct.error) as error:
             LOG.debug("the connection %s has ended: %s", self._call.name, error)
+            if dialed is not None and isinstance(error, TimeoutError):
+                dialed.on_silence()
         finally:
             self.state = "failed" if sender is None else "broken"
             self.close()
@@ -165,7 +174,8 @@ class TcpConnection:
     def _receive(self, stream: Stream) -> None:
         record = self._record(stream, self._first_record)
         *tag, author, length, departed, least_delay_there = _HEAD.unpack_from(record)
-        self._clocks.message_arrives(REAL.monotonic(), departed, least_delay_there)
+        self.heard_at = REAL.monotonic()
+        self._clocks.message_arrives(self.heard_at, departed, least_delay_there)
         self.trip = self._clocks.trip
         data = self._completed(record[_HEAD.size :], length, stream)
         if tag[0] != Kind.PING:
@@ -183,6 +193,7 @@ class TcpConnection:
         data[:filled] = start
         while filled < length:
             filled += len(self._record(stream, data[filled:]))
+            self.heard_at = REAL.monotonic()
         return data
 
     def _record(self, stream: Stream, room: memoryview) -> memoryview:

@@ -51,7 +51,7 @@ class _PeerLink:
         self._flushes = 0
         self._flushed = 0
         self._wake = wake
-        self.connection = network.connect(Call(name, is_first, True, self._take, wake))
+        self.connection = network.connect(Call(name, is_first, self._take, wake))
 
     @property
     def is_direct(self) -> bool:

@@ -50,15 +50,18 @@ def protocol_for(phase: Phase, plans: Sequence[Plan]) -> JoinProtocol:
     identity = own_identity()
     phase = phase._replace(training=own_training().number)
     route_kind = _route_kind(command_options()["join"]["where"])
-    has_peers = route_kind == "listener" and launcher_channel() is not None
+    channel = launcher_channel()
+    network = None
+    if route_kind == "listener" and channel is not None:
+        network = MachineOptions.of(command_options()).network(TRAFFIC, channel)
     environment = Environment(
         driver=open_driver(phase.folder, followed(identity.machines)),
         connect=partial(open_driver, phase.folder, timeout=0.0),
-        channel=launcher_channel(),
+        channel=channel,
         open_cache=partial(_open_cache, identity),
         find_next_phase=partial(next_phase, phase),
         route_kind=route_kind,
-        network=MachineOptions.of(command_options()).network(TRAFFIC) if has_peers else None,
+        network=network,
     )
     protocol = JoinProtocol(identity, phase, environment, plans)
     protocol.link_meter = _LINK.for_training()

@@ -83,8 +83,10 @@ def open_driver(
     options = command_options()["join"]
     where = inside_place(options["where"], folder)
     is_own = options.get("listens", False)
-    store = open_place(where, None, key_of_run(None), follow, TRAFFIC, is_own)
-    return Driver(store, timeout, launcher_channel())
+    channel = launcher_channel()
+    deputy = None if channel is None else channel.deputy
+    store = open_place(where, None, key_of_run(None), follow, TRAFFIC, is_own, deputy)
+    return Driver(store, timeout, channel)
 
 
 def training_driver() -> Driver:

@@ -231,11 +231,12 @@ class SyncSession:
             identity=own_identity(),
             channel=self._channel,
             driver=open_driver(follow=followed_steps(data.machines)),
-            network=machine.network(TRAFFIC),
+            network=machine.network(TRAFFIC, self._channel),
             replica=self.replica,
             local_steps="forbidden" if asked_for() == "gradients" else "allowed",
             keeps_machines=machine.keeps_machines,
             min_bits=machine.min_bits,
+            kept_states=machine.kept_states(Phase(training=own_training().number).folder),
         )
         options = StepperOptions(
             device=self._device,

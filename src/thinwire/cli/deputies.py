@@ -1,0 +1,48 @@
+"""Records on this machine's disk which ports serve a run while its listener does not answer.
+
+    ~/.cache/thinwire/deputies/FINGERPRINT-2.ports    written by the launcher of machine 2
+
+The first line has the listener's addresses, and the second those of the deputy and of the ports
+that could follow it. So `thinwire status` and a restarted launcher find the run by its invitation.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from thinwire.base.encryption import SharedKey
+from thinwire.errors import ConfigError
+from thinwire.transport.listener.address import Address
+
+
+def cache_folder() -> Path:
+    """Returns thinwire's folder in the user's cache."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "thinwire")
+
+
+def remember_deputies(
+    key: SharedKey, listeners: Sequence[Address], machine: int, deputies: Sequence[str]
+) -> None:
+    """Saves the HOST:PORT of each deputy that a machine knows; without any, removes its record."""
+    file = cache_folder() / "deputies" / f"{key.fingerprint}-{machine}.ports"
+    with suppress(OSError):
+        if not deputies:
+            file.unlink()
+            return
+        file.parent.mkdir(parents=True, exist_ok=True)
+        lines = " ".join(each.target for each in listeners), " ".join(deputies)
+        file.write_text("\n".join(lines))
+
+
+def known_deputies(key: SharedKey, listener: Address) -> list[Address]:
+    """Returns the ports that may stand in for a listener, the likeliest first."""
+    found: list[Address] = []
+    for file in sorted((cache_folder() / "deputies").glob(f"{key.fingerprint}-*.ports")):
+        with suppress(OSError, ValueError, ConfigError):
+            listeners, deputies = file.read_text().split("\n")
+            if listener.target in listeners.split():
+                found += [Address.of(f"{each}/{listener.folder}") for each in deputies.split()]
+    return list(dict.fromkeys(found))

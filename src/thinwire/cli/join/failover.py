@@ -1,0 +1,350 @@
+"""Keeps a run with synchronous steps going while its listener does not answer.
+
+Each launcher's peer port can serve the run's store. The machine whose port does so is the *deputy*.
+No machine is elected. Each launcher applies these rules by itself:
+
+1. It uses the listener whenever that answers, so the first machine can return.
+2. Otherwise it uses the deputy with the lowest machine number that it reaches.
+3. If it reaches none, it becomes a deputy itself, and restores the run in its own store.
+4. A deputy gives way to a deputy with a lower number. If no machine has joined it, it also gives
+   way to one with a higher number, which evidently cannot reach it.
+
+A change of the store costs no step, since gradients do not pass through it. The members of a group
+write their objects again; see sync/group/view.py. Machines that end up with different stores train
+separately, and the most advanced model wins when they meet; see sync/membership/meeting.py.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import threading
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from thinwire.base.log import LOG
+from thinwire.base.store import Store
+from thinwire.base.system import System
+from thinwire.base.warning import log_warning, warn_once
+from thinwire.cli.join import registry as timing
+from thinwire.cli.join.heartbeat import ENDED
+from thinwire.cli.join.host import OpenPort, PeerPort
+from thinwire.cli.join.port_keeper import DRAIN_SECONDS
+from thinwire.cli.join.registry import HEARTBEATS, RUN, Registry
+from thinwire.coordination.membership.waits import WaitLog
+from thinwire.errors import ConfigError
+from thinwire.transport.listener.address import HOST_AND_PORT, Deputy
+
+DEPUTY = "machines/deputy"
+"""The object in a peer port's store that exists while the port serves the run; a `Service`."""
+SUSPECT_AFTER = 3.0
+"""Seconds without any message from the run's store after which the other ports are tried."""
+ANSWER_TIMEOUT = 5.0
+"""Further seconds after which a port that neither answers nor refuses counts as lost."""
+HEAD_START = 2.0
+"""Seconds for which a machine lets a running machine with a lower number become the deputy."""
+GIVE_WAY_AFTER = 4.0
+"""Seconds after which a deputy that nobody has joined joins a deputy with a higher number."""
+SEARCH_INTERVAL = 0.25
+PROBE_INTERVAL = 1.0
+"""The seconds between two decisions or calls while a store is sought, and while one answers."""
+LISTENER = -1
+"""The listener's rank among the ports. A peer port's rank is its machine's number."""
+
+
+class Service(NamedTuple):
+    """The run that a deputy serves, and the HOST:PORT at which its machine reaches the listener."""
+
+    seed: int
+    listener: str
+
+    @staticmethod
+    def read(store: Store) -> Service | None:
+        """Returns the service of a port's store; None for a listener, or an idle peer port."""
+        data = store.get(DEPUTY)
+        with suppress(ValueError, TypeError):
+            return Service(*json.loads(data or b""))
+        return None
+
+
+class _Probe:
+    """Asks one port from a thread whether it serves the run, again and again until `close`.
+
+    Attributes:
+        serves: the last answer; None before the first one, and after a failed call.
+        has_failed: whether the last call has failed.
+        since: the time at which `serves` last changed.
+    """
+
+    def __init__(
+        self, store: Store, ask: Callable[[Store], bool], interval: Callable[[], float],
+        system: System,
+    ) -> None:  # fmt: skip
+        self.serves: bool | None = None
+        self.has_failed = False
+        self.since = self._answered_at = system.monotonic()
+        self._store = store
+        self._ask = ask
+        self._interval = interval
+        self._system = system
+        self._is_closed = threading.Event()
+        system.start_thread(self._run, "thinwire-probe")
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the port has refused the last call, or has not answered for long."""
+        return self.has_failed or self._system.monotonic() - self._answered_at > ANSWER_TIMEOUT
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether the port has recently said that it serves the run."""
+        return bool(self.serves) and not self.is_lost
+
+    def close(self) -> None:
+        self._is_closed.set()
+
+    def _run(self) -> None:
+        while not self._is_closed.is_set():
+            try:
+                serves: bool | None = self._ask(self._store)
+                self._answered_at = self._system.monotonic()
+            except (OSError, ConfigError):  # The latter means that another run has the port.
+                serves = None
+            self.has_failed = serves is None
+            if serves != self.serves:
+                self.serves = serves
+                self.since = self._system.monotonic()
+            self._system.wait(self._is_closed, self._interval())
+        self._store.close()
+
+
+class Failover:
+    """Chooses the port that serves the run for one machine that is not the listener.
+
+    Args:
+        listener: the listener's HOST:PORT.
+        port: this machine's peer port, and its way to other ports.
+        system: provides the clock and the threads.
+        deputy: the HOST:PORT of the deputy through which this machine starts, if any.
+
+    Attributes:
+        may_serve: whether this machine's script takes synchronous steps. Other scripts depend on
+            the contents of the listener's store, so their machines never become deputies.
+        own: the addresses of this machine's peer port.
+    """
+
+    def __init__(self, listener: str, port: PeerPort, system: System, deputy: str = "") -> None:
+        self.may_serve = False
+        self.own = OpenPort()
+        self._listener = listener
+        self._port = port
+        self._system = system
+        self._deputy = Deputy(deputy) if deputy else None
+        self._registry: Registry | None = None
+        self._machine = 0
+        self._probes: dict[str, _Probe] = {}
+        self._moved_at = system.monotonic()
+        self._lost_at = math.inf
+        self._is_closed = threading.Event()
+
+    def deputy(self) -> Deputy | None:
+        """Returns the port that serves the run instead of the listener's, if any."""
+        return self._deputy
+
+    @property
+    def is_serving(self) -> bool:
+        """Whether this machine is a deputy."""
+        return self._deputy is not None and self._deputy.is_own
+
+    def start(self, registry: Registry, machine: int) -> None:
+        """Begins to watch the run that has admitted this machine, once for each of its starts."""
+        is_first = self._registry is None
+        self._registry = registry
+        self._machine = machine
+        self._port.assign(registry.seed, machine)
+        self._port.remember(self._known_deputies())
+        if is_first:
+            self._system.start_thread(self._run, "thinwire-failover")
+
+    def update_port(self, is_allowed: bool) -> None:
+        """Opens the peer port to other machines once the run has three, unless it is forbidden."""
+        if not self.is_serving:
+            is_needed = len({*self._run_registry.seen, self._machine}) > 2
+            self.own = self._port.announce(is_needed) if is_allowed else self._port.withdraw()
+
+    def close(self, has_ended: bool) -> None:
+        """Closes the peer port.
+
+        Args:
+            has_ended: whether the run has finished, or was stopped on request. A deputy then first
+                waits for the other machines. Otherwise they find another deputy.
+        """
+        # A run that ends at the listener has stored its latest state there.
+        keeps_states = self.is_serving or not has_ended
+        try:
+            if has_ended and self.is_serving:
+                self._serve_others()
+        finally:
+            self._is_closed.set()
+            if has_ended:
+                self._port.remember([])
+            self._port.close(keeps_states)
+
+    @property
+    def _run_registry(self) -> Registry:
+        assert self._registry is not None
+        return self._registry
+
+    def _serve_others(self) -> None:
+        registry = self._run_registry
+        waits = WaitLog()
+        began = self._system.monotonic()
+        with suppress(OSError, ConfigError):
+            while self.is_serving and (clients := self._clients()):
+                waits.remind(began, self._system.monotonic(), clients, "to end")
+                self._system.sleep(timing.HEARTBEAT_INTERVAL / 10)
+                registry.poll()
+        self._system.sleep(DRAIN_SECONDS)
+
+    def _clients(self) -> list[int]:
+        """Returns the other machines that are at work, and send their heartbeats to this store."""
+        registry = self._run_registry
+        return [
+            machine
+            for machine, seen in list(registry.seen.items())
+            if machine != self._machine
+            and not (seen.heartbeat.state in ENDED or seen.heartbeat.is_stalled)
+            and not registry.is_late(machine)
+        ]
+
+    # The thread.
+
+    def _run(self) -> None:
+        while not self._system.wait(self._is_closed, self._interval()):
+            self._decide(self._system.monotonic())
+        self._probe({})
+
+    def _interval(self) -> float:
+        is_settled = self._system.monotonic() - self._moved_at > ANSWER_TIMEOUT + GIVE_WAY_AFTER
+        is_answering = self._run_registry.store.seconds_unheard() < SUSPECT_AFTER - PROBE_INTERVAL
+        is_found = self._lost_at == math.inf and (is_answering or not self.may_serve)
+        return PROBE_INTERVAL if is_found and is_settled else SEARCH_INTERVAL
+
+    def _decide(self, now: float) -> None:
+        registry = self._run_registry
+        is_suspect = registry.store.seconds_unheard() > SUSPECT_AFTER or registry.has_other_run
+        if self._deputy is None and not is_suspect:
+            self._probe({})
+            self._lost_at = math.inf
+            return
+        ranks = self._ranks()
+        current = self._listener if self._deputy is None else self._deputy.target
+        rank = self._machine if self.is_serving else ranks.setdefault(current, timing.MAX_MACHINES)
+        is_alone = self.is_serving and not self._has_been_joined()
+        seeks = is_alone or is_suspect or self._lost_at < math.inf
+        self._probe({target: each for target, each in ranks.items() if seeks or each <= rank})
+        serving = sorted((ranks[t], t) for t, probe in self._probes.items() if probe.is_serving)
+
+        is_lost = not self.is_serving and self._is_lost(self._probes[current])
+        self._lost_at = min(self._lost_at, now) if is_lost else math.inf
+        for other_rank, target in serving:
+            has_waited = now - max(self._moved_at, self._probes[target].since) > GIVE_WAY_AFTER
+            if other_rank < rank or is_lost or (is_alone and has_waited):
+                self._move_to(None if other_rank == LISTENER else Deputy(target), other_rank)
+                return
+        if is_lost and self.may_serve:
+            earlier = (
+                self._probes.get(t) for t, each in ranks.items() if 0 <= each < self._machine
+            )
+            may_come = any(each is None or not each.is_lost for each in earlier)
+            if not may_come or now - self._lost_at > HEAD_START:
+                self._serve()
+
+    def _is_lost(self, current: _Probe) -> bool:
+        """Returns whether the port that has served the run so far must be given up."""
+        if current.serves is False:
+            return True
+        # On a congested link, a new call may take long while the launcher's session still works.
+        timeout = SUSPECT_AFTER + (0.0 if current.has_failed else ANSWER_TIMEOUT)
+        return current.is_lost and self._run_registry.store.seconds_unheard() > timeout
+
+    def _ranks(self) -> dict[str, int]:
+        """Returns the rank of each port that could serve the run, except this machine's own."""
+        ranks = {
+            seen.heartbeat.peer_port: machine
+            for machine, seen in sorted(self._run_registry.seen.items(), key=lambda each: -each[0])
+            if HOST_AND_PORT.fullmatch(seen.heartbeat.peer_port) and machine != self._machine
+        }
+        return ranks | {self._listener: LISTENER}
+
+    def _has_been_joined(self) -> bool:
+        """Returns whether another machine currently sends its heartbeats to this deputy."""
+        registry = self._run_registry
+        others = [machine for machine in list(registry.seen) if machine != self._machine]
+        return any(registry.is_heard_here(machine) for machine in others)
+
+    def _probe(self, ranks: dict[str, int]) -> None:
+        """Keeps calling exactly these ports."""
+        for target in self._probes.keys() - ranks.keys():
+            self._probes.pop(target).close()
+        for target, rank in ranks.items():
+            if target not in self._probes:
+                ask = partial(self._serves_run, rank == LISTENER)
+                store = self._port.connect(target)
+                self._probes[target] = _Probe(store, ask, self._interval, self._system)
+
+    def _serves_run(self, is_listener: bool, store: Store) -> bool:
+        registry = self._run_registry
+        if is_listener:
+            return registry.could_continue_in(store)
+        service = Service.read(store)
+        return service is not None and service.seed == registry.seed
+
+    def _serve(self) -> None:
+        registry = self._run_registry
+        try:
+            self.own = self._port.open()
+            store = self._port.store()
+            # An earlier service may have left heartbeats there, or a request to stop.
+            store.remove([DEPUTY, *(f"{HEARTBEATS}/{name}" for name in store.names(HEARTBEATS))])
+            registry.copy_heartbeats(store, without=self._machine)
+            store.create(DEPUTY, json.dumps(Service(registry.seed, self._listener)).encode())
+        except (OSError, ConfigError) as error:
+            self._lost_at = math.inf
+            warn_once("cannot-write", f"this machine cannot stand in for the listener: {error}")
+            return
+        self._move_to(Deputy(self.own.own, is_own=True), self._machine)
+
+    def _move_to(self, deputy: Deputy | None, rank: int) -> None:
+        registry = self._run_registry
+        left = self._deputy
+        lost = []
+        if self._lost_at < math.inf and (left is None or self._probes[left.target].is_lost):
+            heartbeats = ((m, seen.heartbeat) for m, seen in list(registry.seen.items()))
+            lost = [m for m, e in heartbeats if (e.peer_port == left.target if left else e.listens)]
+        if self.is_serving:
+            with suppress(OSError):
+                self._port.store().remove([DEPUTY, RUN])
+        registry.store_moves(lost)
+        self._deputy = deputy
+        self._moved_at = self._system.monotonic()
+        self._lost_at = math.inf
+        self._port.remember(self._known_deputies())
+        if deputy is None:
+            LOG.info("the listener at %s answers again, and serves the run", self._listener)
+            return
+        who = "this machine" if deputy.is_own else f"machine {rank}"
+        log_warning(
+            "unreachable", "the listener at %s does not answer, so %s serves the run until it is "
+            "back", self._listener, who,
+        )  # fmt: skip
+
+    def _known_deputies(self) -> list[str]:
+        """Returns the current deputy and the ports that could follow it; [] without a deputy."""
+        if self._deputy is None:
+            return []
+        ranks = self._ranks()
+        others = sorted(ranks.keys() - {self._listener, self._deputy.target}, key=ranks.__getitem__)
+        return [self._deputy.target, *others]

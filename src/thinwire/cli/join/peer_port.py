@@ -1,0 +1,191 @@
+"""The port of a machine that is not the listener.
+
+Other machines call it to connect directly to this machine's script; see transport/peers/dialer.py.
+It is a complete listener with a folder in the user's cache, so it can also serve the run; see
+failover.py. Like every listener, it admits only callers that have the run's key.
+"""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+import threading
+import zlib
+from contextlib import suppress
+from os import getcwdb
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from thinwire.base.encryption import make_key_file, read_key_file
+from thinwire.base.log import LOG
+from thinwire.base.network import address_towards
+from thinwire.base.store import Store, open_store
+from thinwire.base.traffic import Traffic
+from thinwire.base.warning import warn_once
+from thinwire.cli.deputies import cache_folder, remember_deputies
+from thinwire.cli.join.host import OpenPort
+from thinwire.cli.join.registry import STATES
+from thinwire.cli.listener_key import ADDRESS_FILE, KEY_FILE
+from thinwire.errors import ConfigError
+from thinwire.transport.listener import loading_grpc, open_place
+from thinwire.transport.listener.address import SCHEME, Address
+from thinwire.transport.listener.switchboard import host_as_seen
+from thinwire.transport.peers.dialer import DIRECT_TIMEOUT, connect_to
+
+if TYPE_CHECKING:
+    from thinwire.transport.listener.listener import Listener
+
+ANY_HOST = "0.0.0.0"
+LOOPBACK = "127.0.0.1"
+
+
+class RealPeerPort:
+    """The `PeerPort` of this process. Any thread may use it.
+
+    Args:
+        listeners: the listener's addresses, starting with the one that this machine uses.
+        key: the run's key file.
+        choice: see `JoinOptions.peer_port`.
+        traffic: counts the bytes that the port exchanges with other machines.
+    """
+
+    def __init__(
+        self, listeners: list[Address], key: Path, choice: bool | Address, traffic: Traffic
+    ) -> None:
+        self._listeners = listeners
+        self._key_file = key
+        self._key = read_key_file(key)
+        self._choice = choice
+        self._traffic = traffic
+        self._machine = 0
+        self._folder: Path | None = None
+        self._listener: Listener | None = None
+        self._open = OpenPort()
+        self._has_tried_to_announce = False
+        self._is_closed = False
+        self._lock = threading.RLock()
+
+    def assign(self, seed: int, machine: int) -> None:
+        # One computer may run several machines, each in its own directory.
+        name = f"{seed:08x}-{zlib.crc32(getcwdb()):08x}-{machine}"
+        with self._lock:
+            if self._folder is None or self._folder.name != name:
+                self._end(keeps_states=True)
+                self._has_tried_to_announce = False
+                self._machine = machine
+                self._folder = cache_folder() / "deputies" / name
+            if isinstance(self._choice, Address) and not self._open.announced:
+                self._listen_publicly()  # A port that the user has chosen must not fail silently.
+
+    def announce(self, is_needed: bool) -> OpenPort:
+        with self._lock:
+            if is_needed and self._choice is True and not self._has_tried_to_announce:
+                self._has_tried_to_announce = True
+                try:
+                    self._listen_publicly()
+                except ConfigError as error:
+                    warn_once("unreachable", f"this machine opens no port for the others: {error}")
+            return self._open
+
+    def withdraw(self) -> OpenPort:
+        with self._lock:
+            self._choice = False
+            if self._open.announced:
+                self._stop_listening()
+            return self._open
+
+    def open(self) -> OpenPort:
+        with self._lock:
+            if self._listener is None:
+                self._open = OpenPort(f"{LOOPBACK}:{self._listen(Address(LOOPBACK, 0))}")
+            return self._open
+
+    def store(self) -> Store:
+        assert self._folder is not None
+        return open_store(self._folder, key=self._key_file)
+
+    def connect(self, target: str) -> Store:
+        where = f"{SCHEME}{target}/{self._listeners[0].folder}"
+        return open_place(where, key=self._key_file, traffic=self._traffic)
+
+    def remember(self, deputies: list[str]) -> None:
+        remember_deputies(self._key, self._listeners, self._machine, deputies)
+
+    def kept_folder(self) -> Path | None:
+        """Returns the port's folder if it holds states of the run, and None otherwise."""
+        folder = self._folder
+        if folder is None:
+            return None
+        patterns = f"{STATES}/*", f"*/{STATES}/*"  # Each further training has a subfolder.
+        return folder if any(any(folder.glob(each)) for each in patterns) else None
+
+    def close(self, keeps_states: bool) -> None:
+        with self._lock:
+            self._is_closed = True
+            self._end(keeps_states)
+
+    def _end(self, keeps_states: bool) -> None:
+        self._stop_listening()
+        if self._folder is None:
+            return
+        if not (keeps_states and self.kept_folder()):
+            shutil.rmtree(self._folder, ignore_errors=True)
+            return
+        # With these two files, `thinwire export` finds the key as in a listener's folder.
+        with suppress(OSError, ConfigError):
+            (self._folder / ADDRESS_FILE).write_text(f"{self._listeners[0].target}\n")
+            make_key_file(self._folder / KEY_FILE, lambda _: self._key.secret)
+        LOG.info(
+            "the states that were stored while the listener was away are kept in %s. The same "
+            "command continues from them, and `thinwire export` reads that folder", self._folder,
+        )  # fmt: skip
+
+    def _listen_publicly(self) -> None:
+        chosen = self._choice
+        if not isinstance(chosen, Address):
+            host = _bracketed(address_towards(self._listeners[0].host, self._listeners[0].port))
+            target = f"{host}:{self._listen(Address(host, 0))}"
+            self._open = OpenPort(target, target)
+            return
+        self._listen(Address(ANY_HOST, chosen.port))
+        host = self._host_as_seen() if chosen.host == ANY_HOST else chosen.host
+        self._open = OpenPort(f"{LOOPBACK}:{chosen.port}", f"{host}:{chosen.port}")
+        LOG.info("other machines are told to call this one at %s", self._open.announced)
+
+    def _host_as_seen(self) -> str:
+        """Returns the host from which this machine's calls reach the listener, as outside NAT."""
+        listener = self._listeners[0]
+        with suppress(OSError), connect_to(listener, DIRECT_TIMEOUT) as connected:
+            return _bracketed(host_as_seen(connected, self._key))
+        return _bracketed(address_towards(listener.host, listener.port))
+
+    def _listen(self, address: Address) -> int:
+        """Listens at an address instead of any earlier one, and returns the port's number."""
+        with loading_grpc():
+            from thinwire.transport.listener.listener import Listener
+        if self._is_closed:
+            raise ConfigError("its launcher is ending")
+        self._stop_listening()
+        self._listener = Listener(self._writable_folder(), address, self._key, self._traffic)
+        # A launcher that was killed while it served has left the claim to serve behind.
+        shutil.rmtree(self._writable_folder() / "machines", ignore_errors=True)
+        return self._listener.port
+
+    def _writable_folder(self) -> Path:
+        assert self._folder is not None
+        try:
+            self._folder.mkdir(0o700, parents=True, exist_ok=True)
+        except OSError:  # Containers often have no home directory.
+            self._folder = Path(tempfile.mkdtemp(prefix="thinwire-"), self._folder.name)
+        return self._folder
+
+    def _stop_listening(self) -> None:
+        if self._listener is not None:
+            self._listener.close()
+        self._listener = None
+        self._open = OpenPort()
+
+
+def _bracketed(host: str) -> str:
+    """Returns a host as it is written before a port: an IPv6 address in brackets, without zone."""
+    return f"[{host.partition('%')[0]}]" if ":" in host else host
