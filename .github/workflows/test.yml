@@ -49,3 +49,8 @@ jobs:
       - run: python -m pip install -c constraints.txt ".[test]"
       - run: thinwire doctor --warm
       - run: python -m pytest tests/compatibility/golden tests/base/platforms
+      - name: Peers, the port and tw.connect
+        # The listener's stories need a fork server.
+        run: >-
+          python -m pytest tests/transport/peers tests/transport/listener tests/sync/connect
+          --ignore tests/transport/listener/test_listener_stories.py

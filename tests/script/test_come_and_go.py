@@ -20,9 +20,8 @@ pytestmark = pytest.mark.network
 SCRIPT = """
 import os, sys, time, torch
 from thinwire.local_steps.join_protocol.rounds import protocol
-from thinwire.sync import manager as of_steps
 
-protocol.OFFLINE_AFTER = of_steps.OFFLINE_AFTER = 2.0
+protocol.OFFLINE_AFTER = 2.0
 batch, pause = int(sys.argv[1]), float(sys.argv[2])
 torch.manual_seed(0)
 model, x = torch.nn.Linear(8, 1), torch.randn(300 * batch, 8)
@@ -140,7 +139,7 @@ def test_a_late_machine_finishes_alone(machines, monkeypatch, ranks, sync) -> No
     kill_group(first.pid)
     out, log = second.communicate(timeout=200)
     assert second.returncode == 0, log
-    assert "continues alone" in log
+    assert ("continues alone" if sync == "updates" else "this machine serves the run") in log
     assert re.findall(r"stepped on (\d)", out)[-1] == "8"
     assert float(re.search(r"saved (\d\.\d+)", out)[1]) == pytest.approx(1, abs=0.05)
 

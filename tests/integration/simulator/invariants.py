@@ -214,7 +214,7 @@ def _the_most_advanced_model_wins(cluster: Cluster) -> Iterator[str]:
     most = MAX_STEPS_BEHIND + len(machines) / min(each.step_seconds for each in machines)
     for script in (script for machine in cluster.machines for script in machine.scripts):
         if script.steps_behind > most * max(1, len(cluster.struck)):
-            yield f"machine {script.rank} has taken {script.steps_behind} steps behind a better model"
+            yield f"machine {script.rank} has ignored a better model in {script.steps_behind} steps"
 
 
 def _split_steps_hold(cluster: Cluster) -> Iterator[str]:

@@ -10,13 +10,19 @@ from tests.integration.wine.computers import ROOT, Computer
 
 @pytest.mark.parametrize(
     ("folder", "skipped"),
-    [("compatibility/golden", 1), ("base/platforms", 0), ("transport/peers", 0)],
+    [
+        ("compatibility/golden", 1),
+        ("base/platforms", 0),
+        ("transport/peers", 0),
+        ("transport/listener/test_store.py", 0),
+        ("sync/connect/test_run_survivors.py", 1),
+    ],
 )
 def test_the_tests_pass_on_windows(windows: Computer, folder: str, skipped: int) -> None:
     tests = windows.path(ROOT / "tests" / folder)
     pytest_run = windows.python("-m", "pytest", "-p", "no:cacheprovider", "-rs", "-v", tests)
     assert pytest_run.wait(1200) == 0, pytest_run.output
-    assert pytest_run.output.count("SKIPPED") == skipped  # That is the test of a hub.
+    assert pytest_run.output.count("SKIPPED") == skipped  # The test of a hub, or one that forks.
 
 
 COUNTS = """

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -20,7 +20,7 @@ from thinwire.base import host
 
 class Stream:
     def __init__(self, card: Card) -> None:
-        self.card, self.device, self.clock, self.waits = card, card.device, Counter(), 0
+        self.card, self.device, self.clock, self.waits = card, card.place, Counter(), 0
 
     def follows(self, other: Stream, tick: int) -> bool:
         return max(self.clock[other], self.card.done[other]) >= tick
@@ -74,7 +74,7 @@ class Card:
 
     def __init__(self, device: torch.device, mode: Callable[[], Any], tensors: Any) -> None:
         self.limit, self._tensors = 1 << 40, tensors
-        self.device, self._mode, self.thread = device, mode, threading.local()
+        self.place, self._mode, self.thread = device, mode, threading.local()
         self.done, self.ms, self.races, self._lock = Counter(), 0.0, [], threading.RLock()
         self.streams, self._memory = [Stream(self)], {}
 
@@ -97,6 +97,9 @@ class Card:
 
     def set_device(self, device: Any) -> None:
         """It is the only card."""
+
+    def device(self, device: Any) -> Any:
+        return nullcontext()
 
     def current_stream(self, device: Any = None) -> Stream:
         return getattr(self.thread, "stream", self.streams[0])

@@ -255,10 +255,8 @@ class Failover:
                 self._move_to(None if other_rank == LISTENER else Deputy(target), other_rank)
                 return
         if is_lost and self.may_serve:
-            earlier = (
-                self._probes.get(t) for t, each in ranks.items() if 0 <= each < self._machine
-            )
-            may_come = any(each is None or not each.is_lost for each in earlier)
+            earlier = [target for target, each in ranks.items() if 0 <= each < self._machine]
+            may_come = any(t not in self._probes or not self._probes[t].is_lost for t in earlier)
             if not may_come or now - self._lost_at > HEAD_START:
                 self._serve()
 

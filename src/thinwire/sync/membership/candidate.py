@@ -284,12 +284,11 @@ class Candidate:
         if time - search.bids_due_since >= timeout:
             return set()
         peers = {m: peer for m, peer in self._channel.view().peers.items() if can_answer(peer)}
-        awaited = peers.keys() & (self._member.expected | search.forgotten)
+        on_time = {m for m, peer in peers.items() if not peer.is_late}
         if self.freshness is Freshness.UNKNOWN:
-            return awaited | {m for m, peer in peers.items() if peer.trains}
-        if self.freshness is Freshness.CURRENT:
-            return {m for m in awaited if not peers[m].is_late}
-        return awaited
+            # A listener that returns has the old heartbeats of machines that may be on their way.
+            return {m for m, peer in peers.items() if peer.trains or m in self._member.expected}
+        return on_time & (self._member.expected | search.forgotten)
 
     def _log_wait(
         self, began: float, time: float, bids: Mapping[int, Bid], awaited: set[int]
