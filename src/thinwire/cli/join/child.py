@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+import psutil
+
 from thinwire.base.platforms import STOP_SIGNALS
 from thinwire.base.platforms.tree import ProcessTree
 from thinwire.base.text import brief
@@ -20,6 +22,16 @@ def cannot_run(command: list[str], why: str | None) -> ConfigError:
     elif name.endswith(".py"):
         hint = f"; write `python {name}`"
     return ConfigError(f"cannot run {brief(name + equals)}: {why}{hint}")
+
+
+def has_exited(process: psutil.Process) -> bool:
+    """Returns whether a process has ended, even if its parent has not collected it yet."""
+    try:
+        return not process.is_running() or process.status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
+        return True
+    except psutil.AccessDenied:
+        return False
 
 
 class Child:

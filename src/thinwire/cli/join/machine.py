@@ -25,7 +25,7 @@ from thinwire.cli.deputies import known_deputies
 from thinwire.cli.invite import show_invitation
 from thinwire.cli.join import registry as timing
 from thinwire.cli.join import slurm
-from thinwire.cli.join.child import Child
+from thinwire.cli.join.child import Child, has_exited
 from thinwire.cli.join.claims import read_claims, write_claim
 from thinwire.cli.join.command import (
     checksum,
@@ -358,9 +358,7 @@ class _RealCommand:
                 if process and psutil.Process() in (found := psutil.Process(process)).parents():
                     self._script = found
             return False
-        with suppress(psutil.NoSuchProcess):
-            return not self._script.is_running() or self._script.status() == psutil.STATUS_ZOMBIE
-        return True
+        return has_exited(self._script)
 
     def error(self) -> str:
         return redact_secrets(read_error(self.channel.folder), self._host.words, os.environ)

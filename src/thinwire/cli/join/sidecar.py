@@ -19,12 +19,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import psutil
+
 from thinwire.base.command import VARIABLE
 from thinwire.base.log import LOG
-from thinwire.base.platforms import native
 from thinwire.base.system import REAL
 from thinwire.cli.invitation import Invitation
 from thinwire.cli.invite import invitation_in, key_of_listener
+from thinwire.cli.join.child import has_exited
 from thinwire.cli.join.command import redact_secrets
 from thinwire.cli.join.host import Admission, Command
 from thinwire.cli.join.machine import RealHost, run_machine
@@ -34,8 +36,8 @@ from thinwire.errors import ConfigError
 from thinwire.sync.connect.sidecar import Ending, Request
 from thinwire.transport.listener.address import Address
 
-LAST_WORD_TIMEOUT = 0.5
-"""Seconds in which an `Ending` is read that the parent has written just before it exited."""
+PARENT_INTERVAL = 0.5
+"""The seconds between two checks of whether the parent process still runs."""
 
 
 def _tell(*message: Any) -> None:
@@ -109,8 +111,12 @@ class _Parent:
 
     def _await_death(self) -> None:
         # The pipe does not end with the parent if its children, such as loader workers, live on.
-        native.wait_for_parent(self._host.parent)
-        self._has_ended.wait(LAST_WORD_TIMEOUT)
+        with suppress(psutil.NoSuchProcess):
+            parent = psutil.Process(self._host.parent)
+            while not has_exited(parent):
+                if self._has_ended.wait(PARENT_INTERVAL):
+                    return
+        self._has_ended.wait(PARENT_INTERVAL)  # It may have written its `Ending` just before.
         self._has_ended.set()
 
     def signal(self, number: int) -> None:
