@@ -45,7 +45,7 @@ class Run:
     ) -> None:  # fmt: skip
         self.host, self._way, self._sizes = host, way, sizes
         self._script, self._options, self._imports = script, options, imports
-        self._cards, self._port = host.cards(*sizes, shared=way != "prefix"), free_port()
+        self.cards, self._port = host.cards(*sizes, shared=way != "prefix"), free_port()
         self.commands: list[Command] = []
 
     def out(self, machine: int) -> Path:
@@ -71,7 +71,7 @@ class Run:
         self.out(machine).mkdir(exist_ok=True)
         file, *given = self._script
         script = [SCRIPTS / file, self.out(machine), *given, *arguments]
-        self.commands.append(self.host.start([*prefix, *launcher, *script], self._cards[machine]))
+        self.commands.append(self.host.start([*prefix, *launcher, *script], self.cards[machine]))
         return self.commands[-1]
 
     def start_all(self, *arguments: Any) -> list[Command]:

@@ -27,3 +27,14 @@ def test_a_steady_step_has_few_synchronizations(host: Host, kind: str, most: int
         assert step["until the last gradient"] == 0
         assert step["in all"] <= most
         assert step["encodings"] == BUCKETS  # None is encoded again for its factor.
+
+
+def test_a_model_on_the_second_card_opens_no_context_on_the_first(host: Host) -> None:
+    options = ("--sync", "gradients", "--speed", "1")
+    run = Run(host, "listen", (1, 1), ["counted.py", "second card"], options)
+    run.cards = host.cards(2, 2)
+    host.finish(*run.start_all())
+    for machine in range(2):
+        found = json.loads((run.out(machine) / "counts.json").read_text())
+        assert found["counts"][40]["encodings"] == BUCKETS
+        assert found["contexts"] == [1]

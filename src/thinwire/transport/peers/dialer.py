@@ -167,7 +167,7 @@ class Dialer:
         self._silent_at[other] = times[-MAX_SILENCES:]
 
     def _keeps_going_silent(self, other: str) -> bool:
-        times = self._silent_at.get(other, ())
+        times = self._silent_at.get(other, [])
         return len(times) == MAX_SILENCES and REAL.monotonic() - times[0] < RECALL_AFTER
 
 

@@ -14,10 +14,12 @@ from tests.integration.cuda import mock
 
 folder = Path(sys.argv[1])
 is_mixed = sys.argv[2] == "mixed"
+# Such a script never selects its card, so its current device stays cuda:0.
+device = "cuda:1" if sys.argv[2] == "second card" else "cuda"
 torch.manual_seed(0)
 layers = [nn.Linear(256, 256) for _ in range(6)]
 norm = nn.BatchNorm1d(256) if is_mixed else nn.LayerNorm(256)
-model = nn.Sequential(*layers, norm, nn.Linear(256, 10)).cuda()
+model = nn.Sequential(*layers, norm, nn.Linear(256, 10)).to(device)
 data = torch.utils.data.TensorDataset(torch.randn(48 * 32, 256), torch.randint(10, (48 * 32,)))
 optimizer = torch.optim.AdamW(model.parameters(), fused=True)
 scaler = torch.amp.GradScaler(init_scale=256.0, enabled=is_mixed)
@@ -25,7 +27,7 @@ marks = []
 layers[0].weight.register_hook(lambda _: marks.append(mock.synchronizations()))
 counts = []
 for batch in torch.utils.data.DataLoader(data, 32):
-    x, labels = (each.cuda() for each in batch)
+    x, labels = (each.to(device) for each in batch)
     began = mock.synchronizations()
     encodings = mock.launches["_encode_gradient"]
     optimizer.zero_grad()
@@ -40,4 +42,7 @@ for batch in torch.utils.data.DataLoader(data, 32):
         }
     )
 found = {"counts": counts, "model": digest(model.state_dict())}
+found["contexts"] = [
+    n for n in range(torch.cuda.device_count()) if torch._C._cuda_hasPrimaryContext(n)
+]
 (folder / "counts.json").write_text(json.dumps(found))
