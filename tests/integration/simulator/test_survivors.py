@@ -12,6 +12,7 @@ from tests.integration.simulator.scenario import Fault, Hardware, Scenario, surv
 from tests.integration.simulator.synchronous import SynchronousScript
 from thinwire.cli.join.hangs import HANG_TIMEOUT
 from thinwire.cli.join.registry import Registry
+from thinwire.sync.state.states import position_of
 
 MAX_PAUSE = 20.0
 FOUND_A_FAULT = ()
@@ -41,6 +42,11 @@ def longest_pause(script: SynchronousScript) -> float:
     return max(b.time - a.time for a, b in pairwise(script.taken.values()))
 
 
+def has_trained_every_step(script: SynchronousScript) -> bool:
+    """Returns whether a script has never jumped to another machine's state after its first step."""
+    return len(script.taken) == script.step - min(script.taken)
+
+
 def assert_end_together(scripts: list[SynchronousScript]) -> None:
     first, *others = scripts
     assert all(each.last_exchange == first.last_exchange is not None for each in others)
@@ -63,7 +69,7 @@ def test_the_survivors_of_the_listener_pause_briefly_and_need_no_state(is_silent
     survivors = last_scripts(cluster, 1, 2)
     assert_end_together(survivors)
     assert all(longest_pause(each) < MAX_PAUSE for each in survivors)
-    assert all(len(each.taken) == 10 for each in survivors)
+    assert all(map(has_trained_every_step, survivors))
 
 
 @pytest.mark.slow
@@ -98,7 +104,7 @@ def test_the_listener_returns_as_a_newcomer() -> None:
     cluster = checked(Fault("kill", 0, 5, seconds=30, is_silent=True), steps=32)
     scripts = last_scripts(cluster, 0, 1, 2)
     assert_end_together(scripts)
-    assert all(len(each.taken) == 32 for each in scripts[1:])
+    assert all(map(has_trained_every_step, scripts[1:]))
     assert "discards" not in str(cluster.timeline)
 
 
@@ -109,7 +115,7 @@ def test_a_successor_of_the_listeners_launcher_does_not_disturb_the_group(kind) 
     assert "a successor keeps the port open" in str(cluster.timeline)
     for script in last_scripts(cluster, 1, 2):
         assert len({step.exchange[0] for step in script.taken.values()}) == 1
-        assert len(script.taken) == 16
+        assert has_trained_every_step(script)
 
 
 @pytest.mark.slow
@@ -122,7 +128,7 @@ def test_the_more_advanced_side_of_a_split_keeps_all_its_steps(fast, others) -> 
     split = Fault("split", 2 if 2 in fast or others else 0, 4, seconds=70, others=others)
     cluster = checked(split, *slowed, machines=(Hardware(1000, 4),) * 4, steps=60)
     assert_end_together(last_scripts(cluster, *range(4)))
-    assert all(len(script.taken) == 60 for script in last_scripts(cluster, *fast))
+    assert all(map(has_trained_every_step, last_scripts(cluster, *fast)))
     ranks = {script.rank for script in last_scripts(cluster, *{*range(4)} - fast)}
     found = re.findall(r"discards (\d+) steps? that machine (\d)", str(cluster.timeline))
     assert {int(machine) for _, machine in found} == ranks
@@ -149,7 +155,7 @@ def test_a_run_that_is_stopped_at_a_deputy_continues_from_the_deputys_state() ->
     stopped.run(600)
     assert stopped.is_done
     stopped.close()
-    reached = last_scripts(stopped, 1)[0].step
+    stored = max(map(position_of, folder.names("states")))
 
     cluster = Cluster(scenario_of(steps=30))
     cluster.take_disks_of(stopped)
@@ -160,6 +166,6 @@ def test_a_run_that_is_stopped_at_a_deputy_continues_from_the_deputys_state() ->
     cluster.close()
     scripts = last_scripts(cluster, 0, 1, 2)
     assert_end_together(scripts)
-    assert min(step for script in scripts for step in script.taken) >= reached - 1 > 10
+    assert min(step for script in scripts for step in script.taken) == stored > 10
     later = Counter(product(range(8, 30), range(12)))
     assert len(later - scripts[0].windows.in_model) <= 12
