@@ -91,6 +91,7 @@ class Manager:
         self._reachable_bits = 0.0
         setup.driver.offline_after = OFFLINE_AFTER
         setup.driver.has_joined = True
+        setup.driver.logs_slow_calls = True
 
     @property
     def group(self) -> StepGroup | None:

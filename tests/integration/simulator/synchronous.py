@@ -50,10 +50,11 @@ class Waited(NamedTuple):
 
 
 class Taken(NamedTuple):
-    """When a script has trained a step, and its `last_exchange` in that step."""
+    """The time of a trained step, its `last_exchange`, and whether it has lost its group."""
 
     time: float
     exchange: tuple[str, int, int] | None
+    was_dropped: bool
 
 
 class SynchronousScript(Script):
@@ -117,6 +118,7 @@ class SynchronousScript(Script):
 
     def _take_step(self) -> None:
         windows = self.windows
+        self._was_in_group = self.sync is not None and self.sync.group is not None
         windows.dealer.skims = self._target - self.step > MAX_READ_AHEAD
         self._fraction = windows.deal(self.step)
         self._machine.compute_step(self.process, self._fraction)
@@ -244,7 +246,10 @@ class SynchronousScript(Script):
         if not is_skipped:
             weight.data.add_(weight.grad, alpha=-LEARNING_RATE * (1 + hardware.rounding))
         self.windows.in_model.update(samples)
-        self.taken[self.step] = Taken(self.process.node.scheduler.now, self.last_exchange)
+        was_dropped = self._was_in_group and self.last_exchange is None
+        self.taken[self.step] = Taken(
+            self.process.node.scheduler.now, self.last_exchange, was_dropped
+        )
         self.steps_behind += self._is_outranked()
         if self.last_exchange is not None:
             rounds_alike = not any(each.rounding for each in self._scenario.machines)

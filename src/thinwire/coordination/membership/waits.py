@@ -9,16 +9,12 @@ from thinwire.base.log import LOG
 from thinwire.base.system import System
 from thinwire.coordination.machine.channel import Peer, Transfer
 from thinwire.coordination.membership.peers import Peers
-from thinwire.coordination.store.calls import REMINDER_INTERVAL
+from thinwire.coordination.store.calls import LONG_WAIT, MAX_LINE_INTERVAL, REMINDER_INTERVAL
 
 FIRST_REMINDER = 5.0
 """The seconds after which a machine logs what it is waiting for."""
 OFFLINE_AFTER = 120.0
 """The seconds without the store after which a machine with split steps continues alone."""
-MAX_LINE_INTERVAL = 600.0
-"""The maximum seconds between two log lines about a wait; the interval doubles after each line."""
-LONG_WAIT = 25.0
-"""The seconds after which `WaitLog` first logs a wait."""
 
 
 class WaitLog:

@@ -13,10 +13,13 @@ from typing import Any, Protocol, TypeVar
 
 from thinwire.base.backoff import doubling
 from thinwire.base.command import command_options
+from thinwire.base.log import LOG
 from thinwire.base.store import Store, lasts
 from thinwire.base.system import REAL, System
 from thinwire.base.warning import log_warning
 from thinwire.coordination.store.calls import (
+    LONG_WAIT,
+    MAX_LINE_INTERVAL,
     REMINDER_INTERVAL,
     Bind,
     Create,
@@ -51,6 +54,8 @@ STOP_GRACE = 1.0
 """Seconds that a coroutine may still take once its machine was told to stop."""
 MAX_SILENCE = 30.0
 """The maximum seconds for which a store is assumed to have been down when a call first fails."""
+SLOW_CALL = 1.0
+"""The seconds from which a store call may be logged as the reason for a long wait."""
 MAY_BE_LARGE = ("rounds/", "pieces/", "frozen/", "state/", "rest/", "ends/", "states/")
 STOPPED = "this machine was told to stop while it waited for the run"
 
@@ -79,17 +84,25 @@ def followed_steps(N: int) -> Follow:
 
 
 class _StopDeadline:
-    """The time at which one coroutine must end, once its machine was told to stop."""
+    """The time at which one coroutine must end, once its machine was told to stop.
+
+    Attributes:
+        began: the time of the coroutine's first wait.
+        next_line: the seconds after `began` from which a slow store call is logged.
+    """
 
     def __init__(self, launcher: Signals, system: System, grace: Callable[[], float]) -> None:
         self._launcher = launcher
         self._system = system
         self._grace = grace
         self._stopping_since = math.inf
+        self.began = math.inf
+        self.next_line = LONG_WAIT
 
     def seconds_left(self) -> float:
         """Returns the seconds until the deadline; infinity until the machine is told to stop."""
         now = self._system.monotonic()
+        self.began = min(self.began, now)
         if self._launcher.is_stopping():
             self._stopping_since = min(self._stopping_since, now)
         return self._stopping_since + self._grace() - now
@@ -120,6 +133,7 @@ class Driver:
         offline_after: the seconds of failures after which a call ends with `Offline`.
         is_offline: whether every call raises `Offline` immediately.
         stop_grace: the seconds that a coroutine may still take once its machine was told to stop.
+        logs_slow_calls: whether to log a coroutine that has waited long, during a slow call.
         failed: whether the last call has ended with an error.
         outages: the number of times that the store has answered again after failing.
         on_transfer: called with True when a call that may move many bytes begins, and with False
@@ -136,6 +150,7 @@ class Driver:
         self.offline_after = math.inf
         self.is_offline = False
         self.stop_grace = STOP_GRACE
+        self.logs_slow_calls = False
         self.failed = False
         self.outages = 0
         self.on_transfer: Callable[[bool], None] = lambda is_moving: None
@@ -215,9 +230,22 @@ class Driver:
             self.system.start_thread(call, "thinwire-store")
         except RuntimeError:  # Python is shutting down.
             call()
-        if not deadline.wait(done, math.inf, lambda: False):
-            raise Stopped(STOPPED)
+        while not deadline.wait(done, self._seconds_to_log(deadline), lambda: False):
+            if deadline.seconds_left() <= 0:
+                raise Stopped(STOPPED)
+            self._log_slow_call(deadline)
         return answer.result()
+
+    def _seconds_to_log(self, deadline: _StopDeadline) -> float:
+        if not self.logs_slow_calls:
+            return math.inf
+        return max(SLOW_CALL, deadline.began + deadline.next_line - self.system.monotonic())
+
+    def _log_slow_call(self, deadline: _StopDeadline) -> None:
+        waited = self.system.monotonic() - deadline.began
+        deadline.next_line = waited + min(waited, MAX_LINE_INTERVAL)
+        if self.logs_slow_calls and not self._warned_of_outage_at:
+            LOG.info("waiting for a transfer to or from %s (%.0f s so far)", self.store, waited)
 
     def _answer(self, request: StoreOp) -> Any:
         store = self.store

@@ -104,20 +104,10 @@ class Retry:
     gap: int = 0
     stalls: int = 0
 
-
-@dataclass
-class _Search:
-    """What one call of `Candidate.find_group` knows of the other machines' bids.
-
-    Args:
-        bids_due_since: the time from which the timeout for missing bids runs.
-        bids: the bids at the last read.
-        forgotten: the machines whose better bids a store has lost, and which have not bid again.
-    """
-
-    bids_due_since: float
-    bids: Mapping[int, Bid] = field(default_factory=dict)
-    forgotten: set[int] = field(default_factory=set)
+    def end_standby_unless(self, running: set[int], time: float) -> None:
+        """Ends a standby whose time is over, or one of whose machines is no longer `running`."""
+        if not self.stands_by_for <= running or time >= self.at:
+            self.stands_by_for = set()
 
 
 class Candidate:
@@ -145,7 +135,7 @@ class Candidate:
         if catch_up := self._resume_kept_state():
             return catch_up
         yield from member.quorum.withdraw()
-        began = yield from now()
+        began = outbid_at = yield from now()
         if retry.trains_meanwhile and began < retry.at:
             return None
         retry.trains_meanwhile = False
@@ -154,16 +144,15 @@ class Candidate:
             yield from insist(self._setup.identity)
         want = ""
         has_waited = self.freshness is not Freshness.CURRENT
-        search = _Search(bids_due_since=began)
         while member.fallback is None:
             yield from self._probe()  # Probe before bidding: a bid makes a leader wait for a want.
             yield from self._withdraw_wants(but=want)
-            bids = yield from self._read_bids(search)
+            bids = yield from member.read_bids(self.freshness is Freshness.CURRENT)
             time = yield from now()
-            awaited = self._awaited_bidders(search, time) - bids.keys()
-            if not retry.stands_by_for <= {*bids, *awaited} or time >= retry.at:
-                retry.stands_by_for = set()
+            awaited = self._awaited_bidders(time - outbid_at) - bids.keys()
+            retry.end_standby_unless({*bids, *awaited}, time)
             is_outbid = yield from self._is_outbid(bids)
+            outbid_at = time if is_outbid else outbid_at
             if want and (offer := (yield from read_offer(want))) is not None:
                 catch_up = yield from self._accept(want, offer)
                 if catch_up or retry.trains_meanwhile:
@@ -267,28 +256,20 @@ class Candidate:
             yield from self._member.bid(standing)
         return bidder.is_outbid(bids)
 
-    def _read_bids(self, search: _Search) -> StoreCoroutine[Mapping[int, Bid]]:
-        """Returns the other machines' bids, and notes the better ones that a store has lost."""
-        bidder = self._member.bidder
-        better = {m for m, bid in search.bids.items() if bidder.is_outbid({m: bid})}
-        search.bids = yield from self._member.read_bids(self.freshness is Freshness.CURRENT)
-        if better and bidder.own is None:
-            search.forgotten |= better
-            search.bids_due_since = yield from now()
-        search.forgotten -= search.bids.keys()
-        return search.bids
+    def _awaited_bidders(self, waited: float) -> set[int]:
+        """Returns the machines whose bids this machine must see before it may train on.
 
-    def _awaited_bidders(self, search: _Search, time: float) -> set[int]:
-        """Returns the machines whose bids this machine must see before it may train on."""
-        timeout = BID_TIMEOUT if self._replica.position else FIRST_BID_TIMEOUT
-        if time - search.bids_due_since >= timeout:
+        Bids are missing while machines start, and after a store has lost them.
+        """
+        if waited >= (BID_TIMEOUT if self._replica.position else FIRST_BID_TIMEOUT):
             return set()
         peers = {m: peer for m, peer in self._channel.view().peers.items() if can_answer(peer)}
-        on_time = {m for m, peer in peers.items() if not peer.is_late}
+        awaited = peers.keys() & self._member.expected
+        if self.freshness is not Freshness.CURRENT:
+            awaited |= {m for m, peer in peers.items() if peer.trains}
         if self.freshness is Freshness.UNKNOWN:
-            # A listener that returns has the old heartbeats of machines that may be on their way.
-            return {m for m, peer in peers.items() if peer.trains or m in self._member.expected}
-        return on_time & (self._member.expected | search.forgotten)
+            return awaited  # A listener that returns has only old heartbeats at first.
+        return {m for m in awaited if not peers[m].is_late}
 
     def _log_wait(
         self, began: float, time: float, bids: Mapping[int, Bid], awaited: set[int]
