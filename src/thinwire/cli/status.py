@@ -76,6 +76,7 @@ def stop(place: Place, key: Key = None) -> None:
     After a last exchange, each script receives SIGTERM so that it can save, and
     each `thinwire run` exits with 0. To resume, run the same commands again.
     """
+    from thinwire.cli.join.failover import Service
     from thinwire.cli.join.heartbeat import BY_REQUEST, ENDED
     from thinwire.cli.join.registry import HEARTBEAT_INTERVAL, TAKEOVER_TIMEOUT
 
@@ -86,6 +87,7 @@ def stop(place: Place, key: Key = None) -> None:
     ):
         echo(f"the run in {registry.store} has finished already")
         return
+    is_deputy = registry.call(lambda: Service.read(registry.store), 0) is not None
     registry.call(registry.ask_to_stop, 0)
     echo(f"the machines of {registry.store} are told to stop after a last exchange")
     ended: set[int] = set()
@@ -110,7 +112,11 @@ def stop(place: Place, key: Key = None) -> None:
     has_obeyed = {
         m for m, r in heartbeats.items() if r.reason == BY_REQUEST or r.state == "finished"
     }
-    if away := sorted(heartbeats.keys() - has_obeyed):
+    away = sorted(heartbeats.keys() - has_obeyed)
+    for machine in [m for m in away if heartbeats[m].listens and is_deputy]:
+        away.remove(machine)
+        echo(f"the listener, machine {machine}, is away; start it only together with the others")
+    if away:
         echo(f"machines {away} are away; each will exit with 0 when it is started next")
     echo("the run is stopped, and the same commands continue it")
 

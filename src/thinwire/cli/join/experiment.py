@@ -23,7 +23,7 @@ from thinwire.cli.join.heartbeat import ENDED, Heartbeat
 from thinwire.cli.join.host import Command
 from thinwire.cli.join.registry import Registry
 from thinwire.coordination.machine.channel import FIRST_STEP, UNDECIDED, Status
-from thinwire.coordination.membership.waits import WaitLog
+from thinwire.coordination.machine.wait_log import WaitLog
 from thinwire.errors import ConfigError
 
 REPLACES = "to begin a new experiment"

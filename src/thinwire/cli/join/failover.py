@@ -33,7 +33,7 @@ from thinwire.cli.join.heartbeat import ENDED
 from thinwire.cli.join.host import OpenPort, PeerPort
 from thinwire.cli.join.port_keeper import DRAIN_SECONDS
 from thinwire.cli.join.registry import HEARTBEATS, RUN, Registry
-from thinwire.coordination.membership.waits import WaitLog
+from thinwire.coordination.machine.wait_log import WaitLog
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import HOST_AND_PORT, Deputy
 

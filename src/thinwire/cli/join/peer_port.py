@@ -29,14 +29,16 @@ from thinwire.cli.listener_key import ADDRESS_FILE, KEY_FILE
 from thinwire.errors import ConfigError
 from thinwire.transport.listener import loading_grpc, open_place
 from thinwire.transport.listener.address import SCHEME, Address
+from thinwire.transport.listener.stream import connect_to
 from thinwire.transport.listener.switchboard import host_as_seen
-from thinwire.transport.peers.dialer import DIRECT_TIMEOUT, connect_to
 
 if TYPE_CHECKING:
     from thinwire.transport.listener.listener import Listener
 
 ANY_HOST = "0.0.0.0"
 LOOPBACK = "127.0.0.1"
+ASK_TIMEOUT = 5.0
+"""Seconds in which the listener must tell this machine the address that it sees."""
 
 
 class RealPeerPort:
@@ -155,7 +157,7 @@ class RealPeerPort:
     def _host_as_seen(self) -> str:
         """Returns the host from which this machine's calls reach the listener, as outside NAT."""
         listener = self._listeners[0]
-        with suppress(OSError), connect_to(listener, DIRECT_TIMEOUT) as connected:
+        with suppress(OSError), connect_to(listener, ASK_TIMEOUT) as connected:
             return _bracketed(host_as_seen(connected, self._key))
         return _bracketed(address_towards(listener.host, listener.port))
 

@@ -1,48 +1,21 @@
-"""Distinguishes machines that are transferring data from absent ones, and logs long waits."""
+"""Distinguishes machines that are transferring data from absent ones, and logs a round's waits."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 from thinwire.base.log import LOG
 from thinwire.base.system import System
 from thinwire.coordination.machine.channel import Peer, Transfer
+from thinwire.coordination.machine.wait_log import MAX_LINE_INTERVAL
 from thinwire.coordination.membership.peers import Peers
-from thinwire.coordination.store.calls import LONG_WAIT, MAX_LINE_INTERVAL, REMINDER_INTERVAL
+from thinwire.coordination.store.calls import REMINDER_INTERVAL
 
 FIRST_REMINDER = 5.0
 """The seconds after which a machine logs what it is waiting for."""
 OFFLINE_AFTER = 120.0
 """The seconds without the store after which a machine with split steps continues alone."""
-
-
-class WaitLog:
-    """Logs whom a long wait is for, at growing intervals. It follows one wait at a time."""
-
-    def __init__(self) -> None:
-        self._began = math.nan
-        self._next_line = LONG_WAIT
-
-    def remind(self, began: float, now: float, machines: Collection[int], purpose: str) -> None:
-        """Logs a line if one is due.
-
-        Args:
-            began: the time at which the wait began, which also identifies it.
-            now: the current time.
-            machines: the machines that are still awaited.
-            purpose: what they are expected to do, such as "to vote".
-        """
-        if began != self._began:
-            self._began = began
-            self._next_line = LONG_WAIT
-        waited = now - began
-        if waited < self._next_line or not machines:
-            return
-        self._next_line = waited + min(waited, MAX_LINE_INTERVAL)
-        noun = "machine" if len(machines) == 1 else "machines"
-        numbers = ", ".join(map(str, sorted(machines)))
-        LOG.info("waiting for %s %s %s (%.0f s so far)", noun, numbers, purpose, waited)
 
 
 class TransferWaits:

@@ -20,10 +20,6 @@ VISIBILITY_TIMEOUT = 10.0
 """Seconds after which an object that should be there counts as missing."""
 REMINDER_INTERVAL = 60.0
 """The seconds between two warnings about the same wait."""
-LONG_WAIT = 25.0
-"""The seconds after which synchronous steps log whom they are waiting for."""
-MAX_LINE_INTERVAL = 600.0
-"""The maximum seconds between two log lines about a wait; the interval doubles after each line."""
 
 
 class Stopped(TransportError):

@@ -17,9 +17,8 @@ from thinwire.base.log import LOG
 from thinwire.base.store import Store, lasts
 from thinwire.base.system import REAL, System
 from thinwire.base.warning import log_warning
+from thinwire.coordination.machine.wait_log import LONG_WAIT, MAX_LINE_INTERVAL
 from thinwire.coordination.store.calls import (
-    LONG_WAIT,
-    MAX_LINE_INTERVAL,
     REMINDER_INTERVAL,
     Bind,
     Create,

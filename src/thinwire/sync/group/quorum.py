@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from thinwire.coordination.machine.channel import RUNNING, Channel
 from thinwire.coordination.machine.identity import MachineId
-from thinwire.coordination.membership.waits import WaitLog
+from thinwire.coordination.machine.wait_log import WaitLog
 from thinwire.coordination.store.calls import (
     Create,
     Get,

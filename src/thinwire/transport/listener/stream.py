@@ -21,6 +21,7 @@ from itertools import count
 from typing import TYPE_CHECKING
 
 from thinwire.base.encryption import PIECE_TAG, SECRET, SharedKey
+from thinwire.transport.listener.address import Address
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -139,6 +140,11 @@ def _ciphers(key: SharedKey, random: bytes, direction: bytes) -> Iterator[AESGCM
     yield key.cipher(random, b"thinwire stream %b" % direction)
     for number in count(1):
         yield key.cipher(random, b"thinwire renewal %d of stream %b" % (number, direction))
+
+
+def connect_to(address: Address, timeout: float) -> socket.socket:
+    """Returns a TCP connection to an address; raises an OSError on failure."""
+    return socket.create_connection((address.host.strip("[]"), address.port), timeout)
 
 
 def prepare(connected: socket.socket, timeout: float | None) -> None:

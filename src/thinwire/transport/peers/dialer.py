@@ -28,7 +28,7 @@ from thinwire.base.system import REAL
 from thinwire.errors import ConfigError
 from thinwire.transport.listener import switchboard
 from thinwire.transport.listener.address import Address
-from thinwire.transport.listener.stream import HANDSHAKE_TIMEOUT, Stream, prepare
+from thinwire.transport.listener.stream import HANDSHAKE_TIMEOUT, Stream, connect_to, prepare
 from thinwire.transport.peers.messages import Call
 
 DIRECT_TIMEOUT = 3.0
@@ -169,11 +169,6 @@ class Dialer:
     def _keeps_going_silent(self, other: str) -> bool:
         times = self._silent_at.get(other, [])
         return len(times) == MAX_SILENCES and REAL.monotonic() - times[0] < RECALL_AFTER
-
-
-def connect_to(address: Address, timeout: float) -> socket.socket:
-    """Returns a TCP connection to an address; raises an OSError on failure."""
-    return socket.create_connection((address.host.strip("[]"), address.port), timeout)
 
 
 def _connect_to_listener(ports: Ports) -> socket.socket:

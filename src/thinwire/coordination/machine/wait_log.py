@@ -1,0 +1,41 @@
+"""Logs long waits, in a script or in its launcher."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection
+
+from thinwire.base.log import LOG
+
+LONG_WAIT = 25.0
+"""The seconds after which a wait is first logged."""
+MAX_LINE_INTERVAL = 600.0
+"""The maximum seconds between two log lines about a wait; the interval doubles after each line."""
+
+
+class WaitLog:
+    """Logs whom a long wait is for, at growing intervals. It follows one wait at a time."""
+
+    def __init__(self) -> None:
+        self._began = math.nan
+        self._next_line = LONG_WAIT
+
+    def remind(self, began: float, now: float, machines: Collection[int], purpose: str) -> None:
+        """Logs a line if one is due.
+
+        Args:
+            began: the time at which the wait began, which also identifies it.
+            now: the current time.
+            machines: the machines that are still awaited.
+            purpose: what they are expected to do, such as "to vote".
+        """
+        if began != self._began:
+            self._began = began
+            self._next_line = LONG_WAIT
+        waited = now - began
+        if waited < self._next_line or not machines:
+            return
+        self._next_line = waited + min(waited, MAX_LINE_INTERVAL)
+        noun = "machine" if len(machines) == 1 else "machines"
+        numbers = ", ".join(map(str, sorted(machines)))
+        LOG.info("waiting for %s %s %s (%.0f s so far)", noun, numbers, purpose, waited)
