@@ -17,13 +17,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Literal
 
+from thinwire.base.wait_log import WaitLog
 from thinwire.base.warning import log_warning
 from thinwire.cli.join import registry as timing
 from thinwire.cli.join.heartbeat import ENDED, Heartbeat
 from thinwire.cli.join.host import Command
 from thinwire.cli.join.registry import Registry
 from thinwire.coordination.machine.channel import FIRST_STEP, UNDECIDED, Status
-from thinwire.coordination.machine.wait_log import WaitLog
 from thinwire.errors import ConfigError
 
 REPLACES = "to begin a new experiment"

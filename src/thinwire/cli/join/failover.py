@@ -27,13 +27,13 @@ from typing import NamedTuple
 from thinwire.base.log import LOG
 from thinwire.base.store import Store
 from thinwire.base.system import System
+from thinwire.base.wait_log import WaitLog
 from thinwire.base.warning import log_warning, warn_once
 from thinwire.cli.join import registry as timing
 from thinwire.cli.join.heartbeat import ENDED
 from thinwire.cli.join.host import OpenPort, PeerPort
 from thinwire.cli.join.port_keeper import DRAIN_SECONDS
 from thinwire.cli.join.registry import HEARTBEATS, RUN, Registry
-from thinwire.coordination.machine.wait_log import WaitLog
 from thinwire.errors import ConfigError
 from thinwire.transport.listener.address import HOST_AND_PORT, Deputy
 

@@ -1,1 +1,1 @@
-"""One machine of a run: its identity, the channel to its launcher, its transfers and waits."""
+"""One machine of a run: its identity, the channel to its launcher, and its transfers."""

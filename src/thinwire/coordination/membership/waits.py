@@ -7,8 +7,8 @@ from collections.abc import Sequence
 
 from thinwire.base.log import LOG
 from thinwire.base.system import System
+from thinwire.base.wait_log import MAX_LINE_INTERVAL
 from thinwire.coordination.machine.channel import Peer, Transfer
-from thinwire.coordination.machine.wait_log import MAX_LINE_INTERVAL
 from thinwire.coordination.membership.peers import Peers
 from thinwire.coordination.store.calls import REMINDER_INTERVAL
 

@@ -16,8 +16,8 @@ from thinwire.base.command import command_options
 from thinwire.base.log import LOG
 from thinwire.base.store import Store, lasts
 from thinwire.base.system import REAL, System
+from thinwire.base.wait_log import LONG_WAIT, MAX_LINE_INTERVAL
 from thinwire.base.warning import log_warning
-from thinwire.coordination.machine.wait_log import LONG_WAIT, MAX_LINE_INTERVAL
 from thinwire.coordination.store.calls import (
     REMINDER_INTERVAL,
     Bind,

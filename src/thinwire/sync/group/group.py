@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 from thinwire.base.host import Bytes
-from thinwire.coordination.machine.wait_log import WaitLog
+from thinwire.base.wait_log import WaitLog
 from thinwire.coordination.store.calls import Pause, StoreCoroutine, now
 from thinwire.coordination.store.driver import Driver
 from thinwire.sync.costs.routes import Routes, best_routes

@@ -7,9 +7,9 @@ import re
 from collections.abc import Callable, Collection, Mapping
 from typing import NamedTuple
 
+from thinwire.base.wait_log import WaitLog
 from thinwire.coordination.machine.channel import RUNNING, Channel
 from thinwire.coordination.machine.identity import MachineId
-from thinwire.coordination.machine.wait_log import WaitLog
 from thinwire.coordination.store.calls import (
     Create,
     Get,

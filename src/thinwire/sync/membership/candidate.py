@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from thinwire.base.log import LOG
 from thinwire.base.units import format_seconds
+from thinwire.base.wait_log import WaitLog
 from thinwire.base.warning import log_warning
 from thinwire.coordination.machine.ending import refuse_after_end
-from thinwire.coordination.machine.wait_log import WaitLog
 from thinwire.coordination.membership.standby import log_standby
 from thinwire.coordination.plans.slowdown import seconds_to_retry
 from thinwire.coordination.store.calls import Create, Names, Pause, Remove, StoreCoroutine, now

@@ -9,9 +9,9 @@ from collections.abc import Mapping, Sequence
 
 from thinwire.algorithm.routes import MeasuredLink
 from thinwire.base.log import LOG
+from thinwire.base.wait_log import WaitLog
 from thinwire.base.warning import log_warning
 from thinwire.coordination.machine.channel import HALTED
-from thinwire.coordination.machine.wait_log import WaitLog
 from thinwire.coordination.store.calls import Names, Pause, Remove, StoreCoroutine, now
 from thinwire.sync.costs import admission
 from thinwire.sync.costs.choice import (

@@ -72,7 +72,6 @@ class Connection:
         has_moved: returns whether another port serves the run now, which ends the session.
 
     Attributes:
-        heard_at: the time of the listener's last message, by `time.monotonic`.
         trip: the seconds that the session's first request took.
         receiver: the thread that receives the listener's messages.
 
@@ -124,7 +123,7 @@ class Connection:
                 (IS_OWN, bytes([traffic is None])),
             )
             self._calls.append(left_to_parent(call(self._turns.of(lane), metadata=headers)))
-        self.heard_at = began = time.monotonic()
+        self._heard = began = time.monotonic()
         received = decrypted(in_turn(self._calls), key, b"down " + b"".join(proofs))
         self.receiver = threading.Thread(target=self._receive, args=(received,), daemon=True)
         self.receiver.start()
@@ -166,9 +165,13 @@ class Connection:
             )
         return bytes(headers[CHALLENGE])
 
+    def seconds_unheard(self) -> float:
+        """Returns the seconds since the listener's last message."""
+        return time.monotonic() - self._heard
+
     def is_open(self) -> bool:
         """Returns whether the session is open, after closing it if the listener has gone silent."""
-        if time.monotonic() - self.heard_at > SILENCE:
+        if time.monotonic() - self._heard > SILENCE:
             self.close(f"the listener has been silent for {SILENCE:g} s")
         elif self._has_moved():
             self.close(MOVED)
@@ -232,7 +235,7 @@ class Connection:
         why = "the listener has ended the session"
         try:
             for message in received:
-                self.heard_at = time.monotonic()
+                self._heard = time.monotonic()
                 self._traffic.receive(message.size)
                 with self._lock:
                     self._take(message)

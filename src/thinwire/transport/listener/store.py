@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 
@@ -56,7 +55,7 @@ class PortStore(Store):
         self._traffic = traffic or Traffic()
         self._is_own = is_own
         self._deputy = deputy or (lambda: None)
-        self._created_at = time.monotonic()
+        self._created_at = REAL.monotonic()
         self._address, self._key, self._follow = address, key, follow or Follow()
         self.changes: threading.Event = threading.Event()
         self._connection: Connection | None = None
@@ -131,7 +130,7 @@ class PortStore(Store):
 
     def seconds_unheard(self) -> float:
         connection = self._connection
-        return time.monotonic() - (connection.heard_at if connection else self._created_at)
+        return connection.seconds_unheard() if connection else REAL.monotonic() - self._created_at
 
     def free_bytes(self) -> int | None:
         is_known, number = self._connected().ask(Kind.FREE_BYTES, self._address.folder)
