@@ -116,6 +116,7 @@ from thinwire.version import __version__
 LAZY = {
     "Run": "thinwire.sync.connect.run",
     "connect": "thinwire.sync.connect.run",
+    "Variables": "thinwire.sync.connect.variables",
     "GradientHookState": "thinwire.sync.gradients.hook",
     "gradient_hook": "thinwire.sync.gradients.hook",
     "HubGroup": "thinwire.hub.group",
@@ -132,6 +133,7 @@ if TYPE_CHECKING:
     from thinwire.hub.join import join
     from thinwire.snapshots import Draws, ResumableLoader, Resumed, Snapshots
     from thinwire.sync.connect.run import Run, connect
+    from thinwire.sync.connect.variables import Variables
     from thinwire.sync.gradients.hook import GradientHookState, gradient_hook
 else:  # With this function, type checkers would accept any name.
 
@@ -231,6 +233,7 @@ __all__ = [
     "Torus",
     "TransportError",
     "TwoLevel",
+    "Variables",
     "Watch",
     "WeightsAndBiases",
     "__version__",

@@ -244,7 +244,7 @@ class Driver:
         waited = self.system.monotonic() - deadline.began
         deadline.next_line = waited + min(waited, MAX_LINE_INTERVAL)
         if self.logs_slow_calls and not self._warned_of_outage_at:
-            LOG.info("waiting for a transfer to or from %s (%.0f s so far)", self.store, waited)
+            LOG.info("waiting for %s to complete a request (%.0f s so far)", self.store, waited)
 
     def _answer(self, request: StoreOp) -> Any:
         store = self.store

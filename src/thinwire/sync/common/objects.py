@@ -10,33 +10,52 @@ trains           the `requires_grad` of each parameter
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.optim import LBFGS, Optimizer
+from torch.optim.swa_utils import AveragedModel
 
 from thinwire.base import tensor_file
 from thinwire.base.flat import unwrapped_name
 from thinwire.base.private_apis.torch import persistent_buffers
 from thinwire.errors import ConfigError
+from thinwire.local_steps.worker.devices import copy_to_host
 from thinwire.local_steps.worker.fingerprints import fingerprints_of, may_be_same
 from thinwire.local_steps.worker.held import params_of
 from thinwire.local_steps.worker.model_files import files_beside
 from thinwire.local_steps.worker.statistics import layers_of
+from thinwire.sync.common.wrappers import unwrapped_objects
+from thinwire.trainers.rollouts import tensors_in
 
 OF_MACHINE = ("fused", "foreach", "capturable")
 """Optimizer options that choose an implementation, and so are not copied from another machine."""
 _FROZEN = "frozen "
 
 
+class ManualUpdates(Optimizer):
+    """Holds the parameters of a loop that has no optimizer, and updates its weights itself."""
+
+    def __init__(self, modules: Sequence[nn.Module]) -> None:
+        trained = [
+            module
+            for module in modules
+            if any(p.requires_grad for p in module.parameters())
+            and not isinstance(module, AveragedModel)
+        ]
+        params = dict.fromkeys(p for module in trained for p in module.parameters())
+        super().__init__([{"params": list(params)}], {})
+
+
 class Objects:
     """Validates the objects that `connect` was given, and reads and loads their state.
 
     Attributes:
-        optimizers: the objects that are optimizers; there is at least one.
+        optimizers: the objects that are optimizers, or else one `ManualUpdates`.
+        has_optimizer: whether any object is an optimizer.
         device: the device of the first trained tensor.
 
     Raises:
@@ -44,9 +63,13 @@ class Objects:
     """
 
     def __init__(self, objects: Sequence[Any]) -> None:
-        self._objects = list(objects)
+        self._objects = objects = unwrapped_objects(objects)
         self._modules = {n: each for n, each in enumerate(objects) if isinstance(each, nn.Module)}
         self.optimizers = [each for each in objects if isinstance(each, Optimizer)]
+        self.has_optimizer = bool(self.optimizers)
+        if not self.has_optimizer:
+            self.optimizers = [ManualUpdates(self.modules())]
+        self._generators = [each for each in objects if _is_generator(each)]
         self._scalers = [each for each in objects if isinstance(each, torch.amp.GradScaler)]
         # The ids of the parameters that have changed or may change; a loop may freeze them later.
         self._changing: set[int] = set()
@@ -55,6 +78,7 @@ class Objects:
         held = {id(p) for each in self.optimizers for p in params_of(each)}
         trains = {n: any(id(p) in held for p in m.parameters()) for n, m in self._modules.items()}
         self._main = next(number for number in trains if trains[number])
+        self._trains = trains
         self._layers = [e for n, m in self._modules.items() if trains[n] for e in layers_of(m)]
         # A module that no optimizer trains, such as an EMA, may change as well.
         others = (module for number, module in self._modules.items() if not trains[number])
@@ -63,6 +87,47 @@ class Objects:
     def modules(self) -> list[nn.Module]:
         """Returns the objects that are modules."""
         return [*self._modules.values()]
+
+    def trained_modules(self) -> list[nn.Module]:
+        """Returns the modules that hold a tensor of some optimizer."""
+        return [module for number, module in self._modules.items() if self._trains[number]]
+
+    def generator_states(self) -> list[Any]:
+        """Returns the states of the objects that are random number generators."""
+        return [_state_of(each) for each in self._generators]
+
+    def set_generator_states(self, states: Sequence[Any]) -> None:
+        """Restores the result of `generator_states`."""
+        for generator, state in zip(self._generators, states, strict=False):
+            _load_state(generator, state)
+
+    def undoer(self) -> Callable[[], None]:
+        """Returns a function that restores all but the trained weights and optimizer state."""
+        others = [
+            each
+            for number, each in enumerate(self._objects)
+            if not (isinstance(each, Optimizer) or self._trains.get(number))
+        ]
+        groups = [group for each in self.optimizers for group in each.param_groups]
+        settings = [{k: v for k, v in group.items() if k != "params"} for group in groups]
+        buffers = self.buffers()
+        kept = [_state_of(each) for each in others], buffers
+        copies = {id(each): copy_to_host(each.detach()) for each in tensors_in(kept)}
+        states, values = deepcopy(kept, copies)
+        settings = deepcopy(settings)
+
+        def undo() -> None:
+            for each, state in zip(others, states, strict=True):
+                if not isinstance(each, torch.amp.GradScaler) or state:
+                    _load_state(each, state)
+            for group, setting in zip(groups, settings, strict=True):
+                for key, value in setting.items():
+                    set_option(group, key, value)
+            for buffer, value in zip(buffers, values, strict=True):
+                if buffer.shape == value.shape:
+                    buffer.data.copy_(value)
+
+        return undo
 
     def trained(self, optimizer: Optimizer | None = None) -> list[Tensor]:
         """Returns the tensors that one optimizer trains now, or that any does."""
@@ -173,10 +238,8 @@ class Objects:
                 for own, sent in zip(each.param_groups, state["param_groups"], strict=False):
                     sent.update({key: own[key] for key in OF_MACHINE if key in own})
                 each.state.clear()  # A GPU may have no room for the old state beside the new one.
-            if isinstance(each, torch.Generator):
-                each.set_state(state)
-            elif state or each not in self._scalers:  # The sender's scaler may be disabled.
-                each.load_state_dict(state)
+            if each not in self._scalers or state:  # The sender's scaler may be disabled.
+                _load_state(each, state)
 
     def _parameters(self) -> list[nn.Parameter]:
         return list(dict.fromkeys(p for each in self._modules.values() for p in each.parameters()))
@@ -229,9 +292,10 @@ class Objects:
         for number, each in enumerate(self._objects):
             what = f"argument {number + 1} of connect(), a {type(each).__name__},"
             has_state = hasattr(each, "state_dict") and hasattr(each, "load_state_dict")
-            if not (has_state or isinstance(each, torch.Generator)):
+            if not (has_state or _is_generator(each)):
                 raise ConfigError(
-                    f"{what} lacks state_dict() or load_state_dict(). Give options by name, as in "
+                    f"{what} lacks state_dict() or load_state_dict(). Put plain values into a "
+                    "thinwire.Variables, and give options by name, as in "
                     "connect(model, optimizer, listen=7077)"
                 )
             if number not in self._modules and not tensor_file.is_plain(_state_of(each)):
@@ -241,11 +305,14 @@ class Objects:
                 )
             if isinstance(each, LBFGS):
                 raise ConfigError(f"{what} decides by this machine's own loss: take another")
+            if isinstance(each, Optimizer) and not _accepts_hooks(each):
+                raise ConfigError(
+                    f"{what} is a wrapper whose steps connect() cannot see. Pass the optimizer "
+                    "that it wraps"
+                )
         in_modules = {id(p) for module in self._modules.values() for p in module.parameters()}
         if not (self.trained() and in_modules):
-            raise ConfigError(
-                "connect() needs a model and its optimizer, with a tensor that trains"
-            )
+            raise ConfigError("connect() needs a model, with a tensor that trains")
         for p in self.trained():
             if type(p) is not nn.Parameter or p.is_complex() or id(p) not in in_modules:
                 raise ConfigError(
@@ -258,5 +325,42 @@ class Objects:
             raise ConfigError("connect() needs dense gradients: make embeddings with sparse=False")
 
 
+def set_option(group: dict[str, Any], key: str, value: Any) -> None:
+    """Sets an option of a parameter group. A tensor keeps its address, for CUDA graphs."""
+    if isinstance(group.get(key), Tensor):
+        group[key].copy_(torch.as_tensor(value, device=group[key].device))
+    else:
+        group[key] = value
+
+
+def _accepts_hooks(optimizer: Optimizer) -> bool:
+    try:
+        optimizer.register_step_pre_hook(lambda *_: None).remove()
+    except AttributeError:
+        return False
+    return True
+
+
+def _is_generator(given: Any) -> bool:
+    """Returns whether an object is a random number generator of torch, NumPy or Python."""
+    accessors = ("get_state", "bit_generator", "getstate")
+    return not hasattr(given, "state_dict") and any(hasattr(given, name) for name in accessors)
+
+
 def _state_of(given: Any) -> Any:
-    return given.get_state() if isinstance(given, torch.Generator) else given.state_dict()
+    if not _is_generator(given):
+        return given.state_dict()
+    if hasattr(given, "bit_generator"):
+        return given.bit_generator.state
+    return given.get_state() if hasattr(given, "get_state") else given.getstate()
+
+
+def _load_state(given: Any, state: Any) -> None:
+    if not _is_generator(given):
+        given.load_state_dict(state)
+    elif hasattr(given, "bit_generator"):
+        given.bit_generator.state = state
+    elif hasattr(given, "set_state"):
+        given.set_state(state)
+    else:
+        given.setstate(state)

@@ -40,18 +40,19 @@ from thinwire.script.join_mode.split.whole_steps import WholeSteps
 from thinwire.script.join_mode.watch.activity import Activity
 from thinwire.script.join_mode.watch.advice import option_for_shards
 from thinwire.script.join_mode.watch.roles import LoaderRole, is_first_rank, local_ranks
+from thinwire.sync.common.carried import CarriedStateWatch
 
 KEPT_PARTS = 256
 """The number of recent parts that are kept. No step is expected to have more batches than this."""
 NOT_SPLIT = (
     "each machine now computes whole steps, so the run ends no sooner than on one machine: %s. "
-    "Start a new run with %s, which gives each machine other batches"
+    "Start a new run with %s, which gives each machine its own batches"
 )
 
 
 INEXACT = (
-    "%s, and with local steps a part of a batch has only one weight. So the parts count as under "
-    "DDP. They count exactly if a trainer or Accelerate accumulates micro-batches"
+    "%s, and local steps can weight a part of a batch only as a whole. So the parts are averaged "
+    "as under DDP. The average is exact if a trainer or Accelerate accumulates micro-batches"
 )
 COUNTS_PARTS = (
     "the script's `%s` counts only this machine's part of each step, so a schedule or a limit "
@@ -59,8 +60,8 @@ COUNTS_PARTS = (
 )
 OTHER_TERMS = (
     "the parts of a batch have had different terms in their losses, as under `if mask.any():`, and "
-    "in at least one step such a term has counted as under DDP. For one machine's weights, compute "
-    "each term in every step, with a mask; or weigh the terms yourself, with thinwire.connect"
+    "in at least one step such a term was averaged as under DDP. To match one machine, compute "
+    "each term in every step, with a mask; or weight the terms yourself, with thinwire.connect"
 )
 SEARCHED_PASSES = 2
 """The number of initial passes searched for a loss-based decision, since a GAN has two losses."""
@@ -155,6 +156,7 @@ class StepSplitter:
         self._modules: Modules | None = None
         self._divisors = LossDivisors(self.others, TermNames(activity.models))
         self._counts = CountWatch()
+        self._carried = CarriedStateWatch()
         # The operations of each kind of loss that has been probed.
         self._probed: set[tuple[str, ...]] = set()
         self._known_terms: defaultdict[int, KnownTerms] = defaultdict(dict)
@@ -163,6 +165,7 @@ class StepSplitter:
         self._keeps_batches = False
         self._searched_passes = 0
         self._has_warned = False
+        self._is_watching_model = False
         self._logged: set[Cut] = set()
 
     # What is split.
@@ -239,6 +242,11 @@ class StepSplitter:
         is_cut = self.dealer.cut.unit == "sample" and self.applies(self.dealer.cut)
         return is_cut and self._modules is not None and self._modules.has_batch_norm
 
+    @property
+    def needs_steady_rows(self) -> bool:
+        """Whether the model may carry a state that a whole batch between cut ones would not fit."""
+        return self._modules is not None and self._modules.is_recurrent
+
     def keep_batches(self, why: str) -> None:
         """Falls back to sharded data, or stops cutting batches if it is too late for that."""
         if self.fall_back is not None:
@@ -268,6 +276,8 @@ class StepSplitter:
     def look_at(self, losses: Any) -> None:
         """Inspects and weights the loss of a training backward pass, before that pass runs."""
         self._count_pass()
+        if self._is_watching_model:
+            self._stop_watching_model()
         given = losses if isinstance(losses, list | tuple) else (losses,)
         loss = given[0] if len(given) == 1 else None
         if not isinstance(loss, Tensor) or loss.numel() != 1 or is_capturing():
@@ -293,7 +303,10 @@ class StepSplitter:
         self._weights.append(weighing.divisor)
         self._add_loss(loss, graph, weighing)
         if divisors.ignores_parts:
-            self.keep_batches("the loss does not shrink with the batch, so it has other data")
+            self.keep_batches(
+                "the loss does not shrink with the batch, so it must use data from outside the "
+                "batch"
+            )
         # The choice between synchronous and local steps is only made at the first step.
         may_ask = self.others.is_open or self._activity.has_new_optimizer
         is_part = part.fraction < 1 and not is_idle
@@ -427,11 +440,29 @@ class StepSplitter:
         self.on_part()
         self._reads.part_begins()
         self.count += 1
+        if self._carried.is_relevant and part.place and is_first_rank():
+            self._watch_carried_state(part)
+
+    def _watch_carried_state(self, part: StepPart) -> None:
+        if self._carried.is_watching:
+            self._carried.batch_begins(self._activity.models)
+            self._is_watching_model = True
+        # The last batch of an epoch may be too short to be split, and changes no share.
+        if part.fraction < 1 and part.plan is not None:
+            self._carried.rows_are(part.plan.shares)
+        elif part.weight >= self.dealer.cut.items:
+            self._carried.rows_are("all")
+
+    def _stop_watching_model(self) -> None:
+        self._is_watching_model = False
+        self._carried.passes_end()
 
     def batch_ends(self) -> None:
         """Closes the current batch, once the script has asked for the next one."""
         place = self._open_place
         self._open_place = ()
+        if self._is_watching_model:
+            self._stop_watching_model()
         if place and current_thread() is main_thread():
             self.on_batch_end(() if place == self._trained_place else place)
 
@@ -464,6 +495,8 @@ class StepSplitter:
         self.plain_steps = 0
         self._divisors = LossDivisors(self.others, TermNames(self._activity.models))
         self._counts = CountWatch()
+        self._carried.passes_end()
+        self._carried = CarriedStateWatch()
         self._probed = set()
         self._known_terms.clear()
         self._searched_passes = 0
