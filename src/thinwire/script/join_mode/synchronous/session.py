@@ -530,7 +530,7 @@ class SyncSession:
         elif self._size == 1:  # With several ranks, each one asks: see stepping/questions.py.
             assert self._stepper is not None
             group = self._stepper.manager.member.group
-            members = (group.view.group, group.view.number, *group.members) if group else ()
+            members = (group.view.group, group.view.token, *group.members) if group else ()
             splitter.others.follow(members, self._swap_notes)
 
     def _new_parts(self) -> list[StepPart]:
