@@ -230,11 +230,12 @@ class SyncSession:
             identity=own_identity(),
             channel=self._channel,
             driver=open_driver(follow=followed_steps(data.machines)),
-            network=machine.network(TRAFFIC),
+            network=machine.network(TRAFFIC, self._channel),
             replica=self.replica,
             local_steps="forbidden" if asked_for() == "gradients" else "allowed",
             keeps_machines=machine.keeps_machines,
             min_bits=machine.min_bits,
+            kept_states=machine.kept_states(Phase(training=own_training().number).folder),
         )
         options = StepperOptions(
             device=self._device,
@@ -529,7 +530,7 @@ class SyncSession:
         elif self._size == 1:  # With several ranks, each one asks: see stepping/questions.py.
             assert self._stepper is not None
             group = self._stepper.manager.member.group
-            members = (group.view.group, group.view.number, *group.members) if group else ()
+            members = (group.view.group, group.view.token, *group.members) if group else ()
             splitter.others.follow(members, self._swap_notes)
 
     def _new_parts(self) -> list[StepPart]:
