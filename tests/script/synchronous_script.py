@@ -3,7 +3,7 @@
     python synchronous_script.py STYLE OUT [STEPS]
 
 It pauses in each step while a file `held` exists, and MEET=2 lets two copies begin together.
-While a file `parts_are_slow` exists, a part of a batch takes longer than a whole one, and a run
+If a file `parts_are_slow` exists, a part of a batch takes longer than a whole one, and a run
 needs little evidence to drop a machine.
 """
 
@@ -34,7 +34,8 @@ if style == "wide":  # Its gradient has two buckets.
 model = nn.Sequential(nn.Linear(16, 32), middle, nn.Tanh(), nn.Linear(32, 4))
 if "sparse" in style:  # An embedding with sparse gradients makes the run choose local steps.
     model[0].table = nn.Embedding(2, 2, sparse=True).requires_grad_(False)
-if Path("parts_are_slow").exists():
+parts_are_slow = Path("parts_are_slow").exists()
+if parts_are_slow:
     from thinwire.coordination.plans import slowdown
     from thinwire.local_steps.join_protocol.rounds import slowdown as slow_rounds
 
@@ -56,7 +57,7 @@ def loader(batch=24, **more):
 def loss_of(module, batch):
     print(f"computed {len(batch[0])}", flush=True)
     samples = len(batch[0])
-    if Path("parts_are_slow").exists():
+    if parts_are_slow:
         time.sleep(0.1 if samples == (12 if "ranks" in style else 24) else 0.15)
     time.sleep(0.2 * min(1, samples / 12) if Path("held").exists() else 0.0005 * samples)
     return cross_entropy(module(batch[0]), batch[1])

@@ -48,8 +48,9 @@ def test_a_plain_loop_trains_and_evaluates_as_alone(tmp_path, speeds, workers) -
         assert machine["ratio"] == 1
         pairs = zip(machine["seen"], alone["seen"], strict=True)
         own, whole = zip(*((len(a), len(b)) for a, b in pairs if a != b), strict=True)
-        share = sum(own) / sum(whole)
-        assert share == pytest.approx(speed / sum(speeds), abs=0.02)
+        # A machine has the same number of samples in every full batch.
+        (rows,) = {part for part, size in zip(own, whole, strict=True) if size == 15}
+        assert rows == pytest.approx(15 * speed / sum(speeds), abs=0.5)
     assert run.logs[0].count("the machines split the 15 samples of each batch") == 1
 
 

@@ -129,8 +129,13 @@ def test_a_machine_gets_the_model_and_the_schedule_of_its_run(sample: Path, rank
 @pytest.mark.network
 @samples("shares")
 def test_a_machine_gets_its_share_of_a_run_with_split_steps(sample: Path) -> None:
-    (seen,) = ways.Run("bucket", 2, sample).values(split_jobs.looks_like_training, ranks=[1])
-    assert seen[:4] == read(sample)
+    first, second = ways.Run("bucket", 2, sample).values(split_jobs.looks_like_training)
+    # Which rows of a batch a machine takes is not stored, but the batches and the shares are.
+    for stored, rows_of_first, rows_of_second in zip(read(sample), first, second, strict=False):
+        batch = {*rows_of_first, *rows_of_second}
+        assert (len(rows_of_second), len(batch)) == (len(stored), 8)
+        assert {*stored} <= batch
+    assert min(len(first), len(second)) >= len(read(sample))
 
 
 @samples("late-machine")

@@ -99,7 +99,7 @@ def test_a_slow_link_gets_local_steps_at_once() -> None:
 @pytest.mark.slow
 def test_a_link_that_slows_down_costs_bits_and_then_leads_to_local_steps() -> None:
     slow = Fault("slow link", 1, step=20, seconds=3600)
-    cluster = run_of(Hardware(250, 4), Hardware(250, 4), steps=400, faults=(slow,))
+    cluster = run_of(Hardware(250, 4), Hardware(250, 4), steps=400, faults=(slow,), min_bits=2)
     first, second = (machine.scripts[-1] for machine in cluster.machines)
     assert [bits for bits, _ in groupby(first.bits)] == [4, 2]
     assert first.sync.why_local == second.sync.why_local != ""
@@ -205,11 +205,11 @@ def test_a_seed_of_machines_that_differ_keeps_all_invariants(seed: int) -> None:
 @pytest.mark.slow
 def test_bad_spells_cost_bits_only_while_they_last() -> None:
     spells = BadSpells(every=400, seconds=240, slowdown=30)
-    cluster = run_of(Hardware(500, 4), Hardware(500, 4, bad_spells=spells), steps=270)
+    cluster = run_of(Hardware(500, 4), Hardware(500, 4, bad_spells=spells), steps=340)
     check(cluster)
     first, _ = scripts_of(cluster)
-    assert [bits for bits, _ in groupby(first.bits)] == [4, 2, 4]
-    assert first.step == 270
+    assert [bits for bits, _ in groupby(first.bits)] == [4, 0.5, 4]
+    assert first.step == 340
 
 
 def test_a_wait_for_a_busy_machine_changes_no_bits() -> None:

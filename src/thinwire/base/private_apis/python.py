@@ -31,6 +31,14 @@ def names_of(frame: FrameType) -> dict[str, Any]:
     return names
 
 
+def is_copy_of_locals(holder: object, frame: FrameType) -> bool:
+    """Returns whether `holder` is a function's `locals()`, whose changes the function ignores."""
+    if not (frame.f_code.co_flags & inspect.CO_OPTIMIZED and isinstance(holder, dict)):
+        return False
+    # From Python 3.13 on, `locals()` returns a new copy at each call.
+    return len(holder) > 0 and holder.keys() == frame.f_locals.keys()
+
+
 def when_main_thread_ends(call: Callable[[], None]) -> None:
     """Like `atexit.register`, but while thread pools still work, which clients of S3 need."""
     import_module("concurrent.futures.thread")  # Its own function must come after this one.

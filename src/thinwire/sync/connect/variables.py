@@ -11,7 +11,7 @@ from typing import Any
 from torch import Tensor
 
 from thinwire.base.callers import package_of
-from thinwire.base.private_apis.python import names_of
+from thinwire.base.private_apis.python import is_copy_of_locals, names_of
 from thinwire.base.system import REAL
 from thinwire.base.warning import log_warning
 from thinwire.errors import ConfigError
@@ -48,8 +48,7 @@ class Variables:
             )
         self._values = holder if isinstance(holder, MutableMapping) else vars(holder)
         self._names = names
-        caller = sys._getframe(1)
-        if caller.f_code.co_flags & inspect.CO_OPTIMIZED and _is_locals(holder, caller):
+        if is_copy_of_locals(holder, sys._getframe(1)):
             raise ConfigError(
                 "Variables() cannot write the local variables of a function. Keep them in a dict "
                 "or a SimpleNamespace, and give it that"
@@ -109,13 +108,6 @@ class VariableWatch:
                 "thinwire.Variables, or use run.step",
                 step, ", ".join(listed[:MAX_NAMED]),
             )  # fmt: skip
-
-
-def _is_locals(holder: Any, frame: FrameType) -> bool:
-    # From Python 3.13 on, `locals()` returns a new copy at each call.
-    own = frame.f_locals
-    is_copy = isinstance(holder, dict) and len(holder) > 0 and holder.keys() == own.keys()
-    return holder is own or is_copy
 
 
 def _script_frames() -> Iterator[FrameType]:
