@@ -22,6 +22,8 @@ norm = nn.BatchNorm1d(256) if is_mixed else nn.LayerNorm(256)
 model = nn.Sequential(*layers, norm, nn.Linear(256, 10)).to(device)
 data = torch.utils.data.TensorDataset(torch.randn(48 * 32, 256), torch.randint(10, (48 * 32,)))
 optimizer = torch.optim.AdamW(model.parameters(), fused=True)
+if device == "cuda:1":  # Torch's Adam opens a context on the current device by itself.
+    optimizer = torch.optim.SGD(model.parameters(), 0.01)
 scaler = torch.amp.GradScaler(init_scale=256.0, enabled=is_mixed)
 marks = []
 layers[0].weight.register_hook(lambda _: marks.append(mock.synchronizations()))
