@@ -158,10 +158,9 @@ class Manager:
         is_offline = self._is_offline and not self._setup.channel.view().is_connected
         catch_up = None if is_offline else self._run(self._meet())
         self._is_offline = False
-        if catch_up is None and not member.has_trained:
-            member.has_trained = True
-            if member.fallback is None:
-                self._setup.channel.mark(SYNCHRONOUS)
+        if not member.has_trained and member.fallback is None:
+            self._setup.channel.mark(SYNCHRONOUS)  # It has a model now, its own or the run's.
+        member.has_trained |= catch_up is None
         member.expected = set()
         if self.group is None and catch_up is None:
             member.take_whole_steps()
