@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from thinwire.algorithm.routes import MeasuredLink
+from thinwire.base.log import LOG
 from thinwire.coordination.store.calls import Create, Names, Pause, Remove, StoreCoroutine, now
 from thinwire.coordination.store.layout import numbers
 from thinwire.coordination.store.link_probe import probe_link
@@ -208,8 +209,13 @@ def _await_turn() -> StoreCoroutine[str]:
         if (yield Create(f"{TURNS}/{own}", b"")):
             break
     since: dict[int, float] = {}
+    log_at = (yield from now()) + 2 * TURN_TIMEOUT
     while (first := min(numbers((yield Names(TURNS))), default=own)) < own:
         since.setdefault(first, (yield from now()))
-        if (yield Pause(TURN_TIMEOUT / 100)) - since[first] > TURN_TIMEOUT:
+        time = yield Pause(TURN_TIMEOUT / 100)
+        if time > log_at:
+            log_at = math.inf
+            LOG.info("waiting for other machines to measure their links to the listener")
+        if time - since[first] > TURN_TIMEOUT:
             yield Remove((f"{TURNS}/{first}",))
     return f"{TURNS}/{own}"
