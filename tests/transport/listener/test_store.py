@@ -357,7 +357,8 @@ def test_mistakes_are_named(
         open_place(url)
     with pytest.raises(ConfigError, match="write HOST:PORT"):
         open_place("thinwire://127.0.0.1", key=served.file)
-    with pytest.raises(ConfigError, match="Address already in use"):
+    # Windows has its own words for a port that is in use, and Wine gives only the error's number.
+    with pytest.raises(ConfigError, match=r"Address already in use|Only one usage|Error 0x2740"):
         Listener(tmp_path / "second", Address.of(url), other)
     with pytest.raises(ConfigError, match="another listener serves"):
         Listener(served.folder, Address("127.0.0.1", 0), other)
