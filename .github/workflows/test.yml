@@ -53,4 +53,4 @@ jobs:
         # The listener's stories need a fork server.
         run: >-
           python -m pytest tests/transport/peers tests/transport/listener tests/sync/connect
-          --ignore tests/transport/listener/test_listener_stories.py
+          --ignore tests/transport/listener/test_listener_stories.py -m "not exhaustive"

@@ -7,6 +7,8 @@ import pytest
 from tests.helpers.waiting import until
 from tests.integration.wine.computers import ROOT, Computer
 
+SURVIVORS = "test_the_survivors_of_the_listener_keep_one_model_and_obey_commands"
+
 
 @pytest.mark.parametrize(
     ("folder", "skipped"),
@@ -15,14 +17,15 @@ from tests.integration.wine.computers import ROOT, Computer
         ("base/platforms", 0),
         ("transport/peers", 0),
         ("transport/listener/test_store.py", 0),
-        ("sync/connect/test_run_survivors.py", 1),
+        (f"sync/connect/test_run_survivors.py::{SURVIVORS}", 0),
     ],
 )
 def test_the_tests_pass_on_windows(windows: Computer, folder: str, skipped: int) -> None:
-    tests = windows.path(ROOT / "tests" / folder)
+    path, separator, test = folder.partition("::")
+    tests = f"{windows.path(ROOT / 'tests' / path)}{separator}{test}"
     pytest_run = windows.python("-m", "pytest", "-p", "no:cacheprovider", "-rs", "-v", tests)
     assert pytest_run.wait(1200) == 0, pytest_run.output
-    assert pytest_run.output.count("SKIPPED") == skipped  # The test of a hub, or one that forks.
+    assert pytest_run.output.count("SKIPPED") == skipped  # That is the test of a hub.
 
 
 COUNTS = """
