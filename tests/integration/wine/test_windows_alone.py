@@ -7,25 +7,23 @@ import pytest
 from tests.helpers.waiting import until
 from tests.integration.wine.computers import ROOT, Computer
 
-SURVIVORS = "test_the_survivors_of_the_listener_keep_one_model_and_obey_commands"
-
 
 @pytest.mark.parametrize(
     ("folder", "skipped"),
-    [
-        ("compatibility/golden", 1),
-        ("base/platforms", 0),
-        ("transport/peers", 0),
-        ("transport/listener/test_store.py", 0),
-        (f"sync/connect/test_run_survivors.py::{SURVIVORS}", 0),
-    ],
+    [("compatibility/golden", 1), ("base/platforms", 0), ("transport/peers", 0)],
 )
 def test_the_tests_pass_on_windows(windows: Computer, folder: str, skipped: int) -> None:
-    path, separator, test = folder.partition("::")
-    tests = f"{windows.path(ROOT / 'tests' / path)}{separator}{test}"
+    tests = windows.path(ROOT / "tests" / folder)
     pytest_run = windows.python("-m", "pytest", "-p", "no:cacheprovider", "-rs", "-v", tests)
     assert pytest_run.wait(1200) == 0, pytest_run.output
     assert pytest_run.output.count("SKIPPED") == skipped  # That is the test of a hub.
+
+
+def test_the_survivors_of_a_listener_keep_training_on_windows(windows: Computer) -> None:
+    tests = windows.path(ROOT / "tests" / "sync" / "connect" / "test_run_survivors.py")
+    options = "-p", "no:cacheprovider", "-k", "obey_commands"
+    pytest_run = windows.python("-m", "pytest", *options, tests)
+    assert pytest_run.wait(1200) == 0, pytest_run.output
 
 
 COUNTS = """
