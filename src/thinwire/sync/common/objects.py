@@ -140,6 +140,11 @@ class Objects:
         self._changing.update(found)
         return list(found.values())
 
+    def gradients(self) -> list[Tensor]:
+        """Returns the gradients that the optimizers' parameters have now."""
+        groups = (group for optimizer in self.optimizers for group in optimizer.param_groups)
+        return [p.grad for group in groups for p in group["params"] if p.grad is not None]
+
     def statistics(self) -> list[Tensor]:
         """Returns the running statistics of normalization layers."""
         return [t for layer in self._layers for t in layer.tensors() if t.is_floating_point()]

@@ -78,7 +78,7 @@ class Accumulation:
 
     def restart(self) -> None:
         """Starts from the gradients that a loaded state has left, which cover whole batches."""
-        self.is_pending = bool(self._present_gradients())
+        self.is_pending = bool(self._objects.gradients())
         self.passes = int(self.is_pending)
         self.batches = 0
         self.is_whole = True
@@ -90,7 +90,7 @@ class Accumulation:
         self.is_whole = share.fraction == 1 and (self.is_whole or not self.passes)
         if share.adds_up:
             return
-        gradients = self._present_gradients()
+        gradients = self._objects.gradients()
         weight = share.samples / share.items
         if self.passes and weight != self._weight and not self._has_user_weight:
             # An exchange has one weight for each machine, which will be that of the last batch.
@@ -102,7 +102,7 @@ class Accumulation:
 
     def batch_is_passed(self) -> None:
         """Runs after a batch without `all_reduce`."""
-        gradients = self._present_gradients()
+        gradients = self._objects.gradients()
         are_same = [id(each()) for each in self._gradients] == [*map(id, gradients)]
         if not gradients:
             self.passes = 0
@@ -115,7 +115,7 @@ class Accumulation:
         """Forgets the earlier batches if `zero_grad` has discarded their gradient since."""
         if self.passes and self._gradients:
             first = self._gradients[0]()
-            if not any(each is first for each in self._present_gradients()):
+            if not any(each is first for each in self._objects.gradients()):
                 self.passes = 0
 
     def loop_is_left(self) -> None:
@@ -146,7 +146,3 @@ class Accumulation:
             checksum = checksum_of_tensors(self._objects.trained()[:1])
             self.is_manual = checksum != self._checksum_of_weights
         self.is_pending = not (has_stepped or self.is_manual)
-
-    def _present_gradients(self) -> list[Tensor]:
-        groups = (group for each in self._objects.optimizers for group in each.param_groups)
-        return [p.grad for group in groups for p in group["params"] if p.grad is not None]

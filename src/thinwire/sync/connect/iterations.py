@@ -345,7 +345,7 @@ class Iterations:
             raise ConfigError("this loop has ended without any call of run.all_reduce()")
 
     def _gradient_marks(self) -> object:
-        gradients = [p.grad for p in self._objects.trained() if p.grad is not None]
+        gradients = self._objects.gradients()
         return [*map(id, gradients)], versions_of(gradients)
 
     def _pass_ends(self) -> None:

@@ -270,12 +270,11 @@ class Run:
             self._loops.check_data(items)
         share = self._deal(step, Cut("micro-batch", len(items)), items)
         step.uncleared = {o for o, old in self._versions.items() if old and old == _versions_of(o)}
+        step.is_splitting = True
         if session is None:
-            step.is_splitting = True
             yield from items
             step.is_splitting = False
             return
-        step.is_splitting = True
         versions = self._gradient_versions()
         session.mark_micro_batches()
         *earlier, last = share.own
