@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import csv
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import numpy as np
@@ -12,7 +13,15 @@ import transformers as hf
 from torch import Tensor, nn
 
 from bench.suite import job_data, job_models, jobs
-from bench.suite.fine_tuning_jobs import Recipe, Scores, adamw, classified, padded, renumbered
+from bench.suite.fine_tuning_jobs import (
+    Recipe,
+    Scores,
+    adamw,
+    banking_classifier,
+    classified,
+    padded,
+    renumbered,
+)
 
 DISTILBERT = "distilbert/distilbert-base-uncased"
 
@@ -28,12 +37,7 @@ def distilbert(text: Path) -> Recipe:
     tokenizer = hf.AutoTokenizer.from_pretrained(DISTILBERT)
     tokens = tokenizer(texts, truncation=True, max_length=24)["input_ids"]
     used, (_, *rows) = renumbered([[tokenizer.pad_token_id], *tokens])
-
-    def model() -> nn.Module:
-        made = hf.AutoModelForSequenceClassification.from_pretrained(DISTILBERT, num_labels=77)
-        table = made.get_input_embeddings()
-        table.weight = nn.Parameter(table.weight[used].detach())
-        return made
+    model = partial(banking_classifier, DISTILBERT, used)
 
     def logits(model: nn.Module, at: Sequence[int]) -> Tensor:
         x = padded([rows[n] for n in at])

@@ -196,6 +196,14 @@ def classified(logits: Tensor, labels: Tensor) -> Scores:
     return {"loss": cross_entropy(logits, labels), "accuracy": accuracy}
 
 
+def banking_classifier(name: str, used: Tensor) -> nn.Module:
+    """Returns a pretrained encoder with Banking77's classes, and only the `used` tokens."""
+    model = hf.AutoModelForSequenceClassification.from_pretrained(name, num_labels=77)
+    table = model.get_input_embeddings()
+    table.weight = nn.Parameter(table.weight[used].detach())
+    return model
+
+
 def banking(text: Path) -> Recipe:
     """Two epochs of Banking77. `forgot` is the rise of the encoder's loss on masked words."""
     train, test = (
@@ -216,11 +224,7 @@ def banking(text: Path) -> Recipe:
         logits = base.cls(encoder(embedded)[0][:, is_masked])
         return cross_entropy(logits.flatten(0, 1), words[:, is_masked].flatten())
 
-    def model() -> nn.Module:
-        made = hf.AutoModelForSequenceClassification.from_pretrained(BERT, num_labels=77)
-        table = made.get_input_embeddings()
-        table.weight = nn.Parameter(table.weight[used].detach())
-        return made
+    model = partial(banking_classifier, BERT, used)
 
     def answers(model: nn.Module, at: Sequence[int]) -> Scores:
         x = padded([rows[n] for n in at])
