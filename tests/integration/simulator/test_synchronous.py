@@ -24,7 +24,7 @@ from thinwire.sync.state import writer
 
 QUICK_SEEDS = 24
 SEEDS = 500
-FOUND_A_FAULT = (33, 37, 43, 134, 147, 154, 244, 272, 553, 1033, 1230, 1297)
+FOUND_A_FAULT = (33, 37, 43, 134, 147, 154, 244, 272, 531, 553, 1033, 1230, 1297)
 
 
 def run_of(*machines: Hardware, steps: int = 100, sync: str = "auto", **more) -> Cluster:

@@ -159,8 +159,10 @@ class Quorum:
             awaited -= self.gone(view, awaited, time - began)
             reachable = {*connected()} - {*ballot.elsewhere}
             cut_off = {m: cut_off.get(m, time) for m in awaited - reachable}
-            absent = {m: absent.get(m, time) for m in cut_off if m not in ballot.present}
-            awaited -= cut_off.keys() & self.late()
+            # A member without the store cannot vote, even if its connection to this member works.
+            late = awaited & self.late()
+            absent = {m: absent.get(m, time) for m in {*cut_off, *late} if m not in ballot.present}
+            awaited -= cut_off.keys() & late
             awaited -= {m for m, since in cut_off.items() if time - since > VOTE_TIMEOUT}
             awaited -= {m for m, since in absent.items() if time - since > RECONNECT_SECONDS}
             if awaited:
