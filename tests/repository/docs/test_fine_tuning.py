@@ -75,6 +75,8 @@ def test_the_guide_leads_through_a_preemption(machines, option, shares, returns)
     assert re.search(r"0 training .* 1 training", ended(start(HOME, status, **invited)).text)
     rented.terminate()
     assert rented.wait(LIMIT) != 0
+    # A machine that returns at once may replace its last heartbeat before anybody has read it.
+    assert any("by SIGTERM. The same command brings it back" in line for line in home.stdout)
     for saved in disks[RENTED].glob("out/checkpoint-*"):
         if not any(each.stat().st_size for each in saved.glob("trainer_state.json")):
             shutil.rmtree(saved)  # The signal has come amid a save.
@@ -84,7 +86,6 @@ def test_the_guide_leads_through_a_preemption(machines, option, shares, returns)
 
     results = [ended(home), ended(returned)]
     assert [result.code for result in results] == [0, 0], results[0].text + results[1].text
-    assert "by SIGTERM. The same command brings it back" in results[0].text
     assert any("all 2 machines have saved the same model" in each.text for each in results), results
     files = [disk / "out/adapter/adapter_model.safetensors" for disk in disks.values()]
     assert files[0].read_bytes() == files[1].read_bytes()
