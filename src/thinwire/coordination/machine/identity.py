@@ -22,7 +22,7 @@ class MachineId:
         incarnation: the number by which the launcher identifies this start of the machine.
         listens: whether this machine is the listener.
         is_elastic: whether the run assigns numbers to its machines as they arrive.
-        awaits_all: whether a new run waits for all its machines, however long that takes.
+        awaits_all: whether a new run fails instead of beginning without some of its machines.
     """
 
     machine: int

@@ -19,6 +19,7 @@ from thinwire.base.log import LOG
 from thinwire.coordination.machine.channel import Channel
 from thinwire.coordination.machine.identity import MachineId
 from thinwire.coordination.membership.peers import just_ended
+from thinwire.coordination.membership.start_wait import StartWait
 from thinwire.coordination.membership.waits import FIRST_REMINDER
 from thinwire.coordination.plans.shape import MachineShape
 from thinwire.coordination.store.calls import (
@@ -32,7 +33,7 @@ from thinwire.coordination.store.calls import (
 )
 
 START_TIMEOUT = 600.0
-"""The seconds for which a new run waits for all its machines."""
+"""The seconds after which a new run with numbered machines begins without the missing ones."""
 _SHAPE = re.compile(rb"[1-9]\d{0,5}( \d{1,9} [1-9]\d{0,5}( [a-z]+(:\d{1,9}){3})?)?")
 """Matches a stored `MachineShape`. Up to format 5, the object holds only the number of ranks."""
 
@@ -95,6 +96,7 @@ def exchange_shapes(
     began = yield from now()
     pauses = doubling(MIN_POLL, 1.0)
     next_reminder = FIRST_REMINDER
+    start_wait = StartWait(identity.machines, logs)
     while None in (stored := (yield Get(names))):
         missing = [machine for machine, data in enumerate(stored) if data is None]
         if identity.machine in missing:  # A new listener has replaced the one that had the shape.
@@ -102,10 +104,7 @@ def exchange_shapes(
         may_come = channel is None or not just_ended(channel.view().peers).issuperset(missing)
         waited = (yield Pause(next(pauses))) - began
         if identity.awaits_all:
-            if waited > next_reminder and logs:
-                next_reminder += REMINDER_INTERVAL
-                present = identity.machines - len(missing)
-                LOG.info("waiting for all %d machines; %d can begin", identity.machines, present)
+            start_wait.check(waited, ready=identity.machines - len(missing))
         elif waited > START_TIMEOUT or not may_come:
             for machine in missing:
                 yield speed._replace(user_speed=0.0).stored(machine)

@@ -16,7 +16,6 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from thinwire.base.device_number import quotient, scale_of
-from thinwire.base.log import LOG
 from thinwire.base.own_time import OWN_TIME
 from thinwire.base.system import POLL_INTERVAL, REAL
 from thinwire.base.traffic import Traffic
@@ -25,6 +24,7 @@ from thinwire.coordination.machine.channel import FIRST_STEP, HALTED, RUNNING, S
 from thinwire.coordination.machine.polled import PolledChannel
 from thinwire.coordination.membership.arrival import Arrival
 from thinwire.coordination.membership.rendezvous import SpeedInfo, exchange_shapes
+from thinwire.coordination.membership.start_wait import StartWait
 from thinwire.coordination.membership.status import StatusTracker
 from thinwire.coordination.plans.deal import Cut
 from thinwire.coordination.plans.dealer import Dealer
@@ -350,11 +350,7 @@ class Session:
         self._driver.drive(unless_stopped(shapes))
         channel.mark(f"trains.{os.getpid()}")
         channel.mark(FIRST_STEP, str(steps))
-        if self._lacks_machines():
-            LOG.info("waiting for %d machines", self._machines)
-        while (channel.has(UNDECIDED) or self._lacks_machines()) and not self.is_stopping:
-            self._check_launcher()
-            REAL.sleep(POLL_INTERVAL)
+        self._await_machines()
         running = [m for m, peer in channel.view().peers.items() if peer.state in RUNNING]
         arrival = Arrival(self._options.identity, channel, "", partial(has_rounds, 0, len(trained)))
         self._driver.drive(unless_stopped(arrival.await_first_machine()))
@@ -365,9 +361,19 @@ class Session:
         expected = running if self._machines > 1 else self._driver.drive(unless_stopped(first))
         self.manager.member.expected = {*(expected or ())} - {self._machine}
 
-    def _lacks_machines(self) -> bool:
-        running = [peer for peer in self._channel.view().peers.values() if peer.state in RUNNING]
-        return 1 + len(running) < self._machines and not any(peer.trains for peer in running)
+    def _await_machines(self) -> None:
+        """Waits until the launcher has chosen the run, and that run has its machines or trains."""
+        start_time = REAL.monotonic()
+        start_wait = StartWait(self._machines)
+        while not self.is_stopping:
+            running = [p for p in self._channel.view().peers.values() if p.state in RUNNING]
+            ready = 1 + len(running)
+            if ready < self._machines and not any(peer.trains for peer in running):
+                start_wait.check(REAL.monotonic() - start_time, ready)
+            elif not self._channel.has(UNDECIDED):
+                return
+            self._check_launcher()
+            REAL.sleep(POLL_INTERVAL)
 
     # The stepper's callbacks; see `Caller`.
 

@@ -1,0 +1,23 @@
+"""A new run says that it waits for its machines, and does not wait forever."""
+
+import logging
+
+import pytest
+
+from thinwire.coordination.membership.start_wait import ALL_MACHINES_TIMEOUT, StartWait
+from thinwire.errors import ConfigError
+
+
+def test_the_wait_is_logged_once_a_minute(caplog) -> None:
+    wait = StartWait(3)
+    with caplog.at_level(logging.INFO, "thinwire"):
+        for waited in range(180):
+            wait.check(waited, ready=2)
+    assert caplog.messages == ["waiting for all 3 machines (2 ready)"] * 3
+
+
+def test_the_wait_fails_after_a_day() -> None:
+    wait = StartWait(3, logs=False)
+    wait.check(ALL_MACHINES_TIMEOUT, ready=2)
+    with pytest.raises(ConfigError, match="only 2 of 3 machines have started within 24 h"):
+        wait.check(ALL_MACHINES_TIMEOUT + 1, ready=2)
