@@ -341,9 +341,9 @@ def test_no_name_leaves_the_folder(served: Served) -> None:
     with closing(connection.Connection(at, served.key, Follow(), threading.Event())) as session:
         for name in ("../key", str(served.file), "a/../../key", ".lock", "a//b", "a\\b", "a\n"):
             for kind in (Kind.GET, Kind.CREATE, Kind.NAMES, Kind.REMOVE, Kind.FOLLOW):
-                with pytest.raises(ConfigError, match="is no name"):
+                with pytest.raises(ConfigError, match="is not a valid name"):
                     session.ask(kind, name)
-    with pytest.raises(ConfigError, match="is no name"):
+    with pytest.raises(ConfigError, match="is not a valid name"):
         connection.Connection(at, served.key, Follow(("..",)), threading.Event())
 
 

@@ -5,6 +5,10 @@ store.py is the client, which uses connection.py, and answers most calls from th
 
 switchboard.py shares that port with the connections between training processes, whose encryption
 is in stream.py.
+
+A *session* is one client's authenticated stream of messages, which uses one or more TCP connections
+(*lanes*). A client *follows* a folder by subscribing to its changes, and keeps the folder's names
+in a local *view*. A *deputy* is another machine's port that stands in for the listener.
 """
 
 from __future__ import annotations
@@ -35,7 +39,9 @@ def loading_grpc() -> Iterator[None]:
     try:
         yield
     except ImportError as error:
-        raise ConfigError(f'a port needs gRPC ({error}): pip install "grpcio>=1.76"') from error
+        raise ConfigError(
+            f'a listener and its clients need gRPC ({error}): pip install "grpcio>=1.76"'
+        ) from error
 
 
 def open_place(
@@ -65,14 +71,14 @@ def open_place(
     if not (isinstance(place, str) and place.startswith(SCHEME)):
         if traffic is None:
             return open_store(where, options, key)
-        counted = CountedStore(open_backend(where, options), traffic, isinstance(place, Path))
-        return counted if key is None else EncryptedStore(counted, read_key_file(key))
+        counted_store = CountedStore(open_backend(where, options), traffic, isinstance(place, Path))
+        return counted_store if key is None else EncryptedStore(counted_store, read_key_file(key))
     address = Address.of(place)
     if options:
-        raise ConfigError(f"{address} is a port, and takes no options; leave them out")
+        raise ConfigError(f"{address} is a listener, and takes no options; leave them out")
     if key is None:
         raise ConfigError(f"{address} needs the listener's key file: give key=, or --key")
     with loading_grpc():
         from thinwire.transport.listener.store import PortStore
-    shared = read_key_file(key)
-    return EncryptedStore(PortStore(address, shared, follow, traffic, is_own, deputy), shared)
+    shared_key = read_key_file(key)
+    return EncryptedStore(PortStore(address, shared_key, follow, traffic, is_own, deputy), shared_key)

@@ -39,30 +39,30 @@ class Acceptor:
         self._is_closed = threading.Event()
         self._listening = _listen(host.strip("[]"), port)
         self.port: int = self._listening[0].getsockname()[1]
-        self._woken, self._wake = socket.socketpair()
+        self._wake_reader, self._wake_writer = socket.socketpair()
         self._thread = threading.Thread(target=self._accept, name="thinwire-port", daemon=True)
         self._thread.start()
 
     def close(self) -> None:
         """Frees the port, and ends the connections that are still being served."""
         self._is_closed.set()
-        shut_down(self._wake)
+        shut_down(self._wake_writer)
         self._thread.join()
         served = dict(self._served)
-        for each in (*self._listening, self._wake, self._woken):
-            shut_down(each)
-            each.close()
-        for each in served:
-            shut_down(each)
+        for sock in (*self._listening, self._wake_writer, self._wake_reader):
+            shut_down(sock)
+            sock.close()
+        for sock in served:
+            shut_down(sock)
         for thread in served.values():
             thread.join(HANDSHAKE_TIMEOUT)
 
     def _accept(self) -> None:
         with selectors.DefaultSelector() as selector:
-            selector.register(self._woken, selectors.EVENT_READ)
-            for each in self._listening:
-                each.setblocking(False)
-                selector.register(each, selectors.EVENT_READ, each)
+            selector.register(self._wake_reader, selectors.EVENT_READ)
+            for sock in self._listening:
+                sock.setblocking(False)
+                selector.register(sock, selectors.EVENT_READ, sock)
             while not self._is_closed.is_set():
                 for ready in (key.data for key, _ in selector.select() if key.data):
                     try:
@@ -96,8 +96,8 @@ def _listen(host: str, port: int) -> list[socket.socket]:
     """Returns a listening socket for each address of `host` that belongs to this machine."""
     if host in ("0.0.0.0", "::") and socket.has_dualstack_ipv6():
         return [socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True)]
-    found = socket.getaddrinfo("0.0.0.0" if host == "::" else host, port, type=socket.SOCK_STREAM)
-    families = {str(address[0]): family for family, *_, address in found}
+    address_infos = socket.getaddrinfo("0.0.0.0" if host == "::" else host, port, type=socket.SOCK_STREAM)
+    families = {str(address[0]): family for family, *_, address in address_infos}
     listening = []
     with ExitStack() as stack:
         for address in list(filter(is_own, families)) or families:

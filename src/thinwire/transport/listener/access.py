@@ -20,13 +20,13 @@ CHALLENGE, PROOF, FINGERPRINT = "challenge-bin", "proof-bin", "fingerprint"
 """The names of the headers."""
 VALID = 60.0
 """Seconds in which a challenge must be answered."""
-_PLACE = b"port proof"
+_PROOF_CONTEXT = b"port proof"
 _ISSUED = struct.Struct("<d16s")
 
 
 def prove(challenge: bytes, key: SharedKey) -> bytes:
     """Returns the answer to a challenge."""
-    return bytes(key.encrypt(challenge, _PLACE))
+    return bytes(key.encrypt(challenge, _PROOF_CONTEXT))
 
 
 class Gate:
@@ -44,7 +44,7 @@ class Gate:
     def admits(self, proof: bytes, now: float) -> bool:
         """Returns whether `proof` is the first answer to a recent challenge from this gate."""
         try:
-            challenge = bytes(self._key.decrypt(proof, _PLACE))
+            challenge = bytes(self._key.decrypt(proof, _PROOF_CONTEXT))
         except FrameError:
             return False
         if not hmac.compare_digest(challenge, self._signed(challenge[: _ISSUED.size])):
@@ -52,7 +52,7 @@ class Gate:
         with self._lock:
             if challenge in self._used or now - _ISSUED.unpack_from(challenge)[0] > VALID:
                 return False
-            self._used = {c: at for c, at in self._used.items() if now - at <= 2 * VALID}
+            self._used = {c: t for c, t in self._used.items() if now - t <= 2 * VALID}
             self._used[challenge] = now
         return True
 

@@ -16,7 +16,7 @@ _NAME = re.compile(r"(\w[\w.-]{0,199}(/|\Z)){0,8}", re.ASCII)
 
 
 def checked_name(name: str) -> str:
-    """Returns an object or folder name unchanged; raises a ConfigError if it could lead elsewhere.
+    """Returns an object or folder name unchanged; raises a ConfigError if it is not a safe path.
 
     Example:
         >>> checked_name("rounds/12/0.first")
@@ -24,8 +24,8 @@ def checked_name(name: str) -> str:
     """
     if not _NAME.fullmatch(name):
         raise ConfigError(
-            f"{brief(name)} is no name in a listener's folder: use letters and digits, and after "
-            "the first of each part also '.' and '-'"
+            f"{brief(name)} is not a valid name in a listener's folder: use letters, digits, '_', "
+            "'.' and '-', and do not begin a path component with '.' or '-'"
         )
     return name
 
@@ -47,12 +47,13 @@ class Address:
             Address(host='[::1]', port=7077, folder='second/')
         """
         target, _, folder = text.removeprefix(SCHEME).rstrip("/").partition("/")
-        found = HOST_AND_PORT.fullmatch(target)
-        if found is None or not 0 < int(found[2]) < 1 << 16:
+        match = HOST_AND_PORT.fullmatch(target)
+        if match is None or not 0 < int(match[2]) < 1 << 16:
             raise ConfigError(
-                f"{brief(shown(text))} is no address: write HOST:PORT, with a port from 1 to 65535"
+                f"{brief(shown(text))} is not a valid address: write HOST:PORT, with a port from 1 "
+                "to 65535"
             )
-        return Address(found[1], int(found[2]), checked_name(folder and f"{folder}/"))
+        return Address(match[1], int(match[2]), checked_name(folder and f"{folder}/"))
 
     @property
     def target(self) -> str:

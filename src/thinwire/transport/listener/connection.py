@@ -93,21 +93,21 @@ class Connection:
         self._has_moved = has_moved
         self._address, self._ahead, self._changes = address, follow.ahead, changes
         self._outbox, self._view, self._numbers = Outbox(), View(), count(1)
-        self._awaited: dict[int, _Answer] = {}
+        self._pending: dict[int, _Answer] = {}
         self._unread: dict[str, _Answer] = {}
         self._muted = Muted()
-        self._ended: str | None = None
-        self._lock, self._process = threading.RLock(), os.getpid()
-        near = _is_this_machine(address.host.strip("[]"))
-        options = (*OPTIONS, *DIALLING, ("grpc.enable_http_proxy", int(not near)))
+        self._close_reason: str | None = None
+        self._lock, self._pid = threading.RLock(), os.getpid()
+        is_local = _is_this_machine(address.host.strip("[]"))
+        options = (*OPTIONS, *DIALLING, ("grpc.enable_http_proxy", int(not is_local)))
         target = f"dns:///{address.target}"
         self._channels = [
             left_to_parent(grpc.insecure_channel(target, options)) for _ in range(lanes)
         ]
         methods = [channel.stream_stream(f"/{SERVICE}/{METHOD}") for channel in self._channels]
         try:
-            refused = [left_to_parent(call(iter(()), timeout=SILENCE / 2)) for call in methods]
-            proofs = [prove(self._challenge(each, key), key) for each in refused]
+            refused_calls = [left_to_parent(call(iter(()), timeout=SILENCE / 2)) for call in methods]
+            proofs = [prove(self._challenge(refused, key), key) for refused in refused_calls]
         except BaseException:
             self._close_channels()
             raise
@@ -123,7 +123,7 @@ class Connection:
                 (IS_OWN, bytes([traffic is None])),
             )
             self._calls.append(left_to_parent(call(self._turns.of(lane), metadata=headers)))
-        self._heard = began = time.monotonic()
+        self._last_message_at = start_time = time.monotonic()
         received = decrypted(in_turn(self._calls), key, b"down " + b"".join(proofs))
         self.receiver = threading.Thread(target=self._receive, args=(received,), daemon=True)
         self.receiver.start()
@@ -134,10 +134,10 @@ class Connection:
         except BaseException:
             self.close()
             raise
-        self.trip = time.monotonic() - began
+        self.trip = time.monotonic() - start_time
         # The receiver waits on one lane at a time, and would not notice the end of another.
-        for each in self._calls if lanes > 1 else ():
-            each.add_callback(lambda: self.close("one of its connections has ended"))
+        for call in self._calls if lanes > 1 else ():
+            call.add_callback(lambda: self.close("one of the session's connections has ended"))
 
     def _close_channels(self) -> None:
         for channel in self._channels:
@@ -152,38 +152,38 @@ class Connection:
         headers = dict(refused.trailing_metadata() or ())
         if refused.code() == grpc.StatusCode.UNIMPLEMENTED:
             raise ConfigError(
-                f"{self._address.target} is no listener of this release of thinwire: check the "
+                f"{self._address.target} is not a listener of this thinwire release: check the "
                 "port, and install the same release on all machines"
             )
         if CHALLENGE not in headers:
             raise ConnectionError(_reason(refused))
-        if (theirs := headers.get(FINGERPRINT)) != key.fingerprint:
+        if (listener_fingerprint := headers.get(FINGERPRINT)) != key.fingerprint:
             raise ConfigError(
                 f"the listener at {self._address.target} has another key, fingerprint "
-                f"{brief(theirs)}; {key.name} has {key.fingerprint!r}. Copy the listener's key "
-                "file to this machine, or use its present invitation"
+                f"{brief(listener_fingerprint)}; {key.name} has {key.fingerprint!r}. Copy the "
+                "listener's key file to this machine, or use its current invitation"
             )
         return bytes(headers[CHALLENGE])
 
     def seconds_unheard(self) -> float:
         """Returns the seconds since the listener's last message."""
-        return time.monotonic() - self._heard
+        return time.monotonic() - self._last_message_at
 
     def is_open(self) -> bool:
         """Returns whether the session is open, after closing it if the listener has gone silent."""
-        if time.monotonic() - self._heard > SILENCE:
+        if time.monotonic() - self._last_message_at > SILENCE:
             self.close(f"the listener has been silent for {SILENCE:g} s")
         elif self._has_moved():
             self.close(MOVED)
-        return self._ended is None
+        return self._close_reason is None
 
-    def close(self, why: str = "the connection was closed") -> None:
+    def close(self, reason: str = "the connection was closed") -> None:
         """Ends the session; does nothing in a forked child, which shares its socket."""
-        if os.getpid() != self._process:
+        if os.getpid() != self._pid:
             return
         with self._lock:
-            self._ended = self._ended or why
-            for answer in self._awaited.values():
+            self._close_reason = self._close_reason or reason
+            for answer in self._pending.values():
                 answer.done.set()
         self._outbox.close()
         self._turns.close()
@@ -194,7 +194,7 @@ class Connection:
         """Sends a request, and returns whether the answer is yes, and its data."""
         with self._lock:
             number = next(self._numbers)
-            answer = self._awaited[number] = _Answer()
+            answer = self._pending[number] = _Answer()
         self._outbox.transfer(pieces(Message(kind, number, name, data)))
         return self._wait(answer)
 
@@ -223,49 +223,49 @@ class Connection:
         while self.is_open() and not answer.done.wait(CHECK_INTERVAL):
             pass
         if answer.kind is None:
-            raise ConnectionError(self._ended)
+            raise ConnectionError(self._close_reason)
         data = answer.data.getvalue()
         if answer.kind == Kind.FAILED:
-            number, why = json.loads(data)
-            text = f"{why}, on the listener's machine"
-            raise ConfigError(text) if number is None else OSError(number, text)
+            error_number, reason = json.loads(data)
+            text = f"{reason}, on the listener's machine"
+            raise ConfigError(text) if error_number is None else OSError(error_number, text)
         return answer.kind == Kind.YES, data
 
     def _receive(self, received: Iterator[Message]) -> None:
-        why = "the listener has ended the session"
+        reason = "the listener has ended the session"
         try:
             for message in received:
-                self._heard = time.monotonic()
+                self._last_message_at = time.monotonic()
                 self._traffic.receive(message.size)
                 with self._lock:
-                    self._take(message)
+                    self._handle_message(message)
         except grpc.RpcError as error:
-            why = _reason(error)
+            reason = _reason(error)
         except FrameError as error:
-            why = f"an answer is refused: {error}"
+            reason = f"the listener's answer is invalid: {error}"
         finally:
-            self.close(why)
+            self.close(reason)
             self._close_channels()
 
-    def _take(self, message: Message) -> None:
+    def _handle_message(self, message: Message) -> None:
         kind, number, name, data = message
         if kind in (Kind.MORE, Kind.YES, Kind.NO, Kind.FAILED):
-            answer = self._awaited[number]
+            answer = self._pending[number]
             if kind == Kind.FAILED:
                 answer.data = io.BytesIO()
             answer.data.write(data)
             if kind != Kind.MORE:
                 answer.kind = kind
-                self._awaited.pop(number).done.set()
+                self._pending.pop(number).done.set()
         elif kind == Kind.GONE:
             self._view.discard(name)
             self._unread.pop(name, None)
         elif kind != Kind.PING:
-            for rest in str(data, "ascii").split("\n"):
-                self._view.add(name + rest)
+            for suffix in str(data, "ascii").split("\n"):
+                self._view.add(name + suffix)
             if kind == Kind.COMING:
-                self._unread[name] = self._awaited[number] = _Answer()
-                while sum(not is_piece(each) for each in self._unread) > self._ahead:
+                self._unread[name] = self._pending[number] = _Answer()
+                while sum(not is_piece(unread_name) for unread_name in self._unread) > self._ahead:
                     del self._unread[next(iter(self._unread))]
             self._changes.set()
 

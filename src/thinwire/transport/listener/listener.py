@@ -85,35 +85,35 @@ class Listener:
         self._sessions: WeakValueDictionary[bytes, _Session] = WeakValueDictionary()
         self._lock = threading.Lock()
         methods = {METHOD: grpc.stream_stream_rpc_method_handler(self._call)}
-        with ExitStack() as held:
-            _take(store, held)
+        with ExitStack() as resources:
+            _lock_folder(store, resources)
             server = grpc.server(
-                held.enter_context(ThreadPoolExecutor(CONNECTIONS, "thinwire-listener")),
+                resources.enter_context(ThreadPoolExecutor(CONNECTIONS, "thinwire-listener")),
                 [grpc.method_handlers_generic_handler(SERVICE, methods)],
                 options=(*OPTIONS, *SERVING),
                 maximum_concurrent_rpcs=CONNECTIONS,
             )
             connect_store = _bind_privately(left_to_parent(server))
             server.start()
-            held.callback(lambda: server.stop(None).wait())
+            resources.callback(lambda: server.stop(None).wait())
             native.allow_open_files(4 * CONNECTIONS)  # A session has three sockets here.
             switchboard = Switchboard(key, connect_store, self._traffic)
             try:
                 acceptor = Acceptor(address.host, address.port, switchboard.serve, CONNECTIONS)
             except (OSError, UnicodeError) as error:
-                why = str(getattr(error, "strerror", error)).partition(" (")[0]
+                reason = str(getattr(error, "strerror", error)).partition(" (")[0]
                 raise ConfigError(
-                    f"cannot listen on {address.target}: {why}. Give a free port, and an address "
-                    "of this machine or 0.0.0.0"
+                    f"cannot listen on {address.target}: {reason}. Give a free port, and an "
+                    "address of this machine or 0.0.0.0"
                 ) from None
-            held.callback(acceptor.close)
-            held.callback(switchboard.close)
+            resources.callback(acceptor.close)
+            resources.callback(switchboard.close)
             self.port = acceptor.port
-            self._held = held.pop_all()
+            self._resources = resources.pop_all()
 
     def close(self) -> None:
         """Ends all sessions, and releases the port and the folder."""
-        self._held.close()
+        self._resources.close()
 
     def _call(self, received: Iterator[bytes], context: grpc.ServicerContext) -> Iterator[bytes]:
         headers, now = dict(context.invocation_metadata()), time.monotonic()
@@ -139,7 +139,7 @@ class _Session:
         self._traffic = traffic
         self._folder, self._key, self._outbox = folder, key, Outbox()
         self._lanes: dict[int, tuple[bytes, Iterator[bytes]]] = {}
-        self._complete = threading.Barrier(lanes, timeout=VALID)
+        self._lanes_connected = threading.Barrier(lanes, timeout=VALID)
         self._turns = Turns(self._answers(), lanes)
 
     def enter(
@@ -150,7 +150,7 @@ class _Session:
         if not context.add_callback(self._close):
             self._close()
         with suppress(threading.BrokenBarrierError):
-            self._complete.wait()
+            self._lanes_connected.wait()
             yield from self._turns.of(lane)
 
     def _answers(self) -> Iterator[bytes]:
@@ -158,10 +158,10 @@ class _Session:
         requests = decrypted(in_turn(received), self._key, b"up " + b"".join(proofs))
         requests = counted(requests, self._traffic.receive)
         threading.Thread(target=self._serve, args=(requests,), daemon=True).start()
-        answers = counted(self._outbox, self._answer_leaves)
+        answers = counted(self._outbox, self._count_and_throttle)
         yield from encrypted(answers, self._key, b"down " + b"".join(proofs))
 
-    def _answer_leaves(self, size: int) -> None:
+    def _count_and_throttle(self, size: int) -> None:
         self._traffic.add(sent=ENVELOPE)  # `ServedFolder` counts the data.
         self._traffic.up.wait(size)
 
@@ -174,26 +174,28 @@ class _Session:
             self._close()
 
     def _close(self) -> None:
-        self._complete.abort()
+        self._lanes_connected.abort()
         self._outbox.close()
         self._turns.close()
 
 
-def _take(store: FolderStore, held: ExitStack) -> None:
+def _lock_folder(store: FolderStore, resources: ExitStack) -> None:
     """Locks the folder, since the clients of two listeners would not see each other's changes."""
     try:
         store.make()
-        held.callback(
+        resources.callback(
             os.close, handle := os.open(store.path / ".lock", os.O_RDWR | os.O_CREAT, 0o666)
         )
         try:
-            alone = lock(handle)
+            has_lock = lock(handle)
         except NoLocks:
-            held.callback(os.close, handle := open_lock_of_machine(store.path))
-            alone = lock(handle)
+            resources.callback(os.close, handle := open_lock_of_machine(store.path))
+            has_lock = lock(handle)
     except OSError as error:
-        raise ConfigError(f"{store} cannot hold a run: {error.strerror}; name another") from None
-    if not alone:
+        raise ConfigError(
+            f"{store} cannot hold a run: {error.strerror}; name another folder"
+        ) from None
+    if not has_lock:
         raise ConfigError(f"another listener serves {store}: join it, or name another folder")
 
 

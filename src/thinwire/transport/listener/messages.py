@@ -2,7 +2,7 @@
 
     kind 1 | number 8 | length of the name 2 | name | at most `PIECE` bytes of data
 
-Each message is encrypted for its session, its direction and its place in the stream. So nobody
+Each message is encrypted for its session, its direction and its position in the stream. So nobody
 without the key can forge, repeat, drop or reorder a message. An answer has its request's number.
 Longer data travels in messages of kind MORE, and the last piece has the real kind.
 """
@@ -127,15 +127,15 @@ def pieces_read(
     last: Message, read_at: Callable[[int, int], bytes | memoryview], size: int
 ) -> Iterator[Message]:
     """Yields the messages that carry `size` bytes; each piece is read only when it is needed."""
-    for at in range(0, max(1, size), PIECE):
-        kind = Kind.MORE if at + PIECE < size else last.kind
-        yield last._replace(kind=kind, data=read_at(at, min(size, at + PIECE)))
+    for offset in range(0, max(1, size), PIECE):
+        kind = Kind.MORE if offset + PIECE < size else last.kind
+        yield last._replace(kind=kind, data=read_at(offset, min(size, offset + PIECE)))
 
 
-def pieces(whole: Message) -> Iterator[Message]:
+def pieces(message: Message) -> Iterator[Message]:
     """Splits a message with data of any length into messages of at most `PIECE` bytes of data."""
-    data = memoryview(whole.data)
-    return pieces_read(whole, lambda low, high: data[low:high], len(data))
+    data = memoryview(message.data)
+    return pieces_read(message, lambda low, high: data[low:high], len(data))
 
 
 def encrypted(messages: Iterable[Message], key: SharedKey, stream: bytes) -> Iterator[bytes]:
@@ -147,34 +147,34 @@ def encrypted(messages: Iterable[Message], key: SharedKey, stream: bytes) -> Ite
 
 def decrypted(received: Iterable[bytes], key: SharedKey, stream: bytes) -> Iterator[Message]:
     """Yields the messages that were passed to `encrypted`; raises a FrameError on other input."""
-    for count, sealed in enumerate(received):
-        plain = key.decrypt(sealed, b"port %b %d" % (stream, count))
+    for count, ciphertext in enumerate(received):
+        plain = key.decrypt(ciphertext, b"port %b %d" % (stream, count))
         kind, number, length = _HEAD.unpack_from(plain)
-        rest = plain[_HEAD.size :]
-        yield Message(Kind(kind), number, str(rest[:length], "ascii"), rest[length:])
+        body = plain[_HEAD.size :]
+        yield Message(Kind(kind), number, str(body[:length], "ascii"), body[length:])
 
 
 class Outbox:
     """A queue of messages to send. Any thread may add to it, and one iterates until `close`."""
 
     def __init__(self) -> None:
-        self._short: deque[Message] = deque()
-        self._long: deque[Iterator[Message]] = deque()
+        self._messages: deque[Message] = deque()
+        self._transfers: deque[Iterator[Message]] = deque()
         # Not an Event: a finalizer may call `close` in a thread that holds the Event's lock.
         self._wake: SimpleQueue[None] = SimpleQueue()
         self._closed = False
 
     def __len__(self) -> int:
-        return len(self._short) + len(self._long)
+        return len(self._messages) + len(self._transfers)
 
     def send(self, message: Message) -> None:
         """Queues a single message, which is sent ahead of all pending transfers."""
-        self._short.append(message)
+        self._messages.append(message)
         self._wake.put(None)
 
     def transfer(self, messages: Iterator[Message]) -> None:
         """Queues a transfer, whose messages are produced once earlier transfers have been sent."""
-        self._long.append(messages)
+        self._transfers.append(messages)
         self._wake.put(None)
 
     def close(self) -> None:
@@ -184,11 +184,11 @@ class Outbox:
 
     def __iter__(self) -> Iterator[Message]:
         while not self._closed:
-            if self._short:
-                yield self._short.popleft()
-            elif self._long:
-                if (message := next(self._long[0], None)) is None:
-                    self._long.popleft()
+            if self._messages:
+                yield self._messages.popleft()
+            elif self._transfers:
+                if (message := next(self._transfers[0], None)) is None:
+                    self._transfers.popleft()
                 else:
                     yield message
             else:
@@ -196,4 +196,4 @@ class Outbox:
                     self._wake.get(timeout=PING)
                 except Empty:
                     yield Message(Kind.PING)
-        self._long.clear()
+        self._transfers.clear()

@@ -42,7 +42,10 @@ NAMES_AT_ONCE = PIECE // 256
 
 
 class _Client:
-    """The state of one client's session, including the folders that the client follows."""
+    """The state of one client's session, including the folders that the client follows.
+
+    `credit` is the number of objects that may still be pushed to the client; see `Follow.ahead`.
+    """
 
     def __init__(self, outbox: Outbox, traffic: Traffic) -> None:
         self.traffic = traffic
@@ -52,7 +55,7 @@ class _Client:
 
 
 class ServedFolder:
-    """A folder that only this object changes, for the clients of one listener."""
+    """Serves a folder to the clients of one listener. Nothing else may change the folder."""
 
     def __init__(self, store: FolderStore) -> None:
         self._store = store
@@ -66,7 +69,7 @@ class ServedFolder:
         requests = (message for message in received if message.kind != Kind.PING)
         try:
             for request in requests:
-                data = _data_of(request, requests)
+                data = _request_data(request, requests)
                 try:
                     self._answer(client, request, data)
                 except (OSError, ConfigError) as error:
@@ -86,7 +89,7 @@ class ServedFolder:
         if request.kind == Kind.GET:
             client.outbox.transfer(self._object(client, request.number, name))
         elif request.kind == Kind.NAMES:
-            names = json.dumps(self._holder_of(name).names(name)).encode()
+            names = json.dumps(self._storage_for(name).names(name)).encode()
             client.traffic.add(sent=len(names))
             client.outbox.transfer(pieces(yes._replace(data=names)))
         elif request.kind == Kind.FOLLOW:
@@ -99,8 +102,8 @@ class ServedFolder:
         elif not name:
             raise ConfigError("an object needs a name")
         elif request.kind == Kind.REMOVE and is_volatile(name):
-            for gone in self._volatile.remove(name):
-                self._report(gone)
+            for removed in self._volatile.remove(name):
+                self._report(removed)
             client.outbox.send(yes)
         elif request.kind == Kind.REMOVE:
             self._store.remove([name])
@@ -110,7 +113,7 @@ class ServedFolder:
             client.outbox.send(yes)
         else:
             # If an earlier answer was lost, the client recognizes its object by the first bytes.
-            with self._holder_of(name).reading(name) as (read_at, _):
+            with self._storage_for(name).reading(name) as (read_at, _):
                 client.outbox.send(Message(Kind.NO, request.number, data=read_at(0, START)))
 
     def _free_bytes(self, number: int) -> Message:
@@ -120,13 +123,13 @@ class ServedFolder:
                 return Message(Kind.YES, number, data=b"%d" % usage.free)
         return Message(Kind.NO, number)
 
-    def _holder_of(self, name: str) -> FolderStore | VolatileObjects:
+    def _storage_for(self, name: str) -> FolderStore | VolatileObjects:
         return self._volatile if is_volatile(name) else self._store
 
     def _create(self, client: _Client, name: str, data: Iterator[bytes | memoryview]) -> bool:
         client.credit, created = client.follow.ahead, False
         try:
-            created = self._holder_of(name).create_of(name, data)
+            created = self._storage_for(name).create_of(name, data)
             if created and is_ephemeral(name):
                 client.ephemeral.add(name)
         finally:
@@ -135,7 +138,7 @@ class ServedFolder:
 
     def _object(self, client: _Client, number: int, name: str) -> Iterator[Message]:
         try:
-            with self._holder_of(name).reading(name) as (read_at, size):
+            with self._storage_for(name).reading(name) as (read_at, size):
                 # Count up front: the listener's script may end and log its traffic mid-transfer.
                 client.traffic.add(sent=size)
                 yield from pieces_read(Message(Kind.YES, number), read_at, size)
@@ -144,19 +147,19 @@ class ServedFolder:
         except OSError as error:
             yield _failure(number, error)
 
-    def _follow(self, client: _Client, inside: str, asked: Follow) -> None:
+    def _follow(self, client: _Client, subfolder: str, request: Follow) -> None:
         """Sends a client the names that currently exist; `_report` sends all later changes."""
-        names, objects = (tuple(checked_name(f"{inside}{f}/") for f in of) for of in asked[:2])
-        client.follow, root = Follow(names, objects, asked.ahead), self._store.path
+        names, objects = (tuple(checked_name(f"{subfolder}{f}/") for f in folders) for folders in request[:2])
+        client.follow, root = Follow(names, objects, request.ahead), self._store.path
         with self._lock:
             self._followers.add(client)
-            for name in (each for top in names for each in self._volatile.under(top)):
+            for name in (n for top in names for n in self._volatile.under(top)):
                 client.outbox.send(Message(Kind.ADDED, 0, name))
-            for path, _, files in (found for top in names for found in os.walk(root / top)):
+            for path, _, files in (listing for top in names for listing in os.walk(root / top)):
                 folder = f"{Path(path).relative_to(root).as_posix()}/"
-                there = ["", *(f for f in files if f.isascii() and not f.startswith("."))]
-                for at in range(0, len(there) * folder.isascii(), NAMES_AT_ONCE):
-                    lines = "\n".join(there[at : at + NAMES_AT_ONCE]).encode()
+                entries = ["", *(f for f in files if f.isascii() and not f.startswith("."))]
+                for start in range(0, len(entries) * folder.isascii(), NAMES_AT_ONCE):
+                    lines = "\n".join(entries[start : start + NAMES_AT_ONCE]).encode()
                     client.outbox.send(Message(Kind.ADDED, 0, folder, lines))
 
     def _report(self, name: str, creator: _Client | None = None) -> None:
@@ -164,9 +167,9 @@ class ServedFolder:
         with self._lock:
             # Check the disk under the lock, so that the later of two reports on a name is correct.
             if is_volatile(name):
-                there = self._volatile.has(name)
+                exists = self._volatile.has(name)
             else:
-                there = os.path.exists(self._store.path / name)
+                exists = os.path.exists(self._store.path / name)
             for client in self._followers:
                 if not name.startswith(client.follow.names):
                     continue
@@ -174,7 +177,7 @@ class ServedFolder:
                 if len(client.outbox) > BACKLOG:
                     client.outbox.close()
                 elif (
-                    there
+                    exists
                     and wanted
                     and creator not in (None, client)
                     and not client.muted.has(name)
@@ -185,20 +188,20 @@ class ServedFolder:
                     client.outbox.send(Message(Kind.COMING, number, name))
                     client.outbox.transfer(self._object(client, number, name))
                 else:
-                    client.outbox.send(Message(Kind.ADDED if there else Kind.GONE, 0, name))
+                    client.outbox.send(Message(Kind.ADDED if exists else Kind.GONE, 0, name))
 
 
-def _data_of(first: Message, later: Iterator[Message]) -> Iterator[bytes | memoryview]:
+def _request_data(first: Message, requests: Iterator[Message]) -> Iterator[bytes | memoryview]:
     """Yields the pieces of a request; raises an EOFError if the stream ends before the last."""
     message: Message | None = first
     while message is not None:
         yield message.data
         if message.kind != Kind.MORE:
             return
-        message = next(later, None)
+        message = next(requests, None)
     raise EOFError
 
 
 def _failure(number: int, error: Exception) -> Message:
-    why = [error.errno or 0, error.strerror] if isinstance(error, OSError) else [None, str(error)]
-    return Message(Kind.FAILED, number, data=json.dumps(why).encode())
+    details = [error.errno or 0, error.strerror] if isinstance(error, OSError) else [None, str(error)]
+    return Message(Kind.FAILED, number, data=json.dumps(details).encode())

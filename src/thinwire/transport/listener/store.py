@@ -19,7 +19,8 @@ from thinwire.transport.listener.lanes import LANES
 from thinwire.transport.listener.messages import PIECE, Follow, Kind, Muted
 
 FAR, LARGE = 0.01, PIECE
-"""A client opens lanes if a round trip exceeds `FAR` seconds and an object `LARGE` bytes."""
+"""A client opens several TCP connections (lanes) if the round-trip time exceeds `FAR` seconds, and
+an object is larger than `LARGE` bytes."""
 CLOSE_TIMEOUT = 2.0
 NARROW = 1 << 17
 """A bandwidth in bytes per second. Below it, lanes would drop each other's packets, and stall."""
@@ -68,7 +69,7 @@ class PortStore(Store):
         self._unanswered: dict[str, set[bytes]] = {}
 
     def __str__(self) -> str:
-        address, is_own = self._port_of(self._deputy())
+        address, is_own = self._serving_address(self._deputy())
         if is_own:  # A machine's own script connects to a loopback address.
             return f"this machine's own folder {address.folder}".rstrip("/ ")
         return str(address)
@@ -80,44 +81,44 @@ class PortStore(Store):
             self._lanes = LANES
             connection.close()
             connection = self._connected()
-        began = REAL.monotonic()
+        start_time = REAL.monotonic()
         try:
-            created, there = connection.ask(Kind.CREATE, self._at(name), data)
+            created, stored_prefix = connection.ask(Kind.CREATE, self._full_name(name), data)
         except OSError:
             # Each attempt is encrypted anew, so it begins with random bytes that identify it.
             self._unanswered.setdefault(name, set()).add(data[:START])
             raise
         finally:
             if len(data) >= LARGE // 4:  # A smaller object shows only the latency.
-                self._is_narrow = len(data) < NARROW * (REAL.monotonic() - began)
-        return there in self._unanswered.pop(name, ()) or created
+                self._is_narrow = len(data) < NARROW * (REAL.monotonic() - start_time)
+        return stored_prefix in self._unanswered.pop(name, ()) or created
 
     def get(self, name: str) -> bytes | None:
         if self._follows(name):
-            found, data = self._connected().followed_object(self._at(name))
+            found, data = self._connected().followed_object(self._full_name(name))
         else:
-            found, data = self._connected().ask(Kind.GET, self._at(name))
+            found, data = self._connected().ask(Kind.GET, self._full_name(name))
         return data if found else None
 
     def names(self, folder: str) -> list[str]:
         if self._follows(folder):
-            return self._connected().followed_names(self._at(folder))
-        return list(json.loads(self._connected().ask(Kind.NAMES, self._at(folder))[1]))
+            return self._connected().followed_names(self._full_name(folder))
+        return list(json.loads(self._connected().ask(Kind.NAMES, self._full_name(folder))[1]))
 
     def names_at_hand(self, folder: str) -> list[str] | None:
         connection = self._connection
         if connection is None or not (self._follows(folder) and connection.is_open()):
             return None
         check_not_forked()
-        return connection.followed_names(self._at(folder))
+        return connection.followed_names(self._full_name(folder))
 
     def mute(self, folder: str, stems: Sequence[str]) -> None:
         if self._connection is not None:
-            self._connection.mute(Muted(self._at(folder), tuple(stems)) if stems else Muted())
+            self._connection.mute(Muted(self._full_name(folder), tuple(stems)) if stems else Muted())
 
     def remove(self, names: Iterable[str]) -> None:
         for name in names:
-            self._connected().ask(Kind.REMOVE, self._at(name))
+            self._connected().ask(Kind.REMOVE, self._full_name(name))
 
     def probe(self, name: str) -> bool:
         return True  # A folder never creates an object twice.
@@ -142,13 +143,13 @@ class PortStore(Store):
             self._connection.close()
             self._connection.receiver.join(CLOSE_TIMEOUT)
 
-    def _at(self, name: str) -> str:
+    def _full_name(self, name: str) -> str:
         return checked_name(self._address.folder + name)
 
     def _follows(self, name: str) -> bool:
         return name.partition("/")[0] in self._follow.names
 
-    def _port_of(self, deputy: Deputy | None) -> tuple[Address, bool]:
+    def _serving_address(self, deputy: Deputy | None) -> tuple[Address, bool]:
         """Returns the address that serves the folder, and whether it is on this machine."""
         if deputy is None:
             return self._address, self._is_own
@@ -166,7 +167,7 @@ class PortStore(Store):
             # The session must not refer to this store, whose finalizer closes it.
             current_deputy = self._deputy
             deputy = current_deputy()
-            address, is_own = self._port_of(deputy)
+            address, is_own = self._serving_address(deputy)
             try:
                 self._connection = Connection(
                     address,

@@ -54,63 +54,63 @@ class Stream:
     ) -> None:
         self.socket = connected
         # New memory for each record would cost more in page faults than its encryption.
-        self._leaving = bytearray()
-        self._arriving = bytearray()
-        own = key.random(SECRET)
-        self._write(memoryview(MAGIC + own))
+        self._send_buffer = bytearray()
+        self._receive_buffer = bytearray()
+        local_salt = key.random(SECRET)
+        self._write(memoryview(MAGIC + local_salt))
         if self._read(len(MAGIC)) != MAGIC:
-            raise ConnectionError("the other side is no machine of this release of thinwire")
-        other = bytes(self._read(SECRET))
+            raise ConnectionError("the other side does not run this release of thinwire")
+        remote_salt = bytes(self._read(SECRET))
         name = purpose.encode()
-        self._sending_keys = _ciphers(key, own + other, b"%d %b" % (is_first, name))
-        self._receiving_keys = _ciphers(key, other + own, b"%d %b" % (not is_first, name))
-        self._sending = next(self._sending_keys)
-        self._receiving = next(self._receiving_keys)
+        self._sending_keys = _ciphers(key, local_salt + remote_salt, b"%d %b" % (is_first, name))
+        self._receiving_keys = _ciphers(key, remote_salt + local_salt, b"%d %b" % (not is_first, name))
+        self._send_cipher = next(self._sending_keys)
+        self._receive_cipher = next(self._receiving_keys)
         self._bytes_sent_with_key = 0
         self._bytes_received_with_key = 0
-        self._sent = 0
-        self._received = 0
+        self._records_sent = 0
+        self._records_received = 0
 
     def send(self, data: bytes | memoryview) -> int:
         """Sends a record, and returns its size on the connection."""
-        if len(self._leaving) < len(data) + OVERHEAD:
-            self._leaving = bytearray(len(data) + OVERHEAD)
-        record = memoryview(self._leaving)[: len(data) + OVERHEAD]
+        if len(self._send_buffer) < len(data) + OVERHEAD:
+            self._send_buffer = bytearray(len(data) + OVERHEAD)
+        record = memoryview(self._send_buffer)[: len(data) + OVERHEAD]
         _LENGTH.pack_into(record, 0, len(data), ~len(data))
-        nonce = self._sent.to_bytes(12, "little")
-        self._sent += 1
-        self._sending.encrypt_into(nonce, data, None, record[_LENGTH.size :])
+        nonce = self._records_sent.to_bytes(12, "little")
+        self._records_sent += 1
+        self._send_cipher.encrypt_into(nonce, data, None, record[_LENGTH.size :])
         self._write(record)
         size = len(record)
         self._bytes_sent_with_key += size
         if self._bytes_sent_with_key >= KEY_BYTES:
-            self._sending = next(self._sending_keys)
+            self._send_cipher = next(self._sending_keys)
             self._bytes_sent_with_key = 0
         return size
 
-    def receive(self, room: memoryview) -> memoryview:
-        """Decrypts the next record into the start of `room`, and returns the filled part."""
+    def receive(self, buffer: memoryview) -> memoryview:
+        """Decrypts the next record into the start of `buffer`, and returns the filled part."""
         from cryptography.exceptions import InvalidTag
 
-        limit = min(len(room), MAX_RECORD)
+        limit = min(len(buffer), MAX_RECORD)
         length, complement = _LENGTH.unpack(self._read(_LENGTH.size))
         if length != ~complement or not 0 <= length <= limit:
-            raise ConnectionError(f"a record has a damaged length, or over {limit:,} bytes")
-        nonce = self._received.to_bytes(12, "little")
-        self._received += 1
+            raise ConnectionError(f"a record's length is damaged, or exceeds {limit:,} bytes")
+        nonce = self._records_received.to_bytes(12, "little")
+        self._records_received += 1
         try:
-            self._receiving.decrypt_into(nonce, self._read(length + PIECE_TAG), None, room[:length])
+            self._receive_cipher.decrypt_into(nonce, self._read(length + PIECE_TAG), None, buffer[:length])
         except InvalidTag:
             raise ConnectionError("a record was altered or repeated, or has another key") from None
         self._bytes_received_with_key += length + OVERHEAD
         if self._bytes_received_with_key >= KEY_BYTES:
-            self._receiving = next(self._receiving_keys)
+            self._receive_cipher = next(self._receiving_keys)
             self._bytes_received_with_key = 0
-        return room[:length]
+        return buffer[:length]
 
-    def say(self, word: str) -> None:
+    def say(self, text: str) -> None:
         """Sends a short text."""
-        self.send(word.encode())
+        self.send(text.encode())
 
     def hear(self) -> str:
         """Receives the text that the other side has passed to `say`."""
@@ -124,14 +124,14 @@ class Stream:
 
     def _read(self, size: int) -> memoryview:
         """Reads `size` bytes into a buffer that the next call overwrites."""
-        if len(self._arriving) < size:
-            self._arriving = bytearray(size)
-        data = rest = memoryview(self._arriving)[:size]
-        while rest:
-            received = self.socket.recv_into(rest)
+        if len(self._receive_buffer) < size:
+            self._receive_buffer = bytearray(size)
+        data = unfilled = memoryview(self._receive_buffer)[:size]
+        while unfilled:
+            received = self.socket.recv_into(unfilled)
             if not received:
                 raise ConnectionError("the other side has closed the connection")
-            rest = rest[received:]
+            unfilled = unfilled[received:]
         return data
 
 

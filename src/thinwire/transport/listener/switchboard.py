@@ -1,14 +1,15 @@
 """Shares a launcher's one port between its store and the connections of training processes.
 
-A connection that begins like a `Stream` is one of a pair of connections that give the same name. If
-one of them comes from the machine's own training process, that process receives the other socket
-itself, so that its gradients pass through no other process. Otherwise, and on systems other than
-Linux, the switchboard relays the pair's bytes unchanged. All other connections are forwarded to the
-store's gRPC server.
+Two training processes (*callers*) reach each other by opening a `Stream` to the port, and sending
+the same name. The *switchboard* pairs their connections. If one caller runs on the port's machine,
+it receives the other caller's socket, so that its gradients pass through no other process.
+Otherwise, and on systems other than Linux, the switchboard relays the pair's bytes unchanged. A
+connection that does not begin like a `Stream` is forwarded to the store's gRPC server.
 
-    caller         "own NAME" or "far NAME"
-    switchboard    "": the other side follows on this connection. Or a local socket's name
-    caller         after such a name: "yes" if it has connected there, and gets the socket; else ""
+    caller         "own NAME" if it runs on the port's machine; else "far NAME"
+    switchboard    "" if the other caller's bytes follow on this connection; else the name of a
+                   local socket, over which the other caller's socket will be passed
+    caller         after such a name: "yes" if it has connected to the local socket; else ""
 
 A caller that says "whence" instead is told the host from which its connection has arrived.
 """
@@ -79,16 +80,16 @@ class Switchboard:
         with self._lock:
             if self._is_closed:
                 return
-            earlier = self._waiting.pop(name, None)
-            if earlier is None:
+            partner = self._waiting.pop(name, None)
+            if partner is None:
                 self._waiting[name] = caller
-        if earlier is None:
+        if partner is None:
             self._wait(name, caller)
             return
         try:
-            self._join(*sorted((earlier, caller), key=lambda each: each.is_own))
+            self._join(*sorted((partner, caller), key=lambda c: c.is_own))
         finally:
-            earlier.is_served.set()
+            partner.is_served.set()
 
     def close(self) -> None:
         """Disconnects the callers that are still waiting for the other side of their pair."""
@@ -105,20 +106,21 @@ class Switchboard:
                 return
         caller.is_served.wait()
 
-    def _join(self, far: _Caller, near: _Caller) -> None:
-        far.stream.say("")
-        if not (near.is_own and linux.IS_PRESENT):
-            near.stream.say("")
-        elif self._hand_over(far.stream.socket, near.stream):
+    def _join(self, remote: _Caller, local: _Caller) -> None:
+        """Connects a pair of callers. If one of them runs on this machine, it is `local`."""
+        remote.stream.say("")
+        if not (local.is_own and linux.IS_PRESENT):
+            local.stream.say("")
+        elif self._hand_over(remote.stream.socket, local.stream):
             return
-        _relay(far.stream.socket, near.stream.socket, None if near.is_own else self._traffic)
+        _relay(remote.stream.socket, local.stream.socket, None if local.is_own else self._traffic)
 
-    def _hand_over(self, connected: socket.socket, taker: Stream) -> bool:
+    def _hand_over(self, connected: socket.socket, recipient: Stream) -> bool:
         name = f"thinwire-{self._key.random(16).hex()}"
         with linux.listen_locally(name) as server:
             server.settimeout(HANDSHAKE_TIMEOUT)
-            taker.say(name)
-            if not taker.hear():
+            recipient.say(name)
+            if not recipient.hear():
                 return False
             with server.accept()[0] as local:
                 linux.send_socket(local, connected)
@@ -167,10 +169,10 @@ def _relay(first: socket.socket, second: socket.socket, traffic: Traffic | None)
     """Copies bytes in both directions, until either connection ends."""
     first.settimeout(None)
     second.settimeout(None)
-    back = threading.Thread(None, _copy, "thinwire-relay", (second, first, traffic), daemon=True)
-    back.start()
+    reverse_thread = threading.Thread(None, _copy, "thinwire-relay", (second, first, traffic), daemon=True)
+    reverse_thread.start()
     _copy(first, second, traffic)
-    back.join()
+    reverse_thread.join()
 
 
 def _copy(source: socket.socket, target: socket.socket, traffic: Traffic | None) -> None:

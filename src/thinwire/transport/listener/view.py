@@ -6,31 +6,34 @@ from collections import defaultdict
 
 
 class _Folder:
-    """A set of names. A run has a manifest per round, so "0", "1", "2", ... are kept as a count."""
+    """A set of names that stores the consecutive names "0", "1", "2", ... as a count.
+
+    A run has one such name per round, for the round's manifest.
+    """
 
     def __init__(self) -> None:
         self._count = 0
-        self._others: set[str] = set()
+        self._other_names: set[str] = set()
 
     def __contains__(self, name: str) -> bool:
         counted = name.isdecimal() and name == str(int(name)) and int(name) < self._count
-        return counted or name in self._others
+        return counted or name in self._other_names
 
     def names(self) -> list[str]:
-        return [*map(str, range(self._count)), *self._others]
+        return [*map(str, range(self._count)), *self._other_names]
 
     def add(self, name: str) -> None:
         if name not in self:
-            self._others.add(name)
-        while str(self._count) in self._others:
-            self._others.remove(str(self._count))
+            self._other_names.add(name)
+        while str(self._count) in self._other_names:
+            self._other_names.remove(str(self._count))
             self._count += 1
 
     def discard(self, name: str) -> None:
-        if name in self and name not in self._others:
-            self._others.update(map(str, range(int(name), self._count)))
+        if name in self and name not in self._other_names:
+            self._other_names.update(map(str, range(int(name), self._count)))
             self._count = int(name)
-        self._others.discard(name)
+        self._other_names.discard(name)
 
 
 class View:

@@ -48,17 +48,17 @@ class VolatileObjects:
             ConfigError: the object does not fit within `MAX_BYTES`.
         """
         with self._lock:
-            room = MAX_BYTES - sum(map(len, self._objects.values()))
-        held = []
+            free_bytes = MAX_BYTES - sum(map(len, self._objects.values()))
+        received = []
         for piece in pieces:
-            room -= len(piece)
-            if room < 0:
+            free_bytes -= len(piece)
+            if free_bytes < 0:
                 raise ConfigError(
                     f"{name} does not fit into the {format_size(MAX_BYTES)} that a listener "
                     "keeps in its memory: start the listener again"
                 )
-            held.append(piece)
-        data = b"".join(held)
+            received.append(piece)
+        data = b"".join(received)
         with self._lock:
             is_new = name not in self._objects
             self._objects.setdefault(name, data)
@@ -90,6 +90,6 @@ class VolatileObjects:
         """Removes an object, or a folder with all its contents; returns the removed names."""
         names = self.under(name) if name.endswith("/") else []
         with self._lock:
-            for each in (*names, name):
-                self._objects.pop(each, None)
-        return [*names, *{f"{each.rpartition('/')[0]}/" for each in names} - {name}, name]
+            for child in (*names, name):
+                self._objects.pop(child, None)
+        return [*names, *{f"{child.rpartition('/')[0]}/" for child in names} - {name}, name]

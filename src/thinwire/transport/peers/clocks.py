@@ -32,10 +32,10 @@ class ClockOffset:
     def __init__(self) -> None:
         self.least_delay = math.inf
         self.trip = 0.0
-        self._heard_at = -math.inf
+        self._last_arrival = -math.inf
         # The other side's minimum delay, and the time at which it last changed.
-        self._least_delay_there = math.inf
-        self._changed_there_at = -math.inf
+        self._remote_least_delay = math.inf
+        self._remote_changed_at = -math.inf
 
     def message_arrives(self, now: float, departed: float, least_delay_there: float) -> None:
         """Updates the estimates from a message that has arrived.
@@ -45,14 +45,14 @@ class ClockOffset:
             departed: the departure time, by the remote clock.
             least_delay_there: the sender's `least_delay`, which the message carries.
         """
-        rise = USUAL_DRIFT * (now - self._heard_at)
-        if least_delay_there != self._least_delay_there:
-            fall = self._least_delay_there - least_delay_there
+        rise = USUAL_DRIFT * (now - self._last_arrival)
+        if least_delay_there != self._remote_least_delay:
+            fall = self._remote_least_delay - least_delay_there
             if math.isfinite(fall) and fall > 0:
-                rise += min(fall, MAX_DRIFT * (now - self._changed_there_at))
-            self._least_delay_there = least_delay_there
-            self._changed_there_at = now
+                rise += min(fall, MAX_DRIFT * (now - self._remote_changed_at))
+            self._remote_least_delay = least_delay_there
+            self._remote_changed_at = now
         self.least_delay = min(self.least_delay + rise, now - departed)
-        self._heard_at = now
+        self._last_arrival = now
         if math.isfinite(least_delay_there):
             self.trip = max(0.0, self.least_delay + least_delay_there)

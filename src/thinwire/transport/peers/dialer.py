@@ -5,6 +5,8 @@ machine, they exchange the addresses of their machines' peer ports over that rel
 try to connect directly in both directions. A direct connection replaces the relayed one once it has
 carried a large record each way, since a switch may pass a handshake and drop full-sized packets.
 
+The processes take turns as the caller, and negotiate each turn over the relayed connection:
+
     caller    "yes" if it has reached the other machine's peer port; else "", and the turn ends
     callee    "yes" if it fetches that call from its port; else "", and the turn ends
     both      test the direct connection, and say "yes" if it has worked; else ""
@@ -32,19 +34,20 @@ from thinwire.transport.listener.stream import HANDSHAKE_TIMEOUT, Stream, connec
 from thinwire.transport.peers.messages import Call
 
 DIRECT_TIMEOUT = 3.0
-RECALL_AFTER = 3600.0
+RETRY_AFTER = 3600.0
 """`DIRECT_TIMEOUT` is the timeout of a direct connection attempt. An address that has never
-answered is tried again after `RECALL_AFTER`. Both are in seconds."""
+answered is tried again after `RETRY_AFTER`. Both are in seconds."""
 TEST_TIMEOUT = 5.0
 """The seconds for which the test of a direct connection waits for its next bytes."""
 TEST_BYTES = 12_000
 """The size of a test record. It fills a jumbo frame, and fits into any socket's send buffer."""
 MAX_SILENCES = 2
-"""A machine is relayed if so many direct connections to it have gone silent in `RECALL_AFTER`."""
+"""Traffic to a machine is relayed once this many direct connections to it have gone silent within
+`RETRY_AFTER`."""
 _LISTENER = "listener"
 _YES = "yes"
 
-Hold = Callable[[socket.socket], socket.socket]
+RegisterSocket = Callable[[socket.socket], socket.socket]
 """Registers a socket to be closed with the connection, and returns the socket."""
 
 
@@ -88,73 +91,73 @@ class Dialer:
         self._ports = ports
         self._key = key
         # These three are keyed by the address that the other machine has announced.
-        self._not_before: dict[str, float] = {}
-        self._have_answered: set[str] = set()
+        self._retry_at: dict[str, float] = {}
+        self._answered_addresses: set[str] = set()
         self._silent_at: dict[str, list[float]] = {}
 
-    def dial(self, call: Call, hold: Hold) -> Dialed:
+    def dial(self, call: Call, register: RegisterSocket) -> Dialed:
         """Returns a stream to the member that makes the same call; raises an OSError on failure."""
         ports = self._ports()
-        to_port = hold(_connect_to_listener(ports))
-        prepare(to_port, switchboard.PAIRING_TIMEOUT + HANDSHAKE_TIMEOUT)
-        calling = switchboard.call(to_port, self._key, call.name, ports.is_listener)
-        connected = hold(switchboard.await_other_caller(calling, ports.is_listener))
+        port_socket = register(_connect_to_listener(ports))
+        prepare(port_socket, switchboard.PAIRING_TIMEOUT + HANDSHAKE_TIMEOUT)
+        port_stream = switchboard.call(port_socket, self._key, call.name, ports.is_listener)
+        connected = register(switchboard.await_other_caller(port_stream, ports.is_listener))
         prepare(connected, HANDSHAKE_TIMEOUT)
         stream = Stream(connected, self._key, call.name, call.is_first)
         stream.say(_LISTENER if ports.is_listener else ports.announced)
-        other = stream.hear()
-        if ports.is_listener or other == _LISTENER:
-            return Dialed(stream, leads_to_listener=other == _LISTENER)
+        peer_address = stream.hear()
+        if ports.is_listener or peer_address == _LISTENER:
+            return Dialed(stream, leads_to_listener=peer_address == _LISTENER)
 
         direct_call = call._replace(name=f"{call.name}.direct")
         for is_caller in (call.is_first, not call.is_first):
             if is_caller:
-                pending = self._call_directly(other, direct_call.name, hold)
+                pending = self._call_directly(peer_address, direct_call.name, register)
                 stream.say(_YES if pending else "")
                 if pending is None or not stream.hear():
                     continue
             else:
                 if not stream.hear():
                     continue
-                pending = self._fetch_call(ports.own, other, direct_call.name, hold)
+                pending = self._fetch_call(ports.own, peer_address, direct_call.name, register)
                 stream.say(_YES if pending else "")
                 if pending is None:
                     continue
-            direct = self._tested(pending, direct_call, not is_caller, hold)
+            direct = self._test_direct_call(pending, direct_call, not is_caller, register)
             stream.say(_YES if direct else "")
             if stream.hear() and direct is not None:
-                return Dialed(direct, on_silence=partial(self._note_silence, other))
+                return Dialed(direct, on_silence=partial(self._note_silence, peer_address))
             break  # A call in the other direction would take the same path.
         return Dialed(stream, is_relayed=True)
 
-    def _call_directly(self, other: str, name: str, hold: Hold) -> Stream | None:
+    def _call_directly(self, peer_address: str, name: str, register: RegisterSocket) -> Stream | None:
         """Calls another machine's peer port; returns None if that fails, or is not worth a try."""
-        is_early = REAL.monotonic() < self._not_before.get(other, -math.inf)
-        if not other or is_early or self._keeps_going_silent(other):
+        is_early = REAL.monotonic() < self._retry_at.get(peer_address, -math.inf)
+        if not peer_address or is_early or self._keeps_going_silent(peer_address):
             return None
         with suppress(OSError, ConfigError, UnicodeError):
-            connected = hold(connect_to(Address.of(other), DIRECT_TIMEOUT))
-            self._have_answered.add(other)
+            connected = register(connect_to(Address.of(peer_address), DIRECT_TIMEOUT))
+            self._answered_addresses.add(peer_address)
             prepare(connected, TEST_TIMEOUT)
             return switchboard.call(connected, self._key, name, is_own=False)
-        if other not in self._have_answered:
-            self._not_before[other] = REAL.monotonic() + RECALL_AFTER
+        if peer_address not in self._answered_addresses:
+            self._retry_at[peer_address] = REAL.monotonic() + RETRY_AFTER
         return None
 
-    def _fetch_call(self, own: str, other: str, name: str, hold: Hold) -> Stream | None:
+    def _fetch_call(self, own_address: str, peer_address: str, name: str, register: RegisterSocket) -> Stream | None:
         """Asks this machine's peer port for another machine's call; returns None to decline it."""
-        if self._keeps_going_silent(other):
+        if self._keeps_going_silent(peer_address):
             return None
         with suppress(OSError, ConfigError):
-            connected = hold(connect_to(Address.of(own), DIRECT_TIMEOUT))
+            connected = register(connect_to(Address.of(own_address), DIRECT_TIMEOUT))
             prepare(connected, TEST_TIMEOUT)
             return switchboard.call(connected, self._key, name, is_own=True)
         return None
 
-    def _tested(self, pending: Stream, call: Call, is_own: bool, hold: Hold) -> Stream | None:
+    def _test_direct_call(self, pending: Stream, call: Call, is_own: bool, register: RegisterSocket) -> Stream | None:
         """Completes a direct call; returns None unless the other side's test record arrives."""
         with suppress(OSError):
-            connected = hold(switchboard.await_other_caller(pending, is_own))
+            connected = register(switchboard.await_other_caller(pending, is_own))
             prepare(connected, TEST_TIMEOUT)
             direct = Stream(connected, self._key, call.name, call.is_first)
             direct.send(bytes(TEST_BYTES))
@@ -162,13 +165,13 @@ class Dialer:
             return direct
         return None
 
-    def _note_silence(self, other: str) -> None:
-        times = [*self._silent_at.get(other, ()), REAL.monotonic()]
-        self._silent_at[other] = times[-MAX_SILENCES:]
+    def _note_silence(self, peer_address: str) -> None:
+        times = [*self._silent_at.get(peer_address, ()), REAL.monotonic()]
+        self._silent_at[peer_address] = times[-MAX_SILENCES:]
 
-    def _keeps_going_silent(self, other: str) -> bool:
-        times = self._silent_at.get(other, [])
-        return len(times) == MAX_SILENCES and REAL.monotonic() - times[0] < RECALL_AFTER
+    def _keeps_going_silent(self, peer_address: str) -> bool:
+        times = self._silent_at.get(peer_address, [])
+        return len(times) == MAX_SILENCES and REAL.monotonic() - times[0] < RETRY_AFTER
 
 
 def _connect_to_listener(ports: Ports) -> socket.socket:
@@ -193,6 +196,6 @@ def _through_proxy(url: str, host: str, port: int) -> socket.socket:
         tunnel.set_tunnel(host, port, headers)
         tunnel.connect()
     except (ValueError, http.client.HTTPException):
-        raise ConnectionError("the proxy does not pass the call on") from None
+        raise ConnectionError("the proxy did not forward the connection") from None
     connected: socket.socket = tunnel.sock
     return connected

@@ -35,7 +35,7 @@ HOST_DELAY_RATE = 1 / 8
 """The weight of the latest wake-up in `host_delay`."""
 FIRST_RECORD = 1 << 14
 """The maximum size in bytes of a message's first record, which is the only one that gets copied."""
-REUSED = range(1 << 17, 1 << 26)
+REUSED_SIZES = range(1 << 17, 1 << 26)
 """The message sizes, in bytes, for which the receive buffer is reused for later messages."""
 CLOSE_TIMEOUT = 1.0
 _HEAD = struct.Struct("<BQIIIHQdd")
@@ -52,7 +52,7 @@ class TcpNetwork:
 
     def connect(self, call: Call) -> Connection:
         connection = TcpConnection(call, self._dialer, self._traffic)
-        running = (each for each in self._connections if each.thread.is_alive())
+        running = (c for c in self._connections if c.thread.is_alive())
         self._connections = [*running, connection]
         return connection
 
@@ -95,20 +95,20 @@ class TcpConnection:
             self._is_closed = True
             if self.state == "connecting":  # Its thread may be blocked in a call to a dead host.
                 self.state = "failed"
-            for each in list(self._sockets):
-                shut_down(each)
+            for sock in list(self._sockets):
+                shut_down(sock)
 
-    def _hold(self, connected: socket.socket) -> socket.socket:
+    def _register_socket(self, connected: socket.socket) -> socket.socket:
         self._sockets.append(connected)
         if self._is_closed:
-            raise ConnectionError("it was closed")
+            raise ConnectionError("the connection was closed")
         return connected
 
     def _run(self, dialer: Dialer) -> None:
         sender = None
         dialed = None
         try:
-            dialed = dialer.dial(self._call, self._hold)
+            dialed = dialer.dial(self._call, self._register_socket)
             stream = dialed.stream
             self.is_relayed = dialed.is_relayed
             self.leads_to_listener = dialed.leads_to_listener
@@ -132,15 +132,15 @@ class TcpConnection:
             self._call.on_change()
             if sender is not None:
                 sender.join()
-            for each in self._sockets:
-                each.close()
+            for sock in self._sockets:
+                sock.close()
 
     def _send_all(self, stream: Stream) -> None:
         ready_at = REAL.monotonic()
         with suppress(OSError):
             self._write(stream, _PING, ready_at)
             idle_since = REAL.monotonic()
-            while (queued := self._next()) is not None:
+            while (queued := self._next_message()) is not None:
                 message, departed = queued
                 if departed >= idle_since and message is not _PING:
                     # Until this thread woke up, the message has waited for the host, not the link.
@@ -153,7 +153,7 @@ class TcpConnection:
         with suppress(OSError):
             stream.socket.shutdown(socket.SHUT_WR)
 
-    def _next(self) -> tuple[Message, float] | None:
+    def _next_message(self) -> tuple[Message, float] | None:
         try:
             return self._queue.get(timeout=PING_INTERVAL)
         except Empty:
@@ -172,31 +172,31 @@ class TcpConnection:
             self._traffic.send(stream.send(data[start : start + size]))
 
     def _receive(self, stream: Stream) -> None:
-        record = self._record(stream, self._first_record)
+        record = self._receive_record(stream, self._first_record)
         *tag, author, length, departed, least_delay_there = _HEAD.unpack_from(record)
         self.heard_at = REAL.monotonic()
         self._clocks.message_arrives(self.heard_at, departed, least_delay_there)
         self.trip = self._clocks.trip
-        data = self._completed(record[_HEAD.size :], length, stream)
+        data = self._receive_rest(record[_HEAD.size :], length, stream)
         if tag[0] != Kind.PING:
             due = departed + self._clocks.least_delay
             self._call.on_message(Message(Tag(*tag), author, data, due, REAL.monotonic()))
 
-    def _completed(self, start: memoryview, length: int, stream: Stream) -> Bytes:
-        if len(start) == length:
-            return bytes(start)
-        if not len(start) < length <= MAX_MESSAGE:
+    def _receive_rest(self, first_bytes: memoryview, length: int, stream: Stream) -> Bytes:
+        if len(first_bytes) == length:
+            return bytes(first_bytes)
+        if not len(first_bytes) < length <= MAX_MESSAGE:
             raise ConnectionError(f"a message claims to have {length:,} bytes")
         # The buffer's pages cost nothing until they are written.
-        data = (host.large(length) if length in REUSED else np.empty(length, np.uint8)).data
-        filled = len(start)
-        data[:filled] = start
+        data = (host.large(length) if length in REUSED_SIZES else np.empty(length, np.uint8)).data
+        filled = len(first_bytes)
+        data[:filled] = first_bytes
         while filled < length:
-            filled += len(self._record(stream, data[filled:]))
+            filled += len(self._receive_record(stream, data[filled:]))
             self.heard_at = REAL.monotonic()
         return data
 
-    def _record(self, stream: Stream, room: memoryview) -> memoryview:
-        record = stream.receive(room)
+    def _receive_record(self, stream: Stream, buffer: memoryview) -> memoryview:
+        record = stream.receive(buffer)
         self._traffic.receive(len(record) + OVERHEAD)
         return record
