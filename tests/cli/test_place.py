@@ -49,5 +49,5 @@ def test_an_address_has_one_form(text: str) -> None:
 def test_each_command_asks_this_parser(words: str, capsys) -> None:
     with pytest.raises(SystemExit, match="2"):
         main((words if "{" in words else words + " {}").format("10.0.0.1").split())
-    assert "'10.0.0.1' is no address" in capsys.readouterr().err
+    assert "'10.0.0.1' is not a valid address" in capsys.readouterr().err
     assert os.listdir() == []

@@ -1,4 +1,7 @@
-"""Reads the place of a run, for all commands: a folder, a URL, or a listener's HOST:PORT."""
+"""Parses a run's *place*, for all commands.
+
+The place is where the run is stored: a folder, an object store's URL, or a listener's HOST:PORT.
+"""
 
 from __future__ import annotations
 
@@ -48,32 +51,32 @@ def place_of(text: str) -> str:
     """Returns an absolute folder, a URL, or a listener's "thinwire://HOST:PORT".
 
     Raises:
-        ConfigError: it looks like an address, but is none.
+        ConfigError: the text looks like an address, but is not a valid one.
 
     Example:
         >>> place_of("10.0.0.1:7077"), place_of("s3://team/run/")
         ('thinwire://10.0.0.1:7077', 's3://team/run')
     """
-    first = re.split(r"[/\\]", text)[0]
+    first_part = re.split(r"[/\\]", text)[0]
     if not text:
         raise ConfigError("the place is empty: give a folder, a URL, or a listener's HOST:PORT")
     if looks_like_one(text):
         raise ConfigError(
             f"other users can read a command's arguments: put the invitation in {VARIABLE}"
         )
-    if os.path.isdir(text) or re.fullmatch("[a-zA-Z]:", first):
+    if os.path.isdir(text) or re.fullmatch("[a-zA-Z]:", first_part):
         return str(locate(text))
-    if HOST_AND_PORT.fullmatch(first) or text.startswith(SCHEME):
+    if HOST_AND_PORT.fullmatch(first_part) or text.startswith(SCHEME):
         return str(Address.of(text))
     place = locate(text)
     if isinstance(place, str) and not _OTHER_SCHEME.fullmatch(place):
         return place
-    is_host = _HOST.fullmatch(first) or text == socket.gethostname()
-    if isinstance(place, str) or (is_host and not os.path.exists(first)):
-        hidden = re.sub(r"(?<=:)[^/]+(?=@)", "***", shown(text))
+    is_host = _HOST.fullmatch(first_part) or text == socket.gethostname()
+    if isinstance(place, str) or (is_host and not os.path.exists(first_part)):
+        redacted = re.sub(r"(?<=:)[^/]+(?=@)", "***", shown(text))
         raise ConfigError(
-            f"{brief(hidden)} is no address: write HOST:PORT, without a user's name or a scheme, "
-            "and with an IPv6 address in brackets. If you mean a folder, put ./ before it"
+            f"{brief(redacted)} is not a valid address: write HOST:PORT, without a user's name or "
+            "a scheme, and with an IPv6 address in brackets. If you mean a folder, put ./ before it"
         )
     return str(place)
 
@@ -85,9 +88,12 @@ def may_be_host(text: str) -> bool:
 
 @contextmanager
 def place_and_key(text: str | None, key: Path | None) -> Iterator[tuple[str, Path | None]]:
-    """Completes what the user has given by an invitation, or by the key in a listener's folder."""
+    """Yields a run's place and key file, given the user's PLACE and `--key`.
+
+    Missing values come from an invitation, or from the key file in a listener's folder.
+    """
     if text == os.environ.get(VARIABLE):
-        text = None  # Even a damaged one is no place, which an error would repeat.
+        text = None  # Never parse even a damaged invitation as a place: errors would print it.
     if text is not None and looks_like_one(text):
         invitation: Invitation | None = Invitation.read(text)
         text = None
@@ -105,7 +111,7 @@ def place_and_key(text: str | None, key: Path | None) -> Iterator[tuple[str, Pat
     folder = Path(f"thinwire-run-{Address.of(where).port}" if where.startswith(SCHEME) else where)
     if key is None and "://" not in where.removeprefix(SCHEME):
         # The folder of a later optimizer or training lies inside the run's.
-        files = (each / KEY_FILE for each in (folder, *folder.parents[:2]))
+        files = (directory / KEY_FILE for directory in (folder, *folder.parents[:2]))
         key = next((f for f in files if os.path.isfile(f.with_name(ADDRESS_FILE))), None)
     if key is not None and where.startswith(SCHEME):
         text = _serving_port([Address.of(where)], key)
@@ -115,7 +121,7 @@ def place_and_key(text: str | None, key: Path | None) -> Iterator[tuple[str, Pat
 def _serving_port(listeners: Sequence[Address], key: Path) -> str:
     """Returns the place of a listener, or of the deputy that a launcher on this machine uses."""
     deputies = known_deputies(read_key_file(key), listeners[0])
-    found = listeners[0]
+    address = listeners[0]
     if deputies or len(listeners) > 1:
-        found = find_listener(listeners, key, 0.0, deputies)
-    return str(found).removeprefix(SCHEME)
+        address = find_listener(listeners, key, 0.0, deputies)
+    return str(address).removeprefix(SCHEME)

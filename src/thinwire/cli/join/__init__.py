@@ -1,5 +1,17 @@
 """`thinwire run --join` and `--listen`: the launcher, which runs beside one machine's command.
 
+The terms of this package:
+
+    store           where a run is kept: a shared folder, an object store, or a listener's folder
+    start           one execution of a machine's command; a restart begins the next start
+    heartbeat       the status that a launcher writes to the store every two seconds
+    seed            a random number that identifies a run
+    channel         a temporary folder through which a launcher and its script communicate
+    experiment      a command with its source files; a changed command may begin a new run
+    peer port       the port that a machine other than the listener opens for the other machines
+    deputy          a machine whose peer port serves the store while the listener does not answer
+    successor       a process that keeps a listener's port open after its launcher has exited
+
 These modules make the launcher's decisions. They take the clock and the store as arguments, so
 tests/integration/simulator can run them, too:
 

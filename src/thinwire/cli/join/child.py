@@ -13,7 +13,7 @@ from thinwire.coordination.machine.channel import NOTIFIED, STOPPING, FolderChan
 from thinwire.errors import ConfigError
 
 
-def cannot_run(command: list[str], why: str | None) -> ConfigError:
+def cannot_run(command: list[str], reason: str | None) -> ConfigError:
     """Returns the error for a command that cannot be started."""
     name, equals, _ = command[0].partition("=")  # The value of a variable may be a token.
     hint = ""
@@ -21,7 +21,7 @@ def cannot_run(command: list[str], why: str | None) -> ConfigError:
         hint = "; set variables before `thinwire run`"
     elif name.endswith(".py"):
         hint = f"; write `python {name}`"
-    return ConfigError(f"cannot run {brief(name + equals)}: {why}{hint}")
+    return ConfigError(f"cannot run {brief(name + equals)}: {reason}{hint}")
 
 
 def has_exited(process: psutil.Process) -> bool:

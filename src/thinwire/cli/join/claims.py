@@ -1,4 +1,7 @@
-"""Records on disk which machine numbers runs have assigned to this machine."""
+"""Records on disk which machine numbers runs have assigned to this machine.
+
+Each record is a *claim*, with which a restarted launcher gets its number back; see numbering.py.
+"""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from itertools import pairwise
 from pathlib import Path
 
 from thinwire.base.location import HIDDEN
-from thinwire.cli.join.sources import SOURCE_SUFFIXES, read_source, sources_of
+from thinwire.cli.join.sources import SOURCE_SUFFIXES, command_sources, read_source
 
 MIN_SECRET_LENGTH = 6
 """A word with fewer characters is not treated as a secret."""
@@ -33,7 +33,7 @@ def checksum_of_experiment(command: list[str], options: list[str], seed: int) ->
     The result is larger than any value of `checksum`, so the two kinds cannot be confused.
     """
     hasher = hashlib.sha256(repr((seed, command, options)).encode(errors="replace"))
-    for source in sources_of(command):
+    for source in command_sources(command):
         hasher.update(source)
     return (2 << 16) + int.from_bytes(hasher.digest()[:2], "little")
 

@@ -31,7 +31,7 @@ FOLLOWS = "for a new experiment"
 """The reasons in the final heartbeats of the deciding machine and of the machines that follow."""
 DECISION_TIMEOUT = 600.0
 """Seconds for which a script waits at its first step for other machines."""
-Verdict = Literal["pending", "continue", "replace", "follow"]
+Decision = Literal["pending", "continue", "replace", "follow"]
 
 
 class NewExperiment(Exception):
@@ -52,7 +52,7 @@ class ExperimentChoice:
         may_replace: whether the command has changed and this machine may move the run aside.
 
     Attributes:
-        verdict: the decision so far. It starts as "continue" if the user numbers the machines.
+        decision: the decision so far. It starts as "continue" if the user numbers the machines.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class ExperimentChoice:
         has_changed: bool,
         may_replace: bool,
     ) -> None:
-        self.verdict: Verdict = "continue" if registry.numbering == "user" else "pending"
+        self.decision: Decision = "continue" if registry.numbering == "user" else "pending"
         self._registry = registry
         self._machine = machine
         self._command = command
@@ -71,16 +71,16 @@ class ExperimentChoice:
         self._has_changed = has_changed
         self._may_replace = may_replace
         self._versions = {other: seen.version for other, seen in registry.seen.items()}
-        self._waits_since: float | None = None
-        self._waits = WaitLog()
+        self._wait_start: float | None = None
+        self._wait_log = WaitLog()
         self._holds_script = False
-        if self.verdict == "pending":
-            self._hold(has_changed or bool(self._deciders()))
+        if self.decision == "pending":
+            self._set_script_held(has_changed or bool(self._deciders()))
 
     @property
     def may_replace(self) -> bool:
         """Whether this machine may still replace the run. Its heartbeat carries this flag."""
-        return self._may_replace and self.verdict != "continue"
+        return self._may_replace and self.decision != "continue"
 
     @property
     def is_open(self) -> bool:
@@ -89,32 +89,33 @@ class ExperimentChoice:
 
     def look(self, status: Status, now: float) -> None:
         """Updates the decision from the script's status and the registry's last poll."""
-        if self.verdict != "pending":
+        if self.decision != "pending":
             return
         if status.first_step >= 0:
             self._continue()
             return
-        if any(each.reason == REPLACES for each in self._heard().values()):
+        if any(hb.reason == REPLACES for hb in self._fresh_heartbeats().values()):
             self._end_command("follow")
             return
-        trainers = [m for m, each in self._heard().items() if each.state == "training"]
+        trainers = [m for m, hb in self._fresh_heartbeats().items() if hb.state == "training"]
         is_awaiting = bool(self._deciders()) and not trainers
-        self._hold(self._has_changed or is_awaiting)
+        self._set_script_held(self._has_changed or is_awaiting)
         steps = self._channel.text_of(FIRST_STEP)
         if not steps:
             return
-        if self._waits_since is None:
-            self._waits_since = now
-        replaces = self._may_replace and steps == "0" and not trainers
-        # Such a machine may be saving its checkpoint, may have died, or may be reconnecting.
-        unclear = [m for m, e in self._recent().items() if e.state in ("training", "stopping")]
-        if is_awaiting or (replaces and unclear):
-            if now - self._waits_since < DECISION_TIMEOUT:
-                awaited = self._deciders() if is_awaiting else unclear
-                self._waits.remind(self._waits_since, now, awaited, "to keep or leave the old run")
+        if self._wait_start is None:
+            self._wait_start = now
+        should_replace = self._may_replace and steps == "0" and not trainers
+        # These machines may be saving their checkpoints, may have died, or may be reconnecting.
+        recent = self._recent()
+        maybe_training = [m for m, hb in recent.items() if hb.state in ("training", "stopping")]
+        if is_awaiting or (should_replace and maybe_training):
+            if now - self._wait_start < DECISION_TIMEOUT:
+                awaited = self._deciders() if is_awaiting else maybe_training
+                self._wait_log.remind(self._wait_start, now, awaited, "to keep or leave the old run")
                 return
-            replaces = False
-        if replaces:
+            should_replace = False
+        if should_replace:
             self._end_command("replace")
             return
         if self._has_changed and steps == "0":
@@ -125,46 +126,49 @@ class ExperimentChoice:
         """Returns the heartbeats of the other machines that are not known to be silent."""
         return recent_heartbeats(self._registry, self._machine)
 
-    def _heard(self) -> dict[int, Heartbeat]:
+    def _fresh_heartbeats(self) -> dict[int, Heartbeat]:
         """Returns the other machines' recent heartbeats that were sent during this start."""
         seen = self._registry.seen
-        return {m: e for m, e in self._recent().items() if seen[m].version != self._versions.get(m)}
+        return {m: hb for m, hb in self._recent().items() if seen[m].version != self._versions.get(m)}
 
     def _deciders(self) -> list[int]:
+        """Returns the other machines whose decision this machine must wait for."""
         return [
             machine
             for machine, heartbeat in self._recent().items()
             if is_deciding(heartbeat) and (machine < self._machine or not self._may_replace)
         ]
 
-    def _hold(self, holds: bool) -> None:
-        if holds and not self._holds_script:
+    def _set_script_held(self, is_held: bool) -> None:
+        if is_held and not self._holds_script:
             self._channel.mark(UNDECIDED)
-        elif self._holds_script and not holds:
+        elif self._holds_script and not is_held:
             self._channel.unmark(UNDECIDED)
-        self._holds_script = holds
+        self._holds_script = is_held
 
     def _continue(self) -> None:
-        self.verdict = "continue"
-        self._hold(False)
+        self.decision = "continue"
+        self._set_script_held(False)
 
-    def _end_command(self, verdict: Verdict) -> None:
-        self.verdict = verdict
-        self._hold(True)
+    def _end_command(self, decision: Decision) -> None:
+        self.decision = decision
+        self._set_script_held(True)
         # The script could catch an error, and save a checkpoint that its next start would load.
         self._command.kill()
 
     def _warn_of_old_run(self, trainers: list[int]) -> None:
         if trainers:
-            why = f"machines {trainers} still train that run. For a new experiment, stop them first"
+            reason = (
+                f"machines {trainers} still train that run. For a new experiment, stop them first"
+            )
         elif self._registry.store.restarts:
-            why = "the listener has kept that run. For a new experiment, change its command, too"
+            reason = "the listener has kept that run. For a new experiment, change its command, too"
         else:
-            why = "other machines have not left that run. For a new experiment, stop them first"
+            reason = "other machines have not left that run. For a new experiment, stop them first"
         log_warning(
             "old-run",
             "the command has changed, and its script begins at step 0, but it joins the old run, "
-            "with that run's model: %s", why,
+            "with that run's model: %s", reason,
         )  # fmt: skip
 
 
@@ -176,9 +180,9 @@ def is_deciding(heartbeat: Heartbeat) -> bool:
 def recent_heartbeats(registry: Registry, without: int | None = None) -> dict[int, Heartbeat]:
     """Returns the heartbeats of all machines not known to be silent, except machine `without`."""
     return {
-        other: seen.heartbeat
-        for other, seen in registry.seen.items()
-        if other != without and registry.silent_for(other) < timing.TAKEOVER_TIMEOUT
+        machine: seen.heartbeat
+        for machine, seen in registry.seen.items()
+        if machine != without and registry.silent_for(machine) < timing.TAKEOVER_TIMEOUT
     }
 
 
@@ -189,11 +193,11 @@ def remaining_trainers(registry: Registry) -> list[int]:
     while True:
         registry.call(registry.poll)
         recent = recent_heartbeats(registry)
-        running = [other for other, each in recent.items() if each.state not in ENDED]
+        running = [machine for machine, heartbeat in recent.items() if heartbeat.state not in ENDED]
         if not running:
             return []
         if system.monotonic() > deadline:
-            trainers = [other for other in running if recent[other].state != "starting"]
+            trainers = [machine for machine in running if recent[machine].state != "starting"]
             return registry.alive(trainers, timing.TAKEOVER_TIMEOUT, every=True)
         system.sleep(timing.HEARTBEAT_INTERVAL / 8)
 

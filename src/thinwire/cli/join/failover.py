@@ -9,9 +9,9 @@ No machine is elected. Each launcher applies these rules by itself:
 4. A deputy gives way to a deputy with a lower number. If no machine has joined it, it also gives
    way to one with a higher number, which evidently cannot reach it.
 
-A change of the store costs no step, since gradients do not pass through it. The members of a group
+Changing the store loses no step, since gradients do not pass through it. The members of a group
 write their objects again; see sync/group/view.py. Machines that end up with different stores train
-separately, and the most advanced model wins when they meet; see sync/membership/meeting.py.
+separately, and the most advanced model wins when they reconnect; see sync/membership/meeting.py.
 """
 
 from __future__ import annotations
@@ -49,9 +49,10 @@ GIVE_WAY_AFTER = 4.0
 """Seconds after which a deputy that nobody has joined joins a deputy with a higher number."""
 SEARCH_INTERVAL = 0.25
 PROBE_INTERVAL = 1.0
-"""The seconds between two decisions or calls while a store is sought, and while one answers."""
+"""Seconds between two probes: `SEARCH_INTERVAL` while no store answers, else `PROBE_INTERVAL`."""
 LISTENER = -1
-"""The listener's rank among the ports. A peer port's rank is its machine's number."""
+"""The listener's rank among the ports, where lower is preferred. A peer port's rank is its
+machine's number."""
 
 
 class Service(NamedTuple):
@@ -70,7 +71,7 @@ class Service(NamedTuple):
 
 
 class _Probe:
-    """Asks one port from a thread whether it serves the run, again and again until `close`.
+    """Polls one port from a thread, until `close`, to learn whether it serves the run.
 
     Attributes:
         serves: the last answer; None before the first one, and after a failed call.
@@ -125,19 +126,19 @@ class Failover:
 
     Args:
         listener: the listener's HOST:PORT.
-        port: this machine's peer port, and its way to other ports.
+        port: this machine's peer port, which also opens clients of other ports.
         system: provides the clock and the threads.
         deputy: the HOST:PORT of the deputy through which this machine starts, if any.
 
     Attributes:
         may_serve: whether this machine's script takes synchronous steps. Other scripts depend on
             the contents of the listener's store, so their machines never become deputies.
-        own: the addresses of this machine's peer port.
+        addresses: the addresses of this machine's peer port.
     """
 
     def __init__(self, listener: str, port: PeerPort, system: System, deputy: str = "") -> None:
         self.may_serve = False
-        self.own = OpenPort()
+        self.addresses = OpenPort()
         self._listener = listener
         self._port = port
         self._system = system
@@ -172,7 +173,7 @@ class Failover:
         """Opens the peer port to other machines once the run has three, unless it is forbidden."""
         if not self.is_serving:
             is_needed = len({*self._run_registry.seen, self._machine}) > 2
-            self.own = self._port.announce(is_needed) if is_allowed else self._port.withdraw()
+            self.addresses = self._port.announce(is_needed) if is_allowed else self._port.withdraw()
 
     def close(self, has_ended: bool) -> None:
         """Closes the peer port.
@@ -199,17 +200,17 @@ class Failover:
 
     def _serve_others(self) -> None:
         registry = self._run_registry
-        waits = WaitLog()
-        began = self._system.monotonic()
+        wait_log = WaitLog()
+        start_time = self._system.monotonic()
         with suppress(OSError, ConfigError):
             while self.is_serving and (clients := self._clients()):
-                waits.remind(began, self._system.monotonic(), clients, "to end")
+                wait_log.remind(start_time, self._system.monotonic(), clients, "to end")
                 self._system.sleep(timing.HEARTBEAT_INTERVAL / 10)
                 registry.poll()
         self._system.sleep(DRAIN_SECONDS)
 
     def _clients(self) -> list[int]:
-        """Returns the other machines that are at work, and send their heartbeats to this store."""
+        """Returns the other machines that are running, and send their heartbeats to this store."""
         registry = self._run_registry
         return [
             machine
@@ -219,7 +220,7 @@ class Failover:
             and not registry.is_late(machine)
         ]
 
-    # The thread.
+    # The background thread.
 
     def _run(self) -> None:
         while not self._system.wait(self._is_closed, self._interval()):
@@ -243,36 +244,36 @@ class Failover:
         current = self._listener if self._deputy is None else self._deputy.target
         rank = self._machine if self.is_serving else ranks.setdefault(current, timing.MAX_MACHINES)
         is_alone = self.is_serving and not self._has_been_joined()
-        seeks = is_alone or is_suspect or self._lost_at < math.inf
-        self._probe({target: each for target, each in ranks.items() if seeks or each <= rank})
-        serving = sorted((ranks[t], t) for t, probe in self._probes.items() if probe.is_serving)
+        is_searching = is_alone or is_suspect or self._lost_at < math.inf
+        self._probe({target: r for target, r in ranks.items() if is_searching or r <= rank})
+        serving_ports = sorted((ranks[t], t) for t, probe in self._probes.items() if probe.is_serving)
 
         is_lost = not self.is_serving and self._is_lost(self._probes[current])
         self._lost_at = min(self._lost_at, now) if is_lost else math.inf
-        for other_rank, target in serving:
+        for other_rank, target in serving_ports:
             has_waited = now - max(self._moved_at, self._probes[target].since) > GIVE_WAY_AFTER
             if other_rank < rank or is_lost or (is_alone and has_waited):
                 self._move_to(None if other_rank == LISTENER else Deputy(target), other_rank)
                 return
         if is_lost and self.may_serve:
-            earlier = [target for target, each in ranks.items() if 0 <= each < self._machine]
-            may_come = any(t not in self._probes or not self._probes[t].is_lost for t in earlier)
-            if not may_come or now - self._lost_at > HEAD_START:
+            lower_ports = [target for target, r in ranks.items() if 0 <= r < self._machine]
+            may_get_deputy = any(t not in self._probes or not self._probes[t].is_lost for t in lower_ports)
+            if not may_get_deputy or now - self._lost_at > HEAD_START:
                 self._serve()
 
-    def _is_lost(self, current: _Probe) -> bool:
+    def _is_lost(self, probe: _Probe) -> bool:
         """Returns whether the port that has served the run so far must be given up."""
-        if current.serves is False:
+        if probe.serves is False:
             return True
         # On a congested link, a new call may take long while the launcher's session still works.
-        timeout = SUSPECT_AFTER + (0.0 if current.has_failed else ANSWER_TIMEOUT)
-        return current.is_lost and self._run_registry.store.seconds_unheard() > timeout
+        timeout = SUSPECT_AFTER + (0.0 if probe.has_failed else ANSWER_TIMEOUT)
+        return probe.is_lost and self._run_registry.store.seconds_unheard() > timeout
 
     def _ranks(self) -> dict[str, int]:
         """Returns the rank of each port that could serve the run, except this machine's own."""
         ranks = {
             seen.heartbeat.peer_port: machine
-            for machine, seen in sorted(self._run_registry.seen.items(), key=lambda each: -each[0])
+            for machine, seen in sorted(self._run_registry.seen.items(), key=lambda item: -item[0])
             if HOST_AND_PORT.fullmatch(seen.heartbeat.peer_port) and machine != self._machine
         }
         return ranks | {self._listener: LISTENER}
@@ -280,11 +281,11 @@ class Failover:
     def _has_been_joined(self) -> bool:
         """Returns whether another machine currently sends its heartbeats to this deputy."""
         registry = self._run_registry
-        others = [machine for machine in list(registry.seen) if machine != self._machine]
-        return any(registry.is_heard_here(machine) for machine in others)
+        peers = [machine for machine in list(registry.seen) if machine != self._machine]
+        return any(registry.is_heard_here(machine) for machine in peers)
 
     def _probe(self, ranks: dict[str, int]) -> None:
-        """Keeps calling exactly these ports."""
+        """Starts and stops probes, so that exactly these ports are probed."""
         for target in self._probes.keys() - ranks.keys():
             self._probes.pop(target).close()
         for target, rank in ranks.items():
@@ -303,9 +304,9 @@ class Failover:
     def _serve(self) -> None:
         registry = self._run_registry
         try:
-            self.own = self._port.open()
+            self.addresses = self._port.open()
             store = self._port.store()
-            # An earlier service may have left heartbeats there, or a request to stop.
+            # If this machine was a deputy before, its store may hold heartbeats or a stop request.
             store.remove([DEPUTY, *(f"{HEARTBEATS}/{name}" for name in store.names(HEARTBEATS))])
             registry.copy_heartbeats(store, without=self._machine)
             store.create(DEPUTY, json.dumps(Service(registry.seed, self._listener)).encode())
@@ -313,19 +314,19 @@ class Failover:
             self._lost_at = math.inf
             warn_once("cannot-write", f"this machine cannot stand in for the listener: {error}")
             return
-        self._move_to(Deputy(self.own.own, is_own=True), self._machine)
+        self._move_to(Deputy(self.addresses.own, is_own=True), self._machine)
 
     def _move_to(self, deputy: Deputy | None, rank: int) -> None:
         registry = self._run_registry
-        left = self._deputy
-        lost = []
-        if self._lost_at < math.inf and (left is None or self._probes[left.target].is_lost):
+        old_deputy = self._deputy
+        lost_machines = []
+        if self._lost_at < math.inf and (old_deputy is None or self._probes[old_deputy.target].is_lost):
             heartbeats = ((m, seen.heartbeat) for m, seen in list(registry.seen.items()))
-            lost = [m for m, e in heartbeats if (e.peer_port == left.target if left else e.listens)]
+            lost_machines = [m for m, hb in heartbeats if (hb.peer_port == old_deputy.target if old_deputy else hb.listens)]
         if self.is_serving:
             with suppress(OSError):
                 self._port.store().remove([DEPUTY, RUN])
-        registry.store_moves(lost)
+        registry.store_moves(lost_machines)
         self._deputy = deputy
         self._moved_at = self._system.monotonic()
         self._lost_at = math.inf
@@ -333,16 +334,16 @@ class Failover:
         if deputy is None:
             LOG.info("the listener at %s answers again, and serves the run", self._listener)
             return
-        who = "this machine" if deputy.is_own else f"machine {rank}"
+        deputy_name = "this machine" if deputy.is_own else f"machine {rank}"
         log_warning(
             "unreachable", "the listener at %s does not answer, so %s serves the run until it is "
-            "back", self._listener, who,
+            "back", self._listener, deputy_name,
         )  # fmt: skip
 
     def _known_deputies(self) -> list[str]:
-        """Returns the current deputy and the ports that could follow it; [] without a deputy."""
+        """Returns the current deputy and the ports that could replace it; [] without a deputy."""
         if self._deputy is None:
             return []
         ranks = self._ranks()
-        others = sorted(ranks.keys() - {self._listener, self._deputy.target}, key=ranks.__getitem__)
-        return [self._deputy.target, *others]
+        fallbacks = sorted(ranks.keys() - {self._listener, self._deputy.target}, key=ranks.__getitem__)
+        return [self._deputy.target, *fallbacks]

@@ -30,9 +30,9 @@ class HangWatch:
 
     Attributes:
         is_hung: whether the script has made no progress for longer than its timeout.
-        is_stalled: whether the script is hung, or would be if that applied to its first step and
-            to the time after its last step, in which other members may wait for it, too.
-        is_hopeless: whether the hang has lasted `KILL_FACTOR` times the timeout, while another
+        is_stalled: like `is_hung`, but also covers the script's first step and the time after its
+            last step, when other members may be waiting for it, too.
+        should_kill: whether the hang has lasted `KILL_FACTOR` times the timeout, while another
             machine is working, waiting or has finished.
         seconds: the time since the script last made progress.
     """
@@ -40,7 +40,7 @@ class HangWatch:
     def __init__(self, earlier_kills: int = 0) -> None:
         self.is_hung = False
         self.is_stalled = False
-        self.is_hopeless = False
+        self.should_kill = False
         self.seconds = 0.0
         self._timeout = HANG_TIMEOUT * 2**earlier_kills
         self._progress: tuple[object, ...] = ()
@@ -51,16 +51,16 @@ class HangWatch:
 
     def look(self, status: Status, machines: Iterable[Heartbeat], now: float) -> None:
         """Updates the attributes from the script's status and the other machines' heartbeats."""
-        others = list(machines)
+        peers = list(machines)
         progress = (status.taken, status.rounds, status.activity, tuple(status.transfer))
         # Waiting for a round is not a hang, unless that round ended long ago.
-        waits = status.waits_since and all(each.round <= status.round + 2 for each in others)
+        is_waiting = status.waits_since and all(peer.round <= status.round + 2 for peer in peers)
         # Before its first step and after its last, a command may do anything.
-        trains = status.taken and (status.holds or status.trains) and status.step != status.steps
-        is_left_behind = any(e.state == "finished" and e.step > status.step for e in others)
+        is_training = status.taken and (status.holds or status.trains) and status.step != status.steps
+        is_left_behind = any(peer.state == "finished" and peer.step > status.step for peer in peers)
         # Once the run has finished, a script that has not taken a step can hang, too.
-        must_progress = trains or (is_left_behind and not status.taken)
-        is_active = progress != self._progress or waits or status.moving_since
+        must_progress = is_training or (is_left_behind and not status.taken)
+        is_active = progress != self._progress or is_waiting or status.moving_since
         self._progress = progress
         # Cap the increment, so that time spent suspended does not count as a hang.
         elapsed = min(now - self._looked_at, HANG_TIMEOUT / 4)
@@ -78,6 +78,6 @@ class HangWatch:
         self.is_hung = self.seconds > self._timeout
         self.is_stalled = self.is_hung or self._stalled_seconds > self._stall_timeout
         # If all scripts are stalled, they may just be busy with a long task.
-        is_only_one = any(each.state in RUNNING and not each.is_hung for each in others)
+        has_working_peer = any(peer.state in RUNNING and not peer.is_hung for peer in peers)
         has_lasted = self.seconds > KILL_FACTOR * self._timeout
-        self.is_hopeless = has_lasted and (is_only_one or is_left_behind)
+        self.should_kill = has_lasted and (has_working_peer or is_left_behind)

@@ -21,7 +21,7 @@ BY_REQUEST = "by `thinwire stop`"
 """The reason in the heartbeat of a machine that was stopped by `thinwire stop`."""
 RECENT = 6
 """The number of recent losses, and of shares, in a heartbeat."""
-FAR = 1.3
+OUTLIER_FACTOR = 1.3
 """A machine's recent losses are far from another's if they are all higher by this factor."""
 
 
@@ -139,32 +139,32 @@ class Heartbeat:
 
         Strings are truncated, and cannot control a terminal. Fields of later releases are ignored.
         """
-        held = _parsed(data, LIMIT)
-        if not isinstance(held, dict) or held.get("state", "starting") not in get_args(State):
+        stored = _parse_json(data, LIMIT)
+        if not isinstance(stored, dict) or stored.get("state", "starting") not in get_args(State):
             return None
-        own = {name: held[key] for name, key in _KEYS.items() if key in held}
-        if not all(_is_like(value, _DEFAULTS[name]) for name, value in own.items()):
+        values = {name: stored[key] for name, key in _KEYS.items() if key in stored}
+        if not all(_has_type_of(value, _DEFAULTS[name]) for name, value in values.items()):
             return None
-        if not all(map(_is_number, own.get("losses", ()))):
+        if not all(map(_is_number, values.get("losses", ()))):
             return None
-        folders = (each for name in ("holds", "trains", "alone") for each in own.get(name, ()))
+        folders = (f for name in ("holds", "trains", "alone") for f in values.get(name, ()))
         if not all(isinstance(folder, str) for folder in folders):
             return None
-        if not all(map(_is_pair, own.get("shares", ()))):
+        if not all(map(_is_pair, values.get("shares", ()))):
             return None
-        for name in own.keys() & {"transfer", "upload"}:
-            if not _is_transfer(own[name]):
-                del own[name]  # A later release may have other kinds of transfers.
-        exchange = own.get("exchange", ())
+        for name in values.keys() & {"transfer", "upload"}:
+            if not _is_transfer(values[name]):
+                del values[name]  # A later release may have other kinds of transfers.
+        exchange = values.get("exchange", ())
         if len(exchange) != len(ExchangeStatus._fields) or not all(map(_is_number, exchange)):
-            own.pop("exchange", None)
-        for name in own.keys() & {"reason", "error"}:
-            own[name] = one_line(own[name], MAX_REASON)
-        return Heartbeat(**own)
+            values.pop("exchange", None)
+        for name in values.keys() & {"reason", "error"}:
+            values[name] = one_line(values[name], MAX_REASON)
+        return Heartbeat(**values)
 
 
 _DEFAULTS = vars(Heartbeat())
-_KEYS = {each.name: each.metadata.get("key", each.name) for each in fields(Heartbeat)}
+_KEYS = {f.name: f.metadata.get("key", f.name) for f in fields(Heartbeat)}
 """The key under which each field is stored."""
 
 
@@ -182,7 +182,7 @@ class Point(NamedTuple):
 
 def read_history(data: bytes | None) -> list[Point]:
     """Parses the points of a stored history; returns [] if it is damaged or too large."""
-    rows = _parsed(data, HISTORY_LIMIT)
+    rows = _parse_json(data, HISTORY_LIMIT)
     if not isinstance(rows, list):
         return []
     points = (Point(*row) for row in rows if isinstance(row, list) and len(row) in (6, 7))
@@ -201,15 +201,15 @@ class Event(NamedTuple):
 
 def read_events(data: bytes | None) -> list[Event]:
     """Parses the events of a stored history; returns [] if it is damaged or too large."""
-    rows = _parsed(data, HISTORY_LIMIT)
+    rows = _parse_json(data, HISTORY_LIMIT)
     if not isinstance(rows, list):
         return []
     events = (Event(*row) for row in rows if isinstance(row, list) and len(row) == 3)
-    sound = (e for e in events if all(map(_is_like, e, Event(0.0, 0, ""))))
-    return [event._replace(text=one_line(event.text, MAX_REASON)) for event in sound]
+    valid_events = (e for e in events if all(map(_has_type_of, e, Event(0.0, 0, ""))))
+    return [event._replace(text=one_line(event.text, MAX_REASON)) for event in valid_events]
 
 
-def _parsed(data: bytes | None, limit: int) -> Any:
+def _parse_json(data: bytes | None, limit: int) -> Any:
     try:
         return json.loads(data) if data and len(data) <= limit else None
     except (ValueError, RecursionError):
@@ -232,10 +232,10 @@ def _is_transfer(data: list[Any]) -> bool:
     return all(_is_number(number) and 0 <= number < 1e18 for number in data[1:])
 
 
-def _is_like(value: object, usual: object) -> bool:
-    if type(usual) is float:
+def _has_type_of(value: object, default: object) -> bool:
+    if type(default) is float:
         return _is_number(value)
-    return type(value) is type(usual) and (type(value) is not int or _is_number(value))
+    return type(value) is type(default) and (type(value) is not int or _is_number(value))
 
 
 def finisher(heartbeats: Mapping[int, Heartbeat], has_trained: bool) -> int | None:
@@ -251,10 +251,10 @@ def finisher(heartbeats: Mapping[int, Heartbeat], has_trained: bool) -> int | No
     """
     highest_step = max((heartbeat.reached for heartbeat in heartbeats.values()), default=0)
     for machine, heartbeat in sorted(heartbeats.items()):
-        is_far = heartbeat.step + 1 >= 0.99 * highest_step and (
+        is_near_end = heartbeat.step + 1 >= 0.99 * highest_step and (
             heartbeat.step > 0 or not highest_step
         )
-        if heartbeat.state == "finished" and is_far and (highest_step or has_trained):
+        if heartbeat.state == "finished" and is_near_end and (highest_step or has_trained):
             return machine
     return None
 
@@ -274,27 +274,28 @@ def far_from_others(heartbeats: Mapping[int, Heartbeat]) -> list[int]:
     }
 
     def is_above(high: Sequence[float], low: Sequence[float]) -> bool:
-        return min(high) - max(low) > max((FAR - 1) * abs(max(low)), max(low) - min(low))
+        return min(high) - max(low) > max((OUTLIER_FACTOR - 1) * abs(max(low)), max(low) - min(low))
 
     def is_far(machine: int) -> bool:
-        own = losses[machine]
-        others = [each for m, each in losses.items() if m != machine]
-        above = sum(is_above(own, other) for other in others)
-        below = sum(is_above(other, own) for other in others)
-        return 2 * above > len(others) or (len(others) > 1 and below == len(others))
+        machine_losses = losses[machine]
+        peer_losses = [values for m, values in losses.items() if m != machine]
+        above = sum(is_above(machine_losses, peer) for peer in peer_losses)
+        below = sum(is_above(peer, machine_losses) for peer in peer_losses)
+        return 2 * above > len(peer_losses) or (len(peer_losses) > 1 and below == len(peer_losses))
 
     return [machine for machine in sorted(losses) if is_far(machine)]
 
 
 def name_far(machine: int, heartbeats: Mapping[int, Heartbeat]) -> str:
     """Returns the warning text for a machine that `far_from_others` has found."""
-    own = heartbeats[machine]
-    others = sorted(
-        r.losses[-1]
-        for m, r in heartbeats.items()
-        if m != machine and r.state == own.state and r.losses
+    outlier = heartbeats[machine]
+    peer_losses = sorted(
+        peer.losses[-1]
+        for m, peer in heartbeats.items()
+        if m != machine and peer.state == outlier.state and peer.losses
     )
     return (
-        f"the loss of machine {machine} stays far from the others': {own.losses[-1]:.4g} against "
-        f"{others[len(others) // 2]:.4g}. Check its data, its labels and its command"
+        f"the loss of machine {machine} stays far from the others': {outlier.losses[-1]:.4g} "
+        f"against {peer_losses[len(peer_losses) // 2]:.4g}. Check its data, its labels and its "
+        "command"
     )

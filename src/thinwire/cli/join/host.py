@@ -112,14 +112,19 @@ class Port(Protocol):
 
 
 class OpenPort(NamedTuple):
-    """The HOST:PORT of a peer port for its own machine, and for others; "" if they have none."""
+    """The addresses of a peer port, each as HOST:PORT, or "" if the port is not open there.
+
+    Args:
+        own: the address that this machine's processes use.
+        announced: the address that other machines use.
+    """
 
     own: str = ""
     announced: str = ""
 
 
 class PeerPort(Protocol):
-    """The port of a machine that is not the listener, and that machine's way to other ports."""
+    """The port of a machine that is not the listener. It also opens clients of other ports."""
 
     def assign(self, seed: int, machine: int) -> None:
         """Chooses the port's folder. It must be called first, and again for each start.
@@ -147,4 +152,4 @@ class PeerPort(Protocol):
         """Saves the ports that may serve the run, for other commands on this machine."""
 
     def close(self, keeps_states: bool) -> None:
-        """Closes the port, and removes its folder unless that holds states which must be kept."""
+        """Closes the port, and removes its folder unless it holds training states to keep."""

@@ -49,7 +49,7 @@ TIMEOUT_AFTER_SIGNAL = 1.0
 """Seconds for which a machine that was told to stop tries to send its last heartbeat."""
 MAX_FUTILE_STARTS = 5
 """With `--restart`, the launcher gives up after this many failures in a row without progress."""
-FRUITFUL_SECONDS = 600.0
+PROGRESS_SECONDS = 600.0
 """A start has made progress if it has reached a new step, or has trained for this many seconds."""
 CANNOT_RENAME = "a bucket cannot rename it"
 
@@ -83,7 +83,7 @@ class Launcher:
         self._host = host
         self._stopped_by = 0
         self._futile_starts = 0
-        self._hangs = 0
+        self._hang_kills = 0
 
     def check_stored_run(self) -> None:
         """Rejects or replaces a stored run that this command cannot continue from any checkpoint.
@@ -99,21 +99,21 @@ class Launcher:
         try:
             settle_size(registry, decides=options.listen is not None or options.machine == 0)
         except OtherSize:
-            old = self._stored_run()
-            is_other_kind = (old.numbering, old.data) != (registry.numbering, registry.data)
-            if self._own_heartbeats(old) and (is_other_kind or old.call(old.finisher) is not None):
-                self._replace_if_unused(old)
+            old_run = self._stored_run()
+            is_other_kind = (old_run.numbering, old_run.data) != (registry.numbering, registry.data)
+            if self._own_heartbeats(old_run) and (is_other_kind or old_run.call(old_run.finisher) is not None):
+                self._replace_if_unused(old_run)
             raise
-        old = self._stored_run()
+        old_run = self._stored_run()
         if options.is_sidecar:
             # A sidecar cannot restart its command later, and a rerun notebook cell should retrain.
-            changed = (self._has_changed(each, old.seed) for each in self._own_heartbeats(old))
-            if old.seed and (any(changed) or old.call(old.finisher) is not None):
-                self._replace_if_unused(old)
-        finished = (each for each in self._own_heartbeats(old) if each.state == "finished")
-        has_changed = any(self._has_changed(each, old.seed) for each in finished)
-        if has_changed and old.call(old.finisher) is not None:
-            self._replace_if_unused(old)
+            changed = (self._has_changed(hb, old_run.seed) for hb in self._own_heartbeats(old_run))
+            if old_run.seed and (any(changed) or old_run.call(old_run.finisher) is not None):
+                self._replace_if_unused(old_run)
+        finished = (hb for hb in self._own_heartbeats(old_run) if hb.state == "finished")
+        has_changed = any(self._has_changed(hb, old_run.seed) for hb in finished)
+        if has_changed and old_run.call(old_run.finisher) is not None:
+            self._replace_if_unused(old_run)
 
     def _stored_run(self) -> Registry:
         old = Registry(self._registry.store, None, self._system)
@@ -159,8 +159,8 @@ class Launcher:
         if port is not None and self._registry.wait_for_restore(self._machine):
             log_warning(
                 "old-run",
-                "another machine still trains a run, and has stored it in this empty folder. "
-                "This machine continues that run. For a new run, stop all machines first",
+                "another machine is still training an earlier run, and has restored it to this "
+                "folder. This machine continues that run. For a new run, stop all machines first",
             )
         code = None
         try:
@@ -201,7 +201,7 @@ class Launcher:
         if self._futile_starts >= MAX_FUTILE_STARTS:
             log_warning(
                 "stopped",
-                "%s. It has failed %d times without getting further, so this machine gives up. "
+                "%s. After %d failures in a row without progress, this machine gives up. "
                 "Fix the error, and run the same command again", failure, self._futile_starts,
             )  # fmt: skip
             return False
@@ -251,13 +251,13 @@ class Launcher:
                 raise ConfigError(f"{text}. {registry.new_run}")
             log_warning("old-run", "%s. %s", text, registry.new_run)
             if last.state != "finished" and registry.seen:
-                self._send_only(last, start, "finished", f"machine {finisher} has finished the run")
+                self._send_only_heartbeat(last, start, "finished", f"machine {finisher} has finished the run")
             return 0
         if registry.stop and not self._continues_stopped_run(last):
             log_warning(
                 "stopped", "`thinwire stop` has stopped this run. Run this again to continue it"
             )
-            self._send_only(last, start, "stopped", BY_REQUEST)
+            self._send_only_heartbeat(last, start, "stopped", BY_REQUEST)
             return 0
 
         if self._failover is not None:
@@ -271,7 +271,7 @@ class Launcher:
             registry.numbering,
             registry.data,
         )
-        first = Heartbeat(
+        first_heartbeat = Heartbeat(
             error=last.error,
             shares=[*last.shares, [last.step, 0.0]][-RECENT:] if last.share else last.shares,
             run=seed,
@@ -285,17 +285,17 @@ class Launcher:
             restarts=self._options.restarts,
         )
         with self._host.new_command() as command:
-            kills = self._hangs if self._options.restarts else None
+            kills = self._hang_kills if self._options.restarts else None
             choice = ExperimentChoice(registry, self._machine, command, has_changed, may_replace)
             supervisor = Supervisor(
-                registry, self._machine, first, command, checksum, self._intervals(), kills, choice,
-                self._failover,
+                registry, self._machine, first_heartbeat, command, checksum, self._intervals(),
+                kills, choice, self._failover,
             )  # fmt: skip
-            began = self._system.monotonic()
+            start_time = self._system.monotonic()
             code = self._supervise(supervisor, command, admission, choice)
             status = command.channel.status() or Status()
         has_trained = status.rounds > 0 or (status.share > 0 and status.taken > 0)
-        has_lasted = has_trained and self._system.monotonic() - began > FRUITFUL_SECONDS
+        has_lasted = has_trained and self._system.monotonic() - start_time > PROGRESS_SECONDS
         # A script that fails at the same step twice will keep failing, however long it runs first.
         if supervisor.reached > last.reached or (has_lasted and status.step != last.step):
             self._futile_starts = 0
@@ -306,8 +306,8 @@ class Launcher:
         registry = self._registry
 
         def is_expected() -> bool:
-            others = recent_heartbeats(registry, self._machine).values()
-            return has_changed or any(is_deciding(e) or e.reason == REPLACES for e in others)
+            peers = recent_heartbeats(registry, self._machine).values()
+            return has_changed or any(is_deciding(peer) or peer.reason == REPLACES for peer in peers)
 
         if registry.numbering == "user" or not is_expected():
             return False
@@ -328,12 +328,12 @@ class Launcher:
         return claim.start
 
     def _intervals(self) -> Intervals:
-        status = self._host.status_interval
+        status_interval = self._host.status_interval
         if self._options.is_bucket:  # Each request costs money.
-            return Intervals(status, timing.HEARTBEAT_INTERVAL, timing.IDLE_INTERVAL)
-        return Intervals(status, timing.HEARTBEAT_INTERVAL / 5, idle=0.0)
+            return Intervals(status_interval, timing.HEARTBEAT_INTERVAL, timing.IDLE_INTERVAL)
+        return Intervals(status_interval, timing.HEARTBEAT_INTERVAL / 5, idle=0.0)
 
-    def _send_only(self, last: Heartbeat, start: int, state: State, reason: str) -> None:
+    def _send_only_heartbeat(self, last: Heartbeat, start: int, state: State, reason: str) -> None:
         """Sends the only heartbeat of a start that does not run the command."""
         registry = self._registry
         heartbeat = replace(
@@ -354,12 +354,12 @@ class Launcher:
         """Raises a ConfigError if only some of the machines reach the folder through a listener."""
         registry = self._registry
         by_port = self._options.by_port
-        others = [m for m, seen in registry.seen.items() if seen.heartbeat.by_port != by_port]
-        if registry.alive(others, timing.TAKEOVER_TIMEOUT):
+        mismatched = [m for m, seen in registry.seen.items() if seen.heartbeat.by_port != by_port]
+        if registry.alive(mismatched, timing.TAKEOVER_TIMEOUT):
             # A listener does not notify its clients of direct writes to its folder.
             raise ConfigError(
                 f"the other machines use {registry.store} {'without' if by_port else 'through'} "
-                "a listener: give this one the same --join as theirs"
+                "a listener: pass the same --join on all machines"
             )
 
     def _continues_stopped_run(self, last: Heartbeat) -> bool:
@@ -402,16 +402,16 @@ class Launcher:
             supervisor.end("failed", "its command cannot be started", timing.TAKEOVER_TIMEOUT)
             raise
         self._stopped_by = command.stopped_by
-        if supervisor.why_restart and not self._stopped_by:
-            log_warning("old-run", "%s", supervisor.why_restart)
+        if supervisor.restart_reason and not self._stopped_by:
+            log_warning("old-run", "%s", supervisor.restart_reason)
             supervisor.end("stopped", "", 0.0)
             return None
-        if choice.verdict in ("replace", "follow") and not self._stopped_by:
-            self._leave_old_run(supervisor, replaces=choice.verdict == "replace")
+        if choice.decision in ("replace", "follow") and not self._stopped_by:
+            self._leave_old_run(supervisor, replaces=choice.decision == "replace")
             return None
-        state, reason, code = outcome_of(command, code, supervisor.shutdown)
+        state, reason, code = command_outcome(command, code, supervisor.shutdown)
         if supervisor.hung_for and state == "failed":
-            self._hangs += 1
+            self._hang_kills += 1
             reason = f"it has hung for {format_seconds(round(supervisor.hung_for))}, and was killed"
         if self._stopped_by:
             timeout = TIMEOUT_AFTER_SIGNAL
@@ -421,7 +421,7 @@ class Launcher:
             timeout = timing.TAKEOVER_TIMEOUT
         if not supervisor.end(state, reason, timeout):
             store = self._registry.store
-            log_warning("unreachable", "this machine has %s, but could not tell %s", state, store)
+            log_warning("unreachable", "this machine has %s, but could not record that in %s", state, store)
         if state == "stopped":
             LOG.info("this machine was stopped %s. The same command continues the run", reason)
         return code
@@ -430,25 +430,25 @@ class Launcher:
         """Leaves the run after `ExperimentChoice` killed the command; returns when it may rerun."""
         registry = self._registry
         if replaces and self._options.is_bucket:
-            supervisor.end("failed", "its command is another experiment", timing.TAKEOVER_TIMEOUT)
+            supervisor.end("failed", "its command defines a new experiment", timing.TAKEOVER_TIMEOUT)
             raise cannot_move(str(registry.store), CANNOT_RENAME)
         supervisor.end("stopped", REPLACES if replaces else FOLLOWS, timing.TAKEOVER_TIMEOUT)
         if replaces:
             self._replace_if_unused(registry)
             return
-        LOG.info("another machine begins a new experiment, so the command starts again in that")
+        LOG.info("another machine is starting a new experiment; the command restarts to join it")
         await_new_run(
-            registry, lambda: any(e.heartbeat.reason == REPLACES for e in registry.seen.values())
+            registry, lambda: any(seen.heartbeat.reason == REPLACES for seen in registry.seen.values())
         )
 
 
-def outcome_of(command: Command, code: int, shutdown: Shutdown) -> Outcome:
+def command_outcome(command: Command, code: int, shutdown: Shutdown) -> Outcome:
     """Returns the outcome of a command that has exited with this code."""
     channel = command.channel
     if shutdown.reason not in ("", BY_REQUEST):
         return Outcome("finished", shutdown.reason, 0)
     if channel.is_stopping() or (channel.was_signalled() and code == 0):
-        reason = shutdown.why_it_stops()
+        reason = shutdown.stop_reason()
         if reason == BY_REQUEST:
             return Outcome("stopped", reason, 0)
         return Outcome("stopped", reason, code or 128 + (command.stopped_by or signal.SIGTERM))
@@ -458,9 +458,9 @@ def outcome_of(command: Command, code: int, shutdown: Shutdown) -> Outcome:
     if code == 0 and not command.training_has_failed():
         return Outcome("finished", "", 0)
     code = code or 1
-    how = f"exit code {code}"
+    cause = f"exit code {code}"
     with suppress(ValueError):
-        how = f"killed by {signal.Signals(-code).name}"
+        cause = f"killed by {signal.Signals(-code).name}"
     if error := command.error():
-        how = f"{one_line(error, MAX_REASON - 40)} ({how})"
-    return Outcome("failed", how, code)
+        cause = f"{one_line(error, MAX_REASON - 40)} ({cause})"
+    return Outcome("failed", cause, code)

@@ -91,19 +91,19 @@ def run_machine(
         host = new_host(options, command, str(store), shared, variables, traffic)
         host.peer_port = port
         return Launcher(options, registry_for(options, store), host, failover).run(None)
-    moved = None
+    moved_seed = None
     while True:
         # A listener reads the store from its own disk, which is not network traffic.
         store = open_place(options.where, key=key, traffic=None if options.listen else traffic)
         host = new_host(options, command, str(store), shared, variables, traffic)
         try:
             return _launch(options, registry_for(options, store), host, key)
-        except NewExperiment as old:
-            if old.seed == moved:
-                why = f"the name {Path(options.where).name}{OLD}{old.seed:08x} is taken"
-                raise cannot_move(options.where, why) from None
-            moved = old.seed
-        _begin_experiment(Path(options.where), moved, key, options.is_sidecar)
+        except NewExperiment as old_run:
+            if old_run.seed == moved_seed:
+                reason = f"the name {Path(options.where).name}{OLD}{old_run.seed:08x} is taken"
+                raise cannot_move(options.where, reason) from None
+            moved_seed = old_run.seed
+        _begin_experiment(Path(options.where), moved_seed, key, options.is_sidecar)
 
 
 def _find_run(
@@ -114,20 +114,20 @@ def _find_run(
     Raises:
         ConfigError: neither the listener nor a deputy answers in time.
     """
-    given = [Address.of(options.where), *alternatives]
+    listeners = [Address.of(options.where), *alternatives]
     timeout = timing.CONNECT_TIMEOUT * (MAX_FUTILE_STARTS if options.restarts else 1)
-    deputies = known_deputies(read_key_file(key), given[0])
-    found = find_listener(given, key, timeout, deputies)
+    deputies = known_deputies(read_key_file(key), listeners[0])
+    reachable = find_listener(listeners, key, timeout, deputies)
     service = None
-    with suppress(OSError), closing(open_place(str(found), key=key)) as store:
+    with suppress(OSError), closing(open_place(str(reachable), key=key)) as store:
         service = Service.read(store)
-    if service is None and found in given:
-        return list(dict.fromkeys([found, *given])), ""
-    if service is not None and found in given:  # The user has named a deputy's own address.
-        given = [Address.of(f"{service.listener}/{found.folder}")]
+    if service is None and reachable in listeners:
+        return list(dict.fromkeys([reachable, *listeners])), ""
+    if service is not None and reachable in listeners:  # The user has named a deputy's own address.
+        listeners = [Address.of(f"{service.listener}/{reachable.folder}")]
     elif service is not None:  # The deputy has found out which of the addresses works.
-        given.sort(key=lambda each: each.target != service.listener)
-    return given, found.target
+        listeners.sort(key=lambda address: address.target != service.listener)
+    return listeners, reachable.target
 
 
 def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path | None) -> int:
@@ -152,17 +152,17 @@ def _launch(options: JoinOptions, registry: Registry, host: RealHost, key: Path 
 
 
 def _begin_experiment(folder: Path, seed: int, key: Path | None, is_sidecar: bool) -> None:
-    kept = set_aside(folder, seed, key)
-    if is_sidecar and kept is not None:
-        LOG.info("this is a new training. The earlier run is kept in %s", kept)
+    old_folder = set_aside(folder, seed, key)
+    if is_sidecar and old_folder is not None:
+        LOG.info("starting a new run. The earlier run is kept in %s", old_folder)
         return
-    if kept is None:
+    if old_folder is None:
         LOG.info("the command has changed, so it joins a new experiment")
         return
     LOG.info(
         "the command has changed, so it starts as a new experiment. The old run is kept in %s: to "
         "return to it, give the earlier command with --join %s",
-        kept, quoted(shortest(kept)),
+        old_folder, quoted(shortest(old_folder)),
     )  # fmt: skip
 
 
@@ -228,7 +228,7 @@ class RealHost:
         environment = (
             dict(os.environ) if is_srun else slurm.single_node_environment(os.environ, self.words)
         )
-        kept = self.peer_port and self.peer_port.kept_folder()
+        kept_folder = self.peer_port and self.peer_port.kept_folder()
         environment |= self._variables({
             "where": where,
             "machine": options.machine,
@@ -241,7 +241,7 @@ class RealHost:
             "sync": options.sync,
             "min_bits": options.min_bits,
             "speed": options.speed,
-            "kept": kept and str(kept),
+            "kept": kept_folder and str(kept_folder),
             "command": digest(self.words, options.machine).hex()[:16],
             "seed": admission.seed,
             "life": admission.incarnation,
@@ -267,25 +267,25 @@ class RealHost:
         """Logs this machine's number and, on a listener, how other machines can join."""
         options = self._options.as_admitted(admission)
         machine = options.machine
-        of_all = "" if options.is_elastic else f" of {options.machines}"
-        LOG.info("this is machine %d%s, and the run is kept in %s", machine, of_all, self._place)
+        total = "" if options.is_elastic else f" of {options.machines}"
+        LOG.info("this is machine %d%s, and the run is kept in %s", machine, total, self._place)
         if options.listen is not None and options.machines > 1:
             self._invite(options, options.listen)
-            if why := why_unreachable(options.listen):
-                LOG.info("%s", why)
+            if hint := why_unreachable(options.listen):
+                LOG.info("%s", hint)
 
     def mention_firewall(self, channel: FolderChannel) -> None:
         """Logs why a listener may still be alone, if no other machine has ever reached it."""
         options = self._options
         if options.listen is None or options.machines == 1 or channel.view().peers:
             return
-        if why := why_nobody_comes(options.listen):
-            LOG.info("%s", why)
+        if hint := why_nobody_comes(options.listen):
+            LOG.info("%s", hint)
 
     def _invite(self, options: JoinOptions, listen: Address) -> None:
         is_numbered = options.numbering == "user"
-        other = 1 if options.machine == 0 else 0
-        words = ["--machine", f"{other}/{options.machines}"] if is_numbered else []
+        next_machine = 1 if options.machine == 0 else 0
+        words = ["--machine", f"{next_machine}/{options.machines}"] if is_numbered else []
         if options.own_data and is_numbered:
             words.append("--own-data")
         if "--key" not in self._shared:
@@ -355,8 +355,8 @@ class _RealCommand:
             self._script = None
             with suppress(psutil.Error):
                 # In a container that the command has started, the ID means another process.
-                if process and psutil.Process() in (found := psutil.Process(process)).parents():
-                    self._script = found
+                if process and psutil.Process() in (script := psutil.Process(process)).parents():
+                    self._script = script
             return False
         return has_exited(self._script)
 

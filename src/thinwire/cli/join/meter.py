@@ -223,14 +223,14 @@ class History:
     def _thin_out(self) -> None:
         """Keeps the newest point of each period, so that many restarts do not evict old points."""
         times = [point.time for point in self.points]
-        began = min(times)
-        period = 2 * (max(times) - began) / MAX_HISTORY_POINTS
+        first_time = min(times)
+        period = 2 * (max(times) - first_time) / MAX_HISTORY_POINTS
         self.interval = max(self.interval, period)
-        newest = {(point.time - began) // self.interval: point for point in self.points[1:]}
+        newest = {(point.time - first_time) // self.interval: point for point in self.points[1:]}
         self.points = [self.points[0], *newest.values()]
 
     def add_event(self, heartbeat: Heartbeat, text: str) -> None:
-        """Records what has happened to the machine at the time of a heartbeat."""
+        """Records an event, such as "has failed", with the time and step of a heartbeat."""
         event = Event(heartbeat.time, heartbeat.step_of_run, one_line(text, MAX_EVENT_TEXT))
         self.events = [*self.events, event][-MAX_EVENTS:]
 

@@ -37,16 +37,16 @@ def request_own_models(registry: Registry) -> None:
         has_own_model = bool(heartbeat.alone or heartbeat.unpublished_step)
         return bool(heartbeat.trains) and (has_own_model or not heartbeat.holds)
 
-    before = states()
+    initial_states = states()
 
     def busy() -> bool:
         training = _training(registry).values()
-        is_stored = bool(states() - before)
-        return not is_stored and any(lacks_rounds(each) or each.upload for each in training)
+        is_stored = bool(states() - initial_states)
+        return not is_stored and any(lacks_rounds(hb) or hb.upload for hb in training)
 
     if any(map(lacks_rounds, _training(registry).values())):
         show_log()
-        LOG.info("the run's folder lacks its newest model, so this command asks a machine for that")
+        LOG.info("the run's folder lacks the latest model; requesting it from a machine")
         name = f"{HEARTBEATS}/{WANTED}"
         registry.call(lambda: registry.store.create(name, b""))
         try:
@@ -56,26 +56,26 @@ def request_own_models(registry: Registry) -> None:
                 quiet_polls = 0 if busy() else quiet_polls + 1
         finally:
             registry.call(lambda: registry.store.remove([name]))
-        if states() - before:
+        if states() - initial_states:
             return
     heartbeats = registry.heartbeats()
-    front = max(heartbeats, key=lambda machine: heartbeats[machine].step, default=None)
-    if front is None:
+    furthest = max(heartbeats, key=lambda machine: heartbeats[machine].step, default=None)
+    if furthest is None:
         return
-    if heartbeats[front].unpublished_step and heartbeats[front].state != "training":
+    if heartbeats[furthest].unpublished_step and heartbeats[furthest].state != "training":
         log_warning(
             "missing-checkpoint",
             "machine %d has not stored its model of step %d, so this command writes an earlier one",
-            front, heartbeats[front].unpublished_step,
+            furthest, heartbeats[furthest].unpublished_step,
         )  # fmt: skip
-    if "" not in heartbeats[front].alone:
+    if "" not in heartbeats[furthest].alone:
         return
     # A script may take a few steps between `thinwire stop` and its end.
-    stored = max((int(name.partition(".")[0]) for name in states()), default=-1)
-    if stored < heartbeats[front].step and not (stored >= 0 and registry.stop):
+    stored_step = max((int(name.partition(".")[0]) for name in states()), default=-1)
+    if stored_step < heartbeats[furthest].step and not (stored_step >= 0 and registry.stop):
         raise ConfigError(
-            f"machine {front} has trained alone up to step {heartbeats[front].step:,}, so "
-            f"{registry.store} lacks its model. Take the one that its script has saved"
+            f"machine {furthest} has trained alone up to step {heartbeats[furthest].step:,}, so "
+            f"{registry.store} lacks its model. Use the model that its script has saved"
         )
 
 
@@ -93,20 +93,20 @@ def request_base(registry: Registry, store: Store) -> None:
 
 
 def _request(
-    registry: Registry, store: Store, what: str, round: int | None, is_stored: Callable[[], bool]
+    registry: Registry, store: Store, description: str, round: int | None, is_stored: Callable[[], bool]
 ) -> None:
     system = registry.system
     if not _training(registry):
         return
     show_log()
-    LOG.info("%s has no %s yet, so this command asks a machine for that", store, what)
+    LOG.info("%s has no %s yet; asking a machine for an upload", store, description)
     driver = Driver(store, STORE_TIMEOUT)
     name = driver.drive(requests.ask(registry.N, round, [], system.random_bytes(4).hex()))
     next_line = -math.inf
     try:
         while not registry.call(is_stored) and (training := _training(registry)):
-            if why := driver.drive(requests.refusal_of(name)):
-                LOG.info("a machine could not store the %s: %s", what, why)
+            if refusal := driver.drive(requests.refusal_of(name)):
+                LOG.info("a machine could not store the %s: %s", description, refusal)
                 return
             for machine, heartbeat in training.items():
                 if heartbeat.upload and system.monotonic() >= next_line:
@@ -120,4 +120,4 @@ def _request(
 def _training(registry: Registry) -> dict[int, Heartbeat]:
     """Returns the heartbeats of the machines that are training and have not fallen silent."""
     registry.call(lambda: registry.poll(reads_all=True))
-    return {m: each for m, each in registry.heartbeats().items() if each.state == "training"}
+    return {m: hb for m, hb in registry.heartbeats().items() if hb.state == "training"}

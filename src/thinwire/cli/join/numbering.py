@@ -27,7 +27,7 @@ def take_number(registry: Registry, remembered: Sequence[Claim], first: int) -> 
     Raises:
         ConfigError: the run is full.
     """
-    for claim in sorted(remembered, key=lambda each: not each.is_of_host):
+    for claim in sorted(remembered, key=lambda c: not c.is_of_host):
         machine = claim.machine
         seen = registry.seen.get(machine)
         has_ended = seen is not None and seen.heartbeat.state in ENDED
@@ -40,18 +40,18 @@ def take_number(registry: Registry, remembered: Sequence[Claim], first: int) -> 
         if is_free and registry.claim(machine, claim.start + 1):
             return Claim(machine, claim.start + 1)
     numbers = range(first, registry.N)
-    used = registry.call(lambda: registry.store.names(STARTS))
+    used_numbers = registry.call(lambda: registry.store.names(STARTS))
     for machine in numbers:
-        is_new = str(machine) not in used and machine not in registry.seen
+        is_new = str(machine) not in used_numbers and machine not in registry.seen
         if is_new and registry.claim(machine, 1):
             return Claim(machine, 1)
     # Over weeks, more machines may come and go than there are numbers.
     starts = {machine: registry.last_start(machine) for machine in numbers}
     alive = registry.alive(numbers, timing.TAKEOVER_TIMEOUT, every=True)
-    gone = {m: seen for m, seen in registry.seen.items() if m in numbers and m not in alive}
-    for machine in sorted(gone, key=lambda machine: gone[machine].heartbeat.time):
+    departed = {m: seen for m, seen in registry.seen.items() if m in numbers and m not in alive}
+    for machine in sorted(departed, key=lambda machine: departed[machine].heartbeat.time):
         start = starts[machine]
-        if gone[machine].version.start == start and registry.claim(machine, start + 1):
+        if departed[machine].version.start == start and registry.claim(machine, start + 1):
             return Claim(machine, start + 1)
     raise ConfigError(
         f"the run in {registry.store} is full: it has {registry.N} machines. Stop one of them; a "

@@ -130,7 +130,9 @@ def parse_join_options(
 ) -> JoinOptions:
     """Parses the command-line options of join mode; raises a ConfigError if they are invalid."""
     if join == "" or (join is None and listen is None):
-        raise ConfigError("name the run: give --join FOLDER|URL|HOST:PORT, or --listen PORT")
+        raise ConfigError(
+            "join mode needs the run's location: give --join FOLDER|URL|HOST:PORT, or --listen PORT"
+        )
     if join is not None and join.startswith("memory://"):
         raise ConfigError(f"--join {brief(join)} exists in one process only; give a folder")
     if machine is None and Path(command[0]).name == "srun":
@@ -138,8 +140,8 @@ def parse_join_options(
     if machines is not None:
         if machine is not None:
             raise ConfigError(
-                f"--machine {brief(machine)} names the number of machines already; leave out "
-                "either it or --machines"
+                f"--machine {brief(machine)} already includes the number of machines; leave out "
+                "either --machine or --machines"
             )
         if not 0 < machines < 1 << 16:
             raise ConfigError(f"--machines {machines}: give the number of machines, such as 2")
@@ -150,7 +152,7 @@ def parse_join_options(
     is_by_invitation = has_invitation or (listen is not None and not has_key)
     if machine is None and is_by_invitation and not has_invitation and slurm.has_nodes(os.environ):
         raise ConfigError(
-            "a port needs --key FILE in a job of several nodes; `thinwire key` makes one"
+            "in a multi-node Slurm job, a listener needs --key FILE; `thinwire key` creates one"
         )
     numbers = machine
     if machine is None and not is_by_invitation:
@@ -169,8 +171,8 @@ def parse_join_options(
     where = place_of(join or f"thinwire-run-{address.port}")
     if address.folder or "://" in where:
         raise ConfigError(
-            f"--listen {brief(listen)} with the run in {shown(where)}: give --listen HOST:PORT, "
-            "and --join beside it only to name a folder of this machine"
+            f"--listen {brief(listen)} cannot serve the run in {shown(where)}: give --listen "
+            "HOST:PORT, and add --join only to name a folder on this machine"
         )
     if machine is not None or number == 0:
         return JoinOptions(where, address, number, N, own_data)
@@ -181,7 +183,7 @@ def parse_join_options(
 
 
 def parse_peer_port(value: bool | int | str, name: str, options: JoinOptions) -> bool | Address:
-    """Returns `JoinOptions.peer_port`; raises a ConfigError that has the option's `name`."""
+    """Returns `JoinOptions.peer_port`; errors refer to the option as `name`."""
     if isinstance(value, bool):
         return value
     text = str(value)
@@ -211,40 +213,40 @@ def _parse_machine(machine: str) -> tuple[int, int]:
     return int(match[1]), int(match[2])
 
 
-def check(joining: JoinOptions, command: list[str], options: Mapping[str, Any]) -> None:
+def check(join_options: JoinOptions, command: list[str], options: Mapping[str, Any]) -> None:
     """Raises a ConfigError if the command or another option is incompatible with join mode."""
     if Path(command[0]).stem == "torchrun" or "torch.distributed.run" in command[:3]:
         native.require_posix("torchrun in join mode", "run one process, as in `python train.py`")
-    if joining.where.startswith(SCHEME) and not options["key"]:
+    if join_options.where.startswith(SCHEME) and not options["key"]:
         raise ConfigError(
-            "a port needs --key FILE, or the invitation in THINWIRE_JOIN, which `thinwire invite` "
-            "prints on the listener's machine"
+            "joining a listener needs --key FILE, or the invitation in THINWIRE_JOIN, which "
+            "`thinwire invite` prints on the listener's machine"
         )
-    if joining.is_elastic and (joining.own_data or joining.batch == "keep"):
-        option = "--own-data" if joining.own_data else "--batch keep"
-        if joining.where.startswith(SCHEME):
+    if join_options.is_elastic and (join_options.own_data or join_options.batch == "keep"):
+        option = "--own-data" if join_options.own_data else "--batch keep"
+        if join_options.where.startswith(SCHEME):
             raise ConfigError(
-                f"{option} is the listener's choice: leave it out here, and give --machines 2 "
-                f"{option} beside the listener's --listen"
+                f"{option} is set on the listener: leave it out here, and add --machines 2 "
+                f"{option} to the listener's command"
             )
         raise ConfigError(
-            f"{option} needs the number of machines: give it beside --machines 2 on the first "
-            "machine, which tells the others. Or number each machine, as in --machine 0/2"
+            f"{option} needs the number of machines: pass it with --machines 2 on the first "
+            "machine, and the others adopt it. Or number each machine, as in --machine 0/2"
         )
-    if joining.batch not in ("split", "keep"):
-        raise ConfigError(f"--batch {brief(joining.batch)}: give --batch split, or --batch keep")
-    if joining.batch == "split" and joining.own_data:
+    if join_options.batch not in ("split", "keep"):
+        raise ConfigError(f"--batch {brief(join_options.batch)}: give --batch split, or --batch keep")
+    if join_options.batch == "split" and join_options.own_data:
         raise ConfigError(
             "--batch split needs the same data on all machines, so it does not go with --own-data; "
             "leave out one of them"
         )
-    _check_sync(joining, options)
-    if joining.speed is not None and not 1e-6 <= joining.speed <= 1e6:
+    _check_sync(join_options, options)
+    if join_options.speed is not None and not 1e-6 <= join_options.speed <= 1e6:
         raise ConfigError(
-            f"--speed {joining.speed:g}: give a number from 1e-6 to 1e6, such as 0.25 for a "
+            f"--speed {join_options.speed:g}: give a number from 1e-6 to 1e6, such as 0.25 for a "
             "machine whose steps take four times as long"
         )
-    if joining.speed is not None and isinstance(options["arguments"].get("H"), tuple):
+    if join_options.speed is not None and isinstance(options["arguments"].get("H"), tuple):
         raise ConfigError("--speed does not go with a schedule for --H; give a number, or auto")
     settings = options["settings"]
     for option, is_set in (
@@ -270,24 +272,24 @@ def check_min_bits(bits: float) -> None:
         raise ConfigError(f"--min-bits {bits:g}: give one of {', '.join(map(str, WIDTHS))}")
 
 
-def _require_synchronous_steps(joining: JoinOptions, options: Mapping[str, Any]) -> None:
-    asks_for_local_steps = joining.sync == "updates" or options["preset"] or options["arguments"]
-    if asks_for_local_steps or joining.batch == "keep" or not joining.by_port:
+def _require_synchronous_steps(join_options: JoinOptions, options: Mapping[str, Any]) -> None:
+    asks_for_local_steps = join_options.sync == "updates" or options["preset"] or options["arguments"]
+    if asks_for_local_steps or join_options.batch == "keep" or not join_options.by_port:
         raise ConfigError(
-            "--min-bits is for synchronous steps, and with its other options this run takes local "
-            "steps. Leave it out, or add --sync gradients to see which option is in the way"
+            "--min-bits is for synchronous steps, but the other options select local steps. Leave "
+            "it out, or add --sync gradients to see which option conflicts"
         )
 
 
-def _check_sync(joining: JoinOptions, options: Mapping[str, Any]) -> None:
-    if joining.sync not in (None, "gradients", "updates"):
-        raise ConfigError(f"--sync {brief(joining.sync)}: give --sync gradients, or --sync updates")
-    if joining.min_bits is not None:
-        check_min_bits(joining.min_bits)
-        _require_synchronous_steps(joining, options)
-    if joining.sync != "gradients":
+def _check_sync(join_options: JoinOptions, options: Mapping[str, Any]) -> None:
+    if join_options.sync not in (None, "gradients", "updates"):
+        raise ConfigError(f"--sync {brief(join_options.sync)}: give --sync gradients, or --sync updates")
+    if join_options.min_bits is not None:
+        check_min_bits(join_options.min_bits)
+        _require_synchronous_steps(join_options, options)
+    if join_options.sync != "gradients":
         return
-    if not joining.by_port:
+    if not join_options.by_port:
         raise ConfigError(
             "--sync gradients needs a listener, since a folder or a bucket is too slow for an "
             "exchange in every step: give --listen PORT on the first machine"
@@ -297,7 +299,7 @@ def _check_sync(joining: JoinOptions, options: Mapping[str, Any]) -> None:
             "--H, --preset and a preset's arguments are for local steps, so they do not go "
             "with --sync gradients; leave out one of them"
         )
-    if joining.batch == "keep":
+    if join_options.batch == "keep":
         raise ConfigError(
             "--sync gradients needs split steps: give --batch split, and no --own-data"
         )

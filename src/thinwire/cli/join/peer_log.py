@@ -1,4 +1,4 @@
-"""Logs what the heartbeats of the other machines show: failures, stops and outlying losses."""
+"""Logs the failures, stops and outlying losses that the other machines' heartbeats report."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class PeerLog:
                 self._logged_reasons[machine] = reason
                 advice = "The same command brings it back"
                 if heartbeat.state == "failed" and not heartbeat.step:
-                    advice = "Fix that there, and then start it again"
+                    advice = "Fix the error on that machine, and then start it again"
                 log_warning("machine-away", "machine %d %s. %s", machine, event, advice)
 
     def log_outliers(self, heartbeats: Mapping[int, Heartbeat]) -> None:

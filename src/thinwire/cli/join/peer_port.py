@@ -62,7 +62,7 @@ class RealPeerPort:
         self._machine = 0
         self._folder: Path | None = None
         self._listener: Listener | None = None
-        self._open = OpenPort()
+        self._addresses = OpenPort()
         self._has_tried_to_announce = False
         self._is_closed = False
         self._lock = threading.RLock()
@@ -72,11 +72,11 @@ class RealPeerPort:
         name = f"{seed:08x}-{zlib.crc32(getcwdb()):08x}-{machine}"
         with self._lock:
             if self._folder is None or self._folder.name != name:
-                self._end(keeps_states=True)
+                self._release_folder(keeps_states=True)
                 self._has_tried_to_announce = False
                 self._machine = machine
                 self._folder = cache_folder() / "deputies" / name
-            if isinstance(self._choice, Address) and not self._open.announced:
+            if isinstance(self._choice, Address) and not self._addresses.announced:
                 self._listen_publicly()  # A port that the user has chosen must not fail silently.
 
     def announce(self, is_needed: bool) -> OpenPort:
@@ -86,21 +86,21 @@ class RealPeerPort:
                 try:
                     self._listen_publicly()
                 except ConfigError as error:
-                    warn_once("unreachable", f"this machine opens no port for the others: {error}")
-            return self._open
+                    warn_once("unreachable", f"this machine cannot open a peer port: {error}")
+            return self._addresses
 
     def withdraw(self) -> OpenPort:
         with self._lock:
             self._choice = False
-            if self._open.announced:
+            if self._addresses.announced:
                 self._stop_listening()
-            return self._open
+            return self._addresses
 
     def open(self) -> OpenPort:
         with self._lock:
             if self._listener is None:
-                self._open = OpenPort(f"{LOOPBACK}:{self._listen(Address(LOOPBACK, 0))}")
-            return self._open
+                self._addresses = OpenPort(f"{LOOPBACK}:{self._listen(Address(LOOPBACK, 0))}")
+            return self._addresses
 
     def store(self) -> Store:
         assert self._folder is not None
@@ -114,19 +114,19 @@ class RealPeerPort:
         remember_deputies(self._key, self._listeners, self._machine, deputies)
 
     def kept_folder(self) -> Path | None:
-        """Returns the port's folder if it holds states of the run, and None otherwise."""
+        """Returns the port's folder if it holds training states, and None otherwise."""
         folder = self._folder
         if folder is None:
             return None
         patterns = f"{STATES}/*", f"*/{STATES}/*"  # Each further training has a subfolder.
-        return folder if any(any(folder.glob(each)) for each in patterns) else None
+        return folder if any(any(folder.glob(pattern)) for pattern in patterns) else None
 
     def close(self, keeps_states: bool) -> None:
         with self._lock:
             self._is_closed = True
-            self._end(keeps_states)
+            self._release_folder(keeps_states)
 
-    def _end(self, keeps_states: bool) -> None:
+    def _release_folder(self, keeps_states: bool) -> None:
         self._stop_listening()
         if self._folder is None:
             return
@@ -143,19 +143,19 @@ class RealPeerPort:
         )  # fmt: skip
 
     def _listen_publicly(self) -> None:
-        chosen = self._choice
-        if not isinstance(chosen, Address):
+        choice = self._choice
+        if not isinstance(choice, Address):
             host = _bracketed(address_towards(self._listeners[0].host, self._listeners[0].port))
             target = f"{host}:{self._listen(Address(host, 0))}"
-            self._open = OpenPort(target, target)
+            self._addresses = OpenPort(target, target)
             return
-        self._listen(Address(ANY_HOST, chosen.port))
-        host = self._host_as_seen() if chosen.host == ANY_HOST else chosen.host
-        self._open = OpenPort(f"{LOOPBACK}:{chosen.port}", f"{host}:{chosen.port}")
-        LOG.info("other machines are told to call this one at %s", self._open.announced)
+        self._listen(Address(ANY_HOST, choice.port))
+        host = self._host_as_seen() if choice.host == ANY_HOST else choice.host
+        self._addresses = OpenPort(f"{LOOPBACK}:{choice.port}", f"{host}:{choice.port}")
+        LOG.info("other machines will connect to this machine at %s", self._addresses.announced)
 
     def _host_as_seen(self) -> str:
-        """Returns the host from which this machine's calls reach the listener, as outside NAT."""
+        """Returns the host from which this machine's calls reach the listener, after any NAT."""
         listener = self._listeners[0]
         with suppress(OSError), connect_to(listener, ASK_TIMEOUT) as connected:
             return _bracketed(host_as_seen(connected, self._key))
@@ -166,10 +166,10 @@ class RealPeerPort:
         with loading_grpc():
             from thinwire.transport.listener.listener import Listener
         if self._is_closed:
-            raise ConfigError("its launcher is ending")
+            raise ConfigError("the launcher is shutting down")
         self._stop_listening()
         self._listener = Listener(self._writable_folder(), address, self._key, self._traffic)
-        # A launcher that was killed while it served has left the claim to serve behind.
+        # A launcher that was killed as a deputy has left objects that say it serves the run.
         shutil.rmtree(self._writable_folder() / "machines", ignore_errors=True)
         return self._listener.port
 
@@ -185,7 +185,7 @@ class RealPeerPort:
         if self._listener is not None:
             self._listener.close()
         self._listener = None
-        self._open = OpenPort()
+        self._addresses = OpenPort()
 
 
 def _bracketed(host: str) -> str:

@@ -51,42 +51,42 @@ class PortKeeper:
         """Serves the port until the launcher may exit. `stopped_by` is its stop signal, or 0."""
         with suppress(Interrupted, OSError):
             self._find_run()
-            had_clients = bool(self._running())
+            had_clients = bool(self._running_machines())
             if had_clients and not (has_failed or stopped_by):
-                self._serve_while(self._running, QUIET_WAIT)
-                if late := self._running():
+                self._serve_while(self._running_machines, QUIET_WAIT)
+                if remaining := self._running_machines():
                     LOG.info(
                         "the command has ended, and the port stays open for machines %s. Ctrl-C "
-                        "closes it", late,
+                        "closes it", remaining,
                     )  # fmt: skip
-                self._serve_while(self._running)
-            if waiting := self._need_successor(has_failed, stopped_by):
+                self._serve_while(self._running_machines)
+            if waiting := self._machines_needing_successor(has_failed, stopped_by):
                 self._port.hand_over(waiting)
             elif had_clients or self._registry.stop:
                 # Give `thinwire stop` time to read the final heartbeats.
                 self._system.sleep(DRAIN_SECONDS)
 
-    def _need_successor(self, has_failed: bool, stopped_by: int) -> list[int]:
+    def _machines_needing_successor(self, has_failed: bool, stopped_by: int) -> list[int]:
         if stopped_by:
             # Ctrl-C must leave no process behind. A preempted machine serves for as long as it can.
-            return self._running(RUNNING) if stopped_by == signal.SIGTERM else []
-        return self._running() or self._uninformed() or (self._unstarted() if has_failed else [])
+            return self._running_machines(RUNNING) if stopped_by == signal.SIGTERM else []
+        return self._running_machines() or self._uninformed_machines() or (self._unstarted_machines() if has_failed else [])
 
     def serve_as_successor(self) -> None:
         """Serves the port until no machine needs it any more, or a new launcher wants it."""
         self._find_run()
-        began = self._system.monotonic()
-        deadline = began + LINGER_TIMEOUT
+        start_time = self._system.monotonic()
+        deadline = start_time + LINGER_TIMEOUT
 
         def is_needed() -> bool:
             nonlocal deadline
             if not self._port.is_claimed():
                 return False
-            is_early = self._system.monotonic() - began < SILENCE_TIMEOUT
-            if self._running() or (is_early and self._unstarted()):
+            is_early = self._system.monotonic() - start_time < SILENCE_TIMEOUT
+            if self._running_machines() or (is_early and self._unstarted_machines()):
                 deadline = self._system.monotonic() + LINGER_TIMEOUT
                 return True
-            return self._system.monotonic() < deadline and bool(self._uninformed())
+            return self._system.monotonic() < deadline and bool(self._uninformed_machines())
 
         self._serve_while(is_needed)
         self._serve_while(self._port.is_claimed, DRAIN_SECONDS)
@@ -95,37 +95,37 @@ class PortKeeper:
         """Reads the seed of the run in the folder. The methods below refer to that run."""
         self._registry.seed = self._registry.stored_seed() or 0
 
-    def _others(self) -> dict[int, Heartbeat]:
+    def _peer_heartbeats(self) -> dict[int, Heartbeat]:
         self._registry.poll()
         heartbeats = self._registry.heartbeats()
         heartbeats.pop(self._machine, None)
         return heartbeats
 
-    def _running(self, states: Container[State] = (*RUNNING, "stopping")) -> list[int]:
+    def _running_machines(self, states: Container[State] = (*RUNNING, "stopping")) -> list[int]:
         """Returns the other machines that need the port now."""
-        running = {m: each for m, each in self._others().items() if each.state in states}
-        if any(each.is_hung or each.is_stalled for each in running.values()) and self._has_ended():
+        running = {m: hb for m, hb in self._peer_heartbeats().items() if hb.state in states}
+        if any(hb.is_hung or hb.is_stalled for hb in running.values()) and self._has_ended():
             # A hung script may never end, and a run that is over has no use for it.
-            return [m for m, each in running.items() if not (each.is_hung or each.is_stalled)]
+            return [m for m, hb in running.items() if not (hb.is_hung or hb.is_stalled)]
         return list(running)
 
     def _has_ended(self) -> bool:
         return self._registry.stop or self._registry.finisher() is not None
 
-    def _unstarted(self) -> list[int]:
+    def _unstarted_machines(self) -> list[int]:
         """Returns the other machines without a heartbeat, which may be connecting right now."""
         if self._registry.is_elastic:
             return []
-        return sorted({*range(self._registry.N)} - self._others().keys() - {self._machine})
+        return sorted({*range(self._registry.N)} - self._peer_heartbeats().keys() - {self._machine})
 
-    def _uninformed(self) -> list[int]:
+    def _uninformed_machines(self) -> list[int]:
         """Returns the other machines that do not know yet that the run has ended."""
-        others = self._others()
+        heartbeats = self._peer_heartbeats()
         if not self._has_ended():
             return []
         # Machines with fixed numbers are the jobs of a scheduler, which starts them again.
         is_elastic = self._registry.is_elastic
-        return [m for m, e in others.items() if _may_return(e) and (e.restarts or not is_elastic)]
+        return [m for m, hb in heartbeats.items() if _may_return(hb) and (hb.restarts or not is_elastic)]
 
     def _serve_while(self, is_needed: Callable[[], object], timeout: float = math.inf) -> None:
         """Waits until `is_needed()` is false, the folder is gone, or the timeout expires."""

@@ -12,6 +12,9 @@
     machines/deputy             this store stands in for the listener's; see failover.py
     machines/history/2.3.17     machine 2's steps and losses over time
 
+A heartbeat's *urgent* fields are those that other machines must see at once; see `Heartbeat`. The
+store *moves* whenever a different port begins to serve the run; see failover.py.
+
 No store can replace an object safely, so each heartbeat is a new object, and older ones are
 removed. A single listing then shows which machines are alive, and whose urgent fields have changed.
 The machines' clocks are never compared.
@@ -187,7 +190,7 @@ class Registry:
     def new_run(self) -> str:
         """The hint that tells the user how to start a new run."""
         if self.store.restarts:  # Naming a folder on a client would only leave the listener.
-            return "For a new run, name another folder with --join, beside the listener's --listen"
+            return "For a new run, name another folder with --join in the listener's command"
         return "For a new run, name another folder with --join"
 
     # The run.
@@ -204,9 +207,9 @@ class Registry:
             ConfigError: the store cannot be reached, or its run has a different key or size.
         """
         store = self.store
-        began = self.system.monotonic()
+        start_time = self.system.monotonic()
         seed = self.find()
-        if seed is None and self.call(self._holds_run_of_bucket):
+        if seed is None and self.call(self._holds_bucket_run):
             raise ConfigError(f"{store} holds a run that did not begin with --join. {self.new_run}")
         if creates is None:
             is_exclusive = self.call(lambda: store.probe(f"{TRIED}/{machine}"))
@@ -221,12 +224,12 @@ class Registry:
         elif seed is None and store.restarts:
             self.call(lambda: store.create(f"{TRIED}/{machine}", b""))
         # If only the heartbeats still have the run's seed, this restores the run object.
-        is_named = self.call(lambda: "run" in store.names("machines"))
-        if not is_named and (creates or seed is not None):
+        has_run_object = self.call(lambda: "run" in store.names("machines"))
+        if not has_run_object and (creates or seed is not None):
             seed = KEEPS_SCRIPT_RNG | self.system.random_bits(31) if seed is None else seed
             self.call(partial(self.name_run, seed))
         while (seed := self.find()) is None:
-            if self.system.monotonic() - began > CONNECT_TIMEOUT:
+            if self.system.monotonic() - start_time > CONNECT_TIMEOUT:
                 raise ConfigError(f"no run has appeared in {store}: start machine 0 first")
             self.system.sleep(HEARTBEAT_INTERVAL / 8)
         if seed != self.seed:
@@ -255,16 +258,17 @@ class Registry:
         if self.is_elastic or self.find() is not None:
             return False
         deadline = self.system.monotonic() + RESTORE_TIMEOUT
-        others = {str(other) for other in range(self.N) if other != machine}
+        peers = {str(peer) for peer in range(self.N) if peer != machine}
         while self.find() is None:
             if self.system.monotonic() > deadline:
                 return False
-            if others.issubset(self.call(lambda: self.store.names(TRIED))):
+            if peers.issubset(self.call(lambda: self.store.names(TRIED))):
                 return False  # All other machines are starting, so none has a run to restore.
             self.system.sleep(HEARTBEAT_INTERVAL / 20)
         return True
 
-    def _holds_run_of_bucket(self) -> bool:
+    def _holds_bucket_run(self) -> bool:
+        """Returns whether the store holds a run that was started by `tw.Bucket`, not `--join`."""
         if TRAINED not in self.store.names(""):
             return False
         # In a store that lets old objects expire, `RUN` may be gone while the run continues.
@@ -319,12 +323,12 @@ class Registry:
         """Raises `OtherSize` unless the stored run is as this reader expects."""
         store = self.store
         if numbering != self.numbering:
-            how = {
+            mismatch = {
                 "user": f"has {N} numbered machines: give --machine I/{N}",
                 "fixed": f"numbers its {N} machines itself: leave out --machine",
                 "elastic": "numbers its machines as they come: leave out --machine and --machines",
             }[numbering]
-            raise OtherSize(f"the run in {store} {how}. {self.new_run}")
+            raise OtherSize(f"the run in {store} {mismatch}. {self.new_run}")
         option, value = ("--machine", f"I/{N}") if numbering == "user" else ("--machines", N)
         if self.N != N:
             raise OtherSize(
@@ -333,8 +337,11 @@ class Registry:
                 f"machines with the new one. {self.new_run}"
             )
         if numbering == "fixed" and data != self.data:
-            given = "--own-data" if data.own_data else f"--batch {data.batch}"
-            raise OtherSize(f"the run in {store} has begun with {given}: give that. {self.new_run}")
+            stored_option = "--own-data" if data.own_data else f"--batch {data.batch}"
+            raise OtherSize(
+                f"the run in {store} was started with {stored_option}: pass the same option. "
+                f"{self.new_run}"
+            )
 
     def _seed_of_heartbeats(self) -> int | None:
         """Returns the seed in the heartbeats, since the run object expires in some stores."""
@@ -365,7 +372,7 @@ class Registry:
             old = self.seen.get(machine)
             if old is not None and self._is_outdated(machine, version, old.version):
                 continue
-            if old is not None and not reads_all and _says_the_same(old.version, version):
+            if old is not None and not reads_all and _same_urgent_fields(old.version, version):
                 heartbeat: Heartbeat | None = old.heartbeat
             else:
                 heartbeat = Heartbeat.read(self._get(f"{HEARTBEATS}/{name}"))
@@ -374,17 +381,18 @@ class Registry:
             if heartbeat.run != self.seed:
                 self.has_other_run = True
                 continue
-            at = old.at if old is not None and old.version == version else self.watched
-            self.seen[machine] = Seen(heartbeat, version, None if is_first else at)
+            seen_at = old.at if old is not None and old.version == version else self.watched
+            self.seen[machine] = Seen(heartbeat, version, None if is_first else seen_at)
         stop = self._stop_name()
         self.stop = stop in names and self._get(f"{HEARTBEATS}/{stop}") == self._stop_request()
 
-    def _is_outdated(self, machine: int, version: Version, known: Version) -> bool:
+    def _is_outdated(self, machine: int, version: Version, known_version: Version) -> bool:
         """Returns whether a heartbeat is left over from an earlier time in the current store.
 
-        A machine that returns with an empty disk counts anew, so a low version that changes counts.
+        A machine that returns with an empty disk restarts its version numbers. So a low version is
+        only outdated while it stays the same.
         """
-        if version >= known or self._moved_at == -math.inf:
+        if version >= known_version or self._moved_at == -math.inf:
             return False
         return self._outdated.setdefault(machine, version) == version
 
@@ -400,7 +408,7 @@ class Registry:
 
     def is_late(self, machine: int) -> bool:
         """Returns whether a machine's heartbeats are overdue; see `Peer.is_late`."""
-        if machine in self._lost_with_store and not self._has_beaten_since_move(machine):
+        if machine in self._lost_with_store and not self._has_heartbeat_since_move(machine):
             return True
         # The first poll after a move may add the time of two heartbeats to `watched`.
         may_follow = self.watched - self._moved_at < 2 * HEARTBEAT_INTERVAL + MOVE_SECONDS
@@ -409,19 +417,19 @@ class Registry:
     def is_heard_here(self, machine: int) -> bool:
         """Returns whether a machine has recently sent a heartbeat to the current store."""
         is_recent = self.silent_for(machine) <= TAKEOVER_TIMEOUT
-        return is_recent and self._has_beaten_since_move(machine)
+        return is_recent and self._has_heartbeat_since_move(machine)
 
-    def _has_beaten_since_move(self, machine: int) -> bool:
+    def _has_heartbeat_since_move(self, machine: int) -> bool:
         return self.seen[machine].version != self._versions_at_move.get(machine)
 
     def heartbeats(self, timeout: float = SILENCE_TIMEOUT) -> dict[int, Heartbeat]:
         """Returns all heartbeats; a machine that has sent none for `timeout` seconds is silent."""
-        found = {}
+        heartbeats = {}
         for machine, seen in sorted(self.seen.items()):
-            found[machine] = seen.heartbeat
+            heartbeats[machine] = seen.heartbeat
             if seen.heartbeat.state not in ENDED and self.silent_for(machine) > timeout:
-                found[machine] = replace(seen.heartbeat, state="silent")
-        return found
+                heartbeats[machine] = replace(seen.heartbeat, state="silent")
+        return heartbeats
 
     def alive(self, machines: Iterable[int], seconds: float, every: bool = False) -> list[int]:
         """Polls for up to `seconds`, and returns the given machines that send a new heartbeat.
@@ -429,13 +437,13 @@ class Registry:
         This returns as soon as one machine sends a heartbeat, or with `every`, once all have.
         """
         machines = list(machines)
-        began = self.watched
+        start_time = self.watched
         while True:
-            known = (machine for machine in machines if machine in self.seen)
-            running = [m for m in known if self.seen[m].heartbeat.state not in ENDED]
-            alive = [m for m in running if (self.seen[m].at or 0.0) > began]
-            enough = len(running) if every else min(1, len(running))
-            if len(alive) >= enough or self.watched - began >= seconds:
+            seen_machines = (machine for machine in machines if machine in self.seen)
+            running = [m for m in seen_machines if self.seen[m].heartbeat.state not in ENDED]
+            alive = [m for m in running if (self.seen[m].at or 0.0) > start_time]
+            required = len(running) if every else min(1, len(running))
+            if len(alive) >= required or self.watched - start_time >= seconds:
                 return alive
             self.system.sleep(HEARTBEAT_INTERVAL / 8)
             self.call(self.poll)
@@ -464,14 +472,14 @@ class Registry:
         return {m: read_events(data) for m, data in self._histories(machines).items()}
 
     def _histories(self, machines: Iterable[int]) -> dict[int, bytes | None]:
-        found: dict[int, bytes | None] = dict.fromkeys(machines)
+        histories: dict[int, bytes | None] = dict.fromkeys(machines)
         for _ in range(2):  # A history may be replaced between the listing and the read.
             newest = _newest(self.store.names(HISTORY), self.N)
-            for machine in found.keys() & newest.keys():
-                found[machine] = found[machine] or self._get(f"{HISTORY}/{newest[machine].name}")
-            if all(found[machine] for machine in found.keys() & newest.keys()):
+            for machine in histories.keys() & newest.keys():
+                histories[machine] = histories[machine] or self._get(f"{HISTORY}/{newest[machine].name}")
+            if all(histories[machine] for machine in histories.keys() & newest.keys()):
                 break
-        return found
+        return histories
 
     def why_writes_fail(self) -> str:
         """Tries a write, and returns the store's error; "" if it succeeds or is not permitted."""
@@ -495,8 +503,8 @@ class Registry:
         start = 1 + self.last_start(machine)
         if self.alive([machine], TAKEOVER_TIMEOUT) or not self.claim(machine, start):
             raise ConfigError(
-                f"machine {machine} of the run in {self.store} is running already: give this one "
-                "another number with --machine, or stop that one"
+                f"machine {machine} of the run in {self.store} is running already: choose "
+                "another number with --machine, or stop the running machine"
             )
         return start
 
@@ -504,7 +512,7 @@ class Registry:
         """Returns how many times a machine has been started."""
         names = self.call(lambda: self.store.names(f"{STARTS}/{machine}"))
         self.call(self.poll)
-        with_heartbeats = [version.start for version, _ in _of_machine(self.names, machine)]
+        with_heartbeats = [version.start for version, _ in _names_for_machine(self.names, machine)]
         return max([0, *(int(name) for name in names if name.isdecimal()), *with_heartbeats])
 
     def claim(self, machine: int, start: int) -> bool:
@@ -522,7 +530,7 @@ class Registry:
         name = ".".join(map(str, (machine, *version)))
         self.store.create(f"{folder}/{name}", data)
         names = self.names if folder == HEARTBEATS else self.store.names(folder)
-        older = sorted(each for each in _of_machine(names, machine) if each.version < version)
+        older = sorted(stored for stored in _names_for_machine(names, machine) if stored.version < version)
         # Keep one older object: a listing may miss both a new name and a name being removed.
         with suppress(Exception):
             self.store.remove(f"{folder}/{old.name}" for old in older[:-1])
@@ -577,14 +585,14 @@ class Registry:
                 store.create(f"{HEARTBEATS}/{name}", seen.heartbeat.to_bytes())
 
     def could_continue_in(self, store: Store) -> bool:
-        """Returns whether a listener's store holds this run, or nothing that `restore` spares."""
-        other = Registry(store, None, self.system)
-        return other.stored_seed() == self.seed or not other._has_trained_other_than(self.seed)
+        """Returns whether a listener's store holds this run, or no other run that has trained."""
+        registry = Registry(store, None, self.system)
+        return registry.stored_seed() == self.seed or not registry._has_trained_other_than(self.seed)
 
     def _has_trained_other_than(self, seed: int) -> bool:
         for _, name in _newest(self.store.names(HEARTBEATS), MAX_MACHINES).values():
-            other = Heartbeat.read(self._get(f"{HEARTBEATS}/{name}"))
-            if other is not None and other.run != seed and (other.reached or other.holds):
+            heartbeat = Heartbeat.read(self._get(f"{HEARTBEATS}/{name}"))
+            if heartbeat is not None and heartbeat.run != seed and (heartbeat.reached or heartbeat.holds):
                 return True
         return False
 
@@ -598,14 +606,14 @@ class Registry:
         folders.append("machines/origins/0")
         if self.is_elastic:
             folders.append("machines/recipes/0")
-        inside = [f"{folder}/{name}" for folder in folders for name in store.names(folder)]
-        for name in inside:
+        object_names = [f"{folder}/{name}" for folder in folders for name in store.names(folder)]
+        for name in object_names:
             if name not in backup and (data := self._get(name)):
                 backup[name] = data
         # Do not read this from the store, where a new listener may just have created another run.
         backup[RUN] = self._run_object(self.seed)
 
-    def has_only_its_name(self) -> bool:
+    def has_only_run_object(self) -> bool:
         """Returns whether the run object was recreated, but the backed-up objects are missing."""
         names = self.store.names("machines")
         return "run" in names and "ranks" not in names
@@ -632,7 +640,7 @@ class Registry:
         """Runs a store call, retrying during outages; raises a ConfigError if it fails for good."""
         store = self.store
         timeout = CONNECT_TIMEOUT if timeout is None else timeout
-        began = self.system.monotonic()
+        start_time = self.system.monotonic()
         has_warned = False
         while True:
             try:
@@ -643,44 +651,46 @@ class Registry:
                 raise
             except Exception as error:
                 # Do not propagate the original error: its text may contain a password.
-                why = store.explain(error)
+                reason = store.explain(error)
                 is_refusal = lasts(error)
             if is_refusal or not (store.restarts or self._has_reached_store):
-                raise ConfigError(f"{store} cannot be used: {why}. Check its name and your rights")
-            if (has_warned or not timeout) and self.system.monotonic() - began >= timeout:
+                raise ConfigError(
+                    f"{store} cannot be used: {reason}. Check its name and your permissions"
+                )
+            if (has_warned or not timeout) and self.system.monotonic() - start_time >= timeout:
                 advice = "it with `thinwire doctor`"
                 if store.restarts:
                     advice = "the address, that the listener still runs, and that its port is open"
-                raise Unreachable(f"{store} cannot be reached ({why}). Check {advice}")
+                raise Unreachable(f"{store} cannot be reached ({reason}). Check {advice}")
             if not has_warned:
                 # Machines may start in any order, so the listener need not be there yet.
                 log_warning(
                     "unreachable", "%s does not answer (%s); waiting up to %g s",
-                    store, why, timeout, mild=not self._has_reached_store,
+                    store, reason, timeout, mild=not self._has_reached_store,
                 )  # fmt: skip
             has_warned = True
             self.system.sleep(HEARTBEAT_INTERVAL / 4)
             store.renew()
 
 
-class _Named(NamedTuple):
+class _StoredName(NamedTuple):
     version: Version
     name: str
 
 
-def _says_the_same(old: Version, new: Version) -> bool:
+def _same_urgent_fields(old: Version, new: Version) -> bool:
     return old.start == new.start and old.changes == new.changes
 
 
-def _parsed(names: Iterable[str]) -> Iterator[tuple[int, _Named]]:
-    for found in filter(None, map(_NAME.fullmatch, names)):
-        version = Version(int(found[2]), int(found[3]), int(found[4] or 0))
-        yield int(found[1]), _Named(version, found[0])
+def _parse_names(names: Iterable[str]) -> Iterator[tuple[int, _StoredName]]:
+    for match in filter(None, map(_NAME.fullmatch, names)):
+        version = Version(int(match[2]), int(match[3]), int(match[4] or 0))
+        yield int(match[1]), _StoredName(version, match[0])
 
 
-def _of_machine(names: Iterable[str], machine: int) -> list[_Named]:
-    return [named for number, named in _parsed(names) if number == machine]
+def _names_for_machine(names: Iterable[str], machine: int) -> list[_StoredName]:
+    return [stored for number, stored in _parse_names(names) if number == machine]
 
 
-def _newest(names: Iterable[str], N: int) -> dict[int, _Named]:
-    return {machine: named for machine, named in sorted(_parsed(names)) if machine < N}
+def _newest(names: Iterable[str], N: int) -> dict[int, _StoredName]:
+    return {machine: stored for machine, stored in sorted(_parse_names(names)) if machine < N}

@@ -1,7 +1,7 @@
 """Continues a stopped run with a different number of machines, in the same store.
 
 The model and its rounds are kept. The shapes, speeds and plans that the machines agreed on for the
-old size are removed. The machines then meet again, as at the start of a new run.
+old size are removed. The machines then agree on them again, as at the start of a new run.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from thinwire.base.warning import log_warning
 from thinwire.cli.join import registry as timing
 from thinwire.cli.join.registry import HEARTBEATS, RUN, STATES, TRAINED, OtherSize, Registry
 
-OF_ONE_SIZE = ("machines/ranks", "machines/speeds", "machines/probes", "machines/plans")
+SIZE_DEPENDENT_FOLDERS = ("machines/ranks", "machines/speeds", "machines/probes", "machines/plans")
 
 
 def settle_size(registry: Registry, decides: bool) -> None:
@@ -37,7 +37,7 @@ def settle_size(registry: Registry, decides: bool) -> None:
         old = Registry(registry.store, None, registry.system)
         old.seed = old.find() or 0
         changes_kind = (old.numbering, old.data) != (registry.numbering, registry.data)
-        if (old.N != registry.N or changes_kind) and _is_at_rest(old, changes_kind):
+        if (old.N != registry.N or changes_kind) and _can_resize(old, changes_kind):
             if decides:
                 _resize(old, registry)
             else:
@@ -45,10 +45,10 @@ def settle_size(registry: Registry, decides: bool) -> None:
         registry.find()
 
 
-def _is_at_rest(old: Registry, changes_kind: bool) -> bool:
+def _can_resize(old: Registry, changes_kind: bool) -> bool:
     old.call(old.poll)
     has_trained = bool({TRAINED, STATES} & {*old.call(lambda: old.store.names(""))})
-    if changes_kind and (has_trained or any(each.heartbeat.reached for each in old.seen.values())):
+    if changes_kind and (has_trained or any(seen.heartbeat.reached for seen in old.seen.values())):
         return False  # The scripts' checkpoints may count steps differently.
     if not old.seen or (has_trained and not old.stop) or old.call(old.finisher) is not None:
         return False
@@ -57,7 +57,7 @@ def _is_at_rest(old: Registry, changes_kind: bool) -> bool:
 
 def _resize(old: Registry, new: Registry) -> None:
     store = new.store
-    new.call(lambda: store.remove([*_objects_of_one_size(store), RUN]))
+    new.call(lambda: store.remove([*_size_dependent_objects(store), RUN]))
     new.call(lambda: new.name_run(old.seed))
     # Remove the heartbeats last, since they preserve the seed while the run object is missing.
     # They cannot stay, because their step counts refer to epochs of a different length.
@@ -65,14 +65,14 @@ def _resize(old: Registry, new: Registry) -> None:
     if old.numbering != new.numbering or old.N == new.N:
         return  # The run has not trained, so there is nothing to report.
     log_warning(
-        "old-run", "the run in %s has had %d machines, and continues with %d",
+        "old-run", "the run in %s had %d machines, and continues with %d",
         store, old.N, new.N, mild=True,
     )  # fmt: skip
 
 
-def _objects_of_one_size(store: Store) -> Iterator[str]:
+def _size_dependent_objects(store: Store) -> Iterator[str]:
     trainings = [f"{name}/" for name in store.names("") if name.startswith("training-")]
-    for folder in (training + each for training in ("", *trainings) for each in OF_ONE_SIZE):
+    for folder in (training + subfolder for training in ("", *trainings) for subfolder in SIZE_DEPENDENT_FOLDERS):
         yield from (f"{folder}/{name}" for name in store.names(folder))
 
 
@@ -80,7 +80,8 @@ def _await_resize(registry: Registry) -> None:
     system = registry.system
     log_warning(
         "waiting",
-        "the run in %s has another number of machines; waiting up to %g s for %s to start with %d",
+        "the run in %s has a different number of machines; waiting up to %g s for %s to start "
+        "with %d",
         registry.store, timing.CONNECT_TIMEOUT,
         "the listener" if registry.store.restarts else "machine 0", registry.N,
     )  # fmt: skip

@@ -1,7 +1,8 @@
 """Opens a listener's port: in the launcher, or in its successor, which runs this module.
 
-port_keeper.py decides how long the port stays open. A successor holds the port while a claim file
-exists; a new launcher removes that file.
+A *successor* is a background process that keeps the port open after the launcher has exited. It
+holds the port while a claim file exists, and a new launcher removes that file. port_keeper.py
+decides how long the port stays open.
 """
 
 from __future__ import annotations
@@ -116,8 +117,8 @@ class Server:
                 pipe.readline()
             successor.returncode = 0  # Otherwise Python warns that the process is still running.
             LOG.info(
-                "process %d keeps the port open for machines %s. It ends when they have, or when "
-                "this command is run again", successor.pid, machines,
+                "process %d keeps the port open for machines %s. It exits when they have ended, "
+                "or when this command is run again", successor.pid, machines,
             )  # fmt: skip
 
     def succeed(self) -> None:
@@ -127,9 +128,9 @@ class Server:
         try:
             keeper.serve_as_successor()
         finally:
-            is_own = self._claim.exists()
+            holds_claim = self._claim.exists()
             self.close()
-            if is_own:
+            if holds_claim:
                 self._claim.unlink(missing_ok=True)
 
 

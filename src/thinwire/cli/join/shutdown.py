@@ -55,7 +55,7 @@ class Shutdown:
         self._run_is_done = False
         self._last_round: _LastRound | None = None
 
-    def why_it_stops(self) -> str:
+    def stop_reason(self) -> str:
         """Returns the heartbeat's reason for a machine that was told to stop."""
         if self.reason or self._channel.has(HALTED):
             return self.reason or BY_REQUEST
@@ -73,7 +73,7 @@ class Shutdown:
             self._signalled_at = math.inf
             self._command.kill()
 
-    def obey_stop(self, own: Heartbeat, status: Status, now: float) -> None:
+    def obey_stop(self, heartbeat: Heartbeat, status: Status, now: float) -> None:
         """Ends the command after a last round, if `thinwire stop` was called."""
         is_halted = self._channel.has(HALTED)
         if self.reason or not (self._registry.stop or is_halted):
@@ -88,18 +88,18 @@ class Shutdown:
         has_model = status.holds or (status.trains and status.taken)
         # A script without rounds stores its progress only at its next step.
         # While the other machines stand by, a script stores its progress only in its next round.
-        is_idle = own.idle_at > 0 and status.rounds > 1 and not status.unpublished_step
+        is_idle = heartbeat.idle_at > 0 and status.rounds > 1 and not status.unpublished_step
         has_round = bool(has_model) and not (is_halted or is_idle)
         is_stepping = self._steps_seen < status.taken <= self._steps_at_request + MAX_STEPS_TO_ROUND
         self._steps_seen = status.taken
         # A listener's own store calls are fast, so only its peers' heartbeats show the transfer.
         peers = self._channel.view().peers.values()
-        if is_stepping or own.is_transferring or any(peer.is_transferring for peer in peers):
+        if is_stepping or heartbeat.is_transferring or any(peer.is_transferring for peer in peers):
             self._requested_at = now  # The last round is under way, so restart the timeout.
         if not has_round or self._run_is_done or now - self._requested_at > LAST_ROUND_TIMEOUT:
             self._end_command(BY_REQUEST)
 
-    def end_if_done(self, own: Heartbeat, status: Status, has_read_all: bool, now: float) -> None:
+    def end_if_done(self, heartbeat: Heartbeat, status: Status, has_read_all: bool, now: float) -> None:
         """Ends a command that can add nothing to a finished run, and would take long to end."""
         registry = self._registry
         if self.reason or not registry.some_machine_has_finished():
@@ -112,29 +112,30 @@ class Shutdown:
         if finisher is None:
             return
         self._run_is_done = True
-        why = self._why_futile(own, status, registry.seen[finisher].heartbeat.step, now)
-        if why:
+        reason = self._reason_to_end_early(heartbeat, status, registry.seen[finisher].heartbeat.step, now)
+        if reason:
             log_warning(
                 "uneven-end",
-                "machine %d has finished the run, and %s. So it is ended", finisher, why,
+                "machine %d has finished the run, and %s. Stopping the command on this machine",
+                finisher, reason,
             )  # fmt: skip
             self._end_command(f"machine {finisher} has finished the run")
 
-    def _why_futile(self, own: Heartbeat, status: Status, final_step: int, now: float) -> str:
+    def _reason_to_end_early(self, heartbeat: Heartbeat, status: Status, final_step: int, now: float) -> str:
         """Returns why the script should be ended early; "" if it should run to its end."""
         if self._last_round is None or self._last_round.rounds != status.rounds:
             self._last_round = _LastRound(now, status.taken, status.rounds)
         has_stepped = status.taken > self._last_round.steps_taken + MAX_STEPS_AFTER_END
-        steps_on = bool(own.holds or own.trains) and not own.idle_at and has_stepped
-        if own.speed and (own.holds or own.trains) and (own.steps or steps_on):
+        keeps_stepping = bool(heartbeat.holds or heartbeat.trains) and not heartbeat.idle_at and has_stepped
+        if heartbeat.speed and (heartbeat.holds or heartbeat.trains) and (heartbeat.steps or keeps_stepping):
             # With a part of the data, a slower machine's script may end at an earlier step.
-            last_step = min(own.steps or math.inf, final_step)
-            seconds_left = (last_step - own.step) * (1 - own.waiting) / own.speed
+            last_step = min(heartbeat.steps or math.inf, final_step)
+            seconds_left = (last_step - heartbeat.step) * (1 - heartbeat.waiting) / heartbeat.speed
             if seconds_left > CATCH_UP_TIMEOUT:
                 return f"this script would need {format_seconds(seconds_left)} to reach its end"
-        if steps_on and now - self._last_round.time > CATCH_UP_TIMEOUT:
+        if keeps_stepping and now - self._last_round.time > CATCH_UP_TIMEOUT:
             return f"this script still takes steps after {format_seconds(CATCH_UP_TIMEOUT)}"
-        transfer = transfer_of(own.transfer)
+        transfer = transfer_of(heartbeat.transfer)
         if (
             transfer is not None
             and transfer.catches_up
@@ -144,7 +145,7 @@ class Shutdown:
                 f"this machine would need {format_seconds(transfer.seconds_left)} to get its model"
             )
         if not status.taken and not {TRAINED, STATES} & {*self._registry.store.names("")}:
-            return "its model is no longer to be had"
+            return "the run's model is no longer available"
         return ""
 
     def _end_command(self, reason: str) -> None:

@@ -40,14 +40,14 @@ PARENT_INTERVAL = 0.5
 """The seconds between two checks of whether the parent process still runs."""
 
 
-def _tell(*message: Any) -> None:
+def _send_to_parent(*message: Any) -> None:
     with suppress(OSError):
         os.write(sys.stdout.fileno(), json.dumps(message).encode() + b"\n")
 
 
 class _ParentLog(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
-        _tell("log", record.levelno, record.getMessage())
+        _send_to_parent("log", record.levelno, record.getMessage())
 
 
 class _SidecarHost(RealHost):
@@ -64,16 +64,16 @@ class _SidecarHost(RealHost):
     @contextmanager
     def new_command(self) -> Iterator[Command]:
         if self._started.is_set():
-            raise ConfigError("the run has changed, as the log says. Call connect() again")
+            raise ConfigError("the run has changed; see the log. Call connect() again")
         self._started.set()
         with tempfile.TemporaryDirectory(prefix="thinwire-", ignore_cleanup_errors=True) as folder:
             yield _Parent(self, FolderChannel(Path(folder)))
 
     def _invite(self, options: JoinOptions, listen: Address) -> None:
         LOG.info(
-            "to add a machine that reaches %s, give its connect() the invitation. That is "
-            "run.invitation here, and `thinwire invite` prints it, too",
-            " or ".join(each.target for each in self.invitation.addresses),
+            "to add a machine that reaches %s, pass the invitation to its connect(). Get it from "
+            "run.invitation here, or from `thinwire invite`",
+            " or ".join(address.target for address in self.invitation.addresses),
         )
 
 
@@ -95,7 +95,7 @@ class _Parent:
         host.greet(admission)
         host.traffic.on_count = self.channel.publish_traffic
         options = json.loads(host.environment(admission, self.channel.folder)[VARIABLE])
-        _tell("ready", options, host.invitation.text)
+        _send_to_parent("ready", options, host.invitation.text)
         REAL.start_thread(self._await_ending, "thinwire-parent")
         REAL.start_thread(self._await_death, "thinwire-parent")
         self._has_ended.wait()
@@ -142,18 +142,18 @@ def _read_line() -> bytes:
 
 
 def _serve(request: Request) -> None:
-    given = None if request.invitation is None else Invitation.read(request.invitation)
-    place = request.folder if given is None else given.address.target
+    user_invitation = None if request.invitation is None else Invitation.read(request.invitation)
+    place = request.folder if user_invitation is None else user_invitation.address.target
     options = parse_join_options(place, request.listen, None, False, [""], has_invitation=True)
     peer_port = parse_peer_port(request.peer_port, "connect: peer_port", options)
     options = replace(options, is_sidecar=True, peer_port=peer_port)
     with ExitStack() as stack:
-        if given is None:
+        if user_invitation is None:
             assert options.listen is not None
             key = key_of_listener(Path(options.where), options.listen, None)
         else:
-            key = stack.enter_context(given.key_file())
-        invitation = given or invitation_in(Path(options.where))
+            key = stack.enter_context(user_invitation.key_file())
+        invitation = user_invitation or invitation_in(Path(options.where))
 
         def variables(join: dict[str, Any]) -> dict[str, str]:
             return {VARIABLE: json.dumps({"key": str(key.resolve()), "join": join})}
@@ -170,7 +170,7 @@ def _main() -> None:
     try:
         _serve(Request(*json.loads(_read_line())))
     except ConfigError as error:
-        _tell("error", str(error))
+        _send_to_parent("error", str(error))
 
 
 if __name__ == "__main__":

@@ -29,29 +29,29 @@ def read_source(file: Path) -> bytes | None:
     return None
 
 
-def sources_of(command: list[str]) -> list[bytes]:
+def command_sources(command: list[str]) -> list[bytes]:
     """Returns the contents of the files that a command names, and of their local imports."""
     # Split the arguments, since a shell's command string or `--option=value` is a single argument.
     words = [word for argument in command for word in re.split(r"[\s=;]+", argument)]
     pending: list[tuple[Path, Path]] = []
     for option, word in [*pairwise(["", *command]), *pairwise(["", *words])]:
         if option == "-m":
-            files = _files_of(Path(), [*word.split("."), "__main__"])
+            files = _module_files(Path(), [*word.split("."), "__main__"])
             pending += [(file, Path()) for file in files]
         elif word.endswith(SOURCE_SUFFIXES) and not _OUTPUT_OPTION.fullmatch(option):
             pending.append((Path(word), Path(word).parent))
-    found: dict[Path, bytes] = {}
-    while pending and len(found) < MAX_SOURCES:
+    sources: dict[Path, bytes] = {}
+    while pending and len(sources) < MAX_SOURCES:
         file, root = pending.pop(0)
-        if file in found or (source := read_source(file)) is None:
+        if file in sources or (source := read_source(file)) is None:
             continue
-        found[file] = source
+        sources[file] = source
         if file.suffix == ".py":
-            pending += [(each, root) for each in _imported(source, file, root)]
-    return list(found.values())
+            pending += [(imported, root) for imported in _imported_files(source, file, root)]
+    return list(sources.values())
 
 
-def _imported(source: bytes, file: Path, root: Path) -> Iterator[Path]:
+def _imported_files(source: bytes, file: Path, root: Path) -> Iterator[Path]:
     """Yields the files that a module's imports may refer to, if `root` is first on `sys.path`."""
     try:
         with warnings.catch_warnings():
@@ -62,15 +62,15 @@ def _imported(source: bytes, file: Path, root: Path) -> Iterator[Path]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             for alias in node.names:
-                yield from _files_of(root, alias.name.split("."))
+                yield from _module_files(root, alias.name.split("."))
         elif isinstance(node, ast.ImportFrom) and node.level <= len(file.parents):
             folder = file.parents[node.level - 1] if node.level else root
             package = node.module.split(".") if node.module else []
             for alias in node.names:
-                yield from _files_of(folder, [*package, alias.name])
+                yield from _module_files(folder, [*package, alias.name])
 
 
-def _files_of(folder: Path, names: list[str]) -> Iterator[Path]:
+def _module_files(folder: Path, names: list[str]) -> Iterator[Path]:
     for name in names:
         yield folder / f"{name}.py"
         folder /= name

@@ -1,4 +1,7 @@
-"""The launcher's thread, which sends this machine's heartbeats and acts on its peers'."""
+"""The launcher's thread, which sends this machine's heartbeats and reads the other machines'.
+
+The thread passes a summary of the other machines to the script, as a `ClusterView`.
+"""
 
 from __future__ import annotations
 
@@ -75,7 +78,7 @@ class Supervisor:
 
     Attributes:
         shutdown: ends the command after `thinwire stop`, or when the run is done.
-        why_restart: why the command was killed for an immediate restart; "" if it was not.
+        restart_reason: why the command was killed for an immediate restart; "" if it was not.
         hung_for: the seconds without progress after which the command was killed; 0 if it was not.
     """
 
@@ -92,7 +95,7 @@ class Supervisor:
         failover: Failover | None = None,
     ) -> None:
         self.shutdown = Shutdown(registry, command)
-        self.why_restart = ""
+        self.restart_reason = ""
         self.hung_for = 0.0
         self._choice = choice
         self._failover = failover
@@ -100,7 +103,7 @@ class Supervisor:
         self._has_lost_script = False
         self._hangs = HangWatch(kills or 0)
         self._ends_hangs = kills is not None
-        self._began = registry.system.monotonic()
+        self._start_time = registry.system.monotonic()
         self._registry = registry
         self._system = registry.system
         self._machine = machine
@@ -120,14 +123,14 @@ class Supervisor:
         last = registry.seen.get(machine)
         if last is not None and last.heartbeat.state not in ENDED:
             self._history.add_event(last.heartbeat, "has fallen silent")
-        self._final: tuple[State, str] | None = None
+        self._final_state: tuple[State, str] | None = None
 
         # The last heartbeat that was written to the store.
-        self._sent: Heartbeat | None = None
+        self._last_sent: Heartbeat | None = None
         self._sent_name = ""
         self._version = Version(heartbeat.start, beat=0, changes=0)
         self._sent_at = -math.inf
-        self._changed_at = self._began
+        self._changed_at = self._start_time
         self._history_sent_at = -math.inf
         self._polled_at = -math.inf
         self._read_all_at = -math.inf
@@ -148,7 +151,7 @@ class Supervisor:
     def end(self, state: State, reason: str, timeout: float) -> bool:
         """Sends the final heartbeat, and returns whether it was stored within the timeout."""
         assert self._thread is not None
-        self._final = (state, reason)
+        self._final_state = (state, reason)
         self._wake.set()
         self._thread.join(timeout)
         is_sent = not self._thread.is_alive()
@@ -158,7 +161,7 @@ class Supervisor:
     def _run(self) -> None:
         has_failed = False
         has_restarted = False
-        while self._heartbeat.state not in ENDED or (self._may_write and self._has_urgent_news):
+        while self._heartbeat.state not in ENDED or (self._may_write and self._has_urgent_change):
             self._system.wait(self._wake, self._sleep_seconds)
             self._wake.clear()
             now = self._system.monotonic()
@@ -167,11 +170,11 @@ class Supervisor:
             if not has_restarted and self._channel.has(RESTART):
                 has_restarted = True
                 self._command.kill()  # `Command.run` sees the flag, and restarts the command.
-            if self._final is None:
+            if self._final_state is None:
                 self.shutdown.obey_stop(self._heartbeat, self._status, now)
             # The progress of a transfer can wait for the next poll.
-            is_urgent = self._has_urgent_news and not (has_failed or self._heartbeat.transfer)
-            interval = self._intervals.idle if self._saves_requests(now) else self._intervals.store
+            is_urgent = self._has_urgent_change and not (has_failed or self._heartbeat.transfer)
+            interval = self._intervals.idle if self._minimizes_requests(now) else self._intervals.store
             if not is_urgent and now - self._polled_at < interval:
                 continue
             try:
@@ -189,36 +192,36 @@ class Supervisor:
         beats = (self._system.monotonic() - self._changed_at) / timing.HEARTBEAT_INTERVAL
         if beats <= 1 or self._heartbeat.state != "training":
             return self._intervals.status
-        others = (seen.heartbeat.state for seen in self._registry.seen.values())
-        is_steady = beats > STEADY_BEATS and "starting" not in others
+        states = (seen.heartbeat.state for seen in self._registry.seen.values())
+        is_steady = beats > STEADY_BEATS and "starting" not in states
         return max(self._intervals.status, timing.HEARTBEAT_INTERVAL / (2 if is_steady else 4))
 
     @property
-    def _has_urgent_news(self) -> bool:
-        return self._sent is None or self._sent.urgent != self._heartbeat.urgent
+    def _has_urgent_change(self) -> bool:
+        return self._last_sent is None or self._last_sent.urgent != self._heartbeat.urgent
 
     @property
     def reached(self) -> int:
         """The highest step of all the machine's starts."""
         return self._heartbeat.reached
 
-    def _saves_requests(self, now: float) -> bool:
+    def _minimizes_requests(self, now: float) -> bool:
         """Returns whether to minimize requests: they cost money, and no round needs fresh data."""
         status = self._status
         has_no_rounds = (
-            not (status.holds or status.waits_since) and now - self._began > SILENCE_TIMEOUT
+            not (status.holds or status.waits_since) and now - self._start_time > SILENCE_TIMEOUT
         )
         is_idle = self._heartbeat.idle_at > 0 or has_no_rounds
-        return is_idle and self._intervals.idle > 0 and self._final is None
+        return is_idle and self._intervals.idle > 0 and self._final_state is None
 
     # This machine's heartbeat.
 
     def _measure(self, now: float) -> None:
         status = self._status = self._channel.status() or self._status
         heartbeat = self._meter.update_heartbeat(self._heartbeat, status, now)
-        before = self._heartbeat
+        previous = self._heartbeat
         self._watch_for_hang(status, now)
-        state, reason = self._final or self._running_state()
+        state, reason = self._final_state or self._running_state()
         if state in ENDED:
             heartbeat = replace(
                 heartbeat, holds=[], idle_at=0, is_transferring=False, transfer=[], upload=[]
@@ -234,9 +237,9 @@ class Supervisor:
             may_replace=self._choice.may_replace,
         )
         self._update_failover()
-        if before.urgent != self._heartbeat.urgent:
+        if previous.urgent != self._heartbeat.urgent:
             self._changed_at = now
-        if event := event_between(before, self._heartbeat):
+        if event := event_between(previous, self._heartbeat):
             self._history.add_event(replace(heartbeat, time=round(self._system.time(), 1)), event)
 
     def _update_failover(self) -> None:
@@ -245,36 +248,36 @@ class Supervisor:
             return
         failover.may_serve = self._status.taken > 0 and self._channel.has(SYNCHRONOUS)
         failover.update_port(is_allowed=not self._channel.has(NO_PEER_PORT))
-        if failover.own.announced != self._heartbeat.peer_port:
-            self._heartbeat = replace(self._heartbeat, peer_port=failover.own.announced)
+        if failover.addresses.announced != self._heartbeat.peer_port:
+            self._heartbeat = replace(self._heartbeat, peer_port=failover.addresses.announced)
 
     def _watch_for_hang(self, status: Status, now: float) -> None:
         # A shell or a pipe may outlive the script, whose children then keep its sockets open.
         self._has_lost_script = self._command.has_died(status.process) and bool(status.trains)
         hangs = self._hangs
         was_hung = hangs.is_hung
-        others = (each.heartbeat for m, each in self._registry.seen.items() if m != self._machine)
-        hangs.look(status, others, now)
+        peers = (seen.heartbeat for m, seen in self._registry.seen.items() if m != self._machine)
+        hangs.look(status, peers, now)
         if hangs.is_hung and not was_hung:
             log_warning(
                 "machine-away",
                 "this machine's script seems to hang at step %d: it has made no progress for %s. "
-                "%s killed and started again if that lasts while the others train on",
+                "%s killed and restarted if the hang lasts while other machines keep training",
                 status.step, format_seconds(round(hangs.seconds)),
                 "It is" if self._ends_hangs else "With --restart, it would be",
             )  # fmt: skip
-        if hangs.is_hopeless and self._ends_hangs and not (self.hung_for or self._final):
+        if hangs.should_kill and self._ends_hangs and not (self.hung_for or self._final_state):
             self.hung_for = hangs.seconds
             self._command.kill()
 
     def _running_state(self) -> tuple[State, str]:
         if self._channel.is_stopping():
-            return "stopping", self.shutdown.why_it_stops()
+            return "stopping", self.shutdown.stop_reason()
         return "training" if self._status.first_step >= 0 else "starting", ""
 
     def _send_heartbeat(self) -> None:
         start, beat, changes = self._version
-        if self._has_urgent_news:
+        if self._has_urgent_change:
             changes += 1
         self._version = Version(start, beat + 1, changes)
         heartbeat = replace(self._heartbeat, time=round(self._system.time(), 1))
@@ -284,13 +287,13 @@ class Supervisor:
             self._send_history(heartbeat, now)
         data = heartbeat.to_bytes()
         self._sent_name = self._registry.write(HEARTBEATS, self._machine, self._version, data)
-        self._sent = heartbeat
+        self._last_sent = heartbeat
         self._sent_at = now
 
     def _send_history(self, heartbeat: Heartbeat, now: float) -> None:
         is_last = heartbeat.state in ENDED
         has_new_point = self._history.add(heartbeat, is_last)
-        interval = IDLE_REFRESH if self._saves_requests(now) else 3 * timing.HEARTBEAT_INTERVAL
+        interval = IDLE_REFRESH if self._minimizes_requests(now) else 3 * timing.HEARTBEAT_INTERVAL
         is_due = now - self._history_sent_at >= interval
         has_new_event = self._history.events != self._stored_events
         if is_last or has_new_event or (has_new_point and is_due):
@@ -304,20 +307,20 @@ class Supervisor:
     def _exchange(self, now: float) -> None:
         registry = self._registry
         self._polled_at = now
-        saves = self._saves_requests(now)
-        reads_all = now - self._read_all_at > (IDLE_REFRESH if saves else READ_ALL_INTERVAL)
-        self._follow_move()
+        is_minimizing = self._minimizes_requests(now)
+        reads_all = now - self._read_all_at > (IDLE_REFRESH if is_minimizing else READ_ALL_INTERVAL)
+        self._follow_store_move()
         registry.poll(reads_all)
         if registry.has_other_run or self._sent_name not in registry.names:
             self._check_run()
         self._check_number()
         if not self._may_write:
             return
-        has_news = self._has_urgent_news
+        has_change = self._has_urgent_change
         is_due = now - self._sent_at > timing.HEARTBEAT_INTERVAL - self._intervals.store / 2
-        if has_news or is_due:
+        if has_change or is_due:
             self._send_heartbeat()
-        if self._final is not None:
+        if self._final_state is not None:
             return
         heartbeats = self._publish_view()
         self._choice.look(self._status, now)
@@ -326,31 +329,31 @@ class Supervisor:
         self._peer_log.log_stops(heartbeats)
         if reads_all:
             self._peer_log.log_outliers(heartbeats)
-        if (reads_all or has_news) and self._status.first_step >= 0 and not saves:
-            if self._status.taken and registry.has_only_its_name():
+        if (reads_all or has_change) and self._status.first_step >= 0 and not is_minimizing:
+            if self._status.taken and registry.has_only_run_object():
                 self._restore_store()
             registry.back_up(self._backup)
         if reads_all:
             self._read_all_at = now
         self.shutdown.end_if_done(self._heartbeat, self._status, reads_all, now)
 
-    def _follow_move(self) -> None:
-        """Brings a request to stop into a store that has just taken over the run."""
+    def _follow_store_move(self) -> None:
+        """Copies a pending stop request into a store that has just taken over the run."""
         deputy = self._failover and self._failover.deputy()
         if deputy == self._deputy:
             return
         if self._registry.stop:
             self._registry.repeat_stop()
         self._deputy = deputy
-        self._sent = None
+        self._last_sent = None
 
     def _publish(self, view: ClusterView) -> None:
         if (failover := self._failover) is not None:
             deputy = failover.deputy()
             view = view._replace(
                 deputy=deputy.target if deputy else "",
-                own_port=deputy.target if deputy and deputy.is_own else failover.own.own,
-                announced_port=failover.own.announced,
+                own_port=deputy.target if deputy and deputy.is_own else failover.addresses.own,
+                announced_port=failover.addresses.announced,
             )
         self._channel.publish(view)
 
@@ -394,24 +397,24 @@ class Supervisor:
         registry = self._registry
         has_trained = self._status.taken > 0
         try:
-            stored = registry.stored_seed()
+            stored_seed = registry.stored_seed()
         except ConfigError:
-            stored = -1  # The store holds a run of a different size.
-        if stored == registry.seed:
-            if not (self.why_restart or self._final):
+            stored_seed = -1  # The store holds a run of a different size.
+        if stored_seed == registry.seed:
+            if not (self.restart_reason or self._final_state):
                 self._may_write = True  # Another machine may have restored the run in the meantime.
             if self._sent_name not in registry.names:
-                self._sent = None
+                self._last_sent = None
                 # Another machine has restored the run first.
                 if has_trained and "run" in registry.store.names("machines"):
                     self._store_was_lost = True
         elif has_trained:
             # A folder without any run may be a mount that has dropped, and will return.
-            if stored is not None or registry.store.restarts:
-                self._may_write = self._restore_store() or stored is None
-        elif stored is not None:
+            if stored_seed is not None or registry.store.restarts:
+                self._may_write = self._restore_store() or stored_seed is None
+        elif stored_seed is not None:
             self._restart(
-                "another machine has brought the run that it trains, so the command starts again "
+                "another machine has restored the run that it is training, so the command restarts "
                 "and continues that run. For a new run, stop all machines first"
             )
         else:
@@ -424,12 +427,12 @@ class Supervisor:
             return
         if self._registry.numbering != "user" and seen.version > self._version:
             self._restart(
-                f"another machine has the number {self._machine}, which was given out while one "
-                "of them was away. So the command starts again, under a new number"
+                f"another machine also has the number {self._machine}, which was reassigned while "
+                "one of the two was away. The command restarts under a new number"
             )
 
-    def _restart(self, why: str) -> None:
-        self.why_restart = why
+    def _restart(self, reason: str) -> None:
+        self.restart_reason = reason
         self._may_write = False
         self._command.kill()
 
@@ -440,8 +443,8 @@ class Supervisor:
             return False
         if not self._deputy:  # A deputy's store always begins without the run.
             log_warning(
-                "unreachable", "%s has lost the run, and this machine puts it back", registry.store
+                "unreachable", "%s has lost the run, and this machine has restored it", registry.store
             )
-        self._sent = None
+        self._last_sent = None
         self._store_was_lost = True
         return True
