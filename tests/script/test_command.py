@@ -142,7 +142,7 @@ def test_a_script_that_replaces_pythonpath_and_trains_alone_is_reached() -> None
         ("--set lr=2 true", "--preset isoloco has it"),
         ("--preset topk_sgd --set k=3 --set density=0.1 true", "k=3 and --set density=0.1"),
         ("--log missing/run.jsonl true", "there is no folder missing"),
-        (f"--log {__file__} true", "holds no log, and would be overwritten"),
+        (f"--log {__file__} true", "is not a thinwire log, and would be overwritten"),
         ("--key missing.key true", "missing.key"),
         ("missing.py", "write `python missing.py`"),
         ("", "COMMAND"),

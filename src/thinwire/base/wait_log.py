@@ -14,25 +14,25 @@ MAX_LINE_INTERVAL = 600.0
 
 
 class WaitLog:
-    """Logs whom a long wait is for, at growing intervals. It follows one wait at a time."""
+    """Logs the machines that are awaited, at growing intervals. It tracks one wait at a time."""
 
     def __init__(self) -> None:
-        self._began = math.nan
+        self._start_time = math.nan
         self._next_line = LONG_WAIT
 
-    def remind(self, began: float, now: float, machines: Collection[int], purpose: str) -> None:
+    def remind(self, start_time: float, now: float, machines: Collection[int], purpose: str) -> None:
         """Logs a line if one is due.
 
         Args:
-            began: the time at which the wait began, which also identifies it.
+            start_time: the time at which the wait began, which also identifies it.
             now: the current time.
             machines: the machines that are still awaited.
             purpose: what they are expected to do, such as "to vote".
         """
-        if began != self._began:
-            self._began = began
+        if start_time != self._start_time:
+            self._start_time = start_time
             self._next_line = LONG_WAIT
-        waited = now - began
+        waited = now - start_time
         if waited < self._next_line or not machines:
             return
         self._next_line = waited + min(waited, MAX_LINE_INTERVAL)

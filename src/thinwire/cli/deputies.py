@@ -1,9 +1,12 @@
 """Records on this machine's disk which ports serve a run while its listener does not answer.
 
+A *deputy* is a machine whose port serves the run in place of the listener; see join/failover.py.
+
     ~/.cache/thinwire/deputies/FINGERPRINT-2.ports    written by the launcher of machine 2
 
-The first line has the listener's addresses, and the second those of the deputy and of the ports
-that could follow it. So `thinwire status` and a restarted launcher find the run by its invitation.
+The first line lists the listener's addresses. The second lists the deputy's address, and the ports
+that could replace the deputy. With this file, `thinwire status` and a restarted launcher can find
+the run from its invitation.
 """
 
 from __future__ import annotations
@@ -33,16 +36,16 @@ def remember_deputies(
             file.unlink()
             return
         file.parent.mkdir(parents=True, exist_ok=True)
-        lines = " ".join(each.target for each in listeners), " ".join(deputies)
+        lines = " ".join(listener.target for listener in listeners), " ".join(deputies)
         file.write_text("\n".join(lines))
 
 
 def known_deputies(key: SharedKey, listener: Address) -> list[Address]:
     """Returns the ports that may stand in for a listener, the likeliest first."""
-    found: list[Address] = []
+    addresses: list[Address] = []
     for file in sorted((cache_folder() / "deputies").glob(f"{key.fingerprint}-*.ports")):
         with suppress(OSError, ValueError, ConfigError):
             listeners, deputies = file.read_text().split("\n")
             if listener.target in listeners.split():
-                found += [Address.of(f"{each}/{listener.folder}") for each in deputies.split()]
-    return list(dict.fromkeys(found))
+                addresses += [Address.of(f"{target}/{listener.folder}") for target in deputies.split()]
+    return list(dict.fromkeys(addresses))

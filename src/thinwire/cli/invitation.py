@@ -27,7 +27,7 @@ PREFIX = "tw1-"
 CHECKSUM = 4
 MAX_LENGTH = 1000
 _ADDED_BY_COPYING = re.compile(r"""[\s"'`\\\u200b\ufeff]""")
-_LIKE_ONE = re.compile(rf"{PREFIX}\w{{40}}")
+_INVITATION_PATTERN = re.compile(rf"{PREFIX}\w{{40}}")
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,7 @@ class Invitation:
     @property
     def text(self) -> str:
         """The invitation encoded as a single word, which `read` parses."""
-        body = self.secret + ",".join(each.target for each in self.addresses).encode()
+        body = self.secret + ",".join(address.target for address in self.addresses).encode()
         data = body + zlib.crc32(body).to_bytes(CHECKSUM, "little")
         return PREFIX + base64.b32encode(data).decode().rstrip("=").lower()
 
@@ -68,16 +68,16 @@ class Invitation:
         letters = word.removeprefix(PREFIX)
         with suppress(ValueError, ConfigError):
             data = base64.b32decode(letters + "=" * (-len(letters) % 8), casefold=True)
-            first, *others = map(Address.of, data[SECRET:-CHECKSUM].decode().split(","))
-            found = Invitation(first, data[:SECRET], tuple(others))
-            if found.text == word:
-                return found
-        why = f"its {len(word)} characters are incomplete, or one is wrong"
+            first, *alternatives = map(Address.of, data[SECRET:-CHECKSUM].decode().split(","))
+            invitation = Invitation(first, data[:SECRET], tuple(alternatives))
+            if invitation.text == word:
+                return invitation
+        reason = f"its {len(word)} characters are incomplete, or one is wrong"
         if not word.startswith(PREFIX):
-            why = f"it does not begin with {PREFIX}"
+            reason = f"it does not begin with {PREFIX}"
         raise ConfigError(
-            f"the invitation is damaged: {why}. Copy it into {VARIABLE} again; `thinwire invite` "
-            "prints it on the first machine"
+            f"the invitation is damaged: {reason}. Copy it into {VARIABLE} again; "
+            "`thinwire invite` prints it on the first machine"
         )
 
     @contextmanager
@@ -95,7 +95,7 @@ def _cleaned(text: str) -> str:
 
 def looks_like_one(text: str) -> bool:
     """Returns whether an argument holds an invitation, perhaps a damaged one."""
-    return _LIKE_ONE.search(_cleaned(text)) is not None
+    return _INVITATION_PATTERN.search(_cleaned(text)) is not None
 
 
 def take_from_environment() -> Invitation | None:

@@ -62,20 +62,21 @@ def invite(
     It stays valid for later runs in this directory, until you pass --new-key.
     """
     folder = folder or _run_folder_here()
-    public = None if address is None else Address.of(address)
+    public_address = None if address is None else Address.of(address)
     if new_key:
         _renew_key(folder)
-    found = invitation_in(folder)
-    typer.echo(found.text if public is None else Invitation(public, found.secret).text)
+    invitation = invitation_in(folder)
+    typer.echo(invitation.text if public_address is None else Invitation(public_address, invitation.secret).text)
 
 
 def _run_folder_here() -> Path:
     """Returns the only listener folder in the working directory, or raises a ConfigError."""
-    found = Path().glob("thinwire-run-*")
-    folders = sorted(path for path in found if path.is_dir() and OLD not in path.name)
+    candidates = Path().glob("thinwire-run-*")
+    folders = sorted(path for path in candidates if path.is_dir() and OLD not in path.name)
     if len(folders) != 1:
         raise ConfigError(
-            f"{len(folders) or 'no'} folders here are named thinwire-run-PORT: give the listener's"
+            f"{len(folders) or 'no'} folders here are named thinwire-run-PORT: pass the listener's "
+            "folder as an argument"
         )
     return folders[0]
 
@@ -89,28 +90,28 @@ def invitation_in(folder: Path) -> Invitation:
             f"{folder} has no invitation ({error.strerror}). `thinwire run --listen PORT` makes "
             "one, unless it is given --key"
         ) from None
-    first, *others = map(Address.of, lines)
-    return Invitation(first, read_key_file(folder / KEY_FILE).secret, tuple(others))
+    first, *alternatives = map(Address.of, lines)
+    return Invitation(first, read_key_file(folder / KEY_FILE).secret, tuple(alternatives))
 
 
-def key_of_listener(folder: Path, listen: Address, given: Invitation | None) -> Path:
+def key_of_listener(folder: Path, listen: Address, invitation: Invitation | None) -> Path:
     """Returns the key file in a listener's folder, and creates the file if the run is new.
 
-    A listener that replaces a lost listener receives the old invitation as `given`, and adopts its
+    A listener that replaces a lost listener receives the old `invitation`, and adopts its
     key. Any other listener reuses the key of earlier listeners in the working directory.
     """
     file = folder / KEY_FILE
     try:
         if not file.exists():
-            if given is None and (folder / "machines").exists():
+            if invitation is None and (folder / "machines").exists():
                 raise ConfigError(
-                    f"the run in {folder} has no key of its own: give the --key with which it "
-                    "began. For a new run, name another folder with --join"
+                    f"the run in {folder} has no key file: pass the --key that it was started "
+                    "with. For a new run, name another folder with --join"
                 )
             if not folder.exists():
                 folder.mkdir(parents=True)
                 (folder / ".gitignore").write_text("*\n")  # The folder may be in a Git repository.
-            secret = secret_of_directory() if given is None else given.secret
+            secret = secret_of_directory() if invitation is None else invitation.secret
             make_key_file(file, lambda _: secret)
         remember(read_key_file(file).secret)
         (folder / ADDRESS_FILE).write_text("".join(f"{a.target}\n" for a in addresses_of(listen)))
@@ -125,24 +126,24 @@ def _renew_key(folder: Path) -> None:
     """Gives a listener's folder a new key, and moves aside the run that uses the old key."""
     from thinwire.cli.join.registry import Registry
 
-    old = invitation_in(folder).secret
-    new = os.urandom(SECRET)
+    old_secret = invitation_in(folder).secret
+    new_secret = os.urandom(SECRET)
     try:
         if _is_served(folder):
             raise ConfigError(f"a listener serves {folder}: stop it before you make a new key")
         seed = Registry(open_store(folder, key=folder / KEY_FILE)).find(0)
         if seed is not None:
-            kept = set_aside(folder, seed)
-            if kept is None:
+            old_folder = set_aside(folder, seed)
+            if old_folder is None:
                 raise ConfigError(f"{folder}{OLD}{seed:08x} exists: rename it, and try again")
             print(
-                f"thinwire: the run is encrypted with the old key, and is kept in {kept}: to "
-                f"return to it, give the listener --join {quoted(shortest(kept))}",
+                f"thinwire: the run is encrypted with the old key, and is kept in {old_folder}: "
+                f"to return to it, give the listener --join {quoted(shortest(old_folder))}",
                 file=sys.stderr,
             )
-        replace_remembered(old, new)
+        replace_remembered(old_secret, new_secret)
         (folder / KEY_FILE).unlink()
-        make_key_file(folder / KEY_FILE, lambda _: new)
+        make_key_file(folder / KEY_FILE, lambda _: new_secret)
     except OSError as error:
         raise ConfigError(f"{error.filename} cannot be written: {error.strerror}") from None
 
@@ -159,7 +160,7 @@ def show_invitation(folder: Path, options: list[str]) -> None:
     """Tells the user how to add machines. The secret goes only to a terminal, never to the log."""
     invitation = invitation_in(folder)
     prefix = ["thinwire", "run", *options]
-    targets = " or ".join(each.target for each in invitation.addresses)
+    targets = " or ".join(address.target for address in invitation.addresses)
     text = f"to add a machine that reaches {targets}, put this before its command"
     if sys.stderr.isatty():
         LOG.info("%s, and keep it secret:", text)

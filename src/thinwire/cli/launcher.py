@@ -1,4 +1,7 @@
-"""Starts, watches and ends processes of this machine, for all commands that need some."""
+"""Starts, polls and ends local worker processes, for the commands that spawn them.
+
+The launcher of join mode is a different class; see join/launcher.py.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +23,7 @@ TICK = 0.01
 
 
 class Process(Protocol):
-    """What this file needs of a process; a `subprocess.Popen` has it."""
+    """The part of `subprocess.Popen` that this module uses."""
 
     pid: int
 
@@ -30,9 +33,9 @@ class Process(Protocol):
 
 
 class Launcher:
-    """Starts processes; after `close` none is left.
+    """Starts child processes, and ends all of them in `close`.
 
-    Ctrl-C reaches only this process, which ends them all.
+    Ctrl-C reaches only this process, which then ends its children.
     """
 
     def __init__(self) -> None:
@@ -40,11 +43,11 @@ class Launcher:
         self._pipes: list[Any] = []
 
     def spawn(self, arguments: Sequence[str], **options: Any) -> subprocess.Popen[Any]:
-        """Starts a new Python, whose standard input is a pipe.
+        """Starts a new Python interpreter, whose standard input is a pipe.
 
         Args:
-            arguments: of the interpreter.
-            **options: of `subprocess.Popen`; `env` is by default `environment()`.
+            arguments: the interpreter's command-line arguments.
+            **options: passed to `subprocess.Popen`; `env` defaults to `environment()`.
         """
         options = {"env": environment(), "stdin": subprocess.PIPE, **options}
         process = native.start_apart([sys.executable, *arguments], **options)
@@ -54,14 +57,14 @@ class Launcher:
 
     @property
     def alive(self) -> set[int]:
-        """The processes that were running at the last `poll`."""
+        """The IDs of the processes that were running at the last `poll`."""
         return set(self._running)
 
     def poll(self) -> dict[int, int]:
         """Returns the exit codes of the processes that have ended since the last call."""
-        ended = {pid: code for pid, p in self._running.items() if (code := p.poll()) is not None}
-        self._running = {pid: p for pid, p in self._running.items() if pid not in ended}
-        return ended
+        exit_codes = {pid: code for pid, p in self._running.items() if (code := p.poll()) is not None}
+        self._running = {pid: p for pid, p in self._running.items() if pid not in exit_codes}
+        return exit_codes
 
     def end(self, pids: set[int], grace: float = 0.3) -> None:
         """Ends these processes as `end_processes` does."""
@@ -79,20 +82,20 @@ class Launcher:
 
 
 def wait_for(processes: Sequence[Process], seconds: float = float("inf")) -> None:
-    """Returns when these processes have ended, or after so many seconds."""
-    until = time.monotonic() + seconds
-    while any(process.poll() is None for process in processes) and time.monotonic() < until:
+    """Waits until these processes have ended, for at most `seconds`."""
+    deadline = time.monotonic() + seconds
+    while any(process.poll() is None for process in processes) and time.monotonic() < deadline:
         time.sleep(TICK)
 
 
 def end_processes(processes: Sequence[Process], grace: float = GRACE) -> None:
-    """Ends processes and all that they have started: sends SIGTERM, then kills what is left.
+    """Ends processes and their descendants: sends SIGTERM, and then kills the survivors.
 
     Args:
-        processes: each leads a session of its own.
-        grace: seconds that they have together to end by themselves; with 0 they are only killed.
+        processes: the processes to end, each of which must be a session leader.
+        grace: the total seconds to wait after SIGTERM; with 0, the processes are killed at once.
     """
-    # Ctrl-C twice must not leave half of them.
+    # A second Ctrl-C must not leave some of the processes running.
     with signals_deferred():
         for process in processes:
             if grace and process.poll() is None:
@@ -105,7 +108,7 @@ def end_processes(processes: Sequence[Process], grace: float = GRACE) -> None:
 
 def environment() -> dict[str, str]:
     """Returns the environment of worker processes: one thread each, loopback only."""
-    one = dict.fromkeys(
+    single_thread = dict.fromkeys(
         ("OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS", "NUMBA_NUM_THREADS"), "1"
     )
-    return {**os.environ, **one, **(native.GLOO_ON_LOOPBACK or {})}
+    return {**os.environ, **single_thread, **(native.GLOO_ON_LOOPBACK or {})}

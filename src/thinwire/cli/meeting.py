@@ -1,4 +1,8 @@
-"""Machines meet at one port of the first, without torchrun, and exchange small values there."""
+"""The rendezvous of `thinwire doctor`, which works without torchrun.
+
+In a *meeting*, every machine connects to one TCP port of machine 0. The machines then all-gather
+small JSON values over these connections, one line per message.
+"""
 
 from __future__ import annotations
 
@@ -16,41 +20,41 @@ from thinwire.errors import ConfigError, TransportError
 from thinwire.version import __version__
 
 PATIENCE = 300.0
-"""Seconds for the others to start theirs: somebody may have to walk to another room."""
+"""Seconds to wait for the doctor on other machines; the user may have to walk to another room."""
 HINT = 30.0
-"""Seconds after which machine 0 says what may keep the others away; it cannot see their tries."""
-LONGEST = 1 << 20
-"""Bytes of a line that is read here."""
+"""Seconds after which machine 0 prints troubleshooting hints; it cannot see failed attempts."""
+MAX_LINE_LENGTH = 1 << 20
+"""The maximum length of a received line."""
 TESTING = 90.0
-"""Seconds for another machine to finish a test, each of which has a shorter limit of its own."""
+"""Seconds to wait for another machine to finish a test. Each test has its own, shorter timeout."""
 DEAD = 25
-"""Seconds after which a line on which not even the other system answers counts as dead."""
+"""Seconds without even a TCP acknowledgement after which a connection counts as dead."""
 SEGMENT = 256
-"""Bytes of data in a packet here: the meeting must work on a line that drops full packets."""
+"""The TCP segment size in bytes. It is small, since the link may drop full-sized packets."""
 HELLO = "thinwire doctor 2"
-"""Begins a connection. The number changes with what doctors send each other."""
+"""A connection's first message. The number is the version of the doctor's protocol."""
 
 
 class Meeting:
-    """Connections between the first machine and each other, up while a `with` statement runs.
+    """A context manager that connects machine 0 to each of the other machines.
 
     Args:
-        number: of this machine; 0 is the one at that address.
-        size: machines in all.
-        address: of machine 0.
-        port: where it listens.
+        number: this machine's number; 0 for the machine at `address`.
+        size: the total number of machines.
+        address: the host name or IP address of machine 0.
+        port: the port on which machine 0 listens.
 
     Raises:
-        ConfigError: the address or the number cannot be right.
-        TransportError: nobody comes, or no machine answers there.
+        ConfigError: the address or this machine's number is invalid.
+        TransportError: a machine does not connect in time, or machine 0 does not answer.
     """
 
     def __init__(self, number: int, size: int, address: str, port: int) -> None:
         if not 0 <= number < size:
-            others = "1 on the other" if size == 2 else f"1 to {size - 1} on the others"
+            other_ranks = "1 on the other" if size == 2 else f"1 to {size - 1} on the others"
             raise ConfigError(
                 f"--node-rank {number} is not one of {size} machines; write 0 on the machine at "
-                f"{address}, and {others}"
+                f"{address}, and {other_ranks}"
             )
         self.number, self.size, self.address, self.port = number, size, address, port
         self._connections: dict[int, socket.socket] = {}
@@ -65,69 +69,70 @@ class Meeting:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for each in (*self._files.values(), *self._connections.values()):
+        for resource in (*self._files.values(), *self._connections.values()):
             with contextlib.suppress(OSError):
-                each.close()
+                resource.close()
 
-    def gather(self, name: str, own: Any) -> list[Any]:
-        """Returns what each machine gives under that name, in their order.
+    def gather(self, name: str, value: Any) -> list[Any]:
+        """All-gathers one value per machine, in machine order. All must pass the same `name`.
 
         Raises:
             TransportError: a machine has ended, or is silent.
         """
         if self.number:
-            self._write(0, [name, own])
+            self._write(0, [name, value])
             values = list(self._read(0, name))
             self._connections[0].settimeout(TESTING)
             return values
-        values = [own, *(self._read(other, name) for other in range(1, self.size))]
-        for other in range(1, self.size):
-            self._write(other, [name, values])
+        values = [value, *(self._read(machine, name) for machine in range(1, self.size))]
+        for machine in range(1, self.size):
+            self._write(machine, [name, values])
         return values
 
     def _command(self, number: int | str) -> str:
-        more = f" --nnodes {self.size}" if self.size != 2 else ""
+        nnodes = f" --nnodes {self.size}" if self.size != 2 else ""
         port = f" --master-port {self.port}" if self.port != 29500 else ""
-        return f"thinwire doctor{more} --node-rank {number} --master-addr {self.address}{port}"
+        return f"thinwire doctor{nnodes} --node-rank {number} --master-addr {self.address}{port}"
 
     def _listen(self) -> None:
-        own = address_towards(self.address)
-        meant = resolved(self.address)
-        if not any(map(is_own, meant)):
+        local_ip = address_towards(self.address)
+        master_ips = resolved(self.address)
+        if not any(map(is_own, master_ips)):
             raise ConfigError(
                 f"--node-rank 0 is for the machine at --master-addr, and {self.address} is not an "
-                f"address of {socket.gethostname()}, which has {own} ({interface_of(own)}). If "
-                f"this is the first machine, write --master-addr {own} on all; else write "
-                "--node-rank 1 here"
+                f"address of {socket.gethostname()}, which has {local_ip} "
+                f"({interface_of(local_ip)}). If this is the first machine, write --master-addr "
+                f"{local_ip} on all; else write --node-rank 1 here"
             )
-        # A name may mean an address of the other family on another machine.
-        both = self.address not in meant and socket.has_dualstack_ipv6()
-        family = socket.AF_INET6 if both else family_of(own)
+        # On another machine, a host name may resolve to the other address family.
+        is_dual_stack = self.address not in master_ips and socket.has_dualstack_ipv6()
+        family = socket.AF_INET6 if is_dual_stack else family_of(local_ip)
         try:
-            server = socket.create_server(("", self.port), family=family, dualstack_ipv6=both)
+            server = socket.create_server(("", self.port), family=family, dualstack_ipv6=is_dual_stack)
         except OSError as error:
             raise ConfigError(
                 f"port {self.port} of {socket.gethostname()} cannot be used: {reason(error)}. End "
                 "the program that has it, or write another --master-port on all machines"
             ) from error
-        others = "the other machine" if self.size == 2 else "each other machine"
+        other_machines = "the other machine" if self.size == 2 else "each other machine"
         number = 1 if self.size == 2 else "NUMBER"
-        echo(f"Waiting for {others}. Run there: {self._command(number)}", err=True)
-        if self.address not in meant and is_loopback(own):
+        echo(f"Waiting for {other_machines}. Run there: {self._command(number)}", err=True)
+        if self.address not in master_ips and is_loopback(local_ip):
             echo(
-                f"Here the name {self.address} means {meant[0]}, which is loopback. If it does not "
-                "resolve there, write an address that `ip address` shows here in its place.",
+                f"Here the name {self.address} means {master_ips[0]}, which is loopback. If it "
+                "does not resolve there, write an address that `ip address` shows here in its "
+                "place.",
                 err=True,
             )
-        began, hinted = time.monotonic(), False
+        start_time, has_hinted = time.monotonic(), False
         with server:
             _send_small_packets(server)
             server.settimeout(0.5)
             while len(self._connections) < self.size - 1:
                 missing = sorted({*range(1, self.size)} - self._connections.keys())
-                waited = time.monotonic() - began
-                if waited > HINT and not hinted:
-                    hinted = True
+                waited = time.monotonic() - start_time
+                if waited > HINT and not has_hinted:
+                    has_hinted = True
                     echo(
                         f"Machine {missing[0]} has not connected yet. If the doctor was started "
                         "there, its packets do not arrive: read its last line, and check the "
@@ -141,44 +146,44 @@ class Meeting:
                         "line says why"
                     )
                 with contextlib.suppress(TimeoutError):
-                    self._welcome(server.accept()[0])
+                    self._accept(server.accept()[0])
 
-    def _welcome(self, connection: socket.socket) -> None:
+    def _accept(self, connection: socket.socket) -> None:
         """Accepts a machine, and closes any other connection to this port."""
         connection.settimeout(CONNECT)
         file = connection.makefile("rw", encoding="utf-8", newline="\n")
         try:
-            hello, number = json.loads(file.readline(LONGEST))
-            right = hello == HELLO and number in range(1, self.size)
+            hello, number = json.loads(file.readline(MAX_LINE_LENGTH))
+            is_valid = hello == HELLO and number in range(1, self.size)
         except (OSError, ValueError, TypeError):
-            right = False
-        if not right or number in self._connections:
-            if right:
+            is_valid = False
+        if not is_valid or number in self._connections:
+            if is_valid:
                 echo(f"two machines were given --node-rank {number}; each needs its own", err=True)
             file.close()
             connection.close()
             return
         connection.settimeout(TESTING)
-        _end_if_dead(connection)
+        _enable_keepalive(connection)
         self._connections[number], self._files[number] = connection, file
         self._write(number, [HELLO, __version__])
 
     def _call(self) -> None:
         address_towards(self.address)  # Raises if there is no route.
-        until, announced = time.monotonic() + PATIENCE, False
+        deadline, has_announced = time.monotonic() + PATIENCE, False
         while True:
             try:
                 connection = self._connect()
                 break
             except ConnectionRefusedError as error:
-                if time.monotonic() > until:
+                if time.monotonic() > deadline:
                     raise TransportError(
                         f"{self.address} refused all connections to port {self.port} for "
                         f"{PATIENCE:.0f} s: the doctor does not run there, or a firewall rejects "
                         f"them. Run there: {self._command(0)}"
                     ) from error
-                if not announced:
-                    announced = True
+                if not has_announced:
+                    has_announced = True
                     echo(
                         f"{self.address} answers, but nothing listens on its port {self.port} yet. "
                         f"Run there: {self._command(0)}",
@@ -186,57 +191,57 @@ class Meeting:
                     )
                 time.sleep(0.5)
             except OSError as error:
-                own = address_towards(self.address)
+                local_ip = address_towards(self.address)
                 raise TransportError(
                     f"cannot connect to {self.address}, port {self.port}: {reason(error)}. Compare "
                     "the address with what `ip address` shows on the first machine. If it is "
                     f"right, a firewall drops the connection: let that machine accept TCP from "
-                    f"{own} (`sudo ufw allow from {own}`)"
+                    f"{local_ip} (`sudo ufw allow from {local_ip}`)"
                 ) from error
-        # Machine 0 accepts one caller at a time, and may have to give up on a stranger first.
+        # Machine 0 accepts one connection at a time, and an unrelated one may time out first.
         connection.settimeout(2 * CONNECT)
         self._connections[0] = connection
         self._files[0] = connection.makefile("rw", encoding="utf-8", newline="\n")
         self._write(0, [HELLO, self.number])
         self._read(0, HELLO)
-        _end_if_dead(connection)
-        # Machine 0 sends nothing until all have come.
+        _enable_keepalive(connection)
+        # Machine 0 sends nothing until all machines have connected.
         connection.settimeout(TESTING if self.size == 2 else PATIENCE + TESTING)
 
     def _connect(self) -> socket.socket:
         """Returns a connection to the first address of machine 0 that accepts one."""
         errors: list[OSError] = []
-        for family, kind, _, _, there in socket.getaddrinfo(
+        for family, kind, _, _, socket_address in socket.getaddrinfo(
             self.address, self.port, type=socket.SOCK_STREAM
         ):
-            with contextlib.ExitStack() as unless_connected:
+            with contextlib.ExitStack() as cleanup:
                 try:
-                    connection = unless_connected.enter_context(socket.socket(family, kind))
+                    connection = cleanup.enter_context(socket.socket(family, kind))
                     _send_small_packets(connection)
                     connection.settimeout(CONNECT)
-                    connection.connect(there)
+                    connection.connect(socket_address)
                 except OSError as error:
                     errors.append(error)
                     continue
-                unless_connected.pop_all()
+                cleanup.pop_all()
                 return connection
         # A refusal shows that the machine is there, and its doctor may yet start.
         raise next((e for e in errors if isinstance(e, ConnectionRefusedError)), errors[0])
 
-    def _write(self, other: int, message: Any) -> None:
-        with contextlib.suppress(OSError):  # Who is gone is found out by the next read.
-            self._files[other].write(json.dumps(message) + "\n")
-            self._files[other].flush()
+    def _write(self, machine: int, message: Any) -> None:
+        with contextlib.suppress(OSError):  # The next read detects a lost machine.
+            self._files[machine].write(json.dumps(message) + "\n")
+            self._files[machine].flush()
 
-    def _read(self, other: int, name: str) -> Any:
-        # Only before its first answer can machine 0 be another program.
-        whom = (
+    def _read(self, machine: int, name: str) -> Any:
+        # Until the handshake succeeds, the peer may be an unrelated program.
+        peer = (
             f"the program at {self.address}, port {self.port},"
             if name == HELLO
-            else f"machine {other}"
+            else f"machine {machine}"
         )
         try:
-            line = self._files[other].readline(LONGEST)
+            line = self._files[machine].readline(MAX_LINE_LENGTH)
         except OSError as error:
             if name == HELLO:
                 raise TransportError(
@@ -246,32 +251,32 @@ class Meeting:
                     "write another --master-port on all machines"
                 ) from error
             raise TransportError(
-                f"{whom} answered at first, but no longer does ({reason(error)}). Unless its own "
+                f"{peer} answered at first, but no longer does ({reason(error)}). Unless its own "
                 "last line names another cause, the link has gone down or loses very many "
                 "packets: check the cable, wireless network or tunnel, and run the doctor again"
             ) from error
         if not line:
-            raise TransportError(f"{whom} has ended; its own last line says why")
+            raise TransportError(f"{peer} has ended; its own last line says why")
         try:
-            found, value = json.loads(line)
+            received_name, value = json.loads(line)
         except (ValueError, TypeError):
-            found, value = None, None
-        if found != name:
+            received_name, value = None, None
+        if received_name != name:
             raise TransportError(
-                f"{whom} is not a `thinwire doctor` of this version; install the same thinwire on "
+                f"{peer} is not a `thinwire doctor` of this version; install the same thinwire on "
                 "all machines, and end other programs that use this port"
             )
         return value
 
 
-def _send_small_packets(each: socket.socket) -> None:
-    """Limits the packets of both directions; it must be called before the connection is made."""
+def _send_small_packets(sock: socket.socket) -> None:
+    """Limits the packet size in both directions. Call it before the socket connects."""
     with contextlib.suppress(OSError, AttributeError):  # Not every system allows it.
-        each.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT)
 
 
-def _end_if_dead(connection: socket.socket) -> None:
-    """Makes a wait fail after `DEAD` seconds if the line is dead, though not for a slow machine."""
+def _enable_keepalive(connection: socket.socket) -> None:
+    """Makes reads fail after `DEAD` seconds on a dead link, but not if the peer is just slow."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     options = {"KEEPIDLE": 1, "KEEPINTVL": 1, "KEEPCNT": DEAD, "USER_TIMEOUT": 1000 * DEAD}
     for name, value in options.items():

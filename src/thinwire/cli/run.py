@@ -1,4 +1,9 @@
-"""`thinwire run`: starts a command, whose script then trains with other machines."""
+"""`thinwire run`: starts a command, whose script then trains with other machines.
+
+In *join mode*, each machine runs its own command under a launcher; see cli/join/. In *DDP mode*,
+the command already spans the machines, and replaces this process. In both modes, thinwire and its
+options reach the script through environment variables.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +37,7 @@ from thinwire.transport.listener.address import Address
 PARSING = {"allow_interspersed_args": False}
 """Everything after the command's name belongs to the command."""
 MIN_BANDWIDTH = 1e5
+"""The lowest value of `--max-bandwidth`, in bits per second."""
 INSIDE = "Put `thinwire run` inside it, right before torchrun or python"
 LAUNCHERS = {
     **dict.fromkeys(("ssh", "pdsh", "sudo", "docker", "podman", "kubectl", "sky", "qsub"), INSIDE),
@@ -240,24 +246,30 @@ def run(
     The output and the exit code are your command's. In join mode, the exit code
     is 0 only if the run has finished, or after `thinwire stop`.
     """
-    given = _once([*map(_named_value, values or ()), *([] if H is None else [("H", _steps(H))])])
-    settings = {name: given.pop(name) for name in SETTINGS if name in given}
+    preset_arguments = _unique_options(
+        [*map(_parse_setting, values or ()), *([] if H is None else [("H", _steps(H))])]
+    )
+    settings = {name: preset_arguments.pop(name) for name in SETTINGS if name in preset_arguments}
     settings |= {} if ranks_per_worker is None else {"ranks_per_worker": ranks_per_worker}
-    file = None if key is None else str(key.resolve())
-    chosen: dict[str, Any] = {"preset": preset, "arguments": given, "settings": settings}
-    chosen["key"] = file
+    key_path = None if key is None else str(key.resolve())
+    options: dict[str, Any] = {
+        "preset": preset,
+        "arguments": preset_arguments,
+        "settings": settings,
+        "key": key_path,
+    }
     if log is not None:
         _check_log(log)
-        chosen["log"] = str(log.absolute())
-    limit = None if max_bandwidth is None else _bandwidth(max_bandwidth)
-    if limit is not None:
-        chosen["max_bandwidth"] = limit
+        options["log"] = str(log.absolute())
+    bandwidth_limit = None if max_bandwidth is None else _parse_bandwidth(max_bandwidth)
+    if bandwidth_limit is not None:
+        options["max_bandwidth"] = bandwidth_limit
     invitation = take_from_environment()
     alternatives: tuple[Address, ...] = ()
     if invitation is not None and join is None and listen is None:
         join = invitation.address.target
         alternatives = invitation.alternatives
-    joining = None
+    join_options = None
     if (
         own_data
         or restart
@@ -266,7 +278,7 @@ def run(
     ):
         from thinwire.cli.join.options import check, parse_join_options, parse_peer_port
 
-        joining = parse_join_options(
+        join_options = parse_join_options(
             join,
             listen,
             machine,
@@ -276,17 +288,17 @@ def run(
             invitation is not None,
             machines,
         )
-        joining = replace(
-            joining,
+        join_options = replace(
+            join_options,
             speed=speed,
             restarts=restart,
             sync=sync,
             min_bits=min_bits,
-            peer_port=parse_peer_port(_peer_port(peer_port, no_peer_port), "--peer-port", joining),
+            peer_port=parse_peer_port(_peer_port(peer_port, no_peer_port), "--peer-port", join_options),
         )
         if batch is not None:
-            joining = replace(joining, batch=batch)
-        check(joining, command, chosen | {"key": key or invitation})
+            join_options = replace(join_options, batch=batch)
+        check(join_options, command, options | {"key": key or invitation})
     elif sync is not None or min_bits is not None:
         raise ConfigError(
             f"{'--sync' if sync else '--min-bits'} is for join mode, with --listen or --join. In a "
@@ -294,53 +306,53 @@ def run(
         )
     else:
         native.require_posix("DDP mode", "use join mode, with --listen PORT or an invitation")
-        if file:
-            read_key_file(file)
+        if key_path:
+            read_key_file(key_path)
     # The check imports torch, which takes seconds.
-    if preset or values or isinstance(given.get("H"), tuple):
-        _check(chosen)
-    if way_out := _loses_environment(command):
+    if preset or values or isinstance(preset_arguments.get("H"), tuple):
+        _check_settings(options)
+    if workaround := _environment_workaround(command):
         _warn(
             "plain-ddp",
-            f"{Path(command[0]).name} may start ranks without this environment. Those would run "
-            f"plain DDP{', unencrypted' * bool(key)}. {way_out}",
+            f"{Path(command[0]).name} may start ranks without this environment. Such ranks would "
+            f"run plain DDP{', unencrypted' * bool(key)}. {workaround}",
         )
-    if joining is None:
-        _start(command, chosen)
+    if join_options is None:
+        _start(command, options)
     from thinwire.cli.join.machine import run_machine
 
-    typed = [
+    user_options = [
         ("--key", key),
         ("--batch", batch if machines is None else None),  # A fixed run stores this option.
         ("--sync", sync),
         ("--min-bits", None if min_bits is None else f"{min_bits:g}"),
         ("--preset", preset),
         ("--H", H),
-        *(("--set", v) for v in values or ()),
+        *(("--set", value) for value in values or ()),
     ]
-    shared = [str(word) for option in typed if option[1] is not None for word in option]
+    shared_options = [str(word) for option in user_options if option[1] is not None for word in option]
 
     def variables(join: dict[str, Any]) -> dict[str, str]:
-        return _variables(chosen | {"join": join})
+        return _variables(options | {"join": join})
 
     with ExitStack() as stack:
-        if key is None and joining.listen is not None:
-            key = key_of_listener(Path(joining.where), joining.listen, invitation)
-        elif key is None and invitation is not None and joining.by_port:
+        if key is None and join_options.listen is not None:
+            key = key_of_listener(Path(join_options.where), join_options.listen, invitation)
+        elif key is None and invitation is not None and join_options.by_port:
             key = stack.enter_context(invitation.key_file())
-        chosen["key"] = key and str(key.resolve())
-        code = run_machine(joining, command, key, shared, variables, limit, alternatives)
+        options["key"] = key and str(key.resolve())
+        code = run_machine(join_options, command, key, shared_options, variables, bandwidth_limit, alternatives)
     native.exit_like(code)
 
 
-def _peer_port(chosen: str | None, is_forbidden: bool) -> bool | str:
+def _peer_port(address: str | None, is_forbidden: bool) -> bool | str:
     """Combines `--peer-port` and `--no-peer-port` into one value."""
-    if chosen is not None and is_forbidden:
-        raise ConfigError(f"--peer-port {chosen} contradicts --no-peer-port; give only one of them")
-    return not is_forbidden if chosen is None else chosen
+    if address is not None and is_forbidden:
+        raise ConfigError(f"--peer-port {address} contradicts --no-peer-port; give only one of them")
+    return not is_forbidden if address is None else address
 
 
-def _bandwidth(text: str) -> float:
+def _parse_bandwidth(text: str) -> float:
     """Parses `--max-bandwidth` into bits per second."""
     limit = rate_or_volume(text)
     if limit < MIN_BANDWIDTH:
@@ -355,19 +367,19 @@ def _warn(name: WarningName, text: str) -> None:
     print(f"thinwire: {with_name(name, text)}", file=sys.stderr, flush=True)
 
 
-def _once(typed: list[tuple[str, Any]]) -> dict[str, Any]:
+def _unique_options(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Returns the options as a dict; raises a ConfigError if a name has conflicting values."""
-    given = dict(typed)
-    for name, value in typed:
-        if value is not given[name] and value != given[name]:
+    options = dict(pairs)
+    for name, value in pairs:
+        if value is not options[name] and value != options[name]:
             raise ConfigError(
-                f"{brief(name)} is given twice, as {brief(value)} and as {brief(given[name])}: "
+                f"{brief(name)} is given twice, as {brief(value)} and as {brief(options[name])}: "
                 "leave one out"
             )
-    return given
+    return options
 
 
-def _loses_environment(command: list[str]) -> str | None:
+def _environment_workaround(command: list[str]) -> str | None:
     """Returns a workaround if the command's ranks may not inherit the environment; else None."""
     name, words = Path(command[0]).name, " ".join(command[1:])
     if re.search(rf"\b({VARIABLE}|PYTHONPATH)\b(?!=)", words):
@@ -390,10 +402,10 @@ def _steps(text: str) -> Any:
         H = int(text) if text.isdecimal() else ast.literal_eval(text)
     except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
         H = None
-    rows = isinstance(H, tuple) and all(
+    is_schedule = isinstance(H, tuple) and all(
         isinstance(row, tuple) and all(type(n) is int for n in row) for row in H
     )
-    if not (rows or (type(H) is int and H >= 1)):
+    if not (is_schedule or (type(H) is int and H >= 1)):
         raise ConfigError(
             f"--H {brief(text)}: give a whole number of at least 1, auto, or in quotes a schedule "
             "that a run has logged"
@@ -401,11 +413,11 @@ def _steps(text: str) -> Any:
     return H
 
 
-def _named_value(text: str) -> tuple[str, Any]:
+def _parse_setting(text: str) -> tuple[str, Any]:
     """Parses the argument of `--set` into a name and a value.
 
     Example:
-        >>> _named_value("density=0.02"), _named_value("outer-on=cpu")
+        >>> _parse_setting("density=0.02"), _parse_setting("outer-on=cpu")
         (('density', 0.02), ('outer_on', 'cpu'))
     """
     name, equals, value = text.partition("=")
@@ -423,46 +435,48 @@ def _check_log(file: Path) -> None:
     try:
         if not file.is_file():
             return
-        with file.open("r+b") as held:
-            head = held.read(4096)
+        with file.open("r+b") as log_file:
+            head = log_file.read(4096)
     except OSError as error:
         raise ConfigError(f"--log {brief(str(file))}: {error.strerror}") from None
     if head and not re.match(r'\s*\{.*"event"', head.decode(encoding_of(head), "replace")):
-        raise ConfigError(f"--log {file} holds no log, and would be overwritten: name another file")
+        raise ConfigError(
+            f"--log {file} is not a thinwire log, and would be overwritten: name another file"
+        )
 
 
-def _check(chosen: dict[str, Any]) -> None:
+def _check_settings(options: dict[str, Any]) -> None:
     """Raises a ConfigError early for settings that the ranks would reject after loading."""
     from thinwire.local_steps.resolve import preset_of, resolve
     from thinwire.local_steps.worker.settings import Settings
 
-    Settings.of(options := resolve({}, "wrapper", chosen)).check()
-    if (preset := preset_of(chosen)) != chosen["preset"]:
-        name = min(chosen["arguments"].keys() - {"H"})
-        sparse = ", one bit per element, no sparsity warm-up" * ("density" in chosen["arguments"])
+    Settings.of(resolved := resolve({}, "wrapper", options)).check()
+    if (preset := preset_of(options)) != options["preset"]:
+        name = min(options["arguments"].keys() - {"H"})
+        sparsity_note = ", one bit per element, no sparsity warm-up" * ("density" in options["arguments"])
         _warn(
             "preset-changed",
             f"--set {name} selects the preset {preset} in place of the default: "
-            f"H={options['H']}{sparse}, and no orthogonalization. That can raise the loss. If you "
-            f"want it, add --preset {preset}",
+            f"H={resolved['H']}{sparsity_note}, and no orthogonalization. That can raise the "
+            f"loss. If you want it, add --preset {preset}",
         )
 
 
-def _variables(chosen: dict[str, Any]) -> dict[str, str]:
+def _variables(options: dict[str, Any]) -> dict[str, str]:
     """Returns the environment variables that bring thinwire and its options into a command."""
-    startup, options = Path(prefix.__file__).with_name("startup"), json.dumps(chosen)
+    startup, encoded = Path(prefix.__file__).with_name("startup"), json.dumps(options)
     # Some launchers pass on PYTHONPATH alone, so it carries the options, too; see sitecustomize.py.
-    own = str(startup), str(startup / options.encode().hex())
-    path = os.pathsep.join(filter(None, [*own, os.environ.get("PYTHONPATH")]))
-    return {VARIABLE: options, "PYTHONPATH": path}
+    startup_paths = str(startup), str(startup / encoded.encode().hex())
+    path = os.pathsep.join(filter(None, [*startup_paths, os.environ.get("PYTHONPATH")]))
+    return {VARIABLE: encoded, "PYTHONPATH": path}
 
 
-def _start(command: list[str], chosen: dict[str, Any]) -> NoReturn:
+def _start(command: list[str], options: dict[str, Any]) -> NoReturn:
     """Replaces this process with the command."""
     # Python ignores these signals, and the command would inherit that.
     for number in signals_named("SIGPIPE", "SIGXFSZ"):
         signal.signal(number, signal.SIG_DFL)
     try:
-        os.execvpe(command[0], command, {**os.environ, **_variables(chosen)})
+        os.execvpe(command[0], command, {**os.environ, **_variables(options)})
     except OSError as error:
         raise cannot_run(command, error.strerror) from None

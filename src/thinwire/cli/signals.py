@@ -1,4 +1,4 @@
-"""Ctrl-C and SIGTERM, one way out for both."""
+"""Turns Ctrl-C and SIGTERM into one exception, so that both get the same cleanup."""
 
 from __future__ import annotations
 
@@ -13,17 +13,17 @@ from thinwire.base.text import one_line
 from thinwire.errors import ThinwireError
 
 STOPS = {signal.SIGINT: "interrupted", signal.SIGTERM: "terminated"}
-AGAIN = 0.02
-"""Seconds until a stop is raised again, if it came where Python ignores exceptions."""
+RETRY_DELAY = 0.02
+"""Seconds until a signal is sent again, if it arrived where Python ignores exceptions."""
 
 
 class Interrupted(BaseException):
-    """The user or the system asked the program to stop; every `with` on the way out tidies up.
+    """The user or the system has asked the program to stop. Context managers then clean up.
 
-    No KeyboardInterrupt, because what typer makes of that differs between its versions.
+    This is not a KeyboardInterrupt, because typer's versions handle that differently.
 
     Args:
-        number: the signal.
+        number: the signal's number.
     """
 
     def __init__(self, number: int) -> None:
@@ -34,18 +34,18 @@ class Interrupted(BaseException):
 
 @contextmanager
 def interruptible() -> Iterator[None]:
-    """Raises `Interrupted` where either signal arrives, for the body of a `with` statement."""
-    before = {number: signal.signal(number, _stop) for number in STOPS}
-    hook = sys.unraisablehook
+    """Makes SIGINT and SIGTERM raise `Interrupted` inside a `with` block."""
+    old_handlers = {number: signal.signal(number, _stop) for number in STOPS}
+    old_hook = sys.unraisablehook
 
-    def again(lost: sys.UnraisableHookArgs) -> None:
-        # It was raised where nothing can be, in a compiler's callback or a finalizer.
-        if isinstance(lost.exc_value, Interrupted):
-            threading.Timer(AGAIN, native.signal_main_thread, lost.exc_value.args).start()
+    def raise_again(unraisable: sys.UnraisableHookArgs) -> None:
+        # Python discards an exception that is raised in a compiler's callback or a finalizer.
+        if isinstance(unraisable.exc_value, Interrupted):
+            threading.Timer(RETRY_DELAY, native.signal_main_thread, unraisable.exc_value.args).start()
         else:
-            hook(lost)
+            old_hook(unraisable)
 
-    sys.unraisablehook = again
+    sys.unraisablehook = raise_again
     try:
         yield
     except RuntimeError as error:
@@ -54,24 +54,25 @@ def interruptible() -> Iterator[None]:
             raise error.__cause__ from None
         raise
     finally:
-        sys.unraisablehook = hook
-        for number, handler in before.items():
+        sys.unraisablehook = old_hook
+        for number, handler in old_handlers.items():
             signal.signal(number, handler)
 
 
-def run_program(name: str, work: Callable[[], None], kept: str = "") -> int:
+def run_program(name: str, work: Callable[[], None], interrupt_note: str = "") -> int:
     """Does a program's work and returns its exit code; prints one sentence if it fails.
 
     Args:
-        name: of the program.
-        work: what it does.
-        kept: what to print if it was interrupted.
+        name: the program's name, which prefixes the message.
+        work: the program's main function.
+        interrupt_note: a text to add to the message if the program is interrupted.
     """
     try:
         with interruptible():
             work()
     except Interrupted as stop:
-        print(f"{name}: {'; '.join([*stop.notes, kept] if kept else stop.notes)}", file=sys.stderr)
+        notes = [*stop.notes, interrupt_note] if interrupt_note else stop.notes
+        print(f"{name}: {'; '.join(notes)}", file=sys.stderr)
         return stop.code
     except ThinwireError as error:
         print(f"{name}: {one_line(error)}", file=sys.stderr)
@@ -81,26 +82,28 @@ def run_program(name: str, work: Callable[[], None], kept: str = "") -> int:
 
 @contextmanager
 def signals_deferred(numbers: Collection[int] = STOPS) -> Iterator[None]:
-    """Lets signals wait until the body of a `with` statement is done; what it starts has none.
+    """Defers signals until the end of a `with` block.
+
+    Threads and processes that the block starts inherit the mask that blocks these signals.
 
     Args:
-        numbers: of the signals.
+        numbers: the numbers of the signals to defer.
     """
-    came: list[int] = []
-    before = {number: signal.getsignal(number) for number in numbers}
+    received: list[int] = []
+    old_handlers = {number: signal.getsignal(number) for number in numbers}
     try:
         with native.signals_blocked(numbers):
             try:
                 for number in numbers:
-                    # It may come to another thread, and Python then handles it in this one.
-                    signal.signal(number, lambda number, _: came.append(number))
+                    # Another thread may receive the signal, and Python then handles it in this one.
+                    signal.signal(number, lambda number, _: received.append(number))
                 yield
             finally:
-                for number, handler in before.items():
+                for number, handler in old_handlers.items():
                     signal.signal(number, handler)
     finally:
-        if came:
-            signal.raise_signal(came[0])
+        if received:
+            signal.raise_signal(received[0])
 
 
 def _stop(number: int, frame: object) -> None:

@@ -1,4 +1,4 @@
-"""`thinwire status` and `thinwire stop`: a run of joined machines, from anywhere."""
+"""`thinwire status` and `thinwire stop`: inspect or stop a join-mode run from any computer."""
 
 from __future__ import annotations
 
@@ -45,26 +45,26 @@ def status(
     from thinwire.cli.join.registry import HEARTBEAT_INTERVAL
 
     registry = open_run(place, key)
-    now = overview(registry)
+    summary = overview(registry)
     while True:
         if as_json:
-            typer.echo(json.dumps(now.to_json()))
+            typer.echo(json.dumps(summary.to_json()))
         else:
             if watch and sys.stdout.isatty():
                 Console().clear()
-            for line in (*now.lines(), *[""] * watch):
+            for line in (*summary.lines(), *[""] * watch):
                 echo(line)
-        if not (watch or now.is_healthy):
+        if not (watch or summary.is_healthy):
             raise typer.Exit(UNHEALTHY)
-        if not watch or now.state in ("finished", "stopped"):
+        if not watch or summary.state in ("finished", "stopped"):
             return
         time.sleep(HEARTBEAT_INTERVAL)
         try:
-            now = overview(registry, is_first=False)
+            summary = overview(registry, is_first=False)
         except ConfigError:
             # A listener exits with the last machine.
             if any(
-                heartbeat.state in ("finished", "stopping") for heartbeat in now.heartbeats.values()
+                heartbeat.state in ("finished", "stopping") for heartbeat in summary.heartbeats.values()
             ):
                 return
             registry.call(registry.poll)
@@ -90,13 +90,13 @@ def stop(place: Place, key: Key = None) -> None:
     is_deputy = registry.call(lambda: Service.read(registry.store), 0) is not None
     registry.call(registry.ask_to_stop, 0)
     echo(f"the machines of {registry.store} will stop after a final exchange")
-    ended: set[int] = set()
+    ended_machines: set[int] = set()
     while True:
         heartbeats = registry.heartbeats(2 * TAKEOVER_TIMEOUT)
-        for machine in (m for m, r in heartbeats.items() if r.state in ENDED and m not in ended):
-            ended.add(machine)
-            last = heartbeats[machine]
-            echo(f"machine {machine} has {last.state} at step {last.step:,}")
+        for machine, heartbeat in heartbeats.items():
+            if heartbeat.state in ENDED and machine not in ended_machines:
+                ended_machines.add(machine)
+                echo(f"machine {machine} has {heartbeat.state} at step {heartbeat.step:,}")
         if all(heartbeat.state in (*ENDED, "silent") for heartbeat in heartbeats.values()):
             break
         time.sleep(HEARTBEAT_INTERVAL / 10)
@@ -104,28 +104,28 @@ def stop(place: Place, key: Key = None) -> None:
             registry.call(registry.poll, 0)
         except ConfigError:
             # A machine that was switched off still has its last heartbeat in the store.
-            heard = (r for m, r in heartbeats.items() if registry.seen[m].at is not None)
-            if any(r.state in ("starting", "training") for r in heard):
+            live_heartbeats = (hb for m, hb in heartbeats.items() if registry.seen[m].at is not None)
+            if any(hb.state in ("starting", "training") for hb in live_heartbeats):
                 registry.call(registry.poll, 2 * TAKEOVER_TIMEOUT)
             else:
                 break  # The listener has exited with the last machine.
-    has_obeyed = {
-        m for m, r in heartbeats.items() if r.reason == BY_REQUEST or r.state == "finished"
+    stopped_machines = {
+        m for m, hb in heartbeats.items() if hb.reason == BY_REQUEST or hb.state == "finished"
     }
-    away = sorted(heartbeats.keys() - has_obeyed)
-    for machine in [m for m in away if heartbeats[m].listens and is_deputy]:
-        away.remove(machine)
+    absent_machines = sorted(heartbeats.keys() - stopped_machines)
+    for machine in [m for m in absent_machines if heartbeats[m].listens and is_deputy]:
+        absent_machines.remove(machine)
         echo(f"the listener, machine {machine}, is away; start it only together with the others")
-    if away:
-        echo(f"machines {away} are away; each will exit with 0 when it is started next")
+    if absent_machines:
+        echo(f"machines {absent_machines} are away; each will exit with 0 when it is started next")
     echo("the run is stopped, and the same commands continue it")
 
 
 def open_run(place: str | None, key: Path | None) -> Registry:
-    """Returns the registry of the join-mode run at a place that the user has given.
+    """Returns the registry of the join-mode run at `place`: a folder, a URL or a HOST:PORT.
 
     Raises:
-        ConfigError: there is none, or it needs another key.
+        ConfigError: the place holds no run, or the run needs a different key.
     """
     from thinwire.cli.join.registry import RESTORE_TIMEOUT, Registry
     from thinwire.transport.listener import open_place
@@ -138,7 +138,7 @@ def open_run(place: str | None, key: Path | None) -> Registry:
             )
         registry = Registry(open_place(where, key=key_file))
     if registry.store.restarts and registry.find(0) is None:
-        time.sleep(RESTORE_TIMEOUT)  # A new listener first asks its callers for a run.
+        time.sleep(RESTORE_TIMEOUT)  # A client may still restore its run to a new listener.
     if (seed := registry.find(0)) is None:
         raise ConfigError(
             f"{registry.store} holds no run of `thinwire run --join`. For workers with tw.Bucket "
