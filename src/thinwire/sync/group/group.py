@@ -1,4 +1,8 @@
-"""One member's exchanges with the others, and its waits for them.
+"""Runs one member's gradient exchanges with its group, and handles members that fail.
+
+An *exchange* is one all-reduce. A *view* lists the group's members from some exchange on. A *frame*
+is the metadata that a member sends beside its gradient, and a *note* is a small message between two
+exchanges. The *listener* is the machine that serves the run's store.
 
 While nothing fails, a member only sends messages and waits for messages. It contacts the listener
 when a connection has ended, when the heartbeats show a member as gone, or when a member has voted.
@@ -25,14 +29,14 @@ from thinwire.sync.reducer.mean import GradientMean
 from thinwire.sync.reducer.reduction import Contribution, Reduction, Roles
 from thinwire.transport.peers.messages import Connection, Kind, Message, Network, Tag
 
-LOOK_INTERVAL = 0.1
+POLL_INTERVAL = 0.1
 """The seconds between two polls of the listener and the heartbeats, while messages keep coming."""
 DEVICE_POLL = 1e-4
 """The seconds between two polls of a GPU. A blocking wait would leave arriving shards unsummed."""
 QUIET_SECONDS = 8.0
 """A connection without any traffic for this long is given up if there is a second sign of a fault:
 its member's heartbeats are overdue, or the listener through which it was made has been replaced."""
-MAX_FAILED_CALLS = 5
+MAX_FAILED_CONNECTS = 5
 """A member counts as unreachable once connections to it have failed in this many views in a row."""
 
 
@@ -58,8 +62,9 @@ class StepGroup:
         view: the current view.
         members: the view's members that no exchange has dismissed, in order.
         newcomers: the members that have not completed an exchange yet.
-        routes: the owners of shards; None until the members have compared their connections.
-        notes: the number of notes that this machine has swapped since the last exchange.
+        routes: the members that sum the gradient's shards; None until the members have compared
+            their connections.
+        notes: the number of notes that this machine has exchanged since the last exchange.
         mailbox: holds the connections and the received messages.
     """
 
@@ -71,11 +76,11 @@ class StepGroup:
         self._quorum = quorum
         self._system = driver.system
         self._wake = driver.store.changes  # A message then also wakes a paused driver.
-        self._failed_calls = 0
+        self._failed_connects = 0
         self._waits = WaitLog()
         self._listener = quorum.listener()
-        self._of_earlier_listener: list[Connection] = []
-        self._ahead: Reduction | None = None
+        self._old_listener_connections: list[Connection] = []
+        self._early_reduction: Reduction | None = None
         self.routes: Routes | None = None
         self.notes = 0
         self._next_note = Tag(Kind.NOTE, view.exchange)
@@ -96,13 +101,13 @@ class StepGroup:
 
     def begin_early(self, mean: GradientMean, bits: float) -> Reduction | None:
         """Returns the next exchange's reduction for a backward pass, at most once per exchange."""
-        if self._ahead is not None or self.routes is None or len(self.members) < 2:
+        if self._early_reduction is not None or self.routes is None or len(self.members) < 2:
             return None
-        self._ahead = self._new_reduction(mean, bits)
-        return self._ahead
+        self._early_reduction = self._new_reduction(mean, bits)
+        return self._early_reduction
 
     def exchange(
-        self, mean: GradientMean, bits: float, frame: Callable[[], StepFrame], own: Contribution
+        self, mean: GradientMean, bits: float, frame: Callable[[], StepFrame], contribution: Contribution
     ) -> StoreCoroutine[Exchanged | None]:
         """Writes the mean of all members into `mean.flat`; returns None if no other member is left.
 
@@ -115,17 +120,17 @@ class StepGroup:
             if self.routes is None:
                 yield from self._compare_routes()
                 continue
-            reduction = self._ahead
-            self._ahead = None
+            reduction = self._early_reduction
+            self._early_reduction = None
             if reduction is None or reduction.mean.layout != mean.layout:
                 reduction = self._new_reduction(mean, bits)
             reduction.mean = mean
             view = self.view.token
-            needed = Kind.FRAME, Kind.SUM if self.routes.owners else Kind.SHARD
-            if frames := (yield from self._attempt(reduction, frame(), own)):
+            kept_kinds = Kind.FRAME, Kind.SUM if self.routes.owners else Kind.SHARD
+            if frames := (yield from self._attempt(reduction, frame(), contribution)):
                 self.notes = 0
                 self.newcomers -= frames.keys()
-                return Exchanged(frames, view, self.mailbox.exchange_ends(view, needed))
+                return Exchanged(frames, view, self.mailbox.exchange_ends(view, kept_kinds))
         return None
 
     def dismiss(self, machines: Collection[int]) -> None:
@@ -142,17 +147,17 @@ class StepGroup:
         return Reduction(mean, bits, roles, mail, lambda: self._system.sleep(DEVICE_POLL))
 
     def _attempt(
-        self, reduction: Reduction, frame: StepFrame, own: Contribution
+        self, reduction: Reduction, frame: StepFrame, contribution: Contribution
     ) -> StoreCoroutine[Frames | None]:
         """Runs a reduction, and returns its frames; None if it must be repeated in a new view."""
-        running = reduction.run(frame, own)
+        coroutine = reduction.run(frame, contribution)
         index = self.index
         frames: Frames | None = None
 
         def awaited() -> set[int]:
             nonlocal frames
             try:
-                missing = next(running)
+                missing = next(coroutine)
             except StopIteration as stop:
                 frames = stop.value
                 return set()
@@ -167,15 +172,15 @@ class StepGroup:
         tag = Tag(Kind.ROUTES, self.index, self.view.token)
         if not (yield from self._wait(self._unconnected)):
             return
-        relayed = [machine for machine, each in connections.items() if each.is_relayed]
+        relayed = [machine for machine, connection in connections.items() if connection.is_relayed]
         self.mailbox.send(tag, json.dumps(relayed).encode(), self.members)
         if (yield from self._wait(lambda: {*self.members} - self.mailbox.received(tag).keys())):
-            said = self.mailbox.received(tag)
-            pairs = [(a, b) for a in self.members for b in json.loads(bytes(said[a])) if a < b]
+            relays_by_member = self.mailbox.received(tag)
+            pairs = [(a, b) for a in self.members for b in json.loads(bytes(relays_by_member[a])) if a < b]
             self.routes = best_routes(self.members, pairs)
 
     def _unconnected(self) -> set[int]:
-        return {m for m, each in self.mailbox.connections.items() if each.state != "open"}
+        return {m for m, connection in self.mailbox.connections.items() if connection.state != "open"}
 
     def _forget_routes(self) -> None:
         self.routes = None if len(self.members) > 2 else Routes()
@@ -191,7 +196,8 @@ class StepGroup:
         self.notes += 1
         self.mailbox.announce(tag, data)
         notes = yield from self.collect(tag, authors, timeout)
-        # An evaluation has many large notes. A member that has sent this note needs no earlier one.
+        # Free the previous note: an evaluation has many large ones, and a member that has sent
+        # this note needs no earlier one.
         self.mailbox.forget(tag._replace(number=tag.number - 1))
         return {self._machine: data, **notes}
 
@@ -207,7 +213,7 @@ class StepGroup:
         def awaited() -> set[int]:
             if self._system.monotonic() >= deadline:
                 return set()
-            missing = {*authors}.intersection(self.members) - self._have_gone_on()
+            missing = {*authors}.intersection(self.members) - self._members_past_note()
             return missing - self.mailbox.received(tag).keys()
 
         while not (yield from self._wait(awaited)):
@@ -218,13 +224,14 @@ class StepGroup:
         """Waits until a member has completed its gradient for the next exchange."""
         yield from self.collect(Tag(Kind.FRAME, self.index, self.view.token), [machine], timeout)
 
-    def _have_gone_on(self) -> set[int]:
-        later = (
+    def _members_past_note(self) -> set[int]:
+        """Returns the members that are leaving, or have sent a message that follows this note."""
+        later_tags = (
             *(tag for tag in self.mailbox.tags(Kind.NOTE) if tag >= self._next_note),
             Tag(Kind.ROUTES, self.index, self.view.token),
             Tag(Kind.FRAME, self.index, self.view.token),
         )
-        return {*self.mailbox.leaving}.union(*map(self.mailbox.received, later))
+        return {*self.mailbox.leaving}.union(*map(self.mailbox.received, later_tags))
 
     # Views.
 
@@ -241,23 +248,23 @@ class StepGroup:
         """Leaves the group, and returns once no other member can need this member's messages."""
         mailbox = self.mailbox
         mailbox.announce(Tag(Kind.LEAVING, self.index), mailbox.farewell)
-        began = yield from now()
+        start_time = yield from now()
         try:
             while True:
                 released = mailbox.received(Tag(Kind.RELEASE, self.index))
                 awaited = {*self.members} - {self._machine, *released, *mailbox.leaving}
                 time = yield from now()
-                waited = time - began
+                waited = time - start_time
                 if waited > RECONNECT_SECONDS:
                     awaited &= self._connected()
                 awaited |= mailbox.still_reading()
                 awaited -= self._quorum.gone(self.view, awaited, waited)
                 if not awaited:
                     break
-                if (yield from self._quorum.is_called_for(self.view, self.index - 1, ())):
+                if (yield from self._quorum.must_vote(self.view, self.index - 1, ())):
                     yield from self._change_view(waited)
                 else:
-                    self._waits.remind(began, time, awaited, "to complete the last shared step")
+                    self._waits.remind(start_time, time, awaited, "to complete the last shared step")
                     yield Pause(MAX_POLL)
             yield from mark_as_left(self.view, self._machine)
         finally:
@@ -266,7 +273,7 @@ class StepGroup:
     def _wait(self, awaited: Callable[[], set[int]]) -> StoreCoroutine[bool]:
         """Waits until `awaited` returns no member; returns False if the view has changed first."""
         mailbox = self.mailbox
-        began = looked_at = self._system.monotonic()
+        start_time = polled_at = self._system.monotonic()
         while True:
             # Check this before the messages, since a connection delivers them all before it ends.
             lost = mailbox.lost()
@@ -275,19 +282,19 @@ class StepGroup:
             time = self._system.monotonic()
             if missing & lost:
                 break
-            if time - looked_at < LOOK_INTERVAL:
-                self._system.wait(self._wake, LOOK_INTERVAL)
+            if time - polled_at < POLL_INTERVAL:
+                self._system.wait(self._wake, POLL_INTERVAL)
                 self._wake.clear()
                 continue
-            looked_at = time
+            polled_at = time
             self._close_dead_connections()
-            if self._quorum.gone(self.view, missing, time - began):
+            if self._quorum.gone(self.view, missing, time - start_time):
                 break
-            if (yield from self._quorum.is_called_for(self.view, self.index, missing)):
+            if (yield from self._quorum.must_vote(self.view, self.index, missing)):
                 break
-            self._waits.remind(began, time, missing, "to send this step's messages")
+            self._waits.remind(start_time, time, missing, "to send this step's messages")
             yield Pause(MAX_POLL)
-        yield from self._change_view(time - began)
+        yield from self._change_view(time - start_time)
         return False
 
     def _close_dead_connections(self) -> None:
@@ -295,11 +302,11 @@ class StepGroup:
         connections = self.mailbox.connections
         if (listener := self._quorum.listener()) != self._listener:
             self._listener = listener
-            self._of_earlier_listener = list(connections.values())
+            self._old_listener_connections = list(connections.values())
         late = self._quorum.late()
         time = self._system.monotonic()
         for machine, connection in connections.items():
-            is_suspect = machine in late or connection in self._of_earlier_listener
+            is_suspect = machine in late or connection in self._old_listener_connections
             if is_suspect and time - connection.heard_at > QUIET_SECONDS:
                 connection.close()
 
@@ -314,16 +321,16 @@ class StepGroup:
             self.dismiss(list(mailbox.connections))
             if self.view.exchange <= self.index:
                 return
-        failed = {m for m, each in mailbox.connections.items() if each.state == "failed"}
+        failed = {m for m, connection in mailbox.connections.items() if connection.state == "failed"}
         connected = sorted(self._connected())
         vote = Vote(self.index, self.members, connected, sorted(self.newcomers), admitted)
         self._adopt((yield from self._quorum.agree(self.view, vote, self._connected, waited)))
         failed &= {*self.members}
-        self._failed_calls = self._failed_calls + 1 if failed else 0
-        if self._failed_calls >= MAX_FAILED_CALLS:
+        self._failed_connects = self._failed_connects + 1 if failed else 0
+        if self._failed_connects >= MAX_FAILED_CONNECTS:
             raise Mismatch(
-                f"machine {min(failed)} cannot be reached through the listener's port, as behind a "
-                "proxy that passes only gRPC",
+                f"machine {min(failed)} cannot be reached through the listener's port, perhaps "
+                "because a proxy passes only gRPC",
                 failed,
             )
 
@@ -331,8 +338,8 @@ class StepGroup:
         self.view = view
         self.members = sorted(machine for machine, _ in view.members)
         self.newcomers = {*view.newcomers}
-        self._ahead = None
+        self._early_reduction = None
         self._forget_routes()
         self.mailbox.connect(view)
         if view.donor == self._machine:
-            self.mailbox.pass_on(view.behind)
+            self.mailbox.forward_last_exchange(view.behind)

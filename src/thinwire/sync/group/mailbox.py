@@ -1,4 +1,9 @@
-"""A member's connections to the others, and the messages of its latest two exchanges."""
+"""A member's connections to the others, and the messages of its latest two exchanges.
+
+The previous exchange's messages are kept so that they can be forwarded to a member that has missed
+them. A member that leaves announces it, and waits until each other member has sent it a *release*,
+which says that none of its messages is still needed.
+"""
 
 from __future__ import annotations
 
@@ -41,9 +46,9 @@ class Mailbox:
         self._network = network
         self._wake = wake
         self._sending_order: list[int] = []
-        self._arrived: deque[Message] = deque()
-        self._held: dict[Tag, dict[int, Bytes]] = {}
-        self._timed: list[Message] = []
+        self._inbox: deque[Message] = deque()
+        self._messages: dict[Tag, dict[int, Bytes]] = {}
+        self._timed_messages: list[Message] = []
         self._dismissed: dict[int, Connection] = {}
         # The messages announced since the last exchange, which are resent on each new connection.
         self._announced: list[Message] = []
@@ -51,8 +56,8 @@ class Mailbox:
     def connect(self, view: View) -> None:
         """Opens the connections that a view needs, and closes those that it does not keep."""
         self._dismissed = {}
-        kept = {m for pair in view.connected if self._machine in pair for m in pair}
-        for machine in self.connections.keys() - kept:
+        kept_machines = {m for pair in view.connected if self._machine in pair for m in pair}
+        for machine in self.connections.keys() - kept_machines:
             self.connections.pop(machine).close()
             self.leaving.pop(machine, None)
         for machine, _ in view.members:
@@ -62,7 +67,7 @@ class Mailbox:
             call = Call(
                 name=f"{view.group}.{view.name}.{first}.{second}",
                 is_first=first == self._machine,
-                on_message=self._take,
+                on_message=self._on_message,
                 on_change=self._wake.set,
             )
             connection = self.connections[machine] = self._network.connect(call)
@@ -79,18 +84,18 @@ class Mailbox:
 
     def lost(self) -> set[int]:
         """Returns the members that will send nothing more for the next exchange."""
-        lost = {m for m, each in self.connections.items() if each.state not in _ALIVE}
+        lost = {m for m, connection in self.connections.items() if connection.state not in _ALIVE}
         if self.leaving:
-            lost |= {m for m, at in list(self.leaving.items()) if at <= self.exchange}
+            lost |= {m for m, exchange in list(self.leaving.items()) if exchange <= self.exchange}
         return lost
 
-    def send(self, tag: Tag, data: Bytes, to: Collection[int]) -> None:
-        """Sends a message to the members in `to`, which may include this member."""
+    def send(self, tag: Tag, data: Bytes, recipients: Collection[int]) -> None:
+        """Sends a message to `recipients`, which may include this member."""
         message = Message(tag, self._machine, data)
-        if self._machine in to:
-            self._held.setdefault(tag, {})[self._machine] = data
+        if self._machine in recipients:
+            self._messages.setdefault(tag, {})[self._machine] = data
         for machine in self._sending_order:
-            if machine in to and machine in self.connections:
+            if machine in recipients and machine in self.connections:
                 self.connections[machine].send(message)
 
     def announce(self, tag: Tag, data: Bytes) -> None:
@@ -100,51 +105,51 @@ class Mailbox:
 
     def received(self, tag: Tag) -> Mapping[int, Bytes]:
         """Returns the messages with a tag, by author."""
-        if self._arrived:
-            self._sort()
-        return self._held.get(tag, {})
+        if self._inbox:
+            self._drain_inbox()
+        return self._messages.get(tag, {})
 
     def forget(self, tag: Tag) -> None:
         """Frees the messages with a tag."""
-        self._held.pop(tag, None)
-        self._announced = [each for each in self._announced if each.tag != tag]
+        self._messages.pop(tag, None)
+        self._announced = [message for message in self._announced if message.tag != tag]
 
     def tags(self, kind: Kind) -> list[Tag]:
         """Returns the tags of all held messages of one kind."""
-        self._sort()
-        return [tag for tag in self._held if tag.kind == kind]
+        self._drain_inbox()
+        return [tag for tag in self._messages if tag.kind == kind]
 
-    def _sort(self) -> None:
-        while self._arrived:
-            message = self._arrived.popleft()
+    def _drain_inbox(self) -> None:
+        while self._inbox:
+            message = self._inbox.popleft()
             if message.tag.exchange >= self.exchange:
-                self._held.setdefault(message.tag, {})[message.author] = message.data
+                self._messages.setdefault(message.tag, {})[message.author] = message.data
                 if message.tag.kind in (Kind.SHARD, Kind.SUM, Kind.FRAME):
-                    self._timed.append(message)
+                    self._timed_messages.append(message)
 
-    def pass_on(self, to: Collection[int]) -> None:
-        """Forwards the messages that the members in `to` need to complete the last exchange."""
-        last = {tag: each for tag, each in self._held.items() if tag.exchange < self.exchange}
-        for machine in to:
-            for tag, by_author in last.items():
+    def forward_last_exchange(self, recipients: Collection[int]) -> None:
+        """Forwards the messages that `recipients` need to complete the last exchange."""
+        last_messages = {tag: messages for tag, messages in self._messages.items() if tag.exchange < self.exchange}
+        for machine in recipients:
+            for tag, by_author in last_messages.items():
                 for author in sorted(by_author.keys() - {machine}):
                     self.connections[machine].send(Message(tag, author, by_author[author]))
 
-    def exchange_ends(self, view: int, kept: Collection[Kind]) -> list[Message]:
-        """Ends an exchange, frees all but the `kept` kinds, and returns the received messages.
+    def exchange_ends(self, view: int, kept_kinds: Collection[Kind]) -> list[Message]:
+        """Ends an exchange, frees all but `kept_kinds`, and returns the received messages.
 
         `view` is the token of the view in which the exchange was completed.
         """
-        ended = self.exchange
+        ended_exchange = self.exchange
         self.exchange += 1
-        self._held = {
-            tag: each
-            for tag, each in self._held.items()
-            if tag.exchange > ended
-            or ((tag.exchange, tag.view) == (ended, view) and tag.kind in kept)
+        self._messages = {
+            tag: messages
+            for tag, messages in self._messages.items()
+            if tag.exchange > ended_exchange
+            or ((tag.exchange, tag.view) == (ended_exchange, view) and tag.kind in kept_kinds)
         }
-        received = [m for m in self._timed if (m.tag.exchange, m.tag.view) == (ended, view)]
-        self._timed = [each for each in self._timed if each.tag.exchange > ended]
+        received = [m for m in self._timed_messages if (m.tag.exchange, m.tag.view) == (ended_exchange, view)]
+        self._timed_messages = [message for message in self._timed_messages if message.tag.exchange > ended_exchange]
         self._announced = []
         if self.leaving:
             self._release_leaving()
@@ -159,16 +164,19 @@ class Mailbox:
 
     def still_reading(self) -> set[int]:
         """Returns the members dismissed from this view that may still be reading messages."""
-        return {machine for machine, each in self._dismissed.items() if each.state == "open"}
+        return {machine for machine, connection in self._dismissed.items() if connection.state == "open"}
 
     def close(self, flushes: bool) -> None:
         """Ends all connections."""
         for connection in self.connections.values():
             connection.close(flushes)
 
-    def _take(self, message: Message) -> None:
-        """Queues a message in the connection's thread, so no leaving member awaits this script."""
-        self._arrived.append(message)
+    def _on_message(self, message: Message) -> None:
+        """Queues a message, and releases a member that announces to leave.
+
+        This runs in the connection's thread, so a leaving member need not wait for this script.
+        """
+        self._inbox.append(message)
         if message.tag.kind == Kind.LEAVING and message.author in self.connections:
             if message.data:
                 self.farewells[message.author] = bytes(message.data)
@@ -190,8 +198,8 @@ class MailOfAttempt(NamedTuple):
     exchange: int
     view: int
 
-    def send(self, kind: Kind, key: int, number: int, data: Bytes, to: Collection[int]) -> None:
-        self.mailbox.send(Tag(kind, self.exchange, self.view, key, number), data, to)
+    def send(self, kind: Kind, key: int, number: int, data: Bytes, recipients: Collection[int]) -> None:
+        self.mailbox.send(Tag(kind, self.exchange, self.view, key, number), data, recipients)
 
     def received(self, kind: Kind, key: int, number: int) -> Mapping[int, Bytes]:
         return self.mailbox.received(Tag(kind, self.exchange, self.view, key, number))

@@ -26,7 +26,7 @@ class Notes:
     def __init__(self, machine: int) -> None:
         self._machine = machine
         self._step: object = None
-        self._left = 0
+        self._remaining_notes = 0
 
     def swap(
         self, step: object, topic: str, numbers: Sequence[float], carrier: Carrier
@@ -41,22 +41,22 @@ class Notes:
         """
         if step != self._step:
             self._step = step
-            self._left = MAX_NOTES
-        if not self._left:
+            self._remaining_notes = MAX_NOTES
+        if not self._remaining_notes:
             return []
         notes = carrier(json.dumps([topic, *map(float, numbers)]).encode())
         rows = [_numbers_in(notes[machine], topic) for machine in sorted(notes)]
         if notes.keys() <= {self._machine} or any(len(row) != len(numbers) for row in rows):
-            self._left = 0
+            self._remaining_notes = 0
             return []
-        self._left -= 1
+        self._remaining_notes -= 1
         return rows
 
 
 def _numbers_in(note: Bytes, topic: str) -> list[float]:
     """Returns the numbers in a note; empty if the note has another topic, or is damaged."""
     try:
-        theirs, *numbers = json.loads(bytes(note))
-        return [float(each) for each in numbers] if theirs == topic else []
+        note_topic, *numbers = json.loads(bytes(note))
+        return [float(number) for number in numbers] if note_topic == topic else []
     except (ValueError, TypeError, RecursionError, OverflowError):
         return []

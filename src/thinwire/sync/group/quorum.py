@@ -1,4 +1,8 @@
-"""One member's part in agreeing on a view: it votes, and decides whom not to wait for."""
+"""One member's part in agreeing on a view: it votes, and decides whom not to wait for.
+
+A *view* lists a group's members, and view.py describes the protocol. A *presence* is an object in
+the listener's store that exists while a member is connected to the listener.
+"""
 
 from __future__ import annotations
 
@@ -29,6 +33,7 @@ VOTE_TIMEOUT = 60.0
 HEARTBEAT_LAG = 10.0
 """Seconds by which a heartbeat may lag, and in which a script that stops may take a last step."""
 MAX_POLL = 1.0
+"""The longest pause between two polls of the store, in seconds."""
 _PRESENCE_NAME = re.compile(r"(\d{1,5})\.(\d{1,12})\.(\d{1,12})\.(\d{1,12})")
 
 
@@ -48,11 +53,11 @@ class Presence(NamedTuple):
 def read_presences() -> StoreCoroutine[list[Presence]]:
     """Returns the members of all groups that are connected to the listener."""
     matches = map(_PRESENCE_NAME.fullmatch, (yield Names(PRESENT)))
-    return [Presence(*map(int, found.groups())) for found in matches if found]
+    return [Presence(*map(int, match.groups())) for match in matches if match]
 
 
 class _Ballot(NamedTuple):
-    """What the store shows of a view's members.
+    """The status of a view's members, as read from the store.
 
     Args:
         voted: the exchange at which each member has voted.
@@ -78,29 +83,29 @@ class Quorum:
         self._name = f"{identity.machine}.{identity.incarnation}"
         self._channel = channel
         self._waits = WaitLog()
-        self._is_shown = False
+        self._has_presence = False
 
     def show_presence(self, view: View) -> StoreCoroutine[None]:
         """Marks this machine as connected to the listener, and as a member of a view."""
-        own = f"{self._name}.{view.name}"
-        if own not in (yield Names(PRESENT)):
-            self._is_shown = True
-            yield Create(f"{PRESENT}/{own}", b"")
-            yield from self._remove_presences(but=own)
+        presence_name = f"{self._name}.{view.name}"
+        if presence_name not in (yield Names(PRESENT)):
+            self._has_presence = True
+            yield Create(f"{PRESENT}/{presence_name}", b"")
+            yield from self._remove_presences(kept_name=presence_name)
 
     def withdraw(self) -> StoreCoroutine[None]:
         """Shows that this machine is in no group, so that nobody waits for its vote."""
-        if self._is_shown:
-            yield from self._remove_presences(but="")
-            self._is_shown = False
+        if self._has_presence:
+            yield from self._remove_presences(kept_name="")
+            self._has_presence = False
 
-    def is_called_for(
+    def must_vote(
         self, view: View, exchange: int, awaited: Collection[int]
     ) -> StoreCoroutine[bool]:
         """Returns whether a member that waits at this exchange must vote."""
         ballot = yield from self._ballot(view)
         # A member that is ahead has already sent everything that this exchange needs.
-        has_votes = any(at <= exchange for at in ballot.voted.values())
+        has_votes = any(vote_exchange <= exchange for vote_exchange in ballot.voted.values())
         are_lost = any(m in ballot.left or m in ballot.elsewhere for m in awaited)
         return has_votes or ballot.is_over or are_lost
 
@@ -141,56 +146,56 @@ class Quorum:
         Raises:
             Dropped: the next view lacks this machine.
         """
-        began = (yield from now()) - waited
+        start_time = (yield from now()) - waited
         # The times since which members have had no connection to this member, and to the listener.
-        cut_off: dict[int, float] = {}
-        absent: dict[int, float] = {}
-        while (agreed := (yield from get(f"{view.folder}/{NEXT}"))) is None:
+        disconnected_since: dict[int, float] = {}
+        absent_since: dict[int, float] = {}
+        while (view_json := (yield from get(f"{view.folder}/{NEXT}"))) is None:
             ballot = yield from self._ballot(view)
             if self._machine not in ballot.voted:
                 name = f"{view.folder}/{self._machine}.{vote.exchange}"
                 yield Create(name, json.dumps(vote).encode())
                 # If the store has changed, the others need time to reach it, too.
-                cut_off = {}
-                absent = {}
+                disconnected_since = {}
+                absent_since = {}
                 continue
             time = yield from now()
             awaited = {*vote.members} - {*ballot.voted, *ballot.left}
-            awaited -= self.gone(view, awaited, time - began)
+            awaited -= self.gone(view, awaited, time - start_time)
             reachable = {*connected()} - {*ballot.elsewhere}
-            cut_off = {m: cut_off.get(m, time) for m in awaited - reachable}
-            absent = {m: absent.get(m, time) for m in cut_off if m not in ballot.present}
-            awaited -= cut_off.keys() & self.late()
-            awaited -= {m for m, since in cut_off.items() if time - since > VOTE_TIMEOUT}
-            awaited -= {m for m, since in absent.items() if time - since > RECONNECT_SECONDS}
+            disconnected_since = {m: disconnected_since.get(m, time) for m in awaited - reachable}
+            absent_since = {m: absent_since.get(m, time) for m in disconnected_since if m not in ballot.present}
+            awaited -= disconnected_since.keys() & self.late()
+            awaited -= {m for m, since in disconnected_since.items() if time - since > VOTE_TIMEOUT}
+            awaited -= {m for m, since in absent_since.items() if time - since > RECONNECT_SECONDS}
             if awaited:
-                self._waits.remind(began, time, awaited, "to agree on the group's members")
+                self._waits.remind(start_time, time, awaited, "to agree on the group's members")
                 yield Pause(MAX_POLL)
             else:
                 yield from self._propose(view, ballot)
-        following = View(*json.loads(agreed))
-        if [self._machine, self._incarnation] not in following.members:
+        new_view = View(*json.loads(view_json))
+        if [self._machine, self._incarnation] not in new_view.members:
             raise Dropped
-        return following
+        return new_view
 
-    def _remove_presences(self, but: str) -> StoreCoroutine[None]:
+    def _remove_presences(self, kept_name: str) -> StoreCoroutine[None]:
         names = yield Names(PRESENT)
-        if old := [each for each in names if each.startswith(f"{self._name}.") and each != but]:
-            yield Remove(tuple(f"{PRESENT}/{each}" for each in old))
+        if old_names := [name for name in names if name.startswith(f"{self._name}.") and name != kept_name]:
+            yield Remove(tuple(f"{PRESENT}/{name}" for name in old_names))
 
     def _propose(self, view: View, ballot: _Ballot) -> StoreCoroutine[None]:
         if self._machine in ballot.left:
             raise Dropped
-        voted = {m: at for m, at in ballot.voted.items() if m not in ballot.left}
-        found = yield Get(tuple(f"{view.folder}/{m}.{at}" for m, at in voted.items()))
-        if None in found:  # The store has changed since the ballot was read.
+        voted = {m: exchange for m, exchange in ballot.voted.items() if m not in ballot.left}
+        vote_data = yield Get(tuple(f"{view.folder}/{m}.{exchange}" for m, exchange in voted.items()))
+        if None in vote_data:  # The store has changed since the ballot was read.
             return
-        votes = {m: Vote(*json.loads(data)) for m, data in zip(voted, found, strict=True)}
+        votes = {m: Vote(*json.loads(data)) for m, data in zip(voted, vote_data, strict=True)}
         if (yield Create(f"{view.folder}/{NEXT}", next_view(view, votes).to_bytes())):
             yield Remove((f"{view.previous_folder}/",))
 
     def _ballot(self, view: View) -> StoreCoroutine[_Ballot]:
-        """Restores this member's objects if the store lacks them, and reads those of all."""
+        """Restores this member's objects if the store lacks them, and reads all members' votes."""
         names = yield Names(view.folder)
         is_over = NEXT in names
         if view.previous_token and not is_over and NEXT not in (yield Names(view.previous_folder)):
@@ -198,12 +203,12 @@ class Quorum:
             yield Create(f"{view.previous_folder}/{NEXT}", view.to_bytes())
         yield from self.show_presence(view)
         members = {(machine, incarnation) for machine, incarnation in view.members}
-        presences = [each for each in (yield from read_presences()) if each[:2] in members]
-        present = {each.machine for each in presences if each.token == view.token}
-        elsewhere = {each.machine for each in presences if each.number >= view.number} - present
+        presences = [presence for presence in (yield from read_presences()) if presence[:2] in members]
+        present = {presence.machine for presence in presences if presence.token == view.token}
+        elsewhere = {presence.machine for presence in presences if presence.number >= view.number} - present
         pairs = [name.split(".") for name in sorted(names) if name != NEXT]
-        voted = {int(machine): int(word) for machine, word in pairs if word != LEFT}
-        left = [int(machine) for machine, word in pairs if word == LEFT]
+        voted = {int(machine): int(suffix) for machine, suffix in pairs if suffix != LEFT}
+        left = [int(machine) for machine, suffix in pairs if suffix == LEFT]
         return _Ballot(voted, left, present, elsewhere, is_over)
 
 

@@ -3,8 +3,10 @@
     notes/0/2.81723.0.120.1    from rank 0 of an incarnation of machine 2: its second note after
                                step 120 of optimizer 0
 
-Local steps and machines with several ranks use these notes. No frame ends a step here, so waits are
-bounded: a machine whose note has not arrived is left out until it is at the same step again.
+A *note* is a few numbers that machines send each other during a step; see notes.py. Local steps and
+machines with several ranks send theirs through the store. No message marks the end of a step here,
+so waits are bounded: a machine whose note has not arrived is left out until it is at the same step
+again.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ class NoteFolder:
     Args:
         identity: the identity of this rank's machine.
         rank: this rank's number on its machine.
-        view: returns what the launcher knows of the other machines.
+        view: returns the launcher's latest status of the other machines.
 
     Attributes:
         missed: the machines whose notes have not arrived in time, and are no longer waited for.
@@ -63,13 +65,13 @@ class NoteFolder:
         self._posted: deque[str] = deque()
 
     def all_gather(
-        self, step: Turn, takers: Collection[int], note: bytes, timeout: float
+        self, step: Turn, active_machines: Collection[int], note: bytes, timeout: float
     ) -> StoreCoroutine[dict[int, bytes]]:
         """Returns the note of each machine that has one.
 
         Args:
             step: the first turn of the current step.
-            takers: the machines that have a share in that step.
+            active_machines: the machines that have a share in that step.
             note: the note that this rank sends.
             timeout: the maximum number of seconds to wait.
         """
@@ -79,11 +81,11 @@ class NoteFolder:
         if not self._view().is_connected:
             return {}
         machine = self._identity.machine
-        own = {}
-        if machine in takers:
-            own[machine] = note
+        local_notes = {}
+        if machine in active_machines:
+            local_notes[machine] = note
             yield from self._post(note)
-        return own | (yield from self._collect({*takers} - {machine}, previous, timeout))
+        return local_notes | (yield from self._collect({*active_machines} - {machine}, previous, timeout))
 
     def _name(self, machine: int, incarnation: int) -> str:
         return f"{self._folder}/" + ".".join(map(str, (machine, incarnation, *self._turn)))
@@ -98,8 +100,8 @@ class NoteFolder:
     def _collect(
         self, machines: set[int], previous: Turn, timeout: float
     ) -> StoreCoroutine[dict[int, bytes]]:
-        began = yield from now()
-        found: dict[int, bytes] = {}
+        start_time = yield from now()
+        notes_by_machine: dict[int, bytes] = {}
         while True:
             view = self._view()
             peers = {m: view.peers[m] for m in sorted(machines) if m in view.peers}
@@ -107,13 +109,13 @@ class NoteFolder:
             self.missed -= {m for m, turn in newest.items() if turn >= previous}
             arrived = [m for m, turn in newest.items() if turn >= self._turn]
             notes = yield Get(tuple(self._name(m, peers[m].incarnation) for m in arrived))
-            found |= {m: note for m, note in zip(arrived, notes, strict=True) if note}
+            notes_by_machine |= {m: note for m, note in zip(arrived, notes, strict=True) if note}
             machines = {m for m, peer in peers.items() if _trains(peer)} - {*arrived} - self.missed
-            waited = (yield from now()) - began
+            waited = (yield from now()) - start_time
             if waited >= timeout:
                 self.missed |= machines
             if not (machines - self.missed and view.is_connected):
-                return found
+                return notes_by_machine
             yield Pause(min(MAX_POLL, MIN_POLL / 4 + waited / 4))
 
 

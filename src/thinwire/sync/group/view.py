@@ -7,12 +7,12 @@
                                  connected to the listener
 
 A member that has voted completes no further exchange in that view. Once all have voted or are gone,
-each proposes the next view. The listener creates an object only once, so the first proposal holds.
+each proposes the next view. The listener creates an object only once, so the first proposal wins.
 
 The store may lose these objects, or another machine's store may take its place. Each member then
 writes its own objects again. Two stores may decide on different successors of a view, so names and
 messages carry a view's *token*, here 907, which is a checksum of the view and of its history. A
-member adopts only one successor, so members of rival views complete no exchange with each other.
+member adopts only one successor, so members of two such *rival* views never exchange gradients.
 
 An exchange needs a frame from every member, so two votes differ by at most one exchange. If they
 differ, a member that has completed the exchange forwards its messages. Otherwise all repeat it.
@@ -110,16 +110,16 @@ def next_view(view: View, votes: Mapping[int, Vote]) -> View:
     exchange = max(vote.exchange for vote in votes.values())
     ahead = {machine: vote for machine, vote in votes.items() if vote.exchange == exchange}
     staying = sorted(set(votes).intersection(*(vote.members for vote in ahead.values())))
-    admitted = [list(each) for vote in ahead.values() for each in vote.admitted]
-    earlier = {machine for vote in ahead.values() for machine in vote.newcomers}
-    following = View(
+    admitted = [list(member) for vote in ahead.values() for member in vote.admitted]
+    earlier_newcomers = {machine for vote in ahead.values() for machine in vote.newcomers}
+    new_view = View(
         group=view.group,
         number=view.number + 1,
-        members=[list(each) for each in view.members if each[0] in staying] + admitted,
+        members=[list(member) for member in view.members if member[0] in staying] + admitted,
         exchange=exchange,
-        newcomers=sorted(earlier.intersection(staying) | {machine for machine, _ in admitted}),
+        newcomers=sorted(earlier_newcomers.intersection(staying) | {machine for machine, _ in admitted}),
         behind=[machine for machine in staying if machine not in ahead],
-        donor=min(ahead.keys() & staying, key=lambda m: (m in earlier, m)),
+        donor=min(ahead.keys() & staying, key=lambda m: (m in earlier_newcomers, m)),
         connected=[
             [a, b]
             for a, b in combinations(staying, 2)
@@ -127,4 +127,4 @@ def next_view(view: View, votes: Mapping[int, Vote]) -> View:
         ],
         previous_token=view.token,
     )
-    return following._replace(token=crc32(following.to_bytes()) or 1)
+    return new_view._replace(token=crc32(new_view.to_bytes()) or 1)

@@ -79,8 +79,8 @@ class Contribution(NamedTuple):
 class Mail(Protocol):
     """Sends and receives the messages of one attempt."""
 
-    def send(self, kind: Kind, key: int, number: int, data: Bytes, to: Collection[int]) -> None:
-        """Sends a message to the members in `to`, which may include this member."""
+    def send(self, kind: Kind, key: int, number: int, data: Bytes, recipients: Collection[int]) -> None:
+        """Sends a message to `recipients`, which may include this member."""
 
     def received(self, kind: Kind, key: int, number: int) -> Mapping[int, Bytes]:
         """Returns the matching messages that have arrived, keyed by author."""
