@@ -445,7 +445,7 @@ class Manager:
         return None
 
     def _lose_listener(self, error: Stopped) -> None:
-        self.member.bidder.own = None
+        self.member.bidder.local_bid = None
         self._candidate.listener_is_lost()
         if isinstance(error, Offline):
             self._is_offline = True

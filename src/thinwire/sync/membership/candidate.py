@@ -1,7 +1,11 @@
 """A machine without a group keeps training if it has the best bid, or else asks to be admitted.
 
-A machine that is too slow for a share stands by, and keeps its state. It asks again periodically,
-and takes over if the others are gone. It must keep bidding meanwhile, so it waits in `find_group`.
+A *bid* says how advanced a machine's model is, a *want* is a request to be admitted, and an *offer*
+is the leader's answer; see meeting.py.
+
+A machine that is too slow for a share of the batch *stands by*: it is idle, and keeps its state. It
+asks again periodically, and takes over if the other machines are gone. It must keep bidding
+meanwhile, so it waits in `find_group`.
 """
 
 from __future__ import annotations
@@ -59,7 +63,7 @@ STAYS_BEHIND = (
 
 
 class CatchUp(NamedTuple):
-    """What a machine must do before it continues to train.
+    """The steps to skip and the state to load before a machine continues to train.
 
     Args:
         steps: the step counts up to which the script must run without training.
@@ -84,12 +88,12 @@ class Freshness(Enum):
 
 @dataclass
 class Retry:
-    """When a machine that was turned away asks again.
+    """The schedule on which a machine that was not admitted asks again.
 
     Args:
         tries: the number of tries so far.
-        at: the time of the next try.
-        stands_by_for: this machine waits until `at` as long as all of these machines train.
+        next_time: the time of the next try.
+        stands_by_for: this machine waits until `next_time` as long as all of these machines train.
         trains_meanwhile: whether the machine has been refused, and keeps training its own model.
         slow_probes: the number of tries in a row at which the link was too slow.
         gap: the number of steps by which the script was behind at the last offer.
@@ -97,7 +101,7 @@ class Retry:
     """
 
     tries: int = 0
-    at: float = -math.inf
+    next_time: float = -math.inf
     stands_by_for: set[int] = field(default_factory=set)
     trains_meanwhile: bool = False
     slow_probes: int = 0
@@ -105,8 +109,8 @@ class Retry:
     stalls: int = 0
 
     def end_standby_unless(self, running: set[int], time: float) -> None:
-        """Ends a standby whose time is over, or one of whose machines is no longer `running`."""
-        if not self.stands_by_for <= running or time >= self.at:
+        """Ends the standby if its time is over, or a machine in `stands_by_for` is not running."""
+        if not self.stands_by_for <= running or time >= self.next_time:
             self.stands_by_for = set()
 
 
@@ -135,8 +139,8 @@ class Candidate:
         if catch_up := self._resume_kept_state():
             return catch_up
         yield from member.quorum.withdraw()
-        began = outbid_at = yield from now()
-        if retry.trains_meanwhile and began < retry.at:
+        start_time = outbid_at = yield from now()
+        if retry.trains_meanwhile and start_time < retry.next_time:
             return None
         retry.trains_meanwhile = False
         is_new = self.freshness is Freshness.UNKNOWN
@@ -146,7 +150,7 @@ class Candidate:
         has_waited = self.freshness is not Freshness.CURRENT
         while member.fallback is None:
             yield from self._probe()  # Probe before bidding: a bid makes a leader wait for a want.
-            yield from self._withdraw_wants(but=want)
+            yield from self._withdraw_wants(current_want=want)
             bids = yield from member.read_bids(self.freshness is Freshness.CURRENT)
             time = yield from now()
             awaited = self._awaited_bidders(time - outbid_at) - bids.keys()
@@ -175,24 +179,25 @@ class Candidate:
             elif is_outbid and not retry.stands_by_for and want not in (yield Names(WANTS)):
                 want = yield from self._ask()
             elif member.fallback is None:
-                self._log_wait(began, time, bids if is_outbid else {}, awaited)
+                self._log_wait(start_time, time, bids if is_outbid else {}, awaited)
                 yield Pause(MAX_POLL)
         if not has_waited or (member.fallback and SETTINGS in (yield Names(""))):
             return None
         return (yield from self._resume(is_new))
 
-    def schedule_retry(self, others: set[int], cost: float = 0.0) -> StoreCoroutine[None]:
+    def schedule_retry(self, active_machines: set[int], cost: float = 0.0) -> StoreCoroutine[None]:
         """Sets the time at which this machine asks to be admitted again.
 
         Args:
-            others: the machines that train meanwhile. This machine asks sooner if one is gone.
+            active_machines: the machines that train meanwhile. This machine asks sooner if one of
+                them is gone.
             cost: the seconds for which another try delays those machines.
         """
         self.freshness = Freshness.OUTDATED
         self._needs_probe = True
-        self.retry.stands_by_for = others
+        self.retry.stands_by_for = active_machines
         self.retry.tries += 1
-        self.retry.at = (yield from now()) + seconds_to_retry(self.retry.tries, cost)
+        self.retry.next_time = (yield from now()) + seconds_to_retry(self.retry.tries, cost)
 
     def listener_is_lost(self) -> None:
         """Lets this machine continue to train with its current weights."""
@@ -240,7 +245,7 @@ class Candidate:
         self._member.take_whole_steps()
         self._member.has_resumed = True
         self._member.lineage = Lineage()
-        LOG.info("the run's stored state is at step %d, and continues", max(state.steps.values()))
+        LOG.info("resuming: the run's stored state is at step %d", max(state.steps.values()))
         return CatchUp(state.steps, state)
 
     @property
@@ -252,12 +257,12 @@ class Candidate:
         # A machine that has only received a state must not take over from the sender.
         standing = Standing.ALONE if self._has_own_model else Standing.STANDS_BY
         # A machine that trains alone renews its bid only when the old bid would lose.
-        if bidder.own is None or bidder.own.standing != standing or bidder.is_outbid(bids):
+        if bidder.local_bid is None or bidder.local_bid.standing != standing or bidder.is_outbid(bids):
             yield from self._member.bid(standing)
         return bidder.is_outbid(bids)
 
     def _awaited_bidders(self, waited: float) -> set[int]:
-        """Returns the machines whose bids this machine must see before it may train on.
+        """Returns the machines whose bids this machine must see before it may keep training.
 
         Bids are missing while machines start, and after a store has lost them.
         """
@@ -272,21 +277,21 @@ class Candidate:
         return {m for m in awaited if not peers[m].is_late}
 
     def _log_wait(
-        self, began: float, time: float, bids: Mapping[int, Bid], awaited: set[int]
+        self, start_time: float, time: float, bids: Mapping[int, Bid], awaited: set[int]
     ) -> None:
         """Logs a long wait for the best of these bids, or else for the `awaited` machines' bids."""
         if not bids:
-            self._waits.remind(began, time, awaited, "to reach a training step")
+            self._waits.remind(start_time, time, awaited, "to reach a training step")
             return
-        best = max(bids.values(), key=lambda bid: bid.strength)
+        best_bid = max(bids.values(), key=lambda bid: bid.strength)
         purpose = "to need this machine" if self.retry.stands_by_for else "to admit this machine"
-        self._waits.remind(began, time, [best.machine], purpose)
+        self._waits.remind(start_time, time, [best_bid.machine], purpose)
 
-    def _withdraw_wants(self, but: str) -> StoreCoroutine[None]:
+    def _withdraw_wants(self, current_want: str) -> StoreCoroutine[None]:
         """Withdraws the wants that this machine has left in a store before it lost that store."""
         machine = self._member.machine
         for name in sorted((yield Names(WANTS))):
-            if name == but or not name.startswith(f"{machine}."):
+            if name == current_want or not name.startswith(f"{machine}."):
                 continue
             if not (yield Create(f"{OFFERS}/{name}", WITHDRAWN)):
                 offer = yield from read_offer(name)
@@ -330,7 +335,7 @@ class Candidate:
         yield Remove((f"{WANTS}/{want}",))
         yield Remove((f"{OFFERS}/{want}",))
         if offer.why_refused:
-            yield from self._be_refused(offer)
+            yield from self._handle_refusal(offer)
             return None
         self.retry.slow_probes = self.retry.slow_probes + 1 if offer.why_later else 0
         if offer.why_later:
@@ -359,33 +364,33 @@ class Candidate:
     def _falls_behind(self, offer: Offer) -> bool:
         """Returns whether a machine that has stood by is still too slow to catch up."""
         retry = self.retry
-        before = retry.gap
+        previous_gap = retry.gap
         retry.gap = sum(offer.steps.values()) - sum(self._replica.steps.values())
-        has_stalled = not (offer.view or offer.state) and retry.gap >= before
+        has_stalled = not (offer.view or offer.state) and retry.gap >= previous_gap
         retry.stalls = retry.stalls + 1 if has_stalled else 0
         if retry.stalls == MAX_STALLS and not retry.tries:
             log_warning("slow-machine", STAYS_BEHIND, retry.gap)
         return retry.tries > 0 and has_stalled
 
-    def _be_refused(self, offer: Offer) -> StoreCoroutine[None]:
+    def _handle_refusal(self, offer: Offer) -> StoreCoroutine[None]:
         """Handles a refusal by the leader.
 
         A newcomer raises an error. A machine that has trained keeps its model, which may be better.
         """
-        why = offer.why_refused
+        reason = offer.why_refused
         if self._member.has_trained and not self._has_own_model:
-            log_warning("refused", "this machine stands by, and asks again later, since %s", why)
+            log_warning("refused", "this machine stands by, and asks again later, since %s", reason)
             yield from self.schedule_retry({offer.leader})
             return
         yield from self._member.bidder.withdraw()
         if not self._member.has_trained:
-            raise ConfigError(f"this machine cannot join the run, since {why}")
+            raise ConfigError(f"this machine cannot join the run, since {reason}")
         self.retry.tries += 1
         seconds = seconds_to_retry(self.retry.tries)
-        self.retry.at = (yield from now()) + seconds
+        self.retry.next_time = (yield from now()) + seconds
         self.retry.trains_meanwhile = True
         log_warning(
             "refused",
-            "this machine trains on alone, and asks the others again in %s. They cannot take it, "
-            "since %s", format_seconds(seconds), why,
+            "this machine trains on alone, and asks to join again in %s. The other machines cannot "
+            "admit it, since %s", format_seconds(seconds), reason,
         )  # fmt: skip

@@ -1,4 +1,9 @@
-"""The leader of a group, or a machine alone: admits newcomers, and stores the state."""
+"""The leader of a group, or a machine alone: admits newcomers, and stores the state.
+
+A *bid* says how advanced a machine's model is, a *want* is a request to be admitted, and an *offer*
+is the answer; see meeting.py. A machine that *stands by* is idle, and asks again later. A
+newcomer's *gap* is the number of steps by which its script is behind the run.
+"""
 
 from __future__ import annotations
 
@@ -50,7 +55,9 @@ MAX_GAP_SECONDS = 10.0
 """A group waits for a script that is at most this many steps, or seconds of steps, behind."""
 SMALL_GRADIENT = 1 << 16
 """Up to this many gradient elements, a new group may start above the safe number of bits."""
-OTHER_CALLER = "only one of the two programs calls thinwire.connect. Run the same on all machines"
+OTHER_CALLER = (
+    "only one of the two programs calls thinwire.connect. Run the same program on all machines"
+)
 _GROUP_NAME = re.compile("[0-9a-f]{8}")
 Wants = dict[str, Want]
 """Wants, keyed by the name of their object in the store."""
@@ -70,37 +77,37 @@ class Leader:
         self._channel = member.setup.channel
         self._replica = member.setup.replica
         # The bids of machines whose wants are no longer waited for.
-        self._ignored: set[Bid] = set()
+        self._ignored_bids: set[Bid] = set()
         self._has_served_export = False
         # The steps by which each newcomer was behind when it last asked.
         self._gaps: dict[int, int] = {}
         self._waits = WaitLog()
 
     def lead(self, admits: bool) -> StoreCoroutine[Orders | None]:
-        """Returns what the members must know in this step; None if a better bid has come."""
+        """Returns the leader's orders for this step; None if another machine has a better bid."""
         member = self._member
         view = self._channel.view()
-        why = member.fallback.why if member.fallback else (yield from read_why_local())
-        wants = (yield from self._await_wants()) if admits and not why else {}
+        why_local_steps = member.fallback.why if member.fallback else (yield from read_why_local())
+        wants = (yield from self._await_wants()) if admits and not why_local_steps else {}
         if wants is None:
             return None
         if wants:
-            why = yield from self._refuse_mismatches(wants)
-        dissolves = admits and not why and (yield from self._must_dissolve(wants))
-        if wants and not (why or dissolves):
-            why = yield from self._answer(wants)
-        is_asked = view.wants_model and not self._has_served_export
+            why_local_steps = yield from self._refuse_mismatches(wants)
+        dissolves = admits and not why_local_steps and (yield from self._must_dissolve(wants))
+        if wants and not (why_local_steps or dissolves):
+            why_local_steps = yield from self._answer(wants)
+        wants_export = view.wants_model and not self._has_served_export
         self._has_served_export = view.wants_model
         stop = view.stop and not self._channel.has(HALTED)
-        is_due = member.group is not None and (yield from now()) > member.writer.due_at
-        if (is_asked or stop or is_due) and not why:
-            yield from member.writer.store("export" if is_asked else "state", is_last=stop)
-        return Orders(stop, why, dissolves)
+        is_store_due = member.group is not None and (yield from now()) > member.writer.due_at
+        if (wants_export or stop or is_store_due) and not why_local_steps:
+            yield from member.writer.store("export" if wants_export else "state", is_last=stop)
+        return Orders(stop, why_local_steps, dissolves)
 
     def _await_wants(self) -> StoreCoroutine[Wants | None]:
         """Returns the wants to answer once all expected ones have arrived; None if outbid."""
         member = self._member
-        began = yield from now()
+        start_time = yield from now()
         while True:
             bids = yield from member.read_bids()
             self.standing_by = {m for m, bid in bids.items() if bid.standing == Standing.STANDS_BY}
@@ -109,16 +116,16 @@ class Leader:
             if member.group is None:
                 if member.bidder.is_outbid(bids):
                     return None
-                # Two machines that train alone must not take turns in being ahead.
-                alone = (bid for bid in bids.values() if bid.standing == Standing.ALONE)
-                awaited |= {bid.machine for bid in alone if bid not in self._ignored}
+                # Two machines that train alone must not keep overtaking each other.
+                solo_bids = (bid for bid in bids.values() if bid.standing == Standing.ALONE)
+                awaited |= {bid.machine for bid in solo_bids if bid not in self._ignored_bids}
             awaited -= {want.machine for want in wants.values()}
             if not awaited:
                 break
             time = yield Pause(MAX_POLL)
-            self._waits.remind(began, time, awaited, "to ask for this machine's state")
-            if time - began > ASK_TIMEOUT:
-                self._ignored = set(bids.values())
+            self._waits.remind(start_time, time, awaited, "to ask for this machine's state")
+            if time - start_time > ASK_TIMEOUT:
+                self._ignored_bids = set(bids.values())
                 break
         position = sum(self._replica.steps.values())
         members = member.group.members if member.group else []
@@ -135,7 +142,7 @@ class Leader:
         return is_ahead and self._member.group is not None
 
     def _must_dissolve(self, wants: Wants) -> StoreCoroutine[bool]:
-        """Returns whether the group must give way to a more advanced machine, or meet a group."""
+        """Returns whether the group must dissolve for a more advanced machine or a rival group."""
         group = self._member.group
         if group is None:
             return False
@@ -146,9 +153,9 @@ class Leader:
             )  # fmt: skip
             return True
         other_views: defaultdict[int, set[int]] = defaultdict(set)
-        for each in (yield from read_presences()):
-            if each.machine not in group.members and each.token != group.view.token:
-                other_views[each.token].add(each.machine)
+        for presence in (yield from read_presences()):
+            if presence.machine not in group.members and presence.token != group.view.token:
+                other_views[presence.token].add(presence.machine)
         for machines in other_views.values():
             if min(machines) > min(group.members):
                 continue
@@ -156,7 +163,7 @@ class Leader:
             rivals = [m for m in machines if m in bids and bids[m].standing == Standing.IN_GROUP]
             # A single machine may just not have noticed yet that this group has dropped it.
             if len(rivals) > 1 and min(rivals) < min(group.members):
-                LOG.info("machines %s have trained separately, and are met again", sorted(rivals))
+                LOG.info("merging with machines %s, which have trained separately", sorted(rivals))
                 return True
         return False
 
@@ -165,23 +172,23 @@ class Leader:
         for name, want in list(wants.items()):
             if want.has_local_steps == (self._setup.local_steps == "impossible"):
                 yield from self._refuse(name, wants.pop(name), OTHER_CALLER)
-            elif why := self._replica.mismatch(want.signature, want.machine):
-                if not (refusal := (yield from self._why_not_local(why))):
-                    yield from declare_local(why)
-                    return why
+            elif mismatch := self._replica.mismatch(want.signature, want.machine):
+                if not (refusal := (yield from self._why_not_local(mismatch))):
+                    yield from declare_local(mismatch)
+                    return mismatch
                 yield from self._refuse(name, wants.pop(name), refusal)
         return ""
 
     def _answer(self, wants: Wants) -> StoreCoroutine[str]:
         """Answers each want and returns "", or returns why these machines need local steps."""
         while wants and admission.is_too_slow(costs := self._costs_with([*wants.values()])):
-            why = why_local(costs)
-            if (yield from self._why_not_local(why)):
+            reason = why_local(costs)
+            if (yield from self._why_not_local(reason)):
                 break
-            if not (why_later := self._why_later([*wants.values()], costs)):
-                yield from declare_local(why)
-                return why
-            name = max(wants, key=lambda each: self._costs_with([wants[each]]).load)
+            if not (why_later := self._reason_to_stand_by([*wants.values()], costs)):
+                yield from declare_local(reason)
+                return reason
+            name = max(wants, key=lambda want_name: self._costs_with([wants[want_name]]).load)
             want = wants.pop(name)
             yield from self._turn_away(name, want, Offer({}, why_later=why_later))
             admission.log_slow_link(want.machine, why_later, want.slow_probes + 1)
@@ -198,39 +205,39 @@ class Leader:
         min_bits = max(asked_bits) or DEFAULT_MIN_BITS
         return costs._replace(link=expected_wait(slowest, machines), min_bits=min_bits)
 
-    def _why_not_local(self, why: str) -> StoreCoroutine[str]:
+    def _why_not_local(self, reason: str) -> StoreCoroutine[str]:
         if self._setup.local_steps == "impossible":
-            return why
+            return reason
         if self._setup.local_steps == "forbidden":
-            return refusal_of_local(why, self._member.machine)
-        return (yield from why_not_local(why, self._channel.view().peers))
+            return refusal_of_local(reason, self._member.machine)
+        return (yield from why_not_local(reason, self._channel.view().peers))
 
-    def _why_later(self, wants: Sequence[Want], costs: StepCosts) -> str:
+    def _reason_to_stand_by(self, wants: Sequence[Want], costs: StepCosts) -> str:
         """Returns why machines on slow links must stand by; "" to switch to local steps instead."""
         member = self._member
         if not (member.has_trained or member.has_resumed):
-            return ""  # They start together. Later, the model would have to cross that link.
+            return ""  # The machines start together. Later, the model would cross the slow link.
         if any(want.slow_probes + 1 < admission.MIN_SLOW_PROBES for want in wants):
             return why_local(costs)  # The link may be slow only for the moment.
         outlook = self._replica.outlook()
         machines = member.machines
         is_measured = member.group is not None and member.costs.step > 0
-        without = member.costs if is_measured else self._replica.costs(machines)
-        added = sum(admission.relative_speed(want.first_step, outlook) for want in wants)
-        together = costs._replace(step=without.step * machines / (machines + added))
-        if admission.local_steps_gain(together, without, outlook.steps_left):
+        costs_without = member.costs if is_measured else self._replica.costs(machines)
+        added_speed = sum(admission.relative_speed(want.first_step, outlook) for want in wants)
+        costs_together = costs._replace(step=costs_without.step * machines / (machines + added_speed))
+        if admission.local_steps_gain(costs_together, costs_without, outlook.steps_left):
             return ""
         return f"{why_local(costs)}, and {admission.NO_GAIN}"
 
-    def _refuse(self, name: str, want: Want, why: str) -> StoreCoroutine[None]:
-        log_warning("refused", "training continues without machine %d, since %s", want.machine, why)
-        yield from self._turn_away(name, want, Offer({}, why_refused=why))
+    def _refuse(self, name: str, want: Want, reason: str) -> StoreCoroutine[None]:
+        log_warning("refused", "training continues without machine %d, since %s", want.machine, reason)
+        yield from self._turn_away(name, want, Offer({}, why_refused=reason))
 
     def _turn_away(self, name: str, want: Want, offer: Offer) -> StoreCoroutine[None]:
         bids = yield from self._member.read_bids()
         # The machine's bid may outlast the next step, which must not wait for another want.
-        self._ignored = {
-            bid for m, bid in bids.items() if m == want.machine or bid in self._ignored
+        self._ignored_bids = {
+            bid for m, bid in bids.items() if m == want.machine or bid in self._ignored_bids
         }
         yield from post_offer(name, offer._replace(leader=self._member.machine))
 
@@ -239,33 +246,33 @@ class Leader:
         replica = self._replica
         costs = self._costs_with([*wants.values()])
         position = sum(replica.steps.values())
-        near = {name: want for name, want in wants.items() if self._waits_for(want, costs)}
+        admitted = {name: want for name, want in wants.items() if self._pauses_for(want, costs)}
         self._gaps |= {want.machine: position - want.position for want in wants.values()}
         # Machines that start together have equal states, and need no transfer.
         digest = replica.digest() if member.group is None else None
-        equal = {n for n, w in near.items() if (w.position, w.digest) == (position, digest)}
-        waiting = {n for n, w in wants.items() if w.has_state and n not in near}
-        stored = StoredState()
-        if wants.keys() - equal - waiting:
-            stored = yield from member.writer.store("state")
-        if stored.why_not:
-            for name in sorted(wants.keys() - equal):
-                yield from self._refuse(name, wants[name], stored.why_not)
-            wants = near = {name: wants[name] for name in sorted(equal)}
+        up_to_date = {n for n, w in admitted.items() if (w.position, w.digest) == (position, digest)}
+        catching_up = {n for n, w in wants.items() if w.has_state and n not in admitted}
+        stored_state = StoredState()
+        if wants.keys() - up_to_date - catching_up:
+            stored_state = yield from member.writer.store("state")
+        if stored_state.why_not:
+            for name in sorted(wants.keys() - up_to_date):
+                yield from self._refuse(name, wants[name], stored_state.why_not)
+            wants = admitted = {name: wants[name] for name in sorted(up_to_date)}
         member.has_met = True
         if member.group is None and member.bidder.is_outbid((yield from member.read_bids())):
             return  # Another machine has founded a group meanwhile, or has a better model.
-        offer = Offer(replica.steps, stored.path, *member.assignment.to_json(), member.machine)
+        offer = Offer(replica.steps, stored_state.path, *member.assignment.to_json(), member.machine)
         offer = offer._replace(lineage=member.lineage.branches)
-        for name in sorted(wants.keys() - near.keys()):
-            yield from self._offer(name, wants[name], offer, has_state=name not in waiting)
-        if not near:
+        for name in sorted(wants.keys() - admitted.keys()):
+            yield from self._offer(name, wants[name], offer, has_state=name not in catching_up)
+        if not admitted:
             return
         group = member.group or (yield from self._found_group(costs))
-        yield from group.admit(sorted({(w.machine, w.incarnation) for w in near.values()}))
+        yield from group.admit(sorted({(w.machine, w.incarnation) for w in admitted.values()}))
         offer = offer._replace(view=group.view, choice=member.choice or ())
-        for name, want in near.items():
-            if not (yield from self._offer(name, want, offer, has_state=name not in equal)):
+        for name, want in admitted.items():
+            if not (yield from self._offer(name, want, offer, has_state=name not in up_to_date)):
                 yield from mark_as_left(group.view, want.machine)
 
     def _offer(self, name: str, want: Want, offer: Offer, has_state: bool) -> StoreCoroutine[bool]:
@@ -279,22 +286,22 @@ class Leader:
         log_discarded(want.machine, steps, self._member.machine, position)
         return True
 
-    def _waits_for(self, want: Want, costs: StepCosts) -> bool:
+    def _pauses_for(self, want: Want, costs: StepCosts) -> bool:
         """Returns whether the run pauses while a newcomer's script catches up to the run's step."""
         steps = self._replica.steps
         gap = sum(steps.values()) - want.position
         if want.can_skip or gap <= max(MIN_GAP, MAX_GAP_SECONDS / max(costs.step, 1e-3)):
             return True
-        before = self._gaps.get(want.machine, math.inf)
-        return want.has_state and admission.needs_a_pause(gap, before, len(steps))
+        previous_gap = self._gaps.get(want.machine, math.inf)
+        return want.has_state and admission.needs_a_pause(gap, previous_gap, len(steps))
 
     def _found_group(self, costs: StepCosts) -> StoreCoroutine[StepGroup]:
         member = self._member
         if not (yield from read_presences()):
-            earlier = sorted(filter(_GROUP_NAME.fullmatch, (yield Names("steps"))))
-            yield Remove(tuple(f"steps/{name}/" for name in earlier))
+            old_groups = sorted(filter(_GROUP_NAME.fullmatch, (yield Names("steps"))))
+            yield Remove(tuple(f"steps/{name}/" for name in old_groups))
         bits = best_bits(costs, may_be_local=False)
-        # A probe is short, so a large gradient gets more bits only once steps have shown the link.
+        # A probe is short, so a large gradient gets more bits only after steps have timed the link.
         if costs.entries > SMALL_GRADIENT:
             bits = min(bits, costs.safe_bits)
         # A machine that has been in a group before keeps the bits that real steps have chosen.

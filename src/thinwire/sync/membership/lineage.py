@@ -1,4 +1,8 @@
-"""The history of a machine's weights, which tells how many steps another model would discard."""
+"""The history of a machine's weights, which tells how many steps another model would discard.
+
+As in version control, the history is a chain of branches. A new branch begins whenever other
+machines take the steps. A *position* is a number of optimizer steps.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +27,7 @@ class Lineage:
     """
 
     def __init__(self, branches: Iterable[Sequence[Any]] = ()) -> None:
-        self.branches = [Branch(*each) for each in branches]
+        self.branches = [Branch(*branch) for branch in branches]
 
     def follow(self, name: str, position: int) -> None:
         """Records that the steps from this position on belong to the branch with this name."""
@@ -47,11 +51,11 @@ class Lineage:
             return 0
         ends = self._ends(position)
         other_ends = other._ends(other_position)
-        forks = [min(ends[each], other_ends[each]) for each in ends.keys() & other_ends.keys()]
+        forks = [min(ends[branch], other_ends[branch]) for branch in ends.keys() & other_ends.keys()]
         # Without a common branch, one of the machines has started again from a stored state.
-        starts = [each.first for each in (*self.branches[:1], *other.branches[:1])]
+        starts = [branch.first for branch in (*self.branches[:1], *other.branches[:1])]
         return max(0, position - max(forks or starts))
 
     def _ends(self, position: int) -> dict[Branch, int]:
-        ends = [*(each.first for each in self.branches[1:]), position]
+        ends = [*(branch.first for branch in self.branches[1:]), position]
         return dict(zip(self.branches, ends, strict=False))

@@ -1,4 +1,8 @@
-"""How machines find each other for synchronous steps.
+"""The rendezvous (or *meeting*) in which machines find each other for synchronous steps.
+
+A *bid* says how advanced a machine's model is. A *want* is a request to be admitted to a group, and
+an *offer* is the answer. An *incarnation* is one start of a machine. They appear in the listener's
+store under these names:
 
     steps/bids/2.81723.1.120    the `Bid` of machine 2; it holds only `PROTOCOL`
     steps/wants/2.5e0c1d2f      a `Want`: machine 2 waits to be admitted
@@ -6,12 +10,12 @@
     steps/local                 why the run takes local steps
     steps/insisting/2.81723     exists if that incarnation of machine 2 has --sync gradients
 
-The machine with the best bid trains on, and all others ask it for its state. An answer is created
-once, so a machine is admitted once at most, and never after it has withdrawn.
+The machine with the best bid keeps training, and all others ask it for its state. The store creates
+an answer only once, so a machine is admitted once at most, and never after it has withdrawn.
 
-A group's bid is the best, whatever its position. If a more advanced machine asks, the group
+A group's bid is the best, whatever its step count. If a more advanced machine asks, the group
 dissolves, and its members bid as single machines. Of two groups, the one with the higher machine
-numbers dissolves first. So the most advanced model wins, and is compared while it stands still.
+numbers dissolves first. So the most advanced model wins, and does not change during a comparison.
 """
 
 from __future__ import annotations
@@ -41,7 +45,7 @@ _BID_NAME = re.compile(r"(\d{1,5})\.(\d{1,12})\.([0-2])\.(\d{1,18})")
 
 
 class Standing(IntEnum):
-    """What a machine is doing. A higher value makes a better bid."""
+    """A machine's status: idle, training alone, or in a group. A higher value is a better bid."""
 
     STANDS_BY = 0
     ALONE = 1
@@ -79,10 +83,10 @@ def can_answer(peer: Peer) -> bool:
 
 
 class Bidder:
-    """Maintains one machine's bid in the store. `own` is None while the store has no such bid."""
+    """Maintains one machine's bid in the store. `local_bid` is None while the store lacks it."""
 
     def __init__(self, identity: MachineId, channel: Channel) -> None:
-        self.own: Bid | None = None
+        self.local_bid: Bid | None = None
         self._identity = identity
         self._channel = channel
         self._protocols: dict[tuple[int, int], bytes] = {}
@@ -90,19 +94,19 @@ class Bidder:
     def read(self) -> StoreCoroutine[dict[int, Bid]]:
         """Returns the best bid of each other machine that can answer."""
         matches = map(_BID_NAME.fullmatch, (yield Names(BIDS)))
-        bids = [Bid(*map(int, found.groups())) for found in matches if found]
-        if self.own not in bids:
-            self.own = None
+        bids = [Bid(*map(int, match.groups())) for match in matches if match]
+        if self.local_bid not in bids:
+            self.local_bid = None
         # An outage may have kept this machine from removing an earlier bid.
         machine = self._identity.machine
-        if stale := [bid.name for bid in bids if bid.machine == machine and bid != self.own]:
+        if stale := [bid.name for bid in bids if bid.machine == machine and bid != self.local_bid]:
             yield Remove(tuple(stale))
         peers = self._channel.view().peers
         running = {m: peer.incarnation for m, peer in peers.items() if can_answer(peer)}
         valid = (bid for bid in bids if running.get(bid.machine) == bid.incarnation)
-        return {bid.machine: bid for bid in sorted(valid, key=lambda each: each.strength)}
+        return {bid.machine: bid for bid in sorted(valid, key=lambda bid: bid.strength)}
 
-    def of_other_releases(self, bids: Mapping[int, Bid]) -> StoreCoroutine[list[int]]:
+    def incompatible_machines(self, bids: Mapping[int, Bid]) -> StoreCoroutine[list[int]]:
         """Returns the machines whose synchronous steps have another protocol."""
         for bid in bids.values():
             if bid[:2] not in self._protocols and (data := (yield from get(bid.name))) is not None:
@@ -111,30 +115,31 @@ class Bidder:
 
     def post(self, standing: Standing, position: int) -> StoreCoroutine[None]:
         """Replaces this machine's bid."""
-        old = self.own
+        old_bid = self.local_bid
         bid = Bid(self._identity.machine, self._identity.incarnation, standing, position)
-        if bid != old:
+        if bid != old_bid:
             yield Create(bid.name, PROTOCOL)
-            self.own = bid
-            if old is not None:
-                yield Remove((old.name,))
+            self.local_bid = bid
+            if old_bid is not None:
+                yield Remove((old_bid.name,))
 
     def is_in_store(self) -> StoreCoroutine[bool]:
         """Returns whether the store still has this machine's bid, and forgets the bid otherwise."""
-        if self.own is not None and self.own.name.rpartition("/")[2] not in (yield Names(BIDS)):
-            self.own = None
-        return self.own is not None
+        bid = self.local_bid
+        if bid is not None and bid.name.rpartition("/")[2] not in (yield Names(BIDS)):
+            self.local_bid = None
+        return self.local_bid is not None
 
     def is_outbid(self, bids: Mapping[int, Bid]) -> bool:
         """Returns whether any of the given bids is better than this machine's bid."""
-        own = self.own
-        return own is not None and any(bid.strength > own.strength for bid in bids.values())
+        local_bid = self.local_bid
+        return local_bid is not None and any(bid.strength > local_bid.strength for bid in bids.values())
 
     def withdraw(self) -> StoreCoroutine[None]:
         """Removes this machine's bid."""
-        if self.own is not None and self._channel.view().is_connected:
-            yield Remove((self.own.name,))
-        self.own = None
+        if self.local_bid is not None and self._channel.view().is_connected:
+            yield Remove((self.local_bid.name,))
+        self.local_bid = None
 
 
 class Want(NamedTuple):
@@ -148,13 +153,13 @@ class Want(NamedTuple):
         can_skip: whether its script can skip steps; else it must run through them.
         has_state: whether the machine has already been given a state.
         link: a `MeasuredLink` to the listener.
-        first_step: see `Outlook`.
+        first_step: the duration of the machine's first step; see `Outlook`.
         slow_probes: how many times in a row the machine has had to stand by for a slow link.
         has_local_steps: False for a program that calls `thinwire.connect`.
         min_bits: see `Setup`.
         trained: the number of steps that the machine's weights have been trained for.
         has_own_model: whether those weights may replace the group's, if they are more advanced.
-        lineage: the branches of their `Lineage`.
+        lineage: the branches of those weights' `Lineage`.
     """
 
     machine: int
@@ -214,7 +219,7 @@ def read_wants(bids: Mapping[int, Bid]) -> StoreCoroutine[dict[str, Want]]:
         with suppress(ValueError, TypeError):
             want = Want(*json.loads(data or b""))
             bid = bids.get(want.machine)
-            # A member of a group has left its want behind in a store that it could not reach.
+            # A group member's want is stale: it was left in a store that had become unreachable.
             if bid and bid.incarnation == want.incarnation and bid.standing != Standing.IN_GROUP:
                 wants[name] = want
     return wants
@@ -235,7 +240,7 @@ def post_offer(name: str, offer: Offer) -> StoreCoroutine[bool]:
 
 
 def log_discarded(machine: int, steps: int, leader: int, position: int) -> None:
-    """Logs that a machine's last `steps` steps give way to a leader's model at this position."""
+    """Logs that a machine's last `steps` steps are discarded for a leader's model at `position`."""
     if steps:
         log_warning(
             "machine-away",
@@ -250,26 +255,26 @@ def insist(identity: MachineId) -> StoreCoroutine[None]:
     yield Create(f"{INSISTING}/{identity.machine}.{identity.incarnation}", b"")
 
 
-def why_not_local(why: str, peers: Mapping[int, Peer]) -> StoreCoroutine[str]:
-    """Returns a refusal for a newcomer that needs local steps, if another machine insists."""
+def why_not_local(reason: str, peers: Mapping[int, Peer]) -> StoreCoroutine[str]:
+    """Returns a refusal for a newcomer that needs local steps, if another machine forbids them."""
     names = yield Names(INSISTING)
     for machine, peer in sorted(peers.items()):
         if peer.state in RUNNING and f"{machine}.{peer.incarnation}" in names:
-            return refusal_of_local(why, machine)
+            return refusal_of_local(reason, machine)
     return ""
 
 
-def refusal_of_local(why: str, machine: int) -> str:
-    """Returns why a newcomer that needs local steps cannot join a machine that insists."""
+def refusal_of_local(reason: str, machine: int) -> str:
+    """Returns why a newcomer that needs local steps cannot join a machine that forbids them."""
     return (
-        f"it needs local steps ({why}), and machine {machine} has --sync gradients. Remove that "
-        "cause, or start the run again without this option"
+        f"it needs local steps ({reason}), and machine {machine} has --sync gradients. Remove that "
+        "cause, or restart the run without --sync gradients"
     )
 
 
-def declare_local(why: str) -> StoreCoroutine[None]:
+def declare_local(reason: str) -> StoreCoroutine[None]:
     """Tells all machines that the run takes local steps."""
-    yield Create(LOCAL_STEPS, why.encode())
+    yield Create(LOCAL_STEPS, reason.encode())
 
 
 def read_why_local() -> StoreCoroutine[str]:

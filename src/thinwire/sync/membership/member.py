@@ -1,4 +1,8 @@
-"""One machine's membership state in a run, which `Candidate` and `Leader` share."""
+"""One machine's membership state in a run, which `Candidate` and `Leader` share.
+
+A *bid* says how advanced a machine's model is; see meeting.py. A *position* is a number of
+optimizer steps. A *presence* shows in the store that a member is connected; see group/view.py.
+"""
 
 from __future__ import annotations
 
@@ -97,7 +101,7 @@ class Member:
         self.has_trained = False
         self.has_resumed = False
         self.lineage = Lineage()
-        self._own_branch = f"{identity.machine}.{identity.incarnation}"
+        self._local_branch_name = f"{identity.machine}.{identity.incarnation}"
 
         self.bidder = Bidder(identity, setup.channel)
         self.quorum = Quorum(identity, setup.channel)
@@ -126,22 +130,27 @@ class Member:
             ConfigError: this machine is new, and could train with the others only by local steps.
         """
         bids = yield from self.bidder.read()
-        for machine in (yield from self.bidder.of_other_releases(bids)):
-            why = f"machine {machine} has another release of thinwire than machine {self.machine}"
+        for machine in (yield from self.bidder.incompatible_machines(bids)):
+            reason = (
+                f"machine {machine} has another release of thinwire than machine {self.machine}"
+            )
             del bids[machine]
             if self.setup.local_steps == "allowed":
-                yield from declare_local(why)
+                yield from declare_local(reason)
             elif self.has_trained:
-                warn_once("refused", f"training continues without a machine, since {why}")
+                warn_once("refused", f"training continues without a machine, since {reason}")
             else:
-                raise ConfigError(f"{why}, so their steps cannot be synchronous. Upgrade all")
+                raise ConfigError(
+                    f"{reason}, so their steps cannot be synchronous. Install the same release on "
+                    "all machines"
+                )
         if not (is_current and bids):
             return bids
-        present = {each.machine for each in (yield from read_presences())}
+        present = {presence.machine for presence in (yield from read_presences())}
         in_group = {m for m, bid in bids.items() if bid.standing == Standing.IN_GROUP}
-        doubtful = self.quorum.late() | (in_group - present)
+        probably_dead = self.quorum.late() | (in_group - present)
         position = self.setup.replica.position
-        return {m: bid for m, bid in bids.items() if m not in doubtful or bid.position > position}
+        return {m: bid for m, bid in bids.items() if m not in probably_dead or bid.position > position}
 
     def bid(self, standing: Standing) -> StoreCoroutine[None]:
         """Posts a bid that tells the other machines this machine's standing and step count."""
@@ -154,13 +163,13 @@ class Member:
             yield from self.bid(Standing.IN_GROUP)
 
     def steps_alone_from(self, position: int) -> None:
-        """Records that any steps from this position on are this machine's own."""
-        self.lineage.follow(self._own_branch, position)
+        """Records that any steps from this position on are taken by this machine alone."""
+        self.lineage.follow(self._local_branch_name, position)
 
     def steps_alone(self) -> int:
         """Returns the number of steps that this machine has taken since it was last with others."""
-        own = (each for each in self.lineage.branches[-1:] if each.name == self._own_branch)
-        return max([0, *(self.setup.replica.position - each.first for each in own)])
+        local_branches = (branch for branch in self.lineage.branches[-1:] if branch.name == self._local_branch_name)
+        return max([0, *(self.setup.replica.position - branch.first for branch in local_branches)])
 
     def enter(self, view: View) -> StoreCoroutine[StepGroup]:
         """Becomes a member of a group."""
@@ -186,16 +195,16 @@ class Member:
             with suppress(Dropped, FrameError):
                 yield from group.leave()
 
-    def fall_back(self, why: str) -> None:
-        """Switches to local steps unless `why` is empty. The first reason given is kept."""
-        if not why or self.fallback is not None:
+    def fall_back(self, reason: str) -> None:
+        """Switches to local steps unless `reason` is empty. The first reason given is kept."""
+        if not reason or self.fallback is not None:
             return
-        self.fallback = Fallback(why)
+        self.fallback = Fallback(reason)
         self.setup.channel.unmark(SYNCHRONOUS)
-        *earlier, plan = self.assignment.plans
+        *earlier_plans, plan = self.assignment.plans
         if plan.how == FEWER:
-            # Machines that were dropped for synchronous steps come to the rounds as newcomers.
-            self.assignment = self.assignment._replace(plans=(*earlier, plan.open_to_dropped()))
+            # Machines that were too slow for synchronous steps may join local steps as newcomers.
+            self.assignment = self.assignment._replace(plans=(*earlier_plans, plan.open_to_dropped()))
 
     @property
     def shares_steps(self) -> bool:

@@ -1,4 +1,8 @@
-"""Reviews: the exchanges in which a group reconsiders its bits, its shares and its size.
+"""Periodically chooses a group's bit width, its members' shares of a batch, and its size.
+
+A *review* is an exchange in which each member's frame (the metadata beside its gradient) carries a
+`Report` of its step and link timings. A member that is too slow *stands by*: it stops training, and
+asks to be admitted again later. A *period* is the wall-clock duration of a step.
 
 All other steps replay the last review's decisions, and their frames carry no measurements. Every
 member derives the same decisions from the same reports, so a review needs no further message.
@@ -33,11 +37,11 @@ LINK_SAMPLES = 3
 KEPT_PERIODS = 48
 """The duration of a step is the median over this many recent exchanges."""
 MIN_PERIODS = 3
-"""With fewer steps than this, that duration is unknown."""
+"""With fewer timed steps than this, the duration of a step is unknown."""
 
 
 class Measurements(NamedTuple):
-    """What a review needs from the training. Both functions are called only for a review.
+    """The callbacks that give a review its inputs. Other exchanges do not call them.
 
     Args:
         report: returns this machine's `Report`, to which the manager adds the link and the period.
@@ -52,7 +56,8 @@ class Reviewer:
     """Schedules and runs one member's reviews.
 
     Attributes:
-        solo_step: this member's part in the next step, if a review has made that a solo step.
+        solo_step: this member's part in the next step, if a review has made that a solo step,
+            in which one machine computes while its neighbours wait; see costs/contention.py.
     """
 
     def __init__(self, member: Member) -> None:
@@ -60,14 +65,14 @@ class Reviewer:
         self._member = member
         # The group, the view and the members of the last review, and the index of its exchange.
         self._membership: tuple[str, int, list[int]] = ("", 0, [])
-        self._last = 0
-        self._next = 0
+        self._last_review_index = 0
+        self._next_review_index = 0
         self._overdue_at = math.inf
         self._exchange_ends: deque[float] = deque(maxlen=KEPT_PERIODS)
         self._slowdown = Slowdown()
         self._trial_cost = 0.0
         self._has_warned = False
-        self._slowest = -1
+        self._slowest_machine = -1
         self._first_index = 0
         self._next_solo_step = 0
 
@@ -75,18 +80,18 @@ class Reviewer:
         """Returns whether this member's frame for the next exchange must carry a report."""
         view = group.view
         has_same_members = self._membership == (view.group, view.token, group.members)
-        return group.index >= self._next or not has_same_members
+        return group.index >= self._next_review_index or not has_same_members
 
     def is_near(self, group: StepGroup) -> bool:
         """Returns whether the exchange that has just ended is one of the last before a review."""
-        return group.index + LINK_SAMPLES > self._next
+        return group.index + LINK_SAMPLES > self._next_review_index
 
     def request(self) -> None:
         """Makes this member report in its next frame. The others then report one frame later."""
-        self._next = 0
+        self._next_review_index = 0
 
     def exchange_ends(self, time: float) -> None:
-        """Notes when an exchange has ended."""
+        """Records the time at which an exchange has ended."""
         self._exchange_ends.append(time)
         if time > self._overdue_at:  # The steps have become slower since the schedule was made.
             self.request()
@@ -97,77 +102,77 @@ class Reviewer:
         periods = [later - earlier for earlier, later in pairwise(ends)]
         return median(periods) if len(periods) >= MIN_PERIODS else 0.0
 
-    def review(self, group: StepGroup, exchanged: Exchanged, work: Workload) -> set[int]:
+    def review(self, group: StepGroup, exchanged: Exchanged, workload: Workload) -> set[int]:
         """Chooses the next bits and shares, and returns the members that must stand by."""
         member = self._member
         frames = exchanged.frames
         reports = frames.reports
         newcomers = {machine for machine, header in frames.headers.items() if header.is_newcomer}
-        exchanges = max(1, *(each.link.exchanges for each in reports.values()))
+        exchanges = max(1, *(report.link.exchanges for report in reports.values()))
         steps = self._begin(group, exchanged) / exchanges
-        before = member.assignment.newest.number, member.choice and member.choice.bits
+        previous_decision = member.assignment.newest.number, member.choice and member.choice.bits
 
         too_slow = self._choose_bits(reports, steps)
-        staying = {m: each for m, each in reports.items() if m not in too_slow}
+        staying = {m: report for m, report in reports.items() if m not in too_slow}
         assignment = self._without_noise(member.assignment.forgetting(newcomers), staying)
-        step_reports = {machine: each.step for machine, each in staying.items()}
-        assignment = replan(assignment, step_reports, work, H=max(1, round(steps)))
-        if assignment.newest.number == before[0] and not too_slow:
-            assignment = self._drop_if_slower(assignment, reports, steps, work)
+        step_reports = {machine: report.step for machine, report in staying.items()}
+        assignment = replan(assignment, step_reports, workload, H=max(1, round(steps)))
+        if assignment.newest.number == previous_decision[0] and not too_slow:
+            assignment = self._drop_if_slower(assignment, reports, steps, workload)
         member.assignment = assignment._replace(plans=assignment.plans[-KEPT_PLANS:])
 
-        if before != (assignment.newest.number, member.choice and member.choice.bits):
+        if previous_decision != (assignment.newest.number, member.choice and member.choice.bits):
             self._exchange_ends.clear()
         elif self._is_settled(reports):
             self._schedule(group.index, reports, exchanges)
-        return too_slow | _without_share(assignment, frames, work)
+        return too_slow | _members_without_share(assignment, frames, workload)
 
-    def cost_of_retry(self, reports: Reports, work: Workload) -> float:
-        """Returns the seconds for which this machine would hold up the others to be timed again."""
+    def cost_of_retry(self, reports: Reports, workload: Workload) -> float:
+        """Returns the seconds that the group would lose by admitting this machine again."""
         member = self._member
-        own = reports[member.machine]
-        transfer = admission.STATE_BYTES * own.link.entries * member.link.probed.down
+        local_report = reports[member.machine]
+        transfer_seconds = admission.STATE_BYTES * local_report.link.entries * member.link.probed.down
         plan = member.assignment.newest
         if plan.how == FEWER:
-            return transfer + self._trial_cost
-        is_typed = any(each.step.speed for each in reports.values())
-        if member.machine in plan.members and (is_typed or len(plan.takers) == work.cut.capacity):
+            return transfer_seconds + self._trial_cost
+        has_user_set_speed = any(report.step.speed for report in reports.values())
+        if member.machine in plan.members and (has_user_set_speed or len(plan.takers) == workload.cut.capacity):
             return math.inf  # No timing would give it a share.
-        return transfer + MIN_STEPS * own.step.seconds
+        return transfer_seconds + MIN_STEPS * local_report.step.seconds
 
     def _begin(self, group: StepGroup, exchanged: Exchanged) -> int:
         """Returns the number of exchanges since the last review, and schedules the next at once."""
         index = group.index
         membership = group.view.group, exchanged.view, [*exchanged.frames]
         if membership != self._membership:
-            # A newcomer has none of the evidence, and all members must decide alike.
+            # Reset the measurements: a newcomer has none, and all members must decide alike.
             self._membership = membership
-            self._last = index - 1
+            self._last_review_index = index - 1
             self._first_index = index
             self._next_solo_step = 0
             self._slowdown = Slowdown()
-            self._slowest = -1
+            self._slowest_machine = -1
             self._exchange_ends.clear()
-        elapsed = index - self._last
-        self._last = self._next = index
+        elapsed_exchanges = index - self._last_review_index
+        self._last_review_index = self._next_review_index = index
         self._overdue_at = math.inf
-        return elapsed
+        return elapsed_exchanges
 
     def _choose_bits(self, reports: Reports, steps: float) -> set[int]:
         """Returns the members that must stand by for their slow links."""
         member = self._member
-        seconds = [each.step.seconds for each in reports.values() if each.has_share]
+        seconds = [report.step.seconds for report in reports.values() if report.has_share]
         if member.choice is None:
             return set()
         if len(seconds) < 2 or not all(seconds):
-            # A newcomer's minimum holds before any step is timed.
-            asked_bits = (each.link.asked_bits for each in reports.values())
+            # A newcomer's minimum bit width applies even before any step is timed.
+            asked_bits = (report.link.asked_bits for report in reports.values())
             member.choice = member.choice._replace(bits=max(member.choice.bits, *asked_bits))
             return set()
         costs = member.costs = admission.costs_in(reports)
         elapsed = steps * costs.seconds(member.choice.bits)
         # A busy host also delays the messages that others receive from it.
-        is_host_busy = any(each.link.is_host_busy for each in reports.values())
+        is_host_busy = any(report.link.is_host_busy for report in reports.values())
         member.choice = member.choice.after_step(
             costs, may_be_local(reports), elapsed, is_host_busy
         )
@@ -183,10 +188,10 @@ class Reviewer:
         return {machine}
 
     def _without_noise(self, assignment: Assignment, reports: Reports) -> Assignment:
-        """Discards the evidence for other shares unless one machine stays the slowest."""
+        """Discards the evidence for changing the shares, unless one machine stays the slowest."""
         slowest = max(reports, key=lambda machine: reports[machine].step.seconds)
-        is_same = slowest == self._slowest
-        self._slowest = slowest
+        is_same = slowest == self._slowest_machine
+        self._slowest_machine = slowest
         has_equal_shares = len({*assignment.newest.shares} - {0}) == 1
         # Several slow machines may take turns in being the slowest, so only a pair is judged.
         if has_equal_shares and len(reports) == 2 and not is_same:
@@ -194,51 +199,51 @@ class Reviewer:
         return assignment
 
     def _drop_if_slower(
-        self, assignment: Assignment, reports: Reports, steps: float, work: Workload
+        self, assignment: Assignment, reports: Reports, steps: float, workload: Workload
     ) -> Assignment:
-        """Returns an assignment with fewer machines if the group has long been slower than one."""
+        """Returns an assignment with fewer machines if one machine alone has long been faster."""
         member = self._member
         if not self._is_measured(reports) or member.choice is None:
             return assignment
-        if not all(each.has_share for each in reports.values()):  # As in a skipped batch.
+        if not all(report.has_share for report in reports.values()):  # As in a skipped batch.
             return assignment
         slowdown = self._slowdown = slowdown_after(self._slowdown, reports, steps)
         if not slowdown.is_proven:
             return assignment
-        step_reports = {machine: each.step for machine, each in reports.items()}
-        if any(each.keeps_machines for each in reports.values()):
+        step_reports = {machine: report.step for machine, report in reports.items()}
+        if any(report.keeps_machines for report in reports.values()):
             if not self._has_warned:
-                slowdown.warn(step_reports, "All machines train on, as --sync asks")
+                slowdown.warn(step_reports, "All machines keep training, because --sync is set")
             self._has_warned = True
             return assignment
-        kept = fastest_subset(reports, slowdown, member.choice.bits)
-        fewer = only_among(kept, assignment, step_reports, work)
-        if fewer is None:
+        kept_machines = fastest_subset(reports, slowdown, member.choice.bits)
+        smaller_assignment = only_among(kept_machines, assignment, step_reports, workload)
+        if smaller_assignment is None:
             return assignment
-        slowdown.warn(step_reports, who_trains(kept, reports))
+        slowdown.warn(step_reports, who_trains(kept_machines, reports))
         # If the link is the cause, the next admission may turn to local steps.
-        member.link.has_failed_steps |= member.machine not in kept and member.choice.slow_steps > 0
+        member.link.has_failed_steps |= member.machine not in kept_machines and member.choice.slow_steps > 0
         member.choice = member.choice.afresh()
         self._trial_cost = slowdown.cost_of_trial
         self._slowdown = Slowdown()
-        return fewer
+        return smaller_assignment
 
     def _is_measured(self, reports: Reports) -> bool:
         """Returns whether all members have a share, and have timed it under the newest plan."""
         plan = self._member.assignment.newest
-        steps = [each.step for each in reports.values()]
+        steps = [report.step for report in reports.values()]
         is_timed = all(step.seconds and step.plan == plan.number for step in steps)
         return is_timed and plan.takers == [*reports]
 
     def _is_settled(self, reports: Reports) -> bool:
         choice = self._member.choice
-        has_periods = all(each.period for each in reports.values())
+        has_periods = all(report.period for report in reports.values())
         return self._is_measured(reports) and has_periods and not (choice and choice.steps)
 
     def _schedule(self, index: int, reports: Reports, exchanges: int) -> None:
-        period = min(each.period for each in reports.values())
+        period = min(report.period for report in reports.values())
         interval = max(1, min(MAX_INTERVAL, int(INTERVAL_SECONDS / period)))
-        self._next = index + interval * exchanges - 1
+        self._next_review_index = index + interval * exchanges - 1
         if self._exchange_ends:
             self._overdue_at = self._exchange_ends[-1] + 2 * max(INTERVAL_SECONDS, period)
         steps = index - self._first_index
@@ -249,14 +254,14 @@ class Reviewer:
 
 def may_be_local(reports: Reports) -> bool:
     """Returns whether no member has ruled out local steps."""
-    return not any(each.link.is_fixed for each in reports.values())
+    return not any(report.link.is_fixed for report in reports.values())
 
 
-def _without_share(assignment: Assignment, frames: Frames, work: Workload) -> set[int]:
+def _members_without_share(assignment: Assignment, frames: Frames, workload: Workload) -> set[int]:
     """Returns the members that no further step needs."""
     idle = frames.keys() & {*assignment.newest.members} - {*assignment.awaited}
-    if not assignment.newest.splits_steps or work.cut.capacity < 2:
+    if not assignment.newest.splits_steps or workload.cut.capacity < 2:
         return idle
-    # A whole step was read before any plan was known, so an earlier plan's steps may still follow.
-    takers = {machine for plan in assignment.plans for machine in plan.takers}
-    return {m for m in idle if not (frames.infos[m].is_whole and m in takers)}
+    # An unsplit batch was loaded before any plan was known, so an earlier plan's steps may follow.
+    active_machines = {machine for plan in assignment.plans for machine in plan.takers}
+    return {m for m in idle if not (frames.infos[m].is_whole and m in active_machines)}

@@ -1,6 +1,8 @@
 """Applies the outcome of an exchange: the leader's orders, a review, and which members stay.
 
 All members derive the same outcome from the same frames, so they need no further message.
+A *frame* is the metadata that a member sends beside its gradient. A *review* chooses the next bit
+width and shares from the members' timings; see review.py.
 """
 
 from __future__ import annotations
@@ -26,10 +28,10 @@ BREAK_SECONDS = 3600.0
 WRITES_BUFFERS = "the model's forward pass writes buffers that depend on its samples"
 MISSED_STEP = (
     "it has missed a step that the others have taken. Its script has skipped optimizer.step() "
-    "after the backward pass, or has run a further such pass. Decide by the loss, and call "
-    "backward() once; or take the steps yourself, with thinwire.connect"
+    "after the backward pass, or has run an extra backward pass. Decide from the loss whether to "
+    "skip, and call backward() once per step; or take the steps yourself, with thinwire.connect"
 )
-CHECK_PRECISION = "Give it the precision of the others, and try it with `thinwire doctor`"
+CHECK_PRECISION = "Use the same precision on all machines, and run `thinwire doctor` on this one"
 
 
 class Verdicts:
@@ -43,7 +45,7 @@ class Verdicts:
         self._reviewer = reviewer
         self._repairs = repairs
         self._may_be_local = True
-        self._broken_at: deque[float] = deque(maxlen=MAX_BREAKS)
+        self._reload_times: deque[float] = deque(maxlen=MAX_BREAKS)
 
     def follow(self, orders: Orders | None) -> None:
         """Carries out the leader's orders: to switch to local steps, or to stop."""
@@ -83,14 +85,14 @@ class Verdicts:
             self._reviewer.request()
         for header in headers.values():
             self.follow(header.orders)
-        broken = self._compare(frames)
-        staying = headers.keys() - too_slow - broken.keys()
+        diverged = self._diverged_members(frames)
+        staying = headers.keys() - too_slow - diverged.keys()
         dissolves = any(header.orders and header.orders.dissolves for header in headers.values())
         if member.machine in too_slow:
             cost = self._reviewer.cost_of_retry(frames.reports, measurements.workload())
             yield from self._candidate.schedule_retry(staying, cost)
         elif member.machine in staying:
-            member.expected = {*broken, *(staying if dissolves else ())} - {member.machine}
+            member.expected = {*diverged, *(staying if dissolves else ())} - {member.machine}
         else:
             member.expected = staying
             self._candidate.freshness = Freshness.OUTDATED
@@ -106,13 +108,13 @@ class Verdicts:
             yield from member.leave_group()
         else:
             group.dismiss(headers.keys() - staying)
-        if member.machine in broken:
-            yield from self._count_break(broken[member.machine])
+        if member.machine in diverged:
+            yield from self._count_state_reload(diverged[member.machine])
 
-    def _compare(self, frames: Frames) -> Mapping[int, str]:
+    def _diverged_members(self, frames: Frames) -> Mapping[int, str]:
         """Returns the members that must ask for a new state, each with the reason."""
         checks = {m: header.check for m, header in frames.headers.items() if header.check}
-        # The checks of a void exchange may belong to different optimizers.
+        # In a void exchange, the weight checksums may belong to different optimizers.
         drift = None if frames.is_void else drift_in(checks)
         if drift is not None and self._repairs.writes_buffers(drift) and self._may_be_local:
             self._member.fall_back(WRITES_BUFFERS)
@@ -120,19 +122,19 @@ class Verdicts:
         self._repairs.exchange_ends(drift, has_newcomers)
         if self._member.fallback is not None:
             return {}
-        broken = dict.fromkeys(frames.missed_steps(), MISSED_STEP) or (
+        diverged = dict.fromkeys(frames.missed_steps(), MISSED_STEP) or (
             drift.broken if drift else {}
         )
-        for machine, why in broken.items():
-            log_warning("machines-differ", "machine %d gets a new state, since %s", machine, why)
-        return broken
+        for machine, reason in diverged.items():
+            log_warning("machines-differ", "machine %d gets a new state, since %s", machine, reason)
+        return diverged
 
-    def _count_break(self, why: str) -> StoreCoroutine[None]:
-        times = self._broken_at
+    def _count_state_reload(self, reason: str) -> StoreCoroutine[None]:
+        times = self._reload_times
         times.append((yield from now()))
         if len(times) == MAX_BREAKS and times[-1] - times[0] < BREAK_SECONDS:
             yield from self._member.bidder.withdraw()
             raise ConfigError(
                 f"this machine leaves the run, since it has needed a new state {MAX_BREAKS} times: "
-                + (why if why == MISSED_STEP else f"{why}. {CHECK_PRECISION}")
+                + (reason if reason == MISSED_STEP else f"{reason}. {CHECK_PRECISION}")
             )
