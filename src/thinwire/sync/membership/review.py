@@ -213,7 +213,7 @@ class Reviewer:
         step_reports = {machine: report.step for machine, report in reports.items()}
         if any(report.keeps_machines for report in reports.values()):
             if not self._has_warned:
-                slowdown.warn(step_reports, "All machines keep training, because --sync is set")
+                slowdown.warn(step_reports, "All machines train on, because --sync is set")
             self._has_warned = True
             return assignment
         kept_machines = fastest_subset(reports, slowdown, member.choice.bits)
