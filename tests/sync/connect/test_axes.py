@@ -17,7 +17,7 @@ from thinwire.sync.connect.axes import BatchLayout, check_dim, select
 
 def cut(loader, dim=None, rows=(0,)):
     batch = next(iter(loader))
-    return select(batch, BatchLayout(loader, dim, is_strict=True).fields_of(batch), rows)
+    return select(batch, BatchLayout(loader, dim, is_strict=True).find_fields(batch), rows)
 
 
 def time_first(samples):
@@ -58,7 +58,7 @@ def test_a_time_first_batch_is_refused_by_the_loaders_batch_size(size, shape) ->
 def test_a_time_first_batch_is_refused_by_the_models_layer() -> None:
     batch = torch.zeros(12, 8, 1)
     layout = BatchLayout([batch], None, is_strict=True)
-    fields = layout.fields_of(batch)
+    fields = layout.find_fields(batch)
     layer = nn.GRU(1, 2)
     with layout.checking([layer], fields, 6):
         layer(batch[:6].transpose(0, 1))

@@ -132,7 +132,7 @@ def test_a_loop_without_an_optimizer_updates_by_hand_but_may_not_hide_one() -> N
             model(x).mean().backward()
             run.all_reduce()
         assert run.step == 2
-        with pytest.raises(tw.ConfigError, match="has not got this Adam"):
+        with pytest.raises(tw.ConfigError, match="was not given this Adam"):
             [optimizer.step() for _ in run.steps(3)]
 
 

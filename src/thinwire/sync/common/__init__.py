@@ -1,4 +1,4 @@
-"""What `thinwire.connect` and the patches of `thinwire run` both use.
+"""Utilities that `thinwire.connect` and the patches of `thinwire run` share.
 
 options.py    the options that a launcher passes to its machine's training process
 batches.py    the checksum by which machines compare their batches

@@ -17,19 +17,19 @@ SCALARS = (str, bytes, int, float, type(None))
 def checksum_of_data(data: Any) -> int:
     """Returns a positive checksum that differs if machines have different batches."""
     fields = list(_fields(data))
-    tensors = [each for each in fields if isinstance(each, Tensor)]
+    tensors = [field for field in fields if isinstance(field, Tensor)]
     # Two kinds of processors may round a transformed image differently, but not its label.
-    exact = [each for each in tensors if not each.is_floating_point()]
-    plain = [each for each in fields if isinstance(each, (*SCALARS, list, tuple))]
+    exact = [tensor for tensor in tensors if not tensor.is_floating_point()]
+    plain = [field for field in fields if isinstance(field, (*SCALARS, list, tuple))]
     arrays = [crc32(e.tobytes()) for e in fields if isinstance(e, np.ndarray) and e.dtype != object]
-    coarse = (each.flatten()[:4].bfloat16() for each in tensors[:4])
+    coarse = (tensor.flatten()[:4].bfloat16() for tensor in tensors[:4])
     return crc32(repr((plain, arrays, checksum_of_tensors(exact or coarse))).encode()) | 1
 
 
 def is_list_of_scalars(field: Any) -> bool:
     """Returns whether a field is a list of numbers or strings, with one for each sample."""
     is_list = type(field) in (list, tuple) and len(field) > 0
-    return is_list and all(isinstance(each, SCALARS) for each in field)
+    return is_list and all(isinstance(item, SCALARS) for item in field)
 
 
 def _fields(batch: Any) -> Iterator[Any]:

@@ -50,7 +50,7 @@ class CarriedStateWatch:
         self._hooks = ExitStack()
         self._earlier_outputs: set[StorageWeakRef] = set()
         self._outputs: set[StorageWeakRef] = set()
-        self._called: set[int] = set()
+        self._called_layers: set[int] = set()
         self._assignment: object = None
         self._warning = ""
 
@@ -64,7 +64,7 @@ class CarriedStateWatch:
             return
         self._earlier_outputs = self._outputs
         self._outputs = set()
-        self._called = set()
+        self._called_layers = set()
         add = self._hooks.enter_context
         for model in models:
             if isinstance(model, torch.jit.ScriptModule):  # It refuses hooks.
@@ -96,7 +96,7 @@ class CarriedStateWatch:
         if torch.compiler.is_compiling() or not torch.is_grad_enabled():
             return
         if self._earlier_outputs & _storages_in([args, kwargs]):
-            self._found()
+            self._mark_as_carried()
 
     def _model_ends(self, _: nn.Module, args: Any, kwargs: dict[str, Any], output: Any) -> None:
         if not torch.compiler.is_compiling():
@@ -105,14 +105,14 @@ class CarriedStateWatch:
     def _layer_begins(self, layer: nn.Module, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
         if torch.compiler.is_compiling() or not torch.is_grad_enabled():
             return
-        if id(layer) in self._called:
+        if id(layer) in self._called_layers:
             return
-        self._called.add(id(layer))
+        self._called_layers.add(id(layer))
         state = tensors_in([args[1:], kwargs.get("hx")])
-        if any(not each.requires_grad and each.any() for each in state):
-            self._found()
+        if any(not tensor.requires_grad and tensor.any() for tensor in state):
+            self._mark_as_carried()
 
-    def _found(self) -> None:
+    def _mark_as_carried(self) -> None:
         self.is_carried = True
         self.is_watching = False
         self._warn_if_due()
@@ -124,5 +124,5 @@ class CarriedStateWatch:
 
 def _storages_in(values: Any) -> set[StorageWeakRef]:
     tensors: Iterable[Tensor] = tensors_in(values)
-    states = (each for each in tensors if each.is_floating_point() and each.dim() > 1)
-    return {StorageWeakRef(each.untyped_storage()) for each in states}  # type: ignore[no-untyped-call]
+    states = (tensor for tensor in tensors if tensor.is_floating_point() and tensor.dim() > 1)
+    return {StorageWeakRef(tensor.untyped_storage()) for tensor in states}  # type: ignore[no-untyped-call]

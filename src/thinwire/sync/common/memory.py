@@ -25,9 +25,9 @@ FIRST_STEP_COPIES = 3
 """Adam's first step allocates this many copies of the weights: two of state, and one temporary."""
 
 
-def compile_kernels(params: Sequence[Tensor], asked: object) -> None:
+def compile_kernels(params: Sequence[Tensor], outer_on: object) -> None:
     """Compiles the GPU kernels early, while no other machine is waiting for this machine."""
-    if asked != "cpu":
+    if outer_on != "cpu":
         kernels.usable(common_device(params[:1]))
 
 
@@ -35,16 +35,16 @@ class MeanPlacement:
     """Makes the `GradientMean` of each optimizer of this process.
 
     Args:
-        asked: the value of `--set outer_on`.
-        modules_of: returns the modules that hold the tensors of the mean with a given number.
+        outer_on: the value of `--set outer_on`.
+        get_modules: returns the modules that hold the tensors of the mean with a given number.
     """
 
-    def __init__(self, asked: object, modules_of: Callable[[int], Sequence[nn.Module]]) -> None:
-        self._asked = asked
-        self._modules_of = modules_of
+    def __init__(self, outer_on: object, get_modules: Callable[[int], Sequence[nn.Module]]) -> None:
+        self._outer_on = outer_on
+        self._get_modules = get_modules
         self._largest_fraction = 0.0
         # The bytes that each optimizer has had on a GPU. Later peaks include them.
-        self._granted: dict[int, int] = {}
+        self._granted_bytes: dict[int, int] = {}
         self._has_logged = False
 
     def part_ends(self, fraction: float) -> None:
@@ -60,19 +60,19 @@ class MeanPlacement:
             has_stepped: whether the optimizer has taken two steps in this process, so that the
                 peak memory use is known.
         """
-        asked = self._asked
-        new = partial(GradientMean, params, number, modules=self._modules_of(number))
-        if asked == "cpu" or not has_streams(params[0].device):
-            return new(on_host=asked == "cpu")
+        outer_on = self._outer_on
+        make_mean = partial(GradientMean, params, number, modules=self._get_modules(number))
+        if outer_on == "cpu" or not has_streams(params[0].device):
+            return make_mean(on_host=outer_on == "cpu")
         entries = sum(p.numel() for p in params)
         needed = (BUFFER_BYTES + SCRATCH_BYTES) * entries
-        has_fitted = needed <= self._granted.pop(number, 0)
-        free = self._free(params, has_stepped)
-        if asked == "model" or has_fitted or needed <= free:
+        has_fitted = needed <= self._granted_bytes.pop(number, 0)
+        free = self._free_bytes(params, has_stepped)
+        if outer_on == "model" or has_fitted or needed <= free:
             empty_cache()  # Else the buffers would split free blocks that activations need again.
             with suppress(torch.cuda.OutOfMemoryError):  # Another program may have been quicker.
-                mean = new()
-                self._granted[number] = needed
+                mean = make_mean()
+                self._granted_bytes[number] = needed
                 return mean
         if not self._has_logged:
             self._has_logged = True
@@ -81,14 +81,14 @@ class MeanPlacement:
                 "Their buffers stay in host memory, which is slower",
                 format_size(free), format_size(needed),
             )  # fmt: skip
-        return new(on_host=True)
+        return make_mean(on_host=True)
 
-    def _free(self, params: Sequence[Tensor], has_stepped: bool) -> int:
+    def _free_bytes(self, params: Sequence[Tensor], has_stepped: bool) -> int:
         budget = GpuBudget(params[:1])
         budget.step_ends()
         memory = memory_of(params[0].device)
         # This machine's share grows when another machine leaves.
-        unseen = int((memory.peak - memory.used) * (1 / (self._largest_fraction or 1) - 1))
+        future_bytes = int((memory.peak - memory.used) * (1 / (self._largest_fraction or 1) - 1))
         if not has_stepped:
-            unseen += FIRST_STEP_COPIES * bytes_on_cards(list(params))
-        return max(0, budget.free().at_peak - unseen - sum(self._granted.values()))
+            future_bytes += FIRST_STEP_COPIES * bytes_on_cards(list(params))
+        return max(0, budget.free().at_peak - future_bytes - sum(self._granted_bytes.values()))

@@ -64,25 +64,25 @@ class Objects:
 
     def __init__(self, objects: Sequence[Any]) -> None:
         self._objects = objects = unwrapped_objects(objects)
-        self._modules = {n: each for n, each in enumerate(objects) if isinstance(each, nn.Module)}
-        self.optimizers = [each for each in objects if isinstance(each, Optimizer)]
+        self._modules = {n: obj for n, obj in enumerate(objects) if isinstance(obj, nn.Module)}
+        self.optimizers = [obj for obj in objects if isinstance(obj, Optimizer)]
         self.has_optimizer = bool(self.optimizers)
         if not self.has_optimizer:
             self.optimizers = [ManualUpdates(self.modules())]
-        self._generators = [each for each in objects if _is_generator(each)]
-        self._scalers = [each for each in objects if isinstance(each, torch.amp.GradScaler)]
+        self._generators = [obj for obj in objects if _is_generator(obj)]
+        self._scalers = [obj for obj in objects if isinstance(obj, torch.amp.GradScaler)]
         # The ids of the parameters that have changed or may change; a loop may freeze them later.
-        self._changing: set[int] = set()
+        self._changing_ids: set[int] = set()
         self._check()
         self.device = self.trained()[0].device
-        held = {id(p) for each in self.optimizers for p in params_of(each)}
-        trains = {n: any(id(p) in held for p in m.parameters()) for n, m in self._modules.items()}
-        self._main = next(number for number in trains if trains[number])
+        optimized_ids = {id(p) for optimizer in self.optimizers for p in params_of(optimizer)}
+        trains = {n: any(id(p) in optimized_ids for p in m.parameters()) for n, m in self._modules.items()}
+        self._main_index = next(number for number in trains if trains[number])
         self._trains = trains
         self._layers = [e for n, m in self._modules.items() if trains[n] for e in layers_of(m)]
         # A module that no optimizer trains, such as an EMA, may change as well.
-        others = (module for number, module in self._modules.items() if not trains[number])
-        self._changing |= {id(p) for module in others for p in module.parameters()}
+        untrained_modules = (module for number, module in self._modules.items() if not trains[number])
+        self._changing_ids |= {id(p) for module in untrained_modules for p in module.parameters()}
 
     def modules(self) -> list[nn.Module]:
         """Returns the objects that are modules."""
@@ -94,7 +94,7 @@ class Objects:
 
     def generator_states(self) -> list[Any]:
         """Returns the states of the objects that are random number generators."""
-        return [_state_of(each) for each in self._generators]
+        return [_get_state(generator) for generator in self._generators]
 
     def set_generator_states(self, states: Sequence[Any]) -> None:
         """Restores the result of `generator_states`."""
@@ -107,23 +107,23 @@ class Objects:
         Args:
             with_weights: whether the trained weights are restored, too.
         """
-        others = [
-            each
-            for number, each in enumerate(self._objects)
-            if not (isinstance(each, Optimizer) or self._trains.get(number))
+        other_objects = [
+            obj
+            for number, obj in enumerate(self._objects)
+            if not (isinstance(obj, Optimizer) or self._trains.get(number))
         ]
-        groups = [group for each in self.optimizers for group in each.param_groups]
+        groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
         settings = [{k: v for k, v in group.items() if k != "params"} for group in groups]
         buffers = self.buffers() + [p.data for p in self.trained() if with_weights]
-        kept = [_state_of(each) for each in others], buffers
-        copies = {id(each): copy_to_host(each.detach()) for each in tensors_in(kept)}
-        states, values = deepcopy(kept, copies)
+        snapshot = [_get_state(obj) for obj in other_objects], buffers
+        copies = {id(tensor): copy_to_host(tensor.detach()) for tensor in tensors_in(snapshot)}
+        states, values = deepcopy(snapshot, copies)
         settings = deepcopy(settings)
 
         def undo() -> None:
-            for each, state in zip(others, states, strict=True):
-                if not isinstance(each, torch.amp.GradScaler) or state:
-                    _load_state(each, state)
+            for obj, state in zip(other_objects, states, strict=True):
+                if not isinstance(obj, torch.amp.GradScaler) or state:
+                    _load_state(obj, state)
             for group, setting in zip(groups, settings, strict=True):
                 for key, value in setting.items():
                     set_option(group, key, value)
@@ -135,10 +135,10 @@ class Objects:
 
     def trained(self, optimizer: Optimizer | None = None) -> list[Tensor]:
         """Returns the tensors that one optimizer trains now, or that any does."""
-        chosen = self.optimizers if optimizer is None else [optimizer]
-        found = {id(p): p for each in chosen for p in params_of(each) if p.requires_grad}
-        self._changing.update(found)
-        return list(found.values())
+        optimizers = self.optimizers if optimizer is None else [optimizer]
+        params = {id(p): p for opt in optimizers for p in params_of(opt) if p.requires_grad}
+        self._changing_ids.update(params)
+        return list(params.values())
 
     def gradients(self) -> list[Tensor]:
         """Returns the gradients that the optimizers' parameters have now."""
@@ -151,13 +151,13 @@ class Objects:
 
     def buffers(self) -> list[Tensor]:
         """Returns all persistent buffers of the modules."""
-        named = (pair for module in self._modules.values() for pair in persistent_buffers(module))
-        return [each for _, each in named if isinstance(each, Tensor)]
+        named_buffers = (pair for module in self._modules.values() for pair in persistent_buffers(module))
+        return [buffer for _, buffer in named_buffers if isinstance(buffer, Tensor)]
 
     def weights(self) -> dict[str, Tensor]:
         """Returns the parameters that have changed or may change, keyed by their overall index."""
-        every = self._parameters()
-        return {str(place): p for place, p in enumerate(every) if id(p) in self._changing}
+        params = self._parameters()
+        return {str(index): p for index, p in enumerate(params) if id(p) in self._changing_ids}
 
     @property
     def scaler(self) -> Any:
@@ -170,39 +170,41 @@ class Objects:
 
     def outline(self) -> dict[str, str]:
         """Returns the kind of each object, and the shape of each parameter."""
-        found = {}
-        for number, each in enumerate(self._objects):
-            kind = "Module" if number in self._modules else type(each).__name__
-            found[f"argument {number + 1} of connect()"] = f"a {kind}"
+        outline = {}
+        for number, obj in enumerate(self._objects):
+            kind = "Module" if number in self._modules else type(obj).__name__
+            outline[f"argument {number + 1} of connect()"] = f"a {kind}"
         for number, module in self._modules.items():
             for name, p in module.named_parameters():
-                found[self._place(number, name)] = f"of shape {tuple(p.shape)}"
-        return found
+                outline[self._describe_parameter(number, name)] = f"of shape {tuple(p.shape)}"
+        return outline
 
     def signature(self) -> dict[str, str]:
         """Returns the outline, and fingerprints of the frozen tensors, which are not sent."""
-        found = self.outline()
+        signature = self.outline()
         for number, module in self._modules.items():
-            frozen = fingerprints_of(module, self._changing).items()
-            found |= {_FROZEN + self._place(number, name): each for name, each in frozen}
-        return found
+            frozen = fingerprints_of(module, self._changing_ids).items()
+            signature |= {_FROZEN + self._describe_parameter(number, name): fingerprint for name, fingerprint in frozen}
+        return signature
 
-    def mismatch(self, signature: Mapping[str, str], here: str, there: str) -> str:
+    def mismatch(self, signature: Mapping[str, str], local_phrase: str, other_phrase: str) -> str:
         """Describes how `signature` differs from these objects' signature; "" if it does not.
 
-        `here` and `there` are the phrases that name the two sides in the description.
+        `local_phrase` and `other_phrase` name the two sides in the description, such as "here".
         """
-        own = self.signature()
-        for name in {**own, **signature}:
-            ours = own.get(name, "missing")
-            theirs = signature.get(name, "missing")
+        local_signature = self.signature()
+        for name in {**local_signature, **signature}:
+            local_value = local_signature.get(name, "missing")
+            other_value = signature.get(name, "missing")
             if not name.startswith(_FROZEN):
-                if ours != theirs:
-                    return f"{name} is {theirs} {there}, and {ours} {here}"
-            elif name in own and name in signature and not may_be_same(ours, theirs):
+                if local_value != other_value:
+                    return (
+                        f"{name} is {other_value} {other_phrase}, and {local_value} {local_phrase}"
+                    )
+            elif name in local_signature and name in signature and not may_be_same(local_value, other_value):
                 return (
-                    f"the {name} has other values {there}. If the loop changes it, give its module "
-                    "to connect() as an argument of its own"
+                    f"the {name} has other values {other_phrase}. If the loop changes it, give its "
+                    "module to connect() as an argument of its own"
                 )
         return ""
 
@@ -210,33 +212,33 @@ class Objects:
         """Returns the objects' state as named entries. Tensors are not copied."""
         entries: dict[str, Any] = {"signature": self.outline()}
         entries["trains"] = [p.requires_grad for p in self._parameters()]
-        for number, each in enumerate(self._objects):
+        for number, obj in enumerate(self._objects):
             if number in self._modules:
                 entries |= self._entries_of_module(number, with_frozen)
                 continue
-            state = _state_of(each)
-            if isinstance(each, Optimizer):
-                entries |= {f"object/{number}/{n}": of for n, of in state["state"].items()}
+            state = _get_state(obj)
+            if isinstance(obj, Optimizer):
+                entries |= {f"object/{number}/{n}": param_state for n, param_state in state["state"].items()}
                 state = {**state, "state": {}}
             entries[f"object/{number}"] = state
         return entries
 
     def load(self, entries: Mapping[str, Any], with_optimizers: bool = True) -> None:
         """Loads the result of `entries`; raises a ConfigError if it is from different objects."""
-        if why := self.mismatch(entries.get("signature", {}), "here", "in the run's stored state"):
-            raise ConfigError(f"{why}. For a new run, name another folder")
+        if reason := self.mismatch(entries.get("signature", {}), "here", "in the run's stored state"):
+            raise ConfigError(f"{reason}. For a new run, name another folder")
         for p, trains in zip(self._parameters(), entries["trains"], strict=False):
             p.requires_grad_(trains)
             p.grad = None
-        for number, each in enumerate(self._objects):
+        for number, obj in enumerate(self._objects):
             if number in self._modules:
                 self._load_module(number, entries)
                 continue
-            if isinstance(each, Optimizer) and not with_optimizers:
+            if isinstance(obj, Optimizer) and not with_optimizers:
                 continue
             state = deepcopy(entries[f"object/{number}"])
-            if isinstance(each, Optimizer):
-                if len(each.param_groups) != len(state["param_groups"]):
+            if isinstance(obj, Optimizer):
+                if len(obj.param_groups) != len(state["param_groups"]):
                     raise ConfigError(
                         "the run's optimizer has other parameter groups than this one. Add all "
                         "groups before the loop, and freeze those that train later"
@@ -244,27 +246,27 @@ class Objects:
                 prefix = f"object/{number}/"
                 keys = (name for name in entries if name.startswith(prefix))
                 state["state"] = {int(k.removeprefix(prefix)): deepcopy(entries[k]) for k in keys}
-                for own, sent in zip(each.param_groups, state["param_groups"], strict=False):
-                    sent.update({key: own[key] for key in OF_MACHINE if key in own})
-                each.state.clear()  # A GPU may have no room for the old state beside the new one.
-            if each not in self._scalers or state:  # The sender's scaler may be disabled.
-                _load_state(each, state)
+                for local_group, loaded_group in zip(obj.param_groups, state["param_groups"], strict=False):
+                    loaded_group.update({key: local_group[key] for key in OF_MACHINE if key in local_group})
+                obj.state.clear()  # A GPU may have no room for the old state beside the new one.
+            if obj not in self._scalers or state:  # The sender's scaler may be disabled.
+                _load_state(obj, state)
 
     def _parameters(self) -> list[nn.Parameter]:
-        return list(dict.fromkeys(p for each in self._modules.values() for p in each.parameters()))
+        return list(dict.fromkeys(p for module in self._modules.values() for p in module.parameters()))
 
-    def _place(self, number: int, name: str) -> str:
-        of = f" of argument {number + 1}" if len(self._modules) > 1 else ""
-        return f"parameter {unwrapped_name(name)!r}{of}"
+    def _describe_parameter(self, number: int, name: str) -> str:
+        suffix = f" of argument {number + 1}" if len(self._modules) > 1 else ""
+        return f"parameter {unwrapped_name(name)!r}{suffix}"
 
     def _key(self, number: int, name: str, value: Any) -> str:
-        is_exported = number == self._main and isinstance(value, Tensor)
+        is_exported = number == self._main_index and isinstance(value, Tensor)
         return ("model/0/" if is_exported else f"object/{number}/") + unwrapped_name(name)
 
     def _entries_of_module(self, number: int, with_frozen: bool) -> dict[str, Any]:
         module = self._modules[number]
         # An export of adapters does not need the base model.
-        with_frozen &= number == self._main and not hasattr(module, "peft_config")
+        with_frozen &= number == self._main_index and not hasattr(module, "peft_config")
         entries: dict[str, Any] = {}
         first_names: dict[int, str] = {}
         tied = {}
@@ -273,51 +275,55 @@ class Objects:
             key = self._key(number, name, value)
             if not isinstance(value, nn.Parameter):
                 entries[key] = value
-            elif not (id(value) in self._changing or (with_frozen and type(value) is nn.Parameter)):
+            elif not (id(value) in self._changing_ids or (with_frozen and type(value) is nn.Parameter)):
                 is_whole = False
             elif (first := first_names.setdefault(id(value), name)) != name:
                 tied[unwrapped_name(name)] = unwrapped_name(first)
             else:
                 entries[key] = value.detach()
-        if number == self._main:
+        if number == self._main_index:
             entries["export/0"] = [files_beside(module), tied, is_whole]
         return entries
 
     def _load_module(self, number: int, entries: Mapping[str, Any]) -> None:
         module = self._modules[number]
         state = module.state_dict(keep_vars=True)
-        for name, own in list(state.items()):
-            key = self._key(number, name, own)
+        for name, local_value in list(state.items()):
+            key = self._key(number, name, local_value)
             if key not in entries:
                 del state[name]
                 continue
             state[name] = entries[key]
-            is_frozen = isinstance(own, nn.Parameter) and id(own) not in self._changing
-            if is_frozen and not own.equal(entries[key].to(own)):
-                self._changing.add(id(own))  # The run trained it before this machine joined.
+            is_frozen = isinstance(local_value, nn.Parameter) and id(local_value) not in self._changing_ids
+            if is_frozen and not local_value.equal(entries[key].to(local_value)):
+                # The run trained this tensor before this machine joined.
+                self._changing_ids.add(id(local_value))
         module.load_state_dict(state, strict=False)
 
     def _check(self) -> None:
-        for number, each in enumerate(self._objects):
-            what = f"argument {number + 1} of connect(), a {type(each).__name__},"
-            has_state = hasattr(each, "state_dict") and hasattr(each, "load_state_dict")
-            if not (has_state or _is_generator(each)):
+        for number, obj in enumerate(self._objects):
+            description = f"argument {number + 1} of connect(), a {type(obj).__name__},"
+            has_state = hasattr(obj, "state_dict") and hasattr(obj, "load_state_dict")
+            if not (has_state or _is_generator(obj)):
                 raise ConfigError(
-                    f"{what} lacks state_dict() or load_state_dict(). Put plain values into a "
-                    "thinwire.Variables, and give options by name, as in "
+                    f"{description} lacks state_dict() or load_state_dict(). Put plain values into "
+                    "a thinwire.Variables, and give options by name, as in "
                     "connect(model, optimizer, listen=7077)"
                 )
-            if number not in self._modules and not tensor_file.is_plain(_state_of(each)):
+            if number not in self._modules and not tensor_file.is_plain(_get_state(obj)):
                 raise ConfigError(
-                    f"{what} has a state_dict that only a pickle could send. Let it hold only "
-                    "tensors, numbers, strings, lists and dicts"
+                    f"{description} has a state_dict that only a pickle could send. Let it hold "
+                    "only tensors, numbers, strings, lists and dicts"
                 )
-            if isinstance(each, LBFGS):
-                raise ConfigError(f"{what} decides by this machine's own loss: take another")
-            if isinstance(each, Optimizer) and not _accepts_hooks(each):
+            if isinstance(obj, LBFGS):
                 raise ConfigError(
-                    f"{what} is a wrapper whose steps connect() cannot see. Pass the optimizer "
-                    "that it wraps"
+                    f"{description} makes decisions from this machine's own loss. Use another "
+                    "optimizer"
+                )
+            if isinstance(obj, Optimizer) and not _accepts_hooks(obj):
+                raise ConfigError(
+                    f"{description} is a wrapper whose steps connect() cannot see. Pass the "
+                    "optimizer that it wraps"
                 )
         in_modules = {id(p) for module in self._modules.values() for p in module.parameters()}
         if not (self.trained() and in_modules):
@@ -350,26 +356,26 @@ def _accepts_hooks(optimizer: Optimizer) -> bool:
     return True
 
 
-def _is_generator(given: Any) -> bool:
+def _is_generator(obj: Any) -> bool:
     """Returns whether an object is a random number generator of torch, NumPy or Python."""
     accessors = ("get_state", "bit_generator", "getstate")
-    return not hasattr(given, "state_dict") and any(hasattr(given, name) for name in accessors)
+    return not hasattr(obj, "state_dict") and any(hasattr(obj, name) for name in accessors)
 
 
-def _state_of(given: Any) -> Any:
-    if not _is_generator(given):
-        return given.state_dict()
-    if hasattr(given, "bit_generator"):
-        return given.bit_generator.state
-    return given.get_state() if hasattr(given, "get_state") else given.getstate()
+def _get_state(obj: Any) -> Any:
+    if not _is_generator(obj):
+        return obj.state_dict()
+    if hasattr(obj, "bit_generator"):
+        return obj.bit_generator.state
+    return obj.get_state() if hasattr(obj, "get_state") else obj.getstate()
 
 
-def _load_state(given: Any, state: Any) -> None:
-    if not _is_generator(given):
-        given.load_state_dict(state)
-    elif hasattr(given, "bit_generator"):
-        given.bit_generator.state = state
-    elif hasattr(given, "set_state"):
-        given.set_state(state)
+def _load_state(obj: Any, state: Any) -> None:
+    if not _is_generator(obj):
+        obj.load_state_dict(state)
+    elif hasattr(obj, "bit_generator"):
+        obj.bit_generator.state = state
+    elif hasattr(obj, "set_state"):
+        obj.set_state(state)
     else:
-        given.setstate(state)
+        obj.setstate(state)

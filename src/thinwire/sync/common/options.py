@@ -84,10 +84,10 @@ class MachineOptions:
 
         def ports() -> Ports:
             view = channel.view()
-            own = view.own_port, view.announced_port
+            local_ports = view.own_port, view.announced_port
             if view.deputy:
-                return Ports(Address.of(view.deputy), view.deputy == view.own_port, *own)
-            return Ports(self.listener, self.identity.listens, *own)
+                return Ports(Address.of(view.deputy), view.deputy == view.own_port, *local_ports)
+            return Ports(self.listener, self.identity.listens, *local_ports)
 
         return TcpNetwork(Dialer(ports, read_key_file(self.key)), traffic)
 
@@ -115,7 +115,7 @@ def restrict_peer_port(options: Mapping[str, Any], peer_port: bool | int | str) 
     """Applies `connect`'s argument under `thinwire run`, whose launcher holds the peer port."""
     if not isinstance(peer_port, bool):
         raise ConfigError(
-            f"connect() has got peer_port={peer_port!r}, but under `thinwire run` the launcher "
+            f"connect() got peer_port={peer_port!r}, but under `thinwire run` the launcher "
             f"opens that port. Give it --peer-port {peer_port} instead"
         )
     if not peer_port:

@@ -39,14 +39,14 @@ def _undone(optimizer: Optimizer) -> Iterator[None]:
     """Restores an optimizer and its weights afterwards, from a copy on the host."""
     trained = [p for p in params_of(optimizer) if p.requires_grad]
     tensors = [*trained, *tensors_in([optimizer.state, optimizer.param_groups])]
-    values = [copy_to_host(each.detach()) for each in tensors]
-    kept = {id(each): each for each in (*tensors, *params_of(optimizer))}
-    state = deepcopy(dict(optimizer.state), kept)
-    settings = [(each, dict(each)) for each in (vars(optimizer), *optimizer.param_groups)]
+    values = [copy_to_host(tensor.detach()) for tensor in tensors]
+    uncopied = {id(tensor): tensor for tensor in (*tensors, *params_of(optimizer))}
+    state = deepcopy(dict(optimizer.state), uncopied)
+    settings = [(options, dict(options)) for options in (vars(optimizer), *optimizer.param_groups)]
     yield
-    for held, before in settings:
-        held.clear()
-        held.update(before)
+    for live_dict, saved_dict in settings:
+        live_dict.clear()
+        live_dict.update(saved_dict)
     optimizer.state.clear()
     optimizer.state.update(state)
     for tensor, value in zip(tensors, values, strict=True):

@@ -41,15 +41,15 @@ class StepLog:
         self._parameters = parameters
         self._log: RunLog | None = None
         self._is_closed = False
-        self._began = REAL.monotonic()
+        self._start_time = REAL.monotonic()
         self._latest = _Totals()
-        self._at_point = _Totals()
+        self._last_point = _Totals()
 
     def step_ends(self, step: LoggedStep, status: Status) -> None:
         """Writes a step. If the file fails, it warns once, and training goes on."""
         if self._is_closed:
             return
-        seconds = REAL.monotonic() - self._began
+        seconds = REAL.monotonic() - self._start_time
         link = max(status.traffic)
         self._latest = _Totals(
             status.step, seconds, status.waited, status.loss_sum, status.losses, link
@@ -57,7 +57,7 @@ class StepLog:
         try:
             log = self._log = self._log or self._open(status.step - 1)
             log.write("step", step=status.step, **step._asdict())
-            if seconds - self._at_point.seconds >= min(GAP, seconds / 20):
+            if seconds - self._last_point.seconds >= min(GAP, seconds / 20):
                 self._write_point(log)
         except (ConfigError, OSError) as error:
             self._is_closed = True
@@ -69,7 +69,7 @@ class StepLog:
         """Closes the log, and records how the script has ended."""
         if self._log is not None and not self._is_closed:
             with suppress(OSError):  # A report then calls the run unfinished.
-                if self._latest != self._at_point:
+                if self._latest != self._last_point:
                     self._write_point(self._log)
                 self._log.__exit__(None, ending_error(), None)
         self._is_closed = True
@@ -79,10 +79,10 @@ class StepLog:
         log = None if self._is_closed else self._log
         self.close()
         if log is not None and log.file.is_file() and not log.file.is_symlink():
-            kept = log.file.with_stem(f"{log.file.stem}-synchronous")
+            new_path = log.file.with_stem(f"{log.file.stem}-synchronous")
             with suppress(OSError):
-                native.replace(log.file, kept)
-                LOG.info("the log of the steps so far is now %s", kept)
+                native.replace(log.file, new_path)
+                LOG.info("the log of the steps so far is now %s", new_path)
 
     def _open(self, step: int) -> RunLog:
         return RunLog(
@@ -91,12 +91,12 @@ class StepLog:
         )  # fmt: skip
 
     def _write_point(self, log: RunLog) -> None:
-        before = self._at_point
-        latest = self._at_point = self._latest
-        waiting = (latest.waited - before.waited) / ((latest.seconds - before.seconds) or 1.0)
+        previous = self._last_point
+        latest = self._last_point = self._latest
+        waiting = (latest.waited - previous.waited) / ((latest.seconds - previous.seconds) or 1.0)
         metrics = {"percent_of_time_waiting": round(100 * min(1.0, waiting), 1)}
-        if losses := latest.losses - before.losses:
-            metrics["training_loss"] = (latest.loss_sum - before.loss_sum) / losses
+        if losses := latest.losses - previous.losses:
+            metrics["training_loss"] = (latest.loss_sum - previous.loss_sum) / losses
         seconds = round(latest.seconds, 3)
         log.write(
             "evaluation", step=latest.step, seconds=seconds, busiest_link=latest.link, **metrics

@@ -22,26 +22,26 @@ class Share:
 
     Args:
         items: the number of micro-batches or samples in the whole step.
-        own: the indices of this machine's items.
+        indices: the indices of this machine's items.
         adds_up: whether the gradients of the items are summed; else they are averaged.
-        counts: False if the machine only repeats an item, since a loop cannot step on no data.
+        counts: False if the machine only repeats an item, since a loop cannot step without data.
         copies: the number of machines that compute these items, if there are too few to split.
     """
 
     items: int
-    own: list[int]
+    indices: list[int]
     adds_up: bool
     counts: bool = True
     copies: int = 1
 
     @property
     def fraction(self) -> float:
-        return len(self.own) / self.items
+        return len(self.indices) / self.items
 
     @property
     def samples(self) -> float:
         """The weight of this machine's gradient. The weights of all machines add up to `items`."""
-        return len(self.own) / self.copies
+        return len(self.indices) / self.copies
 
 
 class Accumulation:
@@ -97,13 +97,13 @@ class Accumulation:
             for gradient in gradients:
                 gradient.detach().mul_(self._weight / weight)
         self._weight = weight
-        self._gradients = [ref(each) for each in gradients]
+        self._gradients = [ref(gradient) for gradient in gradients]
         self._versions = versions_of(gradients)
 
     def batch_is_passed(self) -> None:
         """Runs after a batch without `all_reduce`."""
         gradients = self._objects.gradients()
-        are_same = [id(each()) for each in self._gradients] == [*map(id, gradients)]
+        are_same = [id(gradient_ref()) for gradient_ref in self._gradients] == [*map(id, gradients)]
         if not gradients:
             self.passes = 0
             self.is_pending = False
@@ -114,8 +114,8 @@ class Accumulation:
     def exchange_begins(self) -> None:
         """Forgets the earlier batches if `zero_grad` has discarded their gradient since."""
         if self.passes and self._gradients:
-            first = self._gradients[0]()
-            if not any(each is first for each in self._objects.gradients()):
+            first_gradient = self._gradients[0]()
+            if not any(gradient is first_gradient for gradient in self._objects.gradients()):
                 self.passes = 0
 
     def loop_is_left(self) -> None:

@@ -1,8 +1,9 @@
 """Keeps the loops of all machines at one batch and one learning rate, and ends them together.
 
-A loop decides by variables of its own, and a machine that joins later has other values in them. So
-where machines disagree, the *reference* is right: the machine whose loop has run for the longest.
-All machines derive the same decisions from the frames of an exchange.
+A loop's control flow depends on its own variables, which have other values on a machine that joins
+later. So where machines disagree, all follow the *reference*: the machine whose loop has run for
+the longest. All machines derive the same decisions from an exchange's *frames*, the metadata beside
+the gradients. An exchange is *void*, and changes no gradient, if machines are at different batches.
 """
 
 from __future__ import annotations
@@ -34,23 +35,23 @@ Rates = list[float | None]
 
 
 class Outcome(Enum):
-    """What a machine does with its gradient after an exchange."""
+    """The action that a machine takes with its gradient after an exchange."""
 
     TAKE = auto()
-    """It takes the step."""
+    """Take the step."""
     RETRY = auto()
-    """It repeats the exchange, since another machine has yet to reach this batch."""
+    """Repeat the exchange, since another machine has yet to reach this batch."""
     LEAVE_OUT = auto()
-    """It leaves the batch out, since another machine has."""
+    """Skip the batch, since another machine has skipped it."""
     END = auto()
-    """It leaves the batch out and ends its loops, since the run has ended."""
+    """Skip the batch and end all loops, since the run has ended."""
 
 
 class Farewell(NamedTuple):
-    """What a machine tells the others when its program has completed the training.
+    """The message that a machine sends when its program has completed the training.
 
     Args:
-        steps: the number of steps that it has taken.
+        steps: the number of steps that the machine has taken.
         batches: the number of batches that it has passed since its last exchange.
     """
 
@@ -62,13 +63,13 @@ class Farewell(NamedTuple):
 
 
 class LoopAgreement:
-    """Compares one machine's loop with those of the others. `machine` is this machine's number."""
+    """Compares this machine's loop with the other machines' loops. `machine` is its number."""
 
     def __init__(self, machine: int) -> None:
         self._machine = machine
         self._reference = machine
         self._disagreements = 0
-        self._left_out = 0
+        self._left_out_batches = 0
         self._used_rates: dict[Optimizer, Rates] = {}
         self._has_warned_of_rates = False
 
@@ -79,17 +80,17 @@ class LoopAgreement:
 
     def optimizer_steps(self, optimizer: Optimizer) -> None:
         """Records the learning rates with which an optimizer takes a step."""
-        self._used_rates[optimizer] = _rates_of(optimizer)
+        self._used_rates[optimizer] = _learning_rates(optimizer)
 
     def rates(self, optimizers: Sequence[Optimizer]) -> Rates:
-        """Returns the rates for a frame: each group's present rate, then that of its last step."""
+        """Returns the rates for a frame: each group's current rate, then each last used rate."""
         present: Rates = []
         used: Rates = []
         for optimizer in optimizers:
-            own = _rates_of(optimizer)
-            last = self._used_rates.get(optimizer, ())
-            present += own
-            used += last if len(last) == len(own) else [None] * len(own)
+            current_rates = _learning_rates(optimizer)
+            last_rates = self._used_rates.get(optimizer, ())
+            present += current_rates
+            used += last_rates if len(last_rates) == len(current_rates) else [None] * len(current_rates)
         return present + used
 
     def after_exchange(self, frames: Frames, optimizers: Sequence[Optimizer], step: int) -> Outcome:
@@ -103,29 +104,29 @@ class LoopAgreement:
         if frames.is_void:
             return self._after_void_exchange(frames, step)
         self._disagreements = 0
-        own = infos[self._machine]
+        local_info = infos[self._machine]
         for machine, info in infos.items():
-            if info.passes != own.passes:
+            if info.passes != local_info.passes:
                 warn_once(
                     "inexact-split",
                     "a machine has left out a batch in the middle of an accumulation, so a step "
                     "has only the other machines' part of that batch",
                 )
-            if info.rates != own.rates and self._reference in (machine, self._machine):
+            if info.rates != local_info.rates and self._reference in (machine, self._machine):
                 self._align_rates(frames, machine, optimizers, step)
         return Outcome.TAKE
 
     def after_farewells(self, farewells: dict[int, bytes], step: int, batches: int) -> Outcome:
-        """Decides on a step that machines have not taken part in, since their training is over.
+        """Decides on a step that some machines have missed, since their training is over.
 
         Args:
-            farewells: their `Farewell` messages, by machine. Handled messages are removed.
+            farewells: the `Farewell` messages, by machine. Handled messages are removed.
             step: the number of this machine's step.
             batches: the number of batches that this machine has passed since its last exchange.
         """
         outcome = Outcome.TAKE
-        for machine, theirs in sorted(_parsed(farewells).items()):
-            if theirs.steps == step and theirs.batches >= max(1, batches):
+        for machine, farewell in sorted(_parse_farewells(farewells).items()):
+            if farewell.steps == step and farewell.batches >= max(1, batches):
                 self._log_left_out(machine, step)
                 outcome = Outcome.LEAVE_OUT
                 continue
@@ -134,19 +135,19 @@ class LoopAgreement:
                 log_warning(
                     "loop-variables",
                     "machine %d has completed the training at step %d, so this machine ends there, "
-                    "although its loop would go on. %s", machine, theirs.steps, USE_RUN_STEP,
+                    "although its loop would go on. %s", machine, farewell.steps, USE_RUN_STEP,
                 )  # fmt: skip
                 return Outcome.END
             log_warning(
                 "loop-variables",
                 "machine %d has ended its loop at step %d, and the training goes on without it. %s",
-                machine, theirs.steps, USE_RUN_STEP,
+                machine, farewell.steps, USE_RUN_STEP,
             )  # fmt: skip
         return outcome
 
     def _after_void_exchange(self, frames: Frames, step: int) -> Outcome:
         labels = {machine: header.batch for machine, header in frames.headers.items()}
-        own = labels[self._machine]
+        local_label = labels[self._machine]
         reference = labels[self._reference]
         self._disagreements += 1
         accumulates = frames.infos[self._reference].passes > 1
@@ -159,54 +160,56 @@ class LoopAgreement:
         }
         if self._machine not in staying:
             raise ConfigError(
-                f"at step {step}, this machine is at {_shown(own)}, and machine {self._reference} "
-                f"at {_shown(reference)}. All machines need the same data, and must leave their "
-                f"loops at the same step. {USE_RUN_STEP}"
+                f"at step {step}, this machine is at {_format_label(local_label)}, and machine "
+                f"{self._reference} at {_format_label(reference)}. All machines need the same "
+                f"data, and must leave their loops at the same step. {USE_RUN_STEP}"
             )
         for machine in sorted(labels.keys() - staying.keys()):
             log_warning(
                 "refused",
                 "training continues without machine %d, since at step %d it is at %s, and not at "
-                "%s. %s", machine, step, _shown(labels[machine]), _shown(reference), USE_RUN_STEP,
+                "%s. %s",
+                machine, step, _format_label(labels[machine]), _format_label(reference),
+                USE_RUN_STEP,
             )  # fmt: skip
         furthest = max(staying, key=lambda machine: staying[machine].place)
-        if staying[furthest].place == own.place:
+        if staying[furthest].place == local_label.place:
             return Outcome.RETRY
         self._log_left_out(furthest, step)
         return Outcome.LEAVE_OUT
 
     def _log_left_out(self, machine: int, step: int) -> None:
-        self._left_out += 1
-        if math.log10(self._left_out).is_integer():
+        self._left_out_batches += 1
+        if math.log10(self._left_out_batches).is_integer():
             log_warning(
                 "machines-differ",
                 "at step %d, machine %d has passed a batch without run.all_reduce(), so this "
                 "machine leaves it out, too (%d so far)",
-                step, machine, self._left_out, mild=self._left_out == 1,
+                step, machine, self._left_out_batches, mild=self._left_out_batches == 1,
             )  # fmt: skip
 
     def _align_rates(
-        self, frames: Frames, other: int, optimizers: Sequence[Optimizer], step: int
+        self, frames: Frames, other_machine: int, optimizers: Sequence[Optimizer], step: int
     ) -> None:
-        """Handles a difference between the rates of this machine and `other`."""
+        """Handles a difference between the rates of this machine and `other_machine`."""
         is_reference = self._machine == self._reference
-        late = other if is_reference else self._machine
-        right = frames.infos[self._reference].rates
-        given = frames.infos[late].rates
-        groups = [group for each in optimizers for group in each.param_groups]
-        if len(given) != len(right):
+        late_machine = other_machine if is_reference else self._machine
+        reference_rates = frames.infos[self._reference].rates
+        late_rates = frames.infos[late_machine].rates
+        groups = [group for optimizer in optimizers for group in optimizer.param_groups]
+        if len(late_rates) != len(reference_rates):
             return
-        for place, (wrong, rate) in enumerate(zip(given, right, strict=True)):
-            if wrong is None or rate is None or wrong == rate:
+        for index, (late_rate, rate) in enumerate(zip(late_rates, reference_rates, strict=True)):
+            if late_rate is None or rate is None or late_rate == rate:
                 continue
-            is_present = place < len(groups)
+            is_present = index < len(groups)
             if is_present and not is_reference:
-                set_option(groups[place], "lr", rate)
-            if math.isclose(wrong, rate, rel_tol=RATE_TOLERANCE):
+                set_option(groups[index], "lr", rate)
+            if math.isclose(late_rate, rate, rel_tol=RATE_TOLERANCE):
                 continue
             difference = (
-                f"machine {late} has the learning rate {wrong:g}, and machine {self._reference} "
-                f"has {rate:g}"
+                f"machine {late_machine} has the learning rate {late_rate:g}, and machine "
+                f"{self._reference} has {rate:g}"
             )
             if not (is_present or is_reference):
                 raise ConfigError(
@@ -232,17 +235,17 @@ def _has_skipped(frames: Frames, *machines: int) -> bool:
     return ahead.batch.batches > max(behind.batch.batches, ahead.gradient.passes)
 
 
-def _shown(label: BatchLabel) -> str:
+def _format_label(label: BatchLabel) -> str:
     loop, index = label.place
     return f"index {index} of its loop number {loop}"
 
 
-def _rates_of(optimizer: Optimizer) -> Rates:
+def _learning_rates(optimizer: Optimizer) -> Rates:
     rates = [group.get("lr") for group in optimizer.param_groups]
     return [None if rate is None else float(rate) for rate in rates]
 
 
-def _parsed(farewells: Mapping[int, bytes]) -> dict[int, Farewell]:
+def _parse_farewells(farewells: Mapping[int, bytes]) -> dict[int, Farewell]:
     parsed = {}
     for machine, data in list(farewells.items()):
         with suppress(ValueError, TypeError):

@@ -1,7 +1,7 @@
-"""Finds the axis along which each field of a batch has its samples, and cuts the batch there.
+"""Finds the axis along which each field of a batch has its samples, and slices the batch along it.
 
 The user's `dim` always applies. Without it, tensors are cut along their first dimension, and that
-reading is checked against the loader's batch size, and against the model's sequence layers.
+guess is checked against the loader's batch size, and against the model's sequence layers.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ Path = tuple[Any, ...]
 
 MAX_CHANNELS = 4
 MAX_ALIKE_FIELDS = 4
-"""A longer list of alike tensors more likely holds samples than fields."""
+"""A longer list of similar tensors more likely holds samples than fields."""
 CHECKED_BATCHES = 2
 """The number of a program's batches in which the model's sequence layers are checked."""
 USE_SPLIT = "Make a list of micro-batches instead, and give that to run.split() in run.steps()"
@@ -73,12 +73,12 @@ class BatchLayout:
         self._dim = dim
         self._is_strict = is_strict
         self._loader = unwrapped_loader(loader)
-        self._sizes = _batch_sizes_of(self._loader)
-        # For each list of alike values: whether these are samples. The first batch decides.
+        self._sizes = _loader_batch_sizes(self._loader)
+        # For each list of similar values: whether they are samples. The first batch decides.
         self._holds_samples: dict[Path, bool] = {}
         self._has_warned = False
 
-    def fields_of(self, batch: Any) -> list[Field]:
+    def find_fields(self, batch: Any) -> list[Field]:
         """Returns the fields to cut, which all have the same number of samples.
 
         Raises:
@@ -111,16 +111,16 @@ class BatchLayout:
             if self._dim is None and fields[0].samples > 1:
                 shapes = {(samples, field.shape[1]) for field in fields if len(field.shape) > 1}
                 check = partial(self._check_layer, shapes)
-                for layer in (each for model in models for each in model.modules()):
+                for layer in (module for model in models for module in model.modules()):
                     if isinstance(layer, nn.RNNBase | nn.MultiheadAttention):
                         hooks.enter_context(layer.register_forward_pre_hook(check))
             yield
 
     def _fields(self, value: Any, path: Path, dim: Dim | None) -> Iterator[Field]:
         if isinstance(dim, Mapping | list | tuple):
-            for key, own in _dims_by_key(value, dim):
-                if own is not None:
-                    yield from self._fields(value[key], (*path, key), own)
+            for key, field_dim in _dims_by_key(value, dim):
+                if field_dim is not None:
+                    yield from self._fields(value[key], (*path, key), field_dim)
         elif isinstance(value, Tensor | np.ndarray):
             if value.ndim:
                 # Labels and lengths have no time, so they follow the samples of any other field.
@@ -129,7 +129,7 @@ class BatchLayout:
         elif is_list_of_scalars(value) or self._is_list_of_samples(value, path, dim):
             yield Field(path, value, "list")
         elif isinstance(value, Mapping | list | tuple):
-            for key in _keys_of(value):
+            for key in _container_keys(value):
                 yield from self._fields(value[key], (*path, key), dim)
         elif not isinstance(value, (*SCALARS, np.generic)):
             raise ConfigError(f"run.batches() cannot cut a {type(value).__name__}. {USE_SPLIT}")
@@ -140,14 +140,14 @@ class BatchLayout:
         if dim == "list":
             # A pair of lists, such as images and targets, is itself a list of fields.
             is_pair = type(value) is tuple and isinstance(value[0], list | tuple)
-            return bool(path) or not (is_pair or len({_kind_of(each) for each in value}) > 1)
+            return bool(path) or not (is_pair or len({_sample_type(item) for item in value}) > 1)
         if path not in self._holds_samples:
             self._holds_samples[path] = self._guess_if_samples(value, is_named=dim is not None)
         return self._holds_samples[path]
 
     def _guess_if_samples(self, values: Sequence[Any], is_named: bool) -> bool:
         is_default = getattr(self._loader, "collate_fn", None) is default_collate
-        if is_default or len({_kind_of(each) for each in values}) > 1:
+        if is_default or len({_sample_type(value) for value in values}) > 1:
             return False
         first = values[0]
         is_array = isinstance(first, Tensor | np.ndarray)
@@ -159,30 +159,34 @@ class BatchLayout:
             if first.ndim == 3 and len(first) <= MAX_CHANNELS and len(values) > 2:
                 self._refuse(f"a batch has {len(values)} tensors that look like images", NAME_LIST)
             elif len(values) > MAX_ALIKE_FIELDS:
-                self._doubt(f"a batch has {len(values)} alike tensors, and each is cut", NAME_LIST)
+                self._warn_once(
+                    f"a batch has {len(values)} similar tensors, and each is split", NAME_LIST
+                )
             return False
         if len(values) not in self._sizes:
             return False
         may_be_fields = is_array and first.ndim > 1 and len(values) <= MAX_ALIKE_FIELDS
-        if may_be_fields and {each.shape[1] for each in values} == {len(values)}:
+        if may_be_fields and {value.shape[1] for value in values} == {len(values)}:
             return False  # These may be time-first fields, which `_check_other_size` reports.
         if (is_array and first.ndim) or isinstance(first, list | tuple):
-            if {len(each) for each in values} == {len(values)}:
+            if {len(value) for value in values} == {len(values)}:
                 if is_array:
-                    self._doubt(f"a batch has {len(values)} tensors of as many rows", NAME_LIST)
+                    self._warn_once(
+                        f"a batch has {len(values)} tensors of {len(values)} rows each", NAME_LIST
+                    )
                 return False
-            return not {len(each) for each in values} <= {max(self._sizes)}
+            return not {len(value) for value in values} <= {max(self._sizes)}
         return True
 
     def _check_other_size(self, fields: Sequence[Field]) -> None:
         """Checks a batch whose length is not the loader's batch size."""
         samples = fields[0].samples
         size = max(self._sizes)
-        found = f"the loader's batch size is {size}, but a batch's first dimension has {samples}"
+        sizes = f"the loader's batch size is {size}, but a batch's first dimension has {samples}"
         if all(len(field.shape) > 1 and field.shape[1] in self._sizes for field in fields):
-            self._refuse(f"{found} entries, and its second has {fields[0].shape[1]}", NAME_DIM)
-        elif samples > size:  # Fewer are no fault, since a collate function may drop samples.
-            self._doubt(
+            self._refuse(f"{sizes} entries, and its second has {fields[0].shape[1]}", NAME_DIM)
+        elif samples > size:  # Fewer rows are fine, since a collate function may drop samples.
+            self._warn_once(
                 f"a batch has more rows than the loader's batch size of {size}",
                 "Pass dim=0 to run.batches() if the rows are independent, or else name the "
                 "dimension of the samples",
@@ -203,20 +207,20 @@ class BatchLayout:
                 NAME_DIM,
             )
 
-    def _refuse(self, why: str, fix: str) -> None:
+    def _refuse(self, problem: str, fix: str) -> None:
         if self._is_strict:
-            raise ConfigError(f"{why}. {fix}")
-        self._doubt(why, fix)
+            raise ConfigError(f"{problem}. {fix}")
+        self._warn_once(problem, fix)
 
-    def _doubt(self, why: str, fix: str) -> None:
+    def _warn_once(self, problem: str, fix: str) -> None:
         if not self._has_warned:
             self._has_warned = True
-            warn_once("sample-axis", f"{why}. {fix}")
+            warn_once("sample-axis", f"{problem}. {fix}")
 
 
 def select(batch: Any, fields: Sequence[Field], rows: Sequence[int]) -> Any:
     """Returns a batch of the same structure, in which the fields have only these samples."""
-    parts = {field.path: _rows_of(field, rows) for field in fields}
+    parts = {field.path: _select_rows(field, rows) for field in fields}
     parents = {path[:length] for path in parts for length in range(len(path))}
 
     def rebuilt(value: Any, path: Path) -> Any:
@@ -233,7 +237,7 @@ def unwrapped_loader(loader: Any) -> Any:
     return loader if inner is None else inner
 
 
-def _rows_of(field: Field, rows: Sequence[int]) -> Any:
+def _select_rows(field: Field, rows: Sequence[int]) -> Any:
     if field.axis == "list":
         return type(field.value)(field.value[row] for row in rows)
     if isinstance(field.value, np.ndarray):
@@ -251,15 +255,15 @@ def _mapped(container: Any, value_at: Callable[[Any], Any]) -> Any:
     return type(container)(*values) if hasattr(container, "_fields") else type(container)(values)
 
 
-def _keys_of(container: Any) -> list[Any]:
+def _container_keys(container: Any) -> list[Any]:
     return list(container if isinstance(container, Mapping) else range(len(container)))
 
 
 def _dims_by_key(container: Any, dims: Any) -> list[tuple[Any, Dim | None]]:
-    keys = _keys_of(container) if isinstance(container, Mapping | list | tuple) else []
-    if set(keys) != set(_keys_of(dims)):
+    keys = _container_keys(container) if isinstance(container, Mapping | list | tuple) else []
+    if set(keys) != set(_container_keys(dims)):
         raise ConfigError(
-            f"run.batches() has got dim={dims!r}, but the batch has the fields {keys}. Give one "
+            f"run.batches() got dim={dims!r}, but the batch has the fields {keys}. Give one "
             "dimension for each field, and None for a field that stays whole"
         )
     return [(key, dims[key]) for key in keys]
@@ -268,28 +272,28 @@ def _dims_by_key(container: Any, dims: Any) -> list[tuple[Any, Dim | None]]:
 def check_dim(dim: object) -> None:
     """Raises a ConfigError unless `dim` is a `Dim` or None."""
     if isinstance(dim, Mapping | list | tuple):
-        for key in _keys_of(dim):
+        for key in _container_keys(dim):
             check_dim(dim[key])
     elif not (dim is None or dim == "list" or type(dim) is int):
-        raise ConfigError(f'run.batches() has got dim={dim!r}; give a number, or "list"')
+        raise ConfigError(f'run.batches() got dim={dim!r}; pass a number, or "list"')
 
 
-def _kind_of(value: Any) -> object:
+def _sample_type(value: Any) -> object:
     """Returns a value that is equal for all samples of one dataset."""
     if isinstance(value, Tensor | np.ndarray):
         return value.dtype, value.ndim
     if isinstance(value, Mapping):
         return frozenset(value)
     if isinstance(value, list | tuple):
-        return tuple(dict.fromkeys(map(_kind_of, value)))
+        return tuple(dict.fromkeys(map(_sample_type, value)))
     return type(value)
 
 
-def _batch_sizes_of(loader: Any) -> set[int]:
-    """Returns the size of a loader's full batches, and of its last one; empty if unknown."""
+def _loader_batch_sizes(loader: Any) -> set[int]:
+    """Returns a loader's batch size and the size of its last batch; empty if unknown."""
     holders = loader, getattr(loader, "batch_sampler", None)
-    sizes = (getattr(each, "batch_size", None) for each in holders)
-    size = next((each for each in sizes if type(each) is int), 0)
+    sizes = (getattr(holder, "batch_size", None) for holder in holders)
+    size = next((candidate for candidate in sizes if type(candidate) is int), 0)
     if not size:
         return set()
     with suppress(TypeError, AttributeError):

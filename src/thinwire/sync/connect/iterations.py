@@ -1,7 +1,8 @@
-"""What happens before and after each pass through the body of a training loop.
+"""Runs the bookkeeping before and after each iteration of a training loop.
 
-A pass is a step if it calls `all_reduce`. In `Run.batches`, any other pass accumulates its batch or
-leaves it out. A pass *without effect* runs the script's code, but changes none of its objects.
+A *pass* is one iteration of the loop's body. A pass is a step if it calls `all_reduce`. In
+`Run.batches`, any other pass accumulates its batch or skips it. A pass *without effect* runs the
+script's code, but changes none of its objects.
 """
 
 from __future__ import annotations
@@ -34,8 +35,9 @@ EVALUATES = (
     "or loop over the loader itself"
 )
 OPEN_ACCUMULATION = (
-    "a loop that this machine has entered in its middle ends with a gradient that is not reduced. "
-    "If it finds its last batch with enumerate(), which has started at 0, use run.index instead"
+    "this machine entered a loop in its middle, and the loop ended with a gradient that is not "
+    "reduced. If the loop finds its last batch with enumerate(), which has started at 0, use "
+    "run.index instead"
 )
 
 
@@ -60,7 +62,7 @@ class LoopIterator(Generic[T]):
         self._iterations = iterations
 
     def __iter__(self) -> Iterator[T]:
-        # A script may return to an iterator that it holds, as with `islice`, but a bar does not.
+        # A script may return to an iterator, as with `islice`, but a progress bar does not.
         is_in_bar = bool(sys._getframe(1).f_code.co_flags & inspect.CO_GENERATOR)
         # With `yield from`, leaving one `for` statement would end the generator for the next.
         for item in self._items:
@@ -131,8 +133,8 @@ class Iterations:
         self._session = session
         self._loops = loops
         self._interrupts = Interrupts(self._is_in_step, self._signal_arrives)
-        self._latest: Iteration | None = None
-        self._broken_off: Iteration | None = None
+        self._latest_pass: Iteration | None = None
+        self._abandoned_pass: Iteration | None = None
         self._is_in_loop = False
         self._is_store_due = False
         self._is_cut_short = False
@@ -141,9 +143,9 @@ class Iterations:
         self._hooks = ExitStack()
         add = self._hooks.enter_context
         if self._objects.has_optimizer:
-            for each in self._objects.optimizers:
-                add(each.register_step_pre_hook(never_compiled(self._before_step)))
-                add(each.register_step_post_hook(never_compiled(self._after_step)))
+            for optimizer in self._objects.optimizers:
+                add(optimizer.register_step_pre_hook(never_compiled(self._before_step)))
+                add(optimizer.register_step_post_hook(never_compiled(self._after_step)))
         else:
             add(register_optimizer_step_pre_hook(never_compiled(self._refuse_optimizer)))
         if session is not None:
@@ -177,7 +179,7 @@ class Iterations:
     def current_for(self, call: str) -> Iteration:
         """Returns the current pass; raises a ConfigError that names `call` outside a loop."""
         if self.current is None:
-            raise ConfigError(f"{call} belongs into a loop over run.steps() or run.batches()")
+            raise ConfigError(f"{call} must be inside a loop over run.steps() or run.batches()")
         return self.current
 
     # Loops.
@@ -190,7 +192,7 @@ class Iterations:
             may_pass: whether a pass may end without `all_reduce`.
         """
         self.end_left_loop()
-        self._latest = None
+        self._latest_pass = None
         is_after_signal = self.is_interrupted
         if self._session is not None:
             self._interrupts.install()
@@ -198,35 +200,35 @@ class Iterations:
         steps = self._replica.position
         gradients = self._gradient_marks()
         passes = 0
-        last = None
+        last_iteration = None
         try:
             for value, is_replay in items:
-                last = self._pass_begins(is_replay)
+                last_iteration = self._pass_begins(is_replay)
                 try:
                     yield value
                 except GeneratorExit:
-                    self.leave(last, is_final=True)
+                    self.leave(last_iteration, is_final=True)
                     raise
-                if self._latest is not last:
+                if self._latest_pass is not last_iteration:
                     raise ConfigError("loops over run.steps() or run.batches() cannot be nested")
                 if self.current is None:  # The script has paused this loop, to call `Run.map`.
                     self._is_in_loop = True
-                    if not last.is_step:
+                    if not last_iteration.is_step:
                         self._loops.pass_ends(is_step=False)
                     continue
-                last.is_left = False
+                last_iteration.is_left = False
                 self._is_in_loop = True
-                if not (last.reduced or is_replay):
+                if not (last_iteration.reduced or is_replay):
                     self._check_passed(may_pass)
                     passes += 1
                 self._pass_ends()
                 if self._interrupts.is_waiting and not self._has_pending_gradient():
                     self._interrupts.deliver()
-                if is_replay and last.reduced:
+                if is_replay and last_iteration.reduced:
                     break
             if passes > 1 and steps == self._replica.position and not self._loops.was_stopped:
                 self._check_loop_without_step(gradients)
-            self._loop_ends(last)
+            self._loop_ends(last_iteration)
         except GeneratorExit:
             raise
         except BaseException:
@@ -264,7 +266,7 @@ class Iterations:
 
     def _loop_is_left(self, iteration: Iteration) -> None:
         iteration.is_left = True
-        self._broken_off = iteration
+        self._abandoned_pass = iteration
         self._is_in_loop = False
         self._skipping.close()
         # After an error of the GPU, these calls fail, too, and must not hide that error.
@@ -303,7 +305,7 @@ class Iterations:
             if self.current is not None and self.current.stepped:
                 return
         if not self.is_interrupted:  # The script itself has raised KeyboardInterrupt.
-            self._was_left_by_signal = self.current is not None and self.current is self._broken_off
+            self._was_left_by_signal = self.current is not None and self.current is self._abandoned_pass
         self._is_store_due = True
         self._store_if_due()
 
@@ -320,7 +322,7 @@ class Iterations:
     # One pass.
 
     def _pass_begins(self, is_replay: bool) -> Iteration:
-        iteration = self.current = self._latest = Iteration(is_replay)
+        iteration = self.current = self._latest_pass = Iteration(is_replay)
         self._is_cut_short = False
         self._was_left_by_signal = False
         if is_replay:
@@ -364,7 +366,7 @@ class Iterations:
                 session.step_may_begin()
         self.current = None
 
-    def _loop_ends(self, last: Iteration | None) -> None:
+    def _loop_ends(self, last_iteration: Iteration | None) -> None:
         self._is_in_loop = False
         loops = self._loops
         if self._session is not None and not loops.is_behind:
@@ -374,10 +376,10 @@ class Iterations:
             if is_alone and loops.has_skipped and self._session.accumulation.passes:
                 warn_once("loop-variables", OPEN_ACCUMULATION)
         loops.loop_ends()
-        if last is not None and (last.is_replay or not last.reduced):
+        if last_iteration is not None and (last_iteration.is_replay or not last_iteration.reduced):
             # The script may reduce the rest of an accumulation after its loop.
-            self.current = Iteration(share=last.share, is_left=True)
-            if self._session is not None and last.is_replay:
+            self.current = Iteration(share=last_iteration.share, is_left=True)
+            if self._session is not None and last_iteration.is_replay:
                 self._session.step_begins()
         elif loops.was_stopped or loops.is_behind:
             # Such a call has no gradient to reduce here, and must have no effect.
@@ -434,7 +436,7 @@ class Iterations:
         trained = set(map(id, self._objects.trained()))
         if self.current is not None and not trained.isdisjoint(map(id, params_of(optimizer))):
             raise ConfigError(
-                f"connect() needs a model and its optimizer, but has not got this "
+                f"connect() needs a model and its optimizer, but was not given this "
                 f"{type(optimizer).__name__}. Without its state, no machine could join or resume"
             )
 

@@ -2,6 +2,8 @@
 
 A program may have several loops. On a newcomer, the loops that the run has completed yield nothing,
 and the state is loaded again when the newcomer reaches the loop that the other machines are in.
+
+A *pass* is one iteration of a loop's body. To *meet* is to run the rendezvous before a step.
 """
 
 from __future__ import annotations
@@ -27,9 +29,9 @@ SKIPS_LOOPS = (
     "between them runs again. If they are epochs, write `for epoch in run.epochs(n)`"
 )
 OTHER_ORDER = (
-    "this epoch begins with another batch than it did in the run, so some samples are repeated and "
-    "others left out. Draw the order anew in each epoch, from a global generator or from one that "
-    "you pass to connect()"
+    "this epoch begins with a different batch than it did in the run, so some samples are repeated "
+    "and others left out. Shuffle in each epoch with a global generator, or with one that you pass "
+    "to connect()"
 )
 STARTS_OVER = (
     "step %d has the data of the loop's first step, so an iterator seems to have started over. "
@@ -42,7 +44,7 @@ _END = object()
 
 
 class Item(NamedTuple):
-    """What a loop yields for one pass through its body.
+    """The value that a loop yields for one pass through its body.
 
     Args:
         value: the step's number, or the whole batch.
@@ -74,11 +76,11 @@ class Loops:
         self.items_left: int | None = None
         self._replica = replica
         self._session = session
-        self._loops = 0
-        self._calls_of_epochs = 0
+        self._loop_count = 0
+        self._epochs_calls = 0
         # These epochs count only once the program continues, since an interrupt also ends a loop.
         self._ended_epochs: dict[int, tuple[int, int]] = {}
-        self._skipped = 0
+        self._skipped_loops = 0
         self._loops_after_end = 0
         self._is_met = False
         self._state: Mapping[str, Any] | None = None
@@ -91,58 +93,58 @@ class Loops:
     @property
     def is_behind(self) -> bool:
         """Whether the run is in a later loop than the program."""
-        return self._replica.at.loop > self._loops
+        return self._replica.loop_position.loop > self._loop_count
 
     def steps(self, start: int, stop: int) -> Iterator[Item]:
         """Yields the number of each step; the caller then calls `pass_ends`."""
         self._loop_begins(start)
-        while self._replica.at.index < stop and self._meet():
-            index = self._replica.at.index
+        while self._replica.loop_position.index < stop and self._meet():
+            index = self._replica.loop_position.index
             if index < stop:
                 self.items_left = (stop - start) * self.epochs_left + stop - index - 1
                 self._pass_begins(start)
                 yield Item(index)
         if self._lacks_pass(start):
             self._pass_begins(start)
-            yield Item(self._replica.at.index - 1, is_replay=True)
+            yield Item(self._replica.loop_position.index - 1, is_replay=True)
 
     def batches(self, loader: Iterable[Any]) -> Iterator[Item]:
         """Yields each whole batch; the caller then calls `pass_ends`."""
         self._loop_begins(0)
-        self._generators = _generators_of(unwrapped_loader(loader))
+        self._generators = _loader_generators(unwrapped_loader(loader))
         length = None
         with suppress(TypeError):
             length = len(loader)  # type: ignore[arg-type]
         batches: Iterator[Any] = iter(())
-        first = _END
+        first_batch = _END
         opened_at = None
         while True:
             # No newcomer should read a whole epoch only to find its end.
             is_at_end = opened_at is not None and opened_at.index == length
             if not (is_at_end or self._meet() or self._lacks_pass(0)):
                 return
-            at = self._replica.at
-            if at is not opened_at:  # A state has been loaded.
-                batches, first = self._open(loader, at)
-                opened_at = at
+            position = self._replica.loop_position
+            if position is not opened_at:  # A state has been loaded.
+                batches, first_batch = self._open(loader, position)
+                opened_at = position
             if (batch := next(batches, _END)) is _END:
                 break
-            first = _END
-            if self._session is not None and not at.first_data and not at.index:
-                at.first_data = [checksum_of_data(batch)]
-            self.items_left = length and (1 + self.epochs_left) * length - at.index - 1
+            first_batch = _END
+            if self._session is not None and not position.first_data and not position.index:
+                position.first_data = [checksum_of_data(batch)]
+            self.items_left = length and (1 + self.epochs_left) * length - position.index - 1
             self._pass_begins(0)
             yield Item(batch)
-        if first is not _END and self._lacks_pass(0):
+        if first_batch is not _END and self._lacks_pass(0):
             self._pass_begins(0)
-            for _ in range(min(self._replica.at.index, MAX_REPLAYS)):
-                yield Item(first, is_replay=True)
+            for _ in range(min(self._replica.loop_position.index, MAX_REPLAYS)):
+                yield Item(first_batch, is_replay=True)
 
     def epochs(self, start: int, stop: int) -> Generator[int, None, None]:
         """Yields the number of each epoch that the run has not completed."""
-        self._calls_of_epochs += 1
-        call = self._calls_of_epochs
-        if not self._loops:
+        self._epochs_calls += 1
+        call = self._epochs_calls
+        if not self._loop_count:
             self._meet()
         epoch = start
         was_in_epoch = self.is_in_epoch
@@ -150,12 +152,12 @@ class Loops:
             while not self.was_stopped:
                 if self.is_behind:
                     reached = self._replica.epochs.get(call, (start, 0))
-                    epoch, self._loops = max((epoch, self._loops), reached)
+                    epoch, self._loop_count = max((epoch, self._loop_count), reached)
                 if epoch >= stop:
                     self._replica.starts.pop(call, None)
                     self._script_continues(AFTER_LOOP)
                     return
-                self._replica.epochs[call] = epoch, self._loops
+                self._replica.epochs[call] = epoch, self._loop_count
                 self.epochs_left = stop - epoch - 1
                 self.is_in_epoch = True
                 self._script_continues(call)
@@ -164,11 +166,11 @@ class Loops:
         finally:
             self.epochs_left = 0
             self.is_in_epoch = was_in_epoch
-            self._ended_epochs[call] = stop, self._loops
+            self._ended_epochs[call] = stop, self._loop_count
 
     def meet_before_first_loop(self) -> None:
-        """Meets the other machines if no loop has begun, without changing what the script draws."""
-        if not self._loops:
+        """Meets the other machines if no loop has begun, and keeps the script's RNG state."""
+        if not self._loop_count:
             rng = self._replica.rng()
             self._meet()
             if self.is_behind:
@@ -176,7 +178,7 @@ class Loops:
 
     def check_data(self, data: Any) -> None:
         """Warns if the step after a resume or a join has the data of the loop's first step."""
-        first_data = self._replica.at.first_data
+        first_data = self._replica.loop_position.first_data
         if self._is_resumed_step:
             if len(set(first_data)) == 2 and checksum_of_data(data) == first_data[0]:
                 log_warning("partial-resume", STARTS_OVER, self._replica.position)
@@ -185,7 +187,7 @@ class Loops:
 
     def pass_ends(self, is_step: bool) -> None:
         """Counts the item that was yielded last; `is_step` if it has reduced a gradient."""
-        self._replica.at.advance(is_step)
+        self._replica.loop_position.advance(is_step)
         self._is_met = False
 
     def position_after_loop(self, is_step: bool = False, is_over: bool = True) -> LoopPosition:
@@ -195,13 +197,13 @@ class Loops:
             is_step: whether the last pass is a step that has not been counted yet.
             is_over: False if the program may enter the loop again.
         """
-        at = self._replica.at
+        position = self._replica.loop_position
         return replace(
-            at,
-            steps=at.steps + is_step,
-            index=at.index + is_step,
+            position,
+            steps=position.steps + is_step,
+            index=position.index + is_step,
             is_over=is_over and not self.was_stopped,
-            loader_rng=[each.get_state() for each in self._generators],
+            loader_rng=[generator.get_state() for generator in self._generators],
         )
 
     def loop_ends(self) -> None:
@@ -211,38 +213,41 @@ class Loops:
     def program_ends(self) -> None:
         """Marks all loops as complete, even after an early stop, so a resume takes no step."""
         self._replica.epochs |= self._ended_epochs
-        at = self._replica.at
-        self._replica.at = LoopPosition(at.steps, max(at.loop, self._loops + 1))
+        position = self._replica.loop_position
+        self._replica.loop_position = LoopPosition(position.steps, max(position.loop, self._loop_count + 1))
 
     def _script_continues(self, key: int) -> None:
-        """Lets the script's own code draw what it did in the run, such as the order of an epoch."""
+        """Gives the script's own code the RNG state that it had in the run, as for a shuffle."""
         replica = self._replica
         if self._session is None:
             return
         if not self.is_behind:
             replica.starts[key] = replica.rng()
-        elif key in replica.starts and (key != AFTER_LOOP or replica.at.loop == self._loops + 1):
+        elif key in replica.starts and (key != AFTER_LOOP or replica.loop_position.loop == self._loop_count + 1):
             replica.set_rng(replica.starts[key])
 
     def _loop_begins(self, start: int) -> None:
-        self._loops += 1
+        self._loop_count += 1
         self._replica.epochs |= self._ended_epochs
         self._has_yielded = False
         self.has_skipped = False
         self._generators = []
         self._loops_after_end += self.was_stopped
         if self._loops_after_end > MAX_LOOPS_AFTER_END:
-            raise ConfigError("the run has ended, but the program goes on: leave it if run.stopped")
+            raise ConfigError(
+                "the run has ended, but the program keeps starting loops. Break out of the outer "
+                "loop if run.stopped"
+            )
         if self._session is not None:
             self._replica.variables.loop_begins()
         if self.is_behind:
-            self._skipped += 1
-            if self._skipped == 1:
+            self._skipped_loops += 1
+            if self._skipped_loops == 1:
                 log_warning("partial-resume", SKIPS_LOOPS)
             return
         if self._state is None:
-            steps = max(self._replica.at.steps, start)
-            self._replica.at = self._yielded_at = LoopPosition(steps, self._loops, index=start)
+            steps = max(self._replica.loop_position.steps, start)
+            self._replica.loop_position = self._yielded_at = LoopPosition(steps, self._loop_count, index=start)
         else:
             self._load(self._state)  # A scheduler may have stepped since.
             self._state = None
@@ -250,18 +255,18 @@ class Loops:
             self._session.step_may_begin()
 
     def _pass_begins(self, start: int) -> None:
-        at = self._replica.at
-        self._is_resumed_step = at is not self._yielded_at and at.index > start
-        if self._session is not None and at is not self._yielded_at:
+        position = self._replica.loop_position
+        self._is_resumed_step = position is not self._yielded_at and position.index > start
+        if self._session is not None and position is not self._yielded_at:
             self._session.loop_continues(self._is_resumed_step)
-        self.has_skipped |= self._is_resumed_step and not at.is_over
-        self._yielded_at = at
+        self.has_skipped |= self._is_resumed_step and not position.is_over
+        self._yielded_at = position
         self._has_yielded = True
 
     def _lacks_pass(self, start: int) -> bool:
         """Returns whether the run has taken steps in the current loop, but this program has not."""
         is_here = not (self.is_behind or self.was_stopped)
-        return is_here and not self._has_yielded and self._replica.at.index > start
+        return is_here and not self._has_yielded and self._replica.loop_position.index > start
 
     def _meet(self) -> bool:
         """Meets the other machines, and loads any new state. Returns False if the loop must end."""
@@ -269,8 +274,8 @@ class Loops:
         if session is None:
             return True
         # Neither a newcomer nor a stored state could have the gradient that is accumulating.
-        if session.accumulation.is_pending and self._replica.at is self._yielded_at:
-            return not self._replica.at.is_over
+        if session.accumulation.is_pending and self._replica.loop_position is self._yielded_at:
+            return not self._replica.loop_position.is_over
         while not (self._is_met or self._is_over() or session.is_stopping):
             state = session.meet()
             self._is_met = state is None
@@ -283,13 +288,13 @@ class Loops:
         return not (self._is_over() or self.was_stopped)
 
     def _is_over(self) -> bool:
-        return self.is_behind or self._replica.at.is_over
+        return self.is_behind or self._replica.loop_position.is_over
 
     def _load(self, state: Mapping[str, Any]) -> None:
         assert self._session is not None
-        self._session.load(state, self._loops)
+        self._session.load(state, self._loop_count)
 
-    def _open(self, loader: Iterable[Any], at: LoopPosition) -> tuple[Iterator[Any], Any]:
+    def _open(self, loader: Iterable[Any], position: LoopPosition) -> tuple[Iterator[Any], Any]:
         """Returns an epoch's batches from a position on, and its first batch if that is skipped."""
         if self._session is None:
             return iter(loader), _END
@@ -297,37 +302,37 @@ class Loops:
         inner = unwrapped_loader(loader)
         # Workers that persist draw their seed only for a loader's first epoch.
         has_workers = has_persistent_workers(inner)
-        present = replica.rng()
-        if not at.epoch_rng:
-            own = [each.get_state() for each in self._generators]
-            at.epoch_rng = present | {"loader": own, "has workers": has_workers}
+        current_rng = replica.rng()
+        if not position.epoch_rng:
+            generator_states = [generator.get_state() for generator in self._generators]
+            position.epoch_rng = current_rng | {"loader": generator_states, "has workers": has_workers}
             return iter(loader), _END
-        if at.epoch_rng["has workers"] and not has_workers:
+        if position.epoch_rng["has workers"] and not has_workers:
             iter(inner)
-        elif has_workers and not at.epoch_rng["has workers"]:
+        elif has_workers and not position.epoch_rng["has workers"]:
             end_persistent_workers(inner)
-        replica.set_rng(at.epoch_rng)
-        self._set_generators(at.epoch_rng["loader"])
+        replica.set_rng(position.epoch_rng)
+        self._set_generators(position.epoch_rng["loader"])
         batches = iter(loader)
-        if not (at.index or at.is_over):
+        if not (position.index or position.is_over):
             return batches, _END
-        first = next(batches, _END)
-        if at.first_data and first is not _END and checksum_of_data(first) != at.first_data[0]:
+        first_batch = next(batches, _END)
+        if position.first_data and first_batch is not _END and checksum_of_data(first_batch) != position.first_data[0]:
             log_warning("partial-resume", OTHER_ORDER)
-        if at.is_over:
-            self._set_generators(at.loader_rng)
+        if position.is_over:
+            self._set_generators(position.loader_rng)
             batches = iter(())
-        for _ in islice(batches, max(0, at.index - 1)):
+        for _ in islice(batches, max(0, position.index - 1)):
             self._session.tracker.shows_life()
-        replica.set_rng(present)
-        return batches, first
+        replica.set_rng(current_rng)
+        return batches, first_batch
 
     def _set_generators(self, states: Iterable[torch.Tensor]) -> None:
         for generator, state in zip(self._generators, states, strict=False):
             generator.set_state(state)
 
 
-def _generators_of(loader: Any) -> list[torch.Generator]:
+def _loader_generators(loader: Any) -> list[torch.Generator]:
     holders = loader, getattr(loader, "sampler", None)
-    found = (getattr(each, "generator", None) for each in holders)
-    return [each for each in found if isinstance(each, torch.Generator)]
+    generators = (getattr(holder, "generator", None) for holder in holders)
+    return [generator for generator in generators if isinstance(generator, torch.Generator)]

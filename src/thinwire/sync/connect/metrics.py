@@ -14,7 +14,7 @@ from thinwire.base.warning import warn_once
 from thinwire.errors import ConfigError
 
 WATCHED_STEPS = 8
-"""A float that is a whole number in its first so many steps, and varies, is taken for a count."""
+"""A float that is a whole number in this many first steps, and varies, is treated as a count."""
 
 
 class Metrics(NamedTuple):
@@ -28,18 +28,18 @@ class Metrics(NamedTuple):
         return [*self.means, *self.sums]
 
 
-def metrics_of(means: Any, sums: Any) -> Metrics:
+def parse_metrics(means: Any, sums: Any) -> Metrics:
     """Converts the arguments of `all_reduce` to floats; raises a ConfigError if they are wrong."""
     if not (isinstance(means, Mapping | None) and isinstance(sums, Mapping | None)):
         raise ConfigError('run.all_reduce() takes metrics by name, as in {"loss": loss}')
     metrics = Metrics(_numbers_in(means or {}), _numbers_in(sums or {}))
-    if sums and (both := metrics.means.keys() & metrics.sums.keys()):
-        raise ConfigError(f"run.all_reduce() has got {min(both)!r} as a metric and in sums=")
+    if sums and (duplicates := metrics.means.keys() & metrics.sums.keys()):
+        raise ConfigError(f"run.all_reduce() got {min(duplicates)!r} as a metric and in sums=")
     return metrics
 
 
-def number_of(name: str, value: Any) -> float:
-    """Converts one argument of `all_reduce` to a float; raises a ConfigError if it is none."""
+def parse_number(name: str, value: Any) -> float:
+    """Converts one argument of `all_reduce` to a float; raises a ConfigError if that fails."""
     try:
         return float(value.detach() if isinstance(value, Tensor) else value)
     except (TypeError, ValueError, RuntimeError):
@@ -52,15 +52,15 @@ class CountWatch:
     def __init__(self) -> None:
         self._values: defaultdict[str, list[float]] = defaultdict(list)
 
-    def look_at(self, given: Mapping[str, Any], numbers: Mapping[str, float]) -> None:
-        """Takes one step's averaged metrics, as they were given and as floats."""
+    def record(self, raw_metrics: Mapping[str, Any], numbers: Mapping[str, float]) -> None:
+        """Records one step's averaged metrics, as the user passed them and as floats."""
         for name, number in numbers.items():
             values = self._values[name]
             if len(values) == WATCHED_STEPS:
                 continue
             values.append(number)
             are_whole = len(values) == WATCHED_STEPS and all(map(float.is_integer, values))
-            if _is_integer(given[name]) or (are_whole and max(values) > max(1, min(values))):
+            if _is_integer(raw_metrics[name]) or (are_whole and max(values) > max(1, min(values))):
                 warn_once(
                     "averaged-count",
                     f"the metric {name!r} is a whole number, but run.all_reduce() averages it over "
@@ -69,7 +69,7 @@ class CountWatch:
 
 
 def _numbers_in(metrics: Mapping[str, Any]) -> dict[str, float]:
-    return {name: number_of(name, value) for name, value in metrics.items()}
+    return {name: parse_number(name, value) for name, value in metrics.items()}
 
 
 def _is_integer(value: Any) -> bool:

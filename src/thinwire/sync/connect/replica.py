@@ -1,4 +1,4 @@
-"""A user's loop as the `Replica` of thinwire/sync/.
+"""Implements `Replica`, the interface to a machine's training state, for a user's loop.
 
 In addition to the entries of common/objects.py, a state has:
 
@@ -55,7 +55,7 @@ class LoopPosition:
         epoch_rng: the RNG state with which the loader began the current loop; empty until then.
         first_data: checksums of the data with which the current loop began.
         is_over: whether the current loop has ended.
-        loader_rng: if it has, the states of its loader's own generators.
+        loader_rng: if the loop has ended, the states of its loader's own generators.
     """
 
     steps: int = 0
@@ -76,13 +76,13 @@ class LoopReplica:
     """Holds the user's objects, and the state that synchronous steps keep for them.
 
     Attributes:
-        at: the loop position that the objects' state belongs to.
+        loop_position: the loop position that the objects' state belongs to.
         epochs: for each call of `Run.epochs`, the latest epoch and the number of loops before it.
         starts: the RNG state with which the script's own code began: in the current epoch of each
             call of `Run.epochs`, and under `AFTER_LOOP`. A newcomer runs that code again.
         metrics: the results of the last step's `all_reduce`.
         variables: watches the script's own variables.
-        variables_of_run: their values in the state that was loaded last.
+        variables_of_run: those variables' values in the state that was loaded last.
         joined_at: the step of that state; 0 if none was loaded.
         times: the durations of the latest steps.
         means: the gradient means, numbered as in the "sizes/" entries.
@@ -93,7 +93,7 @@ class LoopReplica:
 
     def __init__(self, objects: Objects, outer_on: object = None) -> None:
         self.objects = objects
-        self.at = LoopPosition()
+        self.loop_position = LoopPosition()
         self.epochs: dict[int, tuple[int, int]] = {}
         self.starts: dict[int, RngState] = {}
         self.metrics: dict[str, float] = {}
@@ -104,22 +104,23 @@ class LoopReplica:
         self.exchanges_of_step: Callable[[], int] = lambda: 1
         self.placement = MeanPlacement(outer_on, lambda _: objects.modules())
         self.means = Means(self.placement.new_mean)
-        self._shown: dict[str, Any] | None = None
+        self._override_entries: dict[str, Any] | None = None
 
     @property
     def steps(self) -> Steps:
-        return {0: self.at.steps if self._shown is None else self._shown["position"]["steps"]}
+        override = self._override_entries
+        return {0: self.loop_position.steps if override is None else override["position"]["steps"]}
 
     @property
     def position(self) -> int:
-        return self.at.steps
+        return self.loop_position.steps
 
     def digest(self) -> int:
         # Most programs seed only torch, and draw nothing from the other generators.
-        at = self.at.loop, self.at.index
+        loop_and_index = self.loop_position.loop, self.loop_position.index
         checksum = _Checksum()
         tensor_file.save(
-            [self.objects.entries(), self.means.entries(), at, torch.get_rng_state()], checksum
+            [self.objects.entries(), self.means.entries(), loop_and_index, torch.get_rng_state()], checksum
         )
         return int.from_bytes(checksum.hasher.digest()[:6], "little")
 
@@ -127,15 +128,15 @@ class LoopReplica:
         return self.objects.signature()
 
     def mismatch(self, signature: Mapping[str, str], machine: int) -> str:
-        why = self.objects.mismatch(signature, "in the run", f"on machine {machine}")
-        if not (why or tensor_file.is_plain(self.objects.entries())):
+        reason = self.objects.mismatch(signature, "in the run", f"on machine {machine}")
+        if not (reason or tensor_file.is_plain(self.objects.entries())):
             return "a state_dict has classes that only a pickle could send"
-        return why
+        return reason
 
     def entries(self, content: Content) -> dict[str, Any]:
-        if self._shown is not None:
-            return self._shown
-        return self.entries_at(self.at, self.rng(), with_frozen=content == "export")
+        if self._override_entries is not None:
+            return self._override_entries
+        return self.entries_at(self.loop_position, self.rng(), with_frozen=content == "export")
 
     def entries_at(
         self,
@@ -145,7 +146,7 @@ class LoopReplica:
         with_frozen: bool = False,
     ) -> dict[str, Any]:
         """Returns the entries of the objects' present state, as the state at a given position."""
-        own = {
+        loop_entries = {
             "position": dict(vars(position)),
             "epochs": self.epochs,
             "rng": rng,
@@ -155,17 +156,17 @@ class LoopReplica:
         }
         for number, p in enumerate(self.objects.trained() if with_gradients else ()):
             if p.grad is not None:
-                own[f"{GRADIENTS}{number}"] = p.grad.detach()
-        return self.objects.entries(with_frozen) | self.means.entries() | own
+                loop_entries[f"{GRADIENTS}{number}"] = p.grad.detach()
+        return self.objects.entries(with_frozen) | self.means.entries() | loop_entries
 
     @contextmanager
-    def showing(self, entries: dict[str, Any]) -> Iterator[None]:
+    def overridden_by(self, entries: dict[str, Any]) -> Iterator[None]:
         """Lets `entries` stand for this replica's state during a block, in which it is stored."""
-        self._shown = entries
+        self._override_entries = entries
         try:
             yield
         finally:
-            self._shown = None
+            self._override_entries = None
 
     def rng(self) -> RngState:
         """Returns the state of the global generators, and of those among the objects."""
@@ -196,11 +197,11 @@ class LoopReplica:
             entries, with_optimizers=entries.get("position", {}).get("loop", 0) <= loop
         )
         self.epochs = dict(entries["epochs"])
-        self.at = LoopPosition(**entries["position"])
+        self.loop_position = LoopPosition(**entries["position"])
         self.starts = dict(entries.get("starts", {}))
         self.metrics = dict(entries.get("metrics", {}))
         self.variables_of_run = entries.get("variables", {})
-        self.joined_at = self.at.steps
+        self.joined_at = self.loop_position.steps
         self.set_rng(entries["rng"])
         for number, p in enumerate(self.objects.trained()):
             if (gradient := entries.get(f"{GRADIENTS}{number}")) is not None:

@@ -55,7 +55,7 @@ def _is_output_class(kind: Any) -> bool:
 
 def _mapped(value: Any, function: Callable[[Any], Any]) -> Any:
     if type(value) is dict:
-        return {key: function(each) for key, each in value.items()}
+        return {key: function(item) for key, item in value.items()}
     if type(value) in (list, tuple):
         return type(value)(map(function, value))
     return value

@@ -36,7 +36,7 @@ class KeptState:
     """A state's entries as they were at one moment."""
 
     def __init__(self, entries: Mapping[str, Any]) -> None:
-        tensors = {id(each): each for each in tensors_in(entries)}
+        tensors = {id(tensor): tensor for tensor in tensors_in(entries)}
         self._shared = []
         size = 0
         for key, tensor in sorted(tensors.items(), key=lambda item: item[1].nbytes):
@@ -76,8 +76,8 @@ class ResumePoints:
 
     def step_may_begin(self) -> None:
         """Marks the present position, at which no gradient is pending."""
-        at = self._replica.at
-        self._boundary = Boundary(at.steps, at.index, self._replica.rng())
+        position = self._replica.loop_position
+        self._boundary = Boundary(position.steps, position.index, self._replica.rng())
         self._within_loop = None
         if self._end_of_loop is not None and not self._end_of_loop.is_copy:
             self._end_of_loop = None  # The next step changes its tensors.
@@ -107,13 +107,13 @@ class ResumePoints:
         self.loop_ends(end, has_gradients)
         assert self._end_of_loop is not None
         if boundary is not None:
-            kept = self._end_of_loop.entries.items()
-            entries = {name: value for name, value in kept if not name.startswith(GRADIENTS)}
+            saved_entries = self._end_of_loop.entries.items()
+            entries = {name: value for name, value in saved_entries if not name.startswith(GRADIENTS)}
             position = dict(vars(self._position_at(boundary)))
             self._within_loop = entries | {"position": position, "rng": boundary.rng}
 
     def left_loop_is_over(self) -> None:
-        """Records that the program cannot enter the loop again that it has left last."""
+        """Records that the program cannot re-enter the loop that it left last."""
         if self._end_of_loop is not None:
             self._end_of_loop.entries["position"]["is_over"] = True
 
@@ -130,4 +130,4 @@ class ResumePoints:
         return self._within_loop if is_within_loop else self._end_of_loop.entries
 
     def _position_at(self, boundary: Boundary) -> LoopPosition:
-        return replace(self._replica.at, steps=boundary.steps, index=boundary.batch)
+        return replace(self._replica.loop_position, steps=boundary.steps, index=boundary.batch)

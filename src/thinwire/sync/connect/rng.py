@@ -43,15 +43,15 @@ def set_rng_state(state: RngState, device: torch.device) -> None:
 @contextmanager
 def own_rng(device: torch.device, *name: int) -> Iterator[None]:
     """Reseeds all generators during a block, from the shared state and the numbers in `name`."""
-    shared = rng_state(device)
-    seed = crc32(repr(name).encode(), crc32(shared["cpu"].numpy()))
+    shared_state = rng_state(device)
+    seed = crc32(repr(name).encode(), crc32(shared_state["cpu"].numpy()))
     torch.default_generator.manual_seed(seed)
     np.random.seed(seed + 1 & 0xFFFFFFFF)  # With torch's seed it would draw the same numbers.
     random.seed(seed)
     if device.type != "cpu":
-        own = torch.Generator(device).manual_seed(seed).get_state()
-        getattr(torch, device.type).set_rng_state(own, device)
+        device_state = torch.Generator(device).manual_seed(seed).get_state()
+        getattr(torch, device.type).set_rng_state(device_state, device)
     try:
         yield
     finally:
-        set_rng_state(shared, device)
+        set_rng_state(shared_state, device)

@@ -1,4 +1,8 @@
-"""`connect` and `Run`. Calls in the wrong order raise an error, even on a single machine."""
+"""`connect` and `Run`. Calls in the wrong order raise an error, even on a single machine.
+
+A *pass* is one iteration of the loop's body. A *share* is the part of a step's samples or
+micro-batches that one machine computes, and a `Cut` says how a step can be divided into shares.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,7 @@ from thinwire.sync.connect.accumulation import Share
 from thinwire.sync.connect.axes import CHECKED_BATCHES, BatchLayout, Dim, check_dim, select
 from thinwire.sync.connect.iterations import Iteration, Iterations, LoopIterator
 from thinwire.sync.connect.loops import Loops
-from thinwire.sync.connect.metrics import CountWatch, Metrics, metrics_of, number_of
+from thinwire.sync.connect.metrics import CountWatch, Metrics, parse_metrics, parse_number
 from thinwire.sync.connect.replica import LoopReplica
 from thinwire.sync.connect.results import packed, unpacked
 from thinwire.sync.connect.session import Session
@@ -94,20 +98,21 @@ def connect(
         >>> run.step
         10
     """
-    given = Objects(objects)
+    user_objects = Objects(objects)
     whole("connect", "machines", machines, 1, MAX_MACHINES)
     asked_bits = 0.0 if min_bits is None else checked_width("connect: min_bits", min_bits)
     if listen is not None and invitation is not None:
         raise ConfigError("connect() takes listen= on one machine, and invitation= on the others")
-    for earlier in [run for run in _OPEN_RUNS if run._trains_any(given)]:
-        earlier.__exit__(None, KeyboardInterrupt(), None)  # A cell without `with` runs again.
+    for earlier_run in [run for run in _OPEN_RUNS if run._trains_any(user_objects)]:
+        # A notebook cell that has no `with` block is running again.
+        earlier_run.__exit__(None, KeyboardInterrupt(), None)
     if invitation is None:
         invitation = os.environ.get("THINWIRE_JOIN")
     options = command_options()
     if not options and listen is None and invitation is None:
         if machines > 1 or folder is not None:
-            raise ConfigError("connect() needs listen=PORT beside machines= or folder=")
-        return Run(LoopReplica(given), None, None)
+            raise ConfigError("connect() needs listen=PORT together with machines= or folder=")
+        return Run(LoopReplica(user_objects), None, None)
     if int(os.environ.get("WORLD_SIZE", "1")) > 1:
         raise ConfigError(
             "connect() serves one process, not the ranks of torchrun. Start the program once for "
@@ -122,15 +127,15 @@ def connect(
             callback()
     else:
         port = str(listen) if invitation is None else None
-        place = None if folder is None else str(folder)
-        experiment = _experiment(given, sys._getframe(1).f_code.co_filename)
-        sidecar = Sidecar(Request(port, invitation, place, experiment, peer_port))
+        folder_name = None if folder is None else str(folder)
+        experiment = _experiment(user_objects, sys._getframe(1).f_code.co_filename)
+        sidecar = Sidecar(Request(port, invitation, folder_name, experiment, peer_port))
         options = sidecar.options
     try:
-        own = MachineOptions.of(options)
-        own = replace(own, min_bits=max(own.min_bits, asked_bits))
-        replica = LoopReplica(given, own.settings.get("outer_on"))
-        session = Session(own, replica, machines, sidecar.check if sidecar else lambda: None)
+        machine_options = MachineOptions.of(options)
+        machine_options = replace(machine_options, min_bits=max(machine_options.min_bits, asked_bits))
+        replica = LoopReplica(user_objects, machine_options.settings.get("outer_on"))
+        session = Session(machine_options, replica, machines, sidecar.check if sidecar else lambda: None)
         return Run(replica, session, sidecar)
     except BaseException as error:
         if sidecar is not None:
@@ -167,7 +172,7 @@ class Run:
     @property
     def index(self) -> int:
         """The current batch's index in its loader. Unlike `enumerate`, it survives a resume."""
-        return self._replica.at.index - self._iterations.is_replay
+        return self._replica.loop_position.index - self._iterations.is_replay
 
     @property
     def machine(self) -> int:
@@ -244,7 +249,7 @@ class Run:
         self._loops.meet_before_first_loop()
         current = self._iterations.current
         is_in_pass = current is not None and not current.is_left
-        return self._session.share_of(self._cut_of(samples), is_in_pass)
+        return self._session.share_of(self._sample_cut(samples), is_in_pass)
 
     def split(self, micro_batches: Iterable[T]) -> Iterator[T]:
         """Yields this machine's share of a step's micro-batches, which is at least one.
@@ -264,12 +269,12 @@ class Run:
         step.until_reduced.close()
         items = list(micro_batches)
         if not items:
-            raise ConfigError(f"run.split() has got no micro-batch at step {self.step}")
-        session = self._session_of(step)
+            raise ConfigError(f"run.split() got no micro-batch at step {self.step}")
+        session = self._active_session(step)
         if session is not None and step.share is None:
             self._loops.check_data(items)
-        share = self._deal(step, Cut("micro-batch", len(items)), items)
-        step.uncleared = {o for o, old in self._versions.items() if old and old == _versions_of(o)}
+        share = self._assign_share(step, Cut("micro-batch", len(items)), items)
+        step.uncleared = {o for o, old in self._versions.items() if old and old == _grad_versions(o)}
         step.is_splitting = True
         if session is None:
             yield from items
@@ -277,17 +282,17 @@ class Run:
             return
         versions = self._gradient_versions()
         session.mark_micro_batches()
-        *earlier, last = share.own
-        yield from (items[index] for index in earlier)
+        *earlier_indices, last_index = share.indices
+        yield from (items[index] for index in earlier_indices)
         session.last_pass_begins(share)
-        yield items[last]
+        yield items[last_index]
         # A loop may collect its micro-batches first, and compute them only afterwards.
         if self._gradient_versions() != versions:
             session.mark_micro_batches()
         session.manager.backward_ends()
-        while (more := session.left_over(share)) is not None:
-            share.own += more
-            yield from (items[index] for index in more)
+        while (extra_indices := session.uncomputed_share(share)) is not None:
+            share.indices += extra_indices
+            yield from (items[index] for index in extra_indices)
         step.is_splitting = False
 
     def all_reduce(
@@ -328,27 +333,27 @@ class Run:
             )
         optimizer = unwrapped(optimizer)
         if optimizer is not None and optimizer not in optimizers:
-            raise ConfigError("run.all_reduce() has got an optimizer that connect() has not")
+            raise ConfigError("run.all_reduce() got an optimizer that was not passed to connect()")
         if self._session is not None:
             self._session.manager.backward_ends()
-        divisor = None if weight is None else number_of("weight", weight)
+        divisor = None if weight is None else parse_number("weight", weight)
         if divisor is not None and not 0 <= divisor < math.inf:
-            raise ConfigError(f"run.all_reduce() has got the weight {divisor}; give 0 or more")
-        own = metrics_of(metrics, sums)
-        chosen = optimizers if optimizer is None else [optimizer]
+            raise ConfigError(f"run.all_reduce() got the weight {divisor}; pass 0 or more")
+        local_metrics = parse_metrics(metrics, sums)
+        reduced_optimizers = optimizers if optimizer is None else [optimizer]
         if share.adds_up and weight is None:
-            if step.uncleared.intersection(chosen):
+            if step.uncleared.intersection(reduced_optimizers):
                 raise ConfigError(
                     f"at step {self.step}, run.all_reduce() would add up gradients that it has "
                     "reduced before. Call it once in a step, and optimizer.zero_grad() before "
                     "run.split()"
                 )
         elif metrics:
-            self._counts.look_at(metrics, own.means)
-        values = self._reduce(step, optimizer, divisor, own)
-        step.reduced.update(chosen)
-        step.uncleared.update(chosen)
-        self._versions |= {each: _versions_of(each) for each in chosen}
+            self._counts.record(metrics, local_metrics.means)
+        values = self._reduce(step, optimizer, divisor, local_metrics)
+        step.reduced.update(reduced_optimizers)
+        step.uncleared.update(reduced_optimizers)
+        self._versions |= {opt: _grad_versions(opt) for opt in reduced_optimizers}
         if len(step.reduced) == len(optimizers):
             step.until_reduced.close()
         return values
@@ -369,20 +374,20 @@ class Run:
             self._iterations.end_left_loop()
         elif step is not None and step.share is not None and not step.reduced:
             raise ConfigError("call run.map() before run.split(), or after run.all_reduce()")
-        every = list(items)
+        all_items = list(items)
         session = None if self._is_closed else self._session
 
         def compute(index: int) -> Any:
             if session is not None:
                 session.tracker.shows_life()
-            return packed(function(every[index]))
+            return packed(function(all_items[index]))
 
         is_without_effect = step is not None and step.undo is not None
         if session is None or self._loops.is_behind or is_without_effect:
-            results = [compute(index) for index in range(len(every))]
+            results = [compute(index) for index in range(len(all_items))]
         else:
-            results = session.map(getattr(function, "__name__", "a function"), len(every), compute)
-        return [unpacked(each) for each in results]
+            results = session.map(getattr(function, "__name__", "a function"), len(all_items), compute)
+        return [unpacked(packed_result) for packed_result in results]
 
     def close(self) -> None:
         """Stores the trained model, and leaves the run. A listener waits for the other machines."""
@@ -405,27 +410,27 @@ class Run:
     ) -> Generator[T, None, None]:
         for batch in self._iterations.loop(self._loops.batches(loader), may_pass=True):
             step = self._iterations.current_for("run.batches()")
-            fields = layout.fields_of(batch)
-            share = self._deal(step, self._cut_of(fields[0].samples), batch)
+            fields = layout.find_fields(batch)
+            share = self._assign_share(step, self._sample_cut(fields[0].samples), batch)
             if self._checked_batches < CHECKED_BATCHES:
                 self._checked_batches += 1
                 models = self._objects.trained_modules()
-                step.until_reduced.enter_context(layout.checking(models, fields, len(share.own)))
-            if (session := self._session_of(step)) is not None:
+                step.until_reduced.enter_context(layout.checking(models, fields, len(share.indices)))
+            if (session := self._active_session(step)) is not None:
                 session.last_pass_begins(share)
-            yield batch if share.fraction == 1 else select(batch, fields, share.own)
+            yield batch if share.fraction == 1 else select(batch, fields, share.indices)
 
-    def _cut_of(self, samples: int) -> Cut:
-        least = 2 if self._objects.statistics() else 1  # BatchNorm refuses a single sample.
-        return Cut("sample", samples, least)
+    def _sample_cut(self, samples: int) -> Cut:
+        min_samples = 2 if self._objects.statistics() else 1  # BatchNorm refuses a single sample.
+        return Cut("sample", samples, min_samples)
 
-    def _session_of(self, step: Iteration) -> Session | None:
+    def _active_session(self, step: Iteration) -> Session | None:
         """Returns the session, unless the other machines take no part in this pass."""
         return self._session if step.undo is None else None
 
-    def _deal(self, step: Iteration, cut: Cut, data: Any) -> Share:
+    def _assign_share(self, step: Iteration, cut: Cut, data: Any) -> Share:
         step.share = Share(cut.items, list(range(cut.items)), cut.unit == "micro-batch")
-        if (session := self._session_of(step)) is not None:
+        if (session := self._active_session(step)) is not None:
             step.share = session.deal(cut, data)
             step.until_reduced.enter_context(session.own_rng())
             if session.carried.is_watching and not step.reduced:
@@ -434,14 +439,14 @@ class Run:
         return step.share
 
     def _reduce(
-        self, step: Iteration, optimizer: Optimizer | None, weight: float | None, own: Metrics
+        self, step: Iteration, optimizer: Optimizer | None, weight: float | None, local_metrics: Metrics
     ) -> dict[str, float]:
         assert step.share is not None
-        values: dict[str, float] | None = own.means | own.sums
+        values: dict[str, float] | None = local_metrics.means | local_metrics.sums
         if step.undo is not None:
             values = None
         elif self._session is not None:
-            values = self._session.all_reduce(optimizer, step.share, weight, own)
+            values = self._session.all_reduce(optimizer, step.share, weight, local_metrics)
         if values is not None:
             self._replica.metrics = self._replica.metrics | values if step.is_step else dict(values)
             step.is_step = True
@@ -450,16 +455,16 @@ class Run:
         for p in self._objects.trained(optimizer):
             if p.grad is not None:
                 p.grad.detach().zero_()
-        known = self._replica.metrics if step.is_replay else {}
-        return {name: known.get(name, 0.0) for name in own.names()}
+        stored_metrics = self._replica.metrics if step.is_replay else {}
+        return {name: stored_metrics.get(name, 0.0) for name in local_metrics.names()}
 
     def _gradient_versions(self) -> list[list[tuple[int, int]]]:
-        return [_versions_of(optimizer) for optimizer in self._objects.optimizers]
+        return [_grad_versions(optimizer) for optimizer in self._objects.optimizers]
 
     def _trains_any(self, objects: Objects) -> bool:
         if not (objects.has_optimizer or self._objects.has_optimizer):
-            return any(each in self._objects.modules() for each in objects.trained_modules())
-        return any(each in self._objects.optimizers for each in objects.optimizers)
+            return any(module in self._objects.modules() for module in objects.trained_modules())
+        return any(optimizer in self._objects.optimizers for optimizer in objects.optimizers)
 
     def _close(self, error: BaseException | None) -> None:
         if self._is_closed or os.getpid() != self._process:
@@ -470,7 +475,7 @@ class Run:
                 self._iterations.end_left_loop()
                 self._iterations.equalize()
         except BaseException as later:
-            error = later
+            error = later_error
             raise
         finally:
             self._leave(error)
@@ -486,24 +491,24 @@ class Run:
         return self._iterations.is_interrupted or bool(was_stopped)
 
     def _leave(self, error: BaseException | None) -> None:
-        number = 0
+        signal_number = 0
         if self._is_interrupted(error):
-            number = self._iterations.signal or signal.SIGINT
+            signal_number = self._iterations.signal or signal.SIGINT
             error = KeyboardInterrupt()
         with ExitStack() as stack:
             if (sidecar := self._sidecar) is not None:
-                stack.push(lambda _, later, __: sidecar.close(_ending(later or error)))
+                stack.push(lambda _, later_error, __: sidecar.close(_ending(later_error or error)))
             if self._session is not None:
-                stack.callback(self._session.close, error is None, number)
+                stack.callback(self._session.close, error is None, signal_number)
             stack.callback(self._iterations.close)
             if error is None:
                 self._loops.program_ends()
-            elif number:
+            elif signal_number:
                 self._iterations.store_interrupted()
 
 
-def _close_at_exit(weak: ref[Run]) -> None:
-    if (run := weak()) is not None:
+def _close_at_exit(run_ref: ref[Run]) -> None:
+    if (run := run_ref()) is not None:
         run.__exit__(None, ending_error(), None)
 
 
@@ -515,12 +520,12 @@ def _ending(error: BaseException | None) -> Ending:
 
 def _experiment(objects: Objects, file_or_cell: str) -> list[str]:
     """Returns strings that identify the training, so that no other training's state is resumed."""
-    settings = [sorted(each.defaults.items()) for each in objects.optimizers]
+    settings = [sorted(optimizer.defaults.items()) for optimizer in objects.optimizers]
     checksum = crc32(repr((objects.outline(), settings, linecache.getlines(file_or_cell))).encode())
-    is_script = hasattr(sys.modules["__main__"], "__file__")  # A kernel's arguments always differ.
+    is_script = hasattr(sys.modules["__main__"], "__file__")  # A notebook kernel's arguments vary.
     return ["python", *(sys.argv if is_script else ()), str(checksum)]
 
 
-def _versions_of(optimizer: Optimizer) -> list[tuple[int, int]]:
+def _grad_versions(optimizer: Optimizer) -> list[tuple[int, int]]:
     grads = (p.grad for group in optimizer.param_groups for p in group["params"][:1])
-    return [(id(each), version_of(each)) for each in grads if each is not None]
+    return [(id(grad), version_of(grad)) for grad in grads if grad is not None]

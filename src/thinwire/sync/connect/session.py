@@ -1,4 +1,10 @@
-"""Implements the calls of a `Run` that has a listener."""
+"""Implements the calls of a `Run` that has a listener.
+
+The *listener* is the machine that the others join, and that serves the run's store. The *launcher*
+is a process beside the script that sends the machine's heartbeats. To *meet* is to run the
+rendezvous before a step. A *plan* gives each machine its share of a step, and a `Cut` says into
+which items (samples or micro-batches) the step can be divided.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +67,7 @@ ADVICE = Advice(
         "by the step, by run.batches(), or by an argument of connect()"
     ),
     for_slow_link=(
-        "So would local steps, which `thinwire run --sync updates` gives a script without connect()"
+        "So would local steps: run a script without connect() under `thinwire run --sync updates`"
     ),
 )
 OPTIMIZER = 0
@@ -152,7 +158,7 @@ class Session:
         replica.exchanges_of_step = lambda: len(self._stepper.last_exchanges)
         self._dealer = Dealer(identity.machine)
         self._checksum_of_data = 0
-        self._own_seeds = 0
+        self._reseed_count = 0
         self.accumulation = Accumulation(replica.objects)
         self.carried = CarriedStateWatch()
         self._agreement = LoopAgreement(identity.machine)
@@ -185,9 +191,9 @@ class Session:
         if self.manager.is_needed():
             with self._stepper.untimed():
                 catch_up = self._stepper.meet()
-        if why := self.manager.why_local:
+        if reason := self.manager.why_local:
             raise ConfigError(
-                f"connect() takes only synchronous steps, but {why}. Name another folder for a "
+                f"connect() takes only synchronous steps, but {reason}. Name another folder for a "
                 "new run, and run the same program on all machines"
             )
         if catch_up is None or catch_up.state is None:
@@ -205,10 +211,13 @@ class Session:
         self._farewells = {}
 
     def loop_continues(self, has_skipped: bool) -> None:
-        """Runs before the first pass after a state was loaded; `has_skipped` in mid-loop."""
+        """Runs before the first pass after a state was loaded.
+
+        `has_skipped` is True if the loop continues in its middle.
+        """
         if not self.tracker.status.taken:
             self._replica.variables.compare(self._replica.variables_of_run, self._replica.position)
-        if has_skipped and not self._replica.at.is_over:
+        if has_skipped and not self._replica.loop_position.is_over:
             self.carried.batches_are_skipped()
 
     def step_may_begin(self) -> None:
@@ -240,7 +249,7 @@ class Session:
         plan = member.assignment.newest
         if group is None or group.index:
             return plan
-        # All founders of a group know each other, so they begin with the shares that they keep.
+        # A new group's members all know each other, so they start with equal shares right away.
         return plan._replace(shares=tuple(int(m in group.members) for m in range(len(plan.shares))))
 
     def batch_is_passed(self) -> None:
@@ -256,17 +265,17 @@ class Session:
             batches_left: the number of steps or batches that the loops have left; None if unknown.
         """
         self.accumulation.step_ends(has_stepped or self.is_skipped)
-        left = batches_left and batches_left // self.accumulation.length
+        steps_left = batches_left and batches_left // self.accumulation.length
         steps = self._replica.position
         status = self.tracker.status
         status.taken += 1
         status.step = steps
-        status.steps = 0 if left is None else steps + left
+        status.steps = 0 if steps_left is None else steps + steps_left
         is_alone = self.manager.group is None
         if is_alone != bool(status.alone):
             self.tracker.trains("", is_alone)
         self.tracker.step_ends()
-        self._stepper.step_ends(OPTIMIZER, steps, left, place=steps)
+        self._stepper.step_ends(OPTIMIZER, steps, steps_left, place=steps)
 
     def loop_ends(self, is_last: bool) -> None:
         """Gives all machines the same weights, if they round differently."""
@@ -284,7 +293,7 @@ class Session:
             self._resume_points.loop_is_left(end, has_gradients, is_complete)
 
     def left_loop_is_over(self) -> None:
-        """Records that the program cannot enter the loop again that it has left last."""
+        """Records that the program cannot re-enter the loop that it left last."""
         if self._resume_points is not None:
             self._resume_points.left_loop_is_over()
 
@@ -298,15 +307,15 @@ class Session:
                 self._stored_position = ()
                 log_warning("partial-resume", NO_EXACT_STATE)
             return
-        at = LoopPosition(**entries["position"])
-        position = at.steps, at.loop, at.index, at.is_over
-        if at.steps == self._replica.joined_at or position == self._stored_position:
+        loop_position = LoopPosition(**entries["position"])
+        position = loop_position.steps, loop_position.loop, loop_position.index, loop_position.is_over
+        if loop_position.steps == self._replica.joined_at or position == self._stored_position:
             return
         if not self.accumulation.is_whole and any(name.startswith(GRADIENTS) for name in entries):
             log_warning("partial-resume", PARTIAL_GRADIENT)
         self._driver.stop_grace = math.inf  # The listener's own disk takes the state.
         try:
-            with self._replica.showing(entries):
+            with self._replica.overridden_by(entries):
                 self._driver.drive(unless_stopped(self.manager.member.writer.store("state", True)))
         finally:
             self._driver.stop_grace = STEP_GRACE
@@ -345,8 +354,8 @@ class Session:
         trained = self._objects.trained()
         compile_kernels(trained, self._options.settings.get("outer_on"))
         # A launcher assumes that a store without any `MachineShape` has lost the run.
-        alone = replace(self._options.identity, is_elastic=True)
-        shapes = exchange_shapes(alone, MachineShape(1, 0, 1), SpeedInfo(), channel, logs=False)
+        elastic_identity = replace(self._options.identity, is_elastic=True)
+        shapes = exchange_shapes(elastic_identity, MachineShape(1, 0, 1), SpeedInfo(), channel, logs=False)
         self._driver.drive(unless_stopped(shapes))
         channel.mark(f"trains.{os.getpid()}")
         channel.mark(FIRST_STEP, str(steps))
@@ -361,8 +370,8 @@ class Session:
         channel.start()
         self.tracker.begins(steps)
         self.tracker.trains("", is_alone=False)
-        first = arrival.first_members(steps, sum(p.nbytes for p in trained), awaits_models=False)
-        expected = running if self._machines > 1 else self._driver.drive(unless_stopped(first))
+        first_members = arrival.first_members(steps, sum(p.nbytes for p in trained), awaits_models=False)
+        expected = running if self._machines > 1 else self._driver.drive(unless_stopped(first_members))
         self.manager.member.expected = {*(expected or ())} - {self._machine}
 
     def _lacks_machines(self) -> bool:
@@ -383,11 +392,11 @@ class Session:
         return self._objects.trained(), buffers
 
     def shared_tensors(self, optimizer: int) -> Mapping[str, Tensor]:
-        return self._objects.weights() | {f"b{n}": each for n, each in enumerate(self._buffers())}
+        return self._objects.weights() | {f"b{n}": buffer for n, buffer in enumerate(self._buffers())}
 
     def bytes_on_link(self) -> Sequence[int]:
-        both = zip(self._traffic.on_link(), self._channel.traffic(), strict=True)
-        return [own + of_launcher for own, of_launcher in both]
+        byte_counts = zip(self._traffic.on_link(), self._channel.traffic(), strict=True)
+        return [script_bytes + launcher_bytes for script_bytes, launcher_bytes in byte_counts]
 
     def _buffers(self) -> list[Tensor]:
         return self._objects.buffers() if self._shares_buffers else []
@@ -398,8 +407,8 @@ class Session:
         """Returns a context that gives this machine its own random numbers for its share."""
         if self.manager.group is None:
             return nullcontext()
-        self._own_seeds += 1
-        return own_rng(self._objects.device, self._machine, self._replica.position, self._own_seeds)
+        self._reseed_count += 1
+        return own_rng(self._objects.device, self._machine, self._replica.position, self._reseed_count)
 
     def deal(self, cut: Cut, data: Any) -> Share:
         """Returns this machine's share of a step's data."""
@@ -408,8 +417,8 @@ class Session:
         if self._stepper.has_check(OPTIMIZER):
             self._checksum_of_data = checksum_of_data(data)
         shares = self._plan.shares
-        own = cut.taken(shares, self._machine, cut.items)
-        share = Share(cut.items, own, cut.unit == "micro-batch", shares[self._machine] > 0)
+        indices = cut.taken(shares, self._machine, cut.items)
+        share = Share(cut.items, indices, cut.unit == "micro-batch", shares[self._machine] > 0)
         if share.fraction == 1:
             share.copies = len(self._plan.takers)
         self.accumulation.batch_begins(share)
@@ -439,23 +448,23 @@ class Session:
         if len(self._replica.means.by_number) == 1:  # Otherwise other exchanges lie between.
             self._stepper.timer.mark_micro_batch()
 
-    def left_over(self, share: Share) -> list[int] | None:
+    def uncomputed_share(self, share: Share) -> list[int] | None:
         """Returns this machine's part of the uncomputed micro-batches; None if all are done."""
         if not share.counts or self._plan.takers == [self._machine]:
             return None
-        own = json.dumps([share.items, share.own]).encode()
+        local_note = json.dumps([share.items, share.indices]).encode()
         period = 2 * self._replica.position + 1
         with self._stepper.untimed(), self._stepper.waiting():
-            notes = {self._machine: own, **self.manager.all_gather(own, self._plan.takers, period)}
+            notes = {self._machine: local_note, **self.manager.all_gather(local_note, self._plan.takers, period)}
         missing = set(range(share.items))
         for machine, note in notes.items():
-            items, done = json.loads(bytes(note))
+            items, done_indices = json.loads(bytes(note))
             if items != share.items:
                 raise ConfigError(
-                    f"run.split() has got {share.items} micro-batches here, and {items} on machine "
-                    f"{machine}. Give it those of the whole step on every machine"
+                    f"run.split() got {share.items} micro-batches here, and {items} on machine "
+                    f"{machine}. Pass all micro-batches of the step on every machine"
                 )
-            missing -= set(done)
+            missing -= set(done_indices)
         if not missing:
             return None
         return sorted(missing)[sorted(notes).index(self._machine) :: len(notes)]
@@ -472,7 +481,7 @@ class Session:
         accumulation = self.accumulation
         accumulation.exchange_begins()
         optimizers = self._objects.optimizers
-        number = 0 if optimizer is None else 1 + optimizers.index(optimizer)
+        mean_number = 0 if optimizer is None else 1 + optimizers.index(optimizer)
         params = self._objects.trained(optimizer)
         # A sum over a fraction of the items, divided by that fraction, estimates the whole sum.
         is_sum = share.adds_up and weight is None
@@ -487,12 +496,12 @@ class Session:
         outcome = Outcome.TAKE
         with OWN_TIME:
             position = self._replica.position
-            stepper.gradient_is_complete(number, position, share.fraction, self._plan.number)
+            stepper.gradient_is_complete(mean_number, position, share.fraction, self._plan.number)
             if self.manager.group is not None:
-                chosen = optimizers if optimizer is None else [optimizer]
-                gradient = self._gradient(number, params, chosen, metrics)
+                reduced_optimizers = optimizers if optimizer is None else [optimizer]
+                gradient = self._gradient(mean_number, params, reduced_optimizers, metrics)
                 gradient = gradient._replace(divisor=divisor * share.counts, is_sum=is_sum)
-                reduced, outcome = self._exchange(gradient, chosen)
+                reduced, outcome = self._exchange(gradient, reduced_optimizers)
             if self._farewells and outcome is Outcome.TAKE:
                 farewells = self._farewells
                 outcome = self._agreement.after_farewells(farewells, position, accumulation.batches)
@@ -520,7 +529,7 @@ class Session:
         return values
 
     def _gradient(
-        self, number: int, params: list[Tensor], optimizers: list[Optimizer], metrics: Metrics
+        self, mean_number: int, params: list[Tensor], optimizers: list[Optimizer], metrics: Metrics
     ) -> Gradient:
         replica = self._replica
         accumulation = self.accumulation
@@ -528,7 +537,7 @@ class Session:
         values = metrics.means | metrics.sums
         return Gradient(
             optimizer=OPTIMIZER,
-            mean=number,
+            mean=mean_number,
             params=params,
             step=replica.position,
             is_whole=accumulation.is_whole,
@@ -540,7 +549,7 @@ class Session:
             loss_scale=scale,
             statistics=self._objects.statistics(),
             label=BatchLabel(
-                (replica.at.loop, replica.at.index), accumulation.batches, may_drop=True
+                (replica.loop_position.loop, replica.loop_position.index), accumulation.batches, may_drop=True
             ),
             data=self._checksum_of_data,
             has_stepped=len(replica.times.steps) > 1,
@@ -560,7 +569,7 @@ class Session:
 
     def _whole_metrics(self, frames: Frames, metrics: Metrics, share: Share) -> dict[str, float]:
         means = frames.mean_of_losses()
-        values = {name: means.get(_metric_key(name), own) for name, own in metrics.means.items()}
+        values = {name: means.get(_metric_key(name), local_value) for name, local_value in metrics.means.items()}
         if not metrics.sums:
             return values
         # A machine without a share repeats a sample, and a batch too small to split is copied.
@@ -573,36 +582,36 @@ class Session:
                 "an accumulation has ended with a batch that is too small to split, so its samples "
                 "count once for each machine in sums=",
             )
-        sent = [dict(frames.infos[machine].losses) for machine in authors]
+        losses_by_author = [dict(frames.infos[machine].losses) for machine in authors]
         for name in metrics.sums:
-            values[name] = math.fsum(each.get(_metric_key(name), 0.0) for each in sent)
+            values[name] = math.fsum(losses.get(_metric_key(name), 0.0) for losses in losses_by_author)
         return values
 
     def map(self, name: str, items: int, compute: Callable[[int], Any]) -> list[Any]:
         """Returns the results for all indices, and computes any that no other machine sends."""
-        own = own_items(self.manager, items)
+        local_indices = own_items(self.manager, items)
         times = self._replica.times
-        began = REAL.monotonic()
+        start_time = REAL.monotonic()
         with self.own_rng(), self._stepper.untimed():
-            results = {index: compute(index) for index in own}
-            alone = (REAL.monotonic() - began) * items / max(1, len(own))
+            results = {index: compute(index) for index in local_indices}
+            seconds_alone = (REAL.monotonic() - start_time) * items / max(1, len(local_indices))
             try:
                 with self._stepper.waiting():
                     period = 2 * self._replica.position
                     results |= swap_results(self.manager, Task(name, items), results, period)
             except OtherTask as other:
                 raise ConfigError(
-                    f"run.map() has got {name} and {items} items here, but {other.task.name} and "
+                    f"run.map() got {name} and {items} items here, but {other.task.name} and "
                     f"{other.task.items} on machine {other.machine}. Make the same calls on all "
                     "machines"
                 ) from None
-            every = [results[n] if n in results else compute(n) for n in range(items)]
-        # One machine would have spent this time, too, and more if others have helped.
-        seconds = REAL.monotonic() - began
-        self._stepper.add_shared_work(alone if own else seconds)
+            all_results = [results[n] if n in results else compute(n) for n in range(items)]
+        # A machine alone would have spent this time, too, plus the time for the others' items.
+        seconds = REAL.monotonic() - start_time
+        self._stepper.add_shared_work(seconds_alone if local_indices else seconds)
         times.paused += seconds
-        times.shared += alone - seconds if own else 0.0
-        return every
+        times.shared += seconds_alone - seconds if local_indices else 0.0
+        return all_results
 
 
 def _metric_key(metric: str) -> int:

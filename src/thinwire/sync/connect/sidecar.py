@@ -52,7 +52,7 @@ class Sidecar:
     """A launcher subprocess. The constructor returns once the launcher has admitted this machine.
 
     Attributes:
-        options: what `command_options` would return under `thinwire run`.
+        options: the options that `command_options` would return under `thinwire run`.
         invitation: the invitation with which other machines join the run.
 
     Raises:
@@ -112,13 +112,13 @@ class Sidecar:
         with self._process.stdout as lines:
             for line in lines:
                 with suppress(ValueError, TypeError):  # A sitecustomize.py may print, too.
-                    self._take(*json.loads(line))
+                    self._handle_message(*json.loads(line))
         self._error = self._error or (
             "this machine's launcher has ended, for the reason in the log. Call connect() again"
         )
         self._has_answered.set()
 
-    def _take(self, kind: str, *values: Any) -> None:
+    def _handle_message(self, kind: str, *values: Any) -> None:
         if kind == "log":
             LOG.log(values[0], "%s", values[1])
         elif kind == "error":

@@ -43,7 +43,7 @@ class Variables:
     def __init__(self, holder: Any, *names: str) -> None:
         if not (isinstance(holder, MutableMapping) or hasattr(holder, "__dict__")):
             raise ConfigError(
-                f"Variables() has got a {type(holder).__name__}. Give it a dict or an object, and "
+                f"Variables() got a {type(holder).__name__}. Give it a dict or an object, and "
                 'names, as in Variables(globals(), "best")'
             )
         self._values = holder if isinstance(holder, MutableMapping) else vars(holder)
@@ -64,49 +64,50 @@ class Variables:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Assigns the values that `state_dict` has returned."""
         for name, value in state.items():
-            own = self._values.get(name)
-            is_tensor = isinstance(own, Tensor) and isinstance(value, Tensor)
-            self._values[name] = value.to(own.device) if is_tensor else value  # type: ignore[union-attr]
+            old_value = self._values.get(name)
+            is_tensor = isinstance(old_value, Tensor) and isinstance(value, Tensor)
+            self._values[name] = value.to(old_value.device) if is_tensor else value  # type: ignore[union-attr]
 
 
 class VariableWatch:
     """Finds the variables that the loop changes, and that a resumed or late machine lacks."""
 
     def __init__(self) -> None:
-        self._first: Numbers | None = None
+        self._initial_values: Numbers | None = None
 
     def loop_begins(self) -> None:
         """Records the variables at the program's first loop."""
-        if self._first is None:
-            self._first = _script_numbers()
+        if self._initial_values is None:
+            self._initial_values = _script_numbers()
 
     def changed(self) -> Numbers:
         """Returns the variables that have changed or appeared since the first loop began."""
-        if self._first is None:
+        if self._initial_values is None:
             return {}
-        first = self._first.items()
+        first = self._initial_values.items()
         return {name: v for name, v in _script_numbers().items() if (name, v) not in first}
 
-    def compare(self, of_run: Numbers, step: int) -> None:
+    def compare(self, run_values: Numbers, step: int) -> None:
         """Warns if the loop is about to continue with other values than the run's.
 
         Only variables that exist before the loop's first step are compared. The others cannot be
         read before the loop's body has assigned them.
         """
-        own = _script_numbers()
-        names = [name for name in of_run if name in own and repr(own[name]) != repr(of_run[name])]
-        listed = [
-            f"{name} is {_shown(own[name])} instead of {_shown(of_run[name])}"
+        local_values = _script_numbers()
+        names = [name for name in run_values if name in local_values and repr(local_values[name]) != repr(run_values[name])]
+        differences = [
+            f"{name} is {_format_value(local_values[name])} "
+            f"instead of {_format_value(run_values[name])}"
             for name in names
-            if not _is_timer(own[name])
+            if not _is_timer(local_values[name])
         ]
-        if listed:
+        if differences:
             log_warning(
                 "loop-variables",
                 "this machine continues at step %d, but the loop's own variables have missed the "
                 "earlier steps: %s. If they matter, pass them to connect() in a "
                 "thinwire.Variables, or use run.step",
-                step, ", ".join(listed[:MAX_NAMED]),
+                step, ", ".join(differences[:MAX_NAMED]),
             )  # fmt: skip
 
 
@@ -143,5 +144,5 @@ def _is_timer(value: float | None) -> bool:
     return is_reading and any(0 <= now - value < CLOCK_SECONDS for now in clocks)  # type: ignore[operator]
 
 
-def _shown(value: float | None) -> str:
+def _format_value(value: float | None) -> str:
     return f"{value:g}" if isinstance(value, float) else str(value)
