@@ -15,6 +15,9 @@ and then read manager.py. Each part imports only those above it:
     common/       the options and the memory placement that both callers share
     connect/      `thinwire.connect`
 
+A *member* is a machine in the group, and a *view* lists the members from some step on. A *frame* is
+the metadata that a member sends beside its gradient. The *listener* is the machine that all join.
+
 Gradients are messages between the members. The listener's store serves only their rendezvous, under
 steps/, and the stored states. Only thinwire.transport.peers touches a socket or a clock.
 """

@@ -3,11 +3,16 @@
 `Stepper` and the simulator take each step like this:
 
     catch_up = manager.meet()                  if `is_needed`; a newcomer gets a state to load
-    manager.backward_begins(mean, own)         optional: buckets leave during the backward pass
+    manager.backward_begins(mean, ...)         optional: buckets leave during the backward pass
     manager.backward_ends()
     frames = manager.all_reduce(mean, ...)     in a group: the gradients become the mean
     optimizer.step()
     manager.repair(occasion, weights)          if `repairs` says that a repair is due
+
+`meet` is the rendezvous before a step, in which machines form a group and admit newcomers. A
+*frame* is the metadata that a member sends beside its gradient. A *review* is an exchange in which
+the members share their timings, and choose the next bit width and shares. A *repair* copies the
+leader's weights to members that have drifted. The *listener* is the machine that serves the store.
 
 No fault of another machine or of the listener raises an error here. This machine then continues
 with the members that are left, or alone, and meets the others again before a later step. If the
@@ -52,7 +57,10 @@ from thinwire.sync.state.repair import Occasion, Repairs, Weights
 
 R = TypeVar("R")
 OFFLINE_AFTER = 120.0
-"""Seconds without the listener or a deputy after which a machine continues alone."""
+"""Seconds without the listener or a deputy after which a machine continues alone.
+
+A deputy is a machine that serves the store while the listener does not answer.
+"""
 MEETING_INTERVAL = 0.5
 """The seconds between two checks for newcomers and requests, if steps are shorter than that."""
 
@@ -85,7 +93,7 @@ class Manager:
         self._exchanged_at = -math.inf
         self._is_meeting_due = True
         self._is_offline = False
-        self._logged = Routes()
+        self._logged_routes = Routes()
         # Of several optimizers, the one with the largest gradient decides how few bits are useful.
         self._largest_entries = 0
         self._reachable_bits = 0.0
@@ -128,7 +136,7 @@ class Manager:
             bits=self.chosen_bits,
             owners=len(group.routes.owners),
             is_owner=int(self.member.machine in group.routes.owners),
-            relayed=sum(each.is_relayed for each in group.mailbox.connections.values()),
+            relayed=sum(connection.is_relayed for connection in group.mailbox.connections.values()),
             gradients_on_link=round(group.routes.load, 2),
             overlap=round(self.member.costs.overlap.share, 2),
         )
@@ -140,7 +148,7 @@ class Manager:
             return True
         if member.group is not None:
             return self._is_meeting_due or member.machine in member.group.newcomers
-        if member.shares_steps:  # It has lost its group, and must take all samples.
+        if member.shares_steps:  # This machine has lost its group, and must take all samples.
             return True
         channel = self._setup.channel
         return is_wanted(channel.view()) and not channel.is_stopping()
@@ -159,7 +167,7 @@ class Manager:
         catch_up = None if is_offline else self._run(self._meet())
         self._is_offline = False
         if not member.has_trained and member.fallback is None:
-            self._setup.channel.mark(SYNCHRONOUS)  # It has a model now, its own or the run's.
+            self._setup.channel.mark(SYNCHRONOUS)  # This machine now has a model to train.
         member.has_trained |= catch_up is None
         member.expected = set()
         if self.group is None and catch_up is None:
@@ -185,13 +193,13 @@ class Manager:
             authors = {*group.members} - group.newcomers
         return self._run(group.swap_note(data, authors, period, timeout)) or {}
 
-    def backward_begins(self, mean: GradientMean, own: Contribution) -> None:
+    def backward_begins(self, mean: GradientMean, contribution: Contribution) -> None:
         """Lets a backward pass that should complete a step's gradient send its buckets early."""
         group = self.member.group
-        if group is None or self.is_newcomer or len(mean.buckets) < 2 or not own.factor:
+        if group is None or self.is_newcomer or len(mean.buckets) < 2 or not contribution.factor:
             return
         if (reduction := group.begin_early(mean, self.bits)) is not None:
-            self._overlap.pass_begins(reduction, own)
+            self._overlap.pass_begins(reduction, contribution)
 
     def backward_ends(self) -> None:
         """Sends buckets while the GPU finishes the backward pass. Call it before any GPU sync."""
@@ -224,8 +232,8 @@ class Manager:
         self._overlap.pass_ends()
         info = frame.header.gradient
         factor = 1.0 if is_sum and info.divisor else info.divisor
-        own = Contribution(factor / loss_scale, info.is_whole)
-        exchanged = self._run(self._exchange(mean, frame, own, measurements))
+        contribution = Contribution(factor / loss_scale, info.is_whole)
+        exchanged = self._run(self._exchange(mean, frame, contribution, measurements))
         if exchanged is None:
             self.member.take_whole_steps()
             return None
@@ -319,7 +327,7 @@ class Manager:
             return None
 
     def _exchange(
-        self, mean: GradientMean, frame: StepFrame, own: Contribution, measurements: Measurements
+        self, mean: GradientMean, frame: StepFrame, contribution: Contribution, measurements: Measurements
     ) -> StoreCoroutine[Exchanged | None]:
         member = self.member
         group = member.group
@@ -335,18 +343,18 @@ class Manager:
         def frame_of_attempt() -> StepFrame:
             nonlocal frame
             if frame.header.report is None and self._reviewer.is_due(group):
-                report = self._completed(measurements.report(), group, mean, frame)
+                report = self._complete_report(measurements.report(), group, mean, frame)
                 frame = StepFrame(frame.header._replace(report=report), frame.statistics)
             return frame
 
-        began = self._clock()
+        start_time = self._clock()
         bits = self.bits
         while True:
             try:
-                exchanged = yield from group.exchange(mean, bits, frame_of_attempt, own)
+                exchanged = yield from group.exchange(mean, bits, frame_of_attempt, contribution)
                 break
             except Mismatch as error:
-                # If local steps are impossible, the members that agree with the leader train on.
+                # If local steps are impossible, the members that agree with the leader continue.
                 if self._setup.local_steps != "impossible" or group.leader in error.machines:
                     raise
                 log_warning("refused", "training continues without a machine, since %s", error)
@@ -358,7 +366,7 @@ class Manager:
         self._note_end_of_exchange(is_typical=bits == self.chosen_bits)
         if exchanged.frames.reports or self._reviewer.is_near(group):
             connections = group.mailbox.connections
-            member.link.exchange_ends(exchanged.received, connections, began, len(mean.flat), bits)
+            member.link.exchange_ends(exchanged.received, connections, start_time, len(mean.flat), bits)
             self._log_routes(group)
             # Each change of the members leads to a review, so no branch is missed here.
             branch = f"{group.view.group}.{exchanged.view}.{len(exchanged.frames)}"
@@ -374,7 +382,7 @@ class Manager:
         self._is_meeting_due = next_step_at >= self._met_at + MEETING_INTERVAL
         self._exchanged_at = time
 
-    def _completed(
+    def _complete_report(
         self, report: Report, group: StepGroup, mean: GradientMean, frame: StepFrame
     ) -> Report:
         """Completes the training loop's report with the fields that only the manager knows."""
@@ -404,13 +412,13 @@ class Manager:
     def _log_routes(self, group: StepGroup) -> None:
         routes = group.routes
         machines = len(group.members)
-        if routes is None or routes.load <= gradients_on_link(machines) or routes == self._logged:
+        if routes is None or routes.load <= gradients_on_link(machines) or routes == self._logged_routes:
             return
-        self._logged = routes
+        self._logged_routes = routes
         log_warning(
             "unreachable",
             "the machines cannot all connect to each other, so machines %s sum the gradients. The "
-            "busiest link carries %.1f of them in a step, instead of %.1f. To avoid that, allow "
+            "busiest link carries %.1f gradients per step, instead of %.1f. To avoid that, allow "
             "TCP between the machines",
             routes.owners, routes.load, gradients_on_link(machines), mild=True,
         )  # fmt: skip
@@ -424,7 +432,8 @@ class Manager:
         except Dropped:
             log_warning(
                 "machine-away",
-                "this machine has lost the others amid a step. It meets them again before the next",
+                "this machine lost the other machines during a step, and rejoins them before the "
+                "next step",
             )
         except FrameError as error:
             if self._setup.local_steps == "impossible":
@@ -451,7 +460,8 @@ class Manager:
             self._is_offline = True
             log_warning(
                 "unreachable",
-                "%s, so this machine continues alone, and finishes the training if need be", error,
+                "%s, so this machine continues alone, and finishes the training if necessary",
+                error,
             )  # fmt: skip
 
 

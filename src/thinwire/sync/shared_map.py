@@ -25,7 +25,7 @@ class Task(NamedTuple):
 
 
 class OtherTask(Exception):
-    """A `machine` has sent the results of another `task`."""
+    """Raised if `machine` has sent the results of a different `task` than this machine's."""
 
     def __init__(self, machine: int, task: Task) -> None:
         super().__init__(machine, task)
@@ -59,8 +59,8 @@ def swap_results(
         return {}
     file = io.BytesIO()
     tensor_file.save([*task, dict(results)], file)
-    takers = manager.member.assignment.newest.takers
-    notes = manager.all_gather(file.getvalue(), takers, period, timeout)
+    active_machines = manager.member.assignment.newest.takers
+    notes = manager.all_gather(file.getvalue(), active_machines, period, timeout)
     received: dict[int, Any] = {}
     for machine in notes.keys() - {manager.member.machine}:
         received |= _results_in(notes[machine], machine, task)

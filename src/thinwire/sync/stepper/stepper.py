@@ -1,4 +1,4 @@
-"""`Stepper`: what happens between a complete gradient and the next step, in any kind of loop.
+"""`Stepper` runs everything between a complete gradient and the next step, in any kind of loop.
 
 A caller knows the loop, and tells the stepper where it is:
 
@@ -10,8 +10,9 @@ A caller knows the loop, and tells the stepper where it is:
     optimizer.step()
     stepper.step_ends(...)              compares and repairs the weights when that is due
 
-A steady step only sends its gradient and a small frame. Measurements, plans and the status are
-renewed in reviews; see membership/review.py.
+`meet` is the rendezvous in which machines form a group. A *steady* step only sends its gradient and
+a small *frame* of metadata. Measurements, plans and the status are updated in *reviews*, which are
+occasional exchanges that also carry each machine's timings; see membership/review.py.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class Caller(Protocol):
         """Returns the workload that the next shares must fit."""
 
     def unread(self) -> Sequence[int]:
-        """Returns `StepReport.unread`: the position from which new shares could hold."""
+        """Returns `StepReport.unread`: the first position at which new shares could apply."""
 
     def compared_tensors(self, optimizer: int) -> tuple[Sequence[Tensor], Sequence[Tensor]]:
         """Returns the weights and the buffers that the machines compare after some steps."""
@@ -81,7 +82,7 @@ class Caller(Protocol):
 
 
 class LoggedStep(NamedTuple):
-    """How an optimizer has taken a step; `gradient_bits` is None on a machine alone."""
+    """The log record of an optimizer's step; `gradient_bits` is None on a machine alone."""
 
     optimizer: int
     machines: int = 1
@@ -104,7 +105,7 @@ class StepperOptions(NamedTuple):
 
     Args:
         device: where the model computes.
-        advice: the remedies that warnings suggest.
+        advice: the fixes that warnings suggest.
         speed: the option of `thinwire run` with this name.
         log: writes the file of `--log`.
         averages_statistics: whether running statistics become the mean of all machines.
@@ -267,10 +268,10 @@ class Stepper:
         """
         self._first_step = began_at, seconds
 
-    def last_pass_begins(self, mean: int, own: Contribution) -> None:
+    def last_pass_begins(self, mean: int, contribution: Contribution) -> None:
         """Lets a backward pass send the buckets of a mean, if that mean exists already."""
-        if (found := self._means.by_number.get(mean)) is not None:
-            self.manager.backward_begins(found, own)
+        if (gradient_mean := self._means.by_number.get(mean)) is not None:
+            self.manager.backward_begins(gradient_mean, contribution)
 
     def gradient_is_complete(
         self, mean: int, steps: int, fraction: float, plan: int, has_evaluated: bool = False
@@ -357,14 +358,14 @@ class Stepper:
         has_statistics = bool(gradient.statistics) and self._options.averages_statistics
         has_statistics = has_statistics and write_statistics(gradient.statistics, frames)
         is_skipped = state.skips.is_skipped(frames, gradient.step)
-        if is_skipped and (why := state.skips.why_leave):
-            raise ConfigError(why)
+        if is_skipped and (reason := state.skips.why_leave):
+            raise ConfigError(reason)
         was_skipped = state.logged is not None and state.logged.skipped
         state.logged = LoggedStep(gradient.optimizer, len(frames), bits, is_skipped or was_skipped)
         return Reduced(frames, has_statistics, is_skipped)
 
     def trains_alone(self) -> None:
-        """Notes a step without other machines, and frees the buffers: whole steps may need them."""
+        """Records a step alone, and frees the gradient buffers, since a full batch needs memory."""
         self._means.clear()
         self._forget_checks()
         self._summary.is_alone()
@@ -431,7 +432,7 @@ class Stepper:
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Shows the launcher that the script waits for other machines during a block."""
+        """Returns a context in which the launcher shows the script as waiting for others."""
         self._tracker.wait_begins()
         try:
             with OWN_TIME:
@@ -441,7 +442,7 @@ class Stepper:
 
     @contextmanager
     def untimed(self) -> Iterator[None]:
-        """Leaves a block between two exchanges out of the step's time."""
+        """Returns a context, between two exchanges, that does not count toward the step's time."""
         self.timer.mark_exchange()
         try:
             with OWN_TIME:
@@ -514,9 +515,9 @@ class Stepper:
             return
         with self.untimed(), self.waiting():
             received = self.manager.repair(occasion, tensors)
-        for name, own in tensors.items():
-            if name in received and received[name].shape == own.shape:
-                own.data.copy_(received[name])  # Another optimizer's graph may still hold it.
+        for name, tensor in tensors.items():
+            if name in received and received[name].shape == tensor.shape:
+                tensor.data.copy_(received[name])  # Another optimizer's graph may still hold it.
                 self.repaired.add(occasion.optimizer)
 
     # The end.

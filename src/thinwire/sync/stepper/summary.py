@@ -1,4 +1,7 @@
-"""Logs the bits of synchronous steps, a forecast, and the speedup that they have reached."""
+"""Logs the bits of synchronous steps, a forecast, and the speedup that they have reached.
+
+A *review* is an exchange in which all members report their timings; see membership/review.py.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +27,7 @@ COARSE_BITS = 2
 
 
 class Advice(NamedTuple):
-    """The remedies that depend on how a program uses thinwire.
+    """The fixes that warnings suggest, which depend on how a program uses thinwire.
 
     Args:
         for_other_data: what to do if the machines read different batches.
@@ -35,7 +38,7 @@ class Advice(NamedTuple):
     for_slow_link: str = ""
 
 
-def _cost_of(bits: float) -> str:
+def _quality_note(bits: float) -> str:
     """Returns a sentence to append to a log line if this bit width can harm the model, or ""."""
     if is_low_rank(bits):
         return f". {LOW_RANK_COST}"
@@ -50,18 +53,18 @@ class StepSummary:
         self._advice = advice
         self._speed_up = SpeedUp()
         self._bits = 0.0
-        self._logged_costs: set[str] = set()
+        self._logged_notes: set[str] = set()
         self._steps = 0
         self._steps_at_review = 0
         self._contention = 1.0
-        self._limit = 1.0
-        # The end of the last step, until a report or a step alone needs it.
-        self._latest: Clock | None = None
+        self._max_speedup = 1.0
+        # The clock at the end of the last step. It is recorded at the next report or step alone.
+        self._latest_clock: Clock | None = None
         self._script_steps = 0
         # The batch of the script's last step, and the optimizers that have stepped in it.
         self._place: object = None
         self._stepped: set[int] = set()
-        # The plan and the bits of the last review, and the step from which they have held.
+        # The plan and the bits of the last review, and the step since which they have applied.
         self._steady = (-1, 0.0)
         self._steady_since = 0
         self._slow_reviews = 0
@@ -72,27 +75,27 @@ class StepSummary:
         """Logs the kind of steps at the first exchange, and any later change of the bits."""
         if bits == self._bits:
             return
-        cost = _cost_of(bits)
-        if cost in self._logged_costs:
-            cost = ""
-        self._logged_costs.add(cost)
+        note = _quality_note(bits)
+        if note in self._logged_notes:
+            note = ""
+        self._logged_notes.add(note)
         if self._bits:
-            LOG.info("switching to %g-bit gradients to suit the measured link%s", bits, cost)
+            LOG.info("switching to %g-bit gradients to suit the measured link%s", bits, note)
         else:
-            LOG.info("the machines take synchronous steps with %g-bit gradients%s", bits, cost)
+            LOG.info("the machines take synchronous steps with %g-bit gradients%s", bits, note)
         self._bits = bits
 
-    def add_first_step(self, seconds: float, alone: float) -> None:
+    def add_first_step(self, seconds: float, seconds_alone: float) -> None:
         """Counts a training's first step, including the wait for the other machines to connect."""
-        self._speed_up.add_first_step(seconds, alone)
+        self._speed_up.add_first_step(seconds, seconds_alone)
 
     def step_ends(self, now: float) -> None:
         """Records the first exchange of a step that is taken with other machines."""
         self._steps += 1
         clock = Clock(self._steps, now, self._times.paused, self._times.shared)
-        if self._latest is None:
+        if self._latest_clock is None:
             self._speed_up.step_ends(clock)
-        self._latest = clock
+        self._latest_clock = clock
 
     def count_step(self, optimizer: int, place: object) -> None:
         """Counts a shared step. Several optimizers' steps on one batch, as in a GAN, count once."""
@@ -104,28 +107,29 @@ class StepSummary:
 
     def is_alone(self) -> None:
         """Notes a step without other machines, which says nothing about the speedup."""
-        if self._latest is not None:
-            self._speed_up.step_ends(self._latest)
+        if self._latest_clock is not None:
+            self._speed_up.step_ends(self._latest_clock)
             self._speed_up.is_alone()
-            self._latest = None
+            self._latest_clock = None
 
     def span(self) -> tuple[float, ...]:
         """Returns the count and the times of the shared steps, for `StepReport.span`."""
-        if self._latest is not None:
-            self._speed_up.step_ends(self._latest)
+        if self._latest_clock is not None:
+            self._speed_up.step_ends(self._latest_clock)
         return self._speed_up.span()
 
     def review_ends(self, reports: Reports, plan: int, costs: StepCosts) -> None:
         """Records a review's reports, and the resulting plan number and step costs."""
-        takers = {machine: each for machine, each in reports.items() if each.has_share}
-        if not takers:
+        active_reports = {machine: report for machine, report in reports.items() if report.has_share}
+        if not active_reports:
             return
-        whole = whole_steps_alone(reports)
-        alone = {m: each.step._replace(whole=whole[m]) for m, each in reports.items()}
-        timed = [m for m, each in alone.items() if each.is_measured and each.whole]
+        whole_seconds = whole_steps_alone(reports)
+        solo_reports = {m: report.step._replace(whole=whole_seconds[m]) for m, report in reports.items()}
+        timed_machines = [m for m, report in solo_reports.items() if report.is_measured and report.whole]
         contention = self._contention
-        if timed:  # Only the fastest machine is the baseline, so only its correction counts.
-            contention = min(whole[m] for m in timed) / min(reports[m].step.whole for m in timed)
+        # Only the fastest machine is the baseline, so only its correction counts.
+        if timed_machines:
+            contention = min(whole_seconds[m] for m in timed_machines) / min(reports[m].step.whole for m in timed_machines)
         # Machines that share a host have slowed each other in the earlier steps, too.
         if plan == self._steady[0]:
             self._speed_up.correct(contention / self._contention)
@@ -133,26 +137,26 @@ class StepSummary:
         if (plan, self._bits) != self._steady:
             self._steady = plan, self._bits
             self._steady_since = self._steps
-        self._speed_up.take_reports(alone, weight=max(1, self._steps - self._steps_at_review))
+        self._speed_up.take_reports(solo_reports, weight=max(1, self._steps - self._steps_at_review))
         self._steps_at_review = self._steps
-        if measured := [alone[machine] for machine in takers if alone[machine].is_measured]:
+        if measured := [solo_reports[machine] for machine in active_reports if solo_reports[machine].is_measured]:
             # The run cannot be faster than its fastest machine is at its own share.
-            self._limit = max(self._limit, 1 / min(measured, key=lambda each: each.whole).fraction)
-            self._speed_up.limit = self._limit
+            self._max_speedup = max(self._max_speedup, 1 / min(measured, key=lambda report: report.whole).fraction)
+            self._speed_up.limit = self._max_speedup
         if not self._has_forecast and self._speed_up.whole:
-            self._forecast(takers)
+            self._forecast(active_reports)
         if self._advice.for_slow_link and self._slow_reviews < SLOW_REVIEWS:
             self._watch_link(costs)
 
-    def _forecast(self, takers: Reports) -> None:
-        period = max(each.period for each in takers.values())
+    def _forecast(self, active_reports: Reports) -> None:
+        period = max(report.period for report in active_reports.values())
         steps = self._steps - self._steady_since
-        shares_host = shares_kernel(takers)
+        shares_host = shares_kernel(active_reports)
         awaits_solo_step = shares_host and self._contention == 1 and steps < 2 * FIRST_SOLO_STEP
         if not period or steps < FORECAST_STEPS or awaits_solo_step:
             return
         self._has_forecast = True
-        shared_work = min(each.shared_work for each in takers.values())
+        shared_work = min(report.shared_work for report in active_reports.values())
         speed_up = (self._speed_up.whole + shared_work) / period
         step = format_seconds(period)
         if speed_up >= MIN_SPEEDUP:
@@ -199,8 +203,8 @@ class StepSummary:
                 f". {gain}" if gain else "",
             )  # fmt: skip
         self._speed_up = SpeedUp()
-        self._latest = None
-        self._limit = 1.0
+        self._latest_clock = None
+        self._max_speedup = 1.0
         self._steps = 0
         self._steps_at_review = 0
         self._steady_since = 0
