@@ -199,7 +199,7 @@ def test_a_body_of_another_size_is_refused_before_anything_changes() -> None:
         (lambda codec: codec.encode(normal(0, 2 * N)[::2], 4), "with gaps"),
         (lambda codec: codec.encode(normal(0).to("meta"), 4), "on meta; move it to cpu"),
         (lambda codec: codec.apply(normal(0), [], 4, None), "bodies is empty"),
-        (lambda codec: codec.apply(normal(0), [torch.zeros(544).byte()], 4, 1), "own is 1"),
+        (lambda codec: codec.apply(normal(0), [torch.zeros(544).byte()], 4, 1), "local_index is 1"),
         (lambda codec: codec.load_state_dict({"residual": normal(0)}), "'sizes' is missing"),
         (
             lambda codec: codec.load_state_dict(dict.fromkeys(codec.state_dict(), normal(0))),

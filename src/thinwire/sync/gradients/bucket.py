@@ -5,6 +5,7 @@
     encode_sum   an owner adds the other machines' bodies to its shard of u, and encodes the sum
     keep_error   the residual becomes u - decode(body)
 
+A *body* is an encoded bucket, and an *owner* is the machine that sums one shard of it.
 A low-rank body is an ordinary body of `FACTOR_BITS` bits, for a shorter vector: the bucket's
 rounded tensors, and then the numbers of its tiles. So both kinds are packed and checked alike.
 """
@@ -62,9 +63,9 @@ class DenseBucket:
         self.codec.keep_error(self.u, body, self.bits, skip)
 
     def apply(
-        self, bodies: Sequence[Tensor], own: int | None, factor: float, skip: Tensor | None = None
+        self, bodies: Sequence[Tensor], local_index: int | None, factor: float, skip: Tensor | None = None
     ) -> None:
-        self.codec.apply(self.u, bodies, self.bits, own, factor, skip=skip)
+        self.codec.apply(self.u, bodies, self.bits, local_index, factor, skip=skip)
 
 
 class LowRankBucket:
@@ -105,7 +106,7 @@ class LowRankBucket:
         dense_body = self._dense.encode(factor) if self._dense.blocks else None
         u, residual = self._after_dense(self.u), self._after_dense(self.codec.residual)
         torch.add(residual, u, alpha=factor, out=u)
-        return self._joined(dense_body)
+        return self._append_tiles(dense_body)
 
     def load_residual(self) -> None:
         self._dense.load_residual()
@@ -121,33 +122,33 @@ class LowRankBucket:
             for body in bodies:
                 for tiles, decoded in self._decode([body]):
                     tiles.add(decoded, self.u, 1)
-        return self._joined(dense_body)
+        return self._append_tiles(dense_body)
 
     def keep_error(self, body: Tensor, skip: Tensor | None = None) -> None:
         if self._dense.blocks:
             self._dense.keep_error(self._dense_part(body), skip)
         with self._in_float32():
             for tiles, decoded in self._decode([body]):
-                self._keep_error_of(tiles, decoded, skip)
+                self._keep_tile_error(tiles, decoded, skip)
 
     def apply(
-        self, bodies: Sequence[Tensor], own: int | None, factor: float, skip: Tensor | None = None
+        self, bodies: Sequence[Tensor], local_index: int | None, factor: float, skip: Tensor | None = None
     ) -> None:
         if self._dense.blocks:
-            self._dense.apply([self._dense_part(body) for body in bodies], own, factor, skip)
+            self._dense.apply([self._dense_part(body) for body in bodies], local_index, factor, skip)
         with self._in_float32():
-            every = self._decode(bodies)
-            for tiles, decoded in every if own is not None else ():
-                self._keep_error_of(tiles, decoded[:, own:][:, :1], skip)
+            decoded_stacks = self._decode(bodies)
+            for tiles, decoded in decoded_stacks if local_index is not None else ():
+                self._keep_tile_error(tiles, decoded[:, local_index:][:, :1], skip)
             total = self._after_dense(self.u)
             if self._has_gaps():
                 total.zero_()  # A skipped step has left NaN there.
-            for tiles, decoded in every:
+            for tiles, decoded in decoded_stacks:
                 tiles.write(decoded, self.u)
         if len(total):
             self.codec.part(slice(len(self._dense.u), None)).apply_decoded(total, factor, skip)
 
-    def _keep_error_of(
+    def _keep_tile_error(
         self, tiles: FactoredTiles | TableRows, decoded: Tensor, skip: Tensor | None
     ) -> None:
         tiles.add(decoded, self.u, -1)
@@ -158,7 +159,7 @@ class LowRankBucket:
         else:
             torch.where(skip, residual, error, out=residual)
 
-    def _joined(self, dense_body: Tensor | None) -> Tensor:
+    def _append_tiles(self, dense_body: Tensor | None) -> Tensor:
         """Encodes the tiles, and appends them to the body of the rounded tensors."""
         if not self._tiles:
             assert dense_body is not None
@@ -166,8 +167,8 @@ class LowRankBucket:
         numbers = self._zeros()
         random = torch.Generator(self.u.device).manual_seed(self._step)
         with self._in_float32():
-            for tiles, own in zip(self._tiles, self._by_stack(numbers[None]), strict=True):
-                tiles.encode(self.u, own[:, 0], random)
+            for tiles, stack_numbers in zip(self._tiles, self._by_stack(numbers[None]), strict=True):
+                tiles.encode(self.u, stack_numbers[:, 0], random)
         body = self._quantize(numbers)
         if dense_body is None:
             return body
@@ -185,7 +186,7 @@ class LowRankBucket:
         for body, row in zip(bodies, numbers, strict=True):
             self._dequantize(torch.cat(sections_of(body, FACTOR_BITS, blocks)), row)
         stacks = zip(self._tiles, self._by_stack(numbers), strict=True)
-        return [(tiles, tiles.decode(own)) for tiles, own in stacks]
+        return [(tiles, tiles.decode(stack_numbers)) for tiles, stack_numbers in stacks]
 
     def _quantize(self, numbers: Tensor) -> Tensor:
         zeros = self._zeros()

@@ -35,7 +35,7 @@ from thinwire.kernels import gradient_format as form
 
 BITS = form.BITS
 """The supported numbers of bits per element. A block's scales add a quarter of a bit."""
-_MOST_ENTRIES = 1 << 62
+_MAX_ENTRIES = 1 << 62
 
 
 @lru_cache(256, typed=True)
@@ -67,7 +67,7 @@ class GradientCodec:
     """
 
     def __init__(self, entries: int, device: torch.device) -> None:
-        whole(self, "entries", entries, 1, _MOST_ENTRIES)
+        whole(self, "entries", entries, 1, _MAX_ENTRIES)
         self.entries = entries
         self.residual = host.untouched_zeros(entries, device)
         self.sizes = host.untouched_zeros(entries, device)
@@ -125,26 +125,27 @@ class GradientCodec:
         scales = form.scales_of(body, self.entries)
         is_invalid = (scales.clamp(form.LEAST_SCALE, form.MOST_SCALE) != scales) & (scales != 0)
         if is_invalid.any():
-            place = int(is_invalid.nonzero()[0])
+            index = int(is_invalid.nonzero()[0])
             raise FrameError(
-                f"block {place // 2} of a gradient's body has the scale "
-                f"{scales.view(torch.bfloat16)[place].item():g}, but a scale is 0 or lies between "
+                f"block {index // 2} of a gradient's body has the scale "
+                f"{scales.view(torch.bfloat16)[index].item():g}, but a scale is 0 or lies between "
                 "2**-96 and 2**100: the body is damaged, and must not be applied"
             )
 
     def apply(
-        self, gradient: Tensor, bodies: Sequence[Tensor], bits: int, own: int | None,
+        self, gradient: Tensor, bodies: Sequence[Tensor], bits: int, local_index: int | None,
         factor: float = 1.0, *, skip: Tensor | None = None,
     ) -> None:  # fmt: skip
         """Overwrites the gradient with factor * the sum of the bodies, and updates the state.
 
         Args:
-            gradient: (entries,) float32, which holds u from `encode`; anything if `own` is None.
+            gradient: (entries,) float32, which holds u from `encode`; anything if
+                `local_index` is None.
             bodies: one or more, on the device, in the same order on all workers. Each is from
                 this worker's `encode`, or has passed `check`.
             bits: the number of bits per element with which all bodies were encoded.
-            own: the index of this worker's body in `bodies`. If None, the worker has sent no body,
-                and its residual does not change.
+            local_index: the index of this worker's body in `bodies`. If None, the worker has sent
+                no body, and its residual does not change.
             factor: multiplies the sum, such as 1 / total tokens. It must be equal on all workers.
             skip: one bool on the device, for bodies of `encode_marked`. If it is set, the gradient
                 becomes NaN, and the codec does not change.
@@ -155,16 +156,16 @@ class GradientCodec:
         self._check_arguments(gradient, bits, factor)
         if not bodies:
             raise ConfigError("GradientCodec: bodies is empty; pass at least one, or skip the step")
-        if own is not None and not (type(own) is int and 0 <= own < len(bodies)):
-            whole(self, "own", own, 0, len(bodies) - 1)
+        if local_index is not None and not (type(local_index) is int and 0 <= local_index < len(bodies)):
+            whole(self, "local_index", local_index, 0, len(bodies) - 1)
         for body in bodies:
             self._check_size(body, bits)
             if body.device != self.device:
                 self._refuse_device("a body", body)
         vectors = gradient.detach(), self.residual, self.sizes
-        place = -1 if own is None else own
+        body_index = -1 if local_index is None else local_index
         flag = self.never if skip is None else skip.view(1)
-        kernels.active(self.device).apply_gradients(vectors, bodies, bits, place, factor, flag)
+        kernels.active(self.device).apply_gradients(vectors, bodies, bits, body_index, factor, flag)
 
     def apply_decoded(self, total: Tensor, factor: float, skip: Tensor | None = None) -> None:
         """Like `apply`, for a sum that is decoded already. The residual does not change."""
@@ -180,16 +181,16 @@ class GradientCodec:
         """
         total = torch.zeros_like(u)
         if bodies:
-            self._with_own_sizes().apply(total, bodies, bits, None)
+            self._with_scratch_sizes().apply(total, bodies, bits, None)
         body = kernels.active(self.device).encode_gradient(total, u, self.sizes, bits, 1.0)
         u.copy_(total)
         return body
 
     def keep_error(self, u: Tensor, body: Tensor, bits: int, skip: Tensor | None = None) -> None:
         """Sets the residual to u - decode(body), and overwrites u. The sizes do not change."""
-        self._with_own_sizes().apply(u, [body], bits, 0, skip=skip)
+        self._with_scratch_sizes().apply(u, [body], bits, 0, skip=skip)
 
-    def _with_own_sizes(self) -> GradientCodec:
+    def _with_scratch_sizes(self) -> GradientCodec:
         """Returns a codec with a scratch copy of the sizes, which only the mean may update."""
         scratch = copy(self)
         scratch.sizes = self.sizes.clone()
@@ -244,7 +245,7 @@ def check_bits(owner: object, bits: int) -> None:
 
 def check_state(state: Mapping[str, Tensor], entries: int, owner: str) -> None:
     """Raises a ConfigError unless a stored state has a valid residual and sizes of that length."""
-    for name, least in (("residual", -host.LARGEST), ("sizes", 0.0)):
+    for name, minimum in (("residual", -host.LARGEST), ("sizes", 0.0)):
         vector = state.get(name)
         if vector is None or not _is_vector(vector, torch.float32, entries):
             raise ConfigError(
@@ -252,21 +253,21 @@ def check_state(state: Mapping[str, Tensor], entries: int, owner: str) -> None:
                 "torch.float32; load a state that was saved with the same parameters"
             )
         low, high = (bound.item() for bound in torch.aminmax(vector))
-        if not least <= low <= high <= host.LARGEST:
+        if not minimum <= low <= high <= host.LARGEST:
             raise ConfigError(
                 f"{owner}: the stored {name!r} has values from {low:g} to {high:g}, so it is "
                 "damaged; load an earlier state, or continue without one"
             )
 
 
-def _is_vector(given: object, dtype: torch.dtype, length: int) -> bool:
-    if not isinstance(given, Tensor):
+def _is_vector(value: object, dtype: torch.dtype, length: int) -> bool:
+    if not isinstance(value, Tensor):
         return False
-    return given.dtype == dtype and given.shape == (length,) and given.is_contiguous()
+    return value.dtype == dtype and value.shape == (length,) and value.is_contiguous()
 
 
-def _described(given: object) -> str:
-    if not isinstance(given, Tensor):
-        return "missing" if given is None else f"a {type(given).__name__}"
-    gaps = "" if given.is_contiguous() else " with gaps"
-    return f"{tuple(given.shape)} {given.dtype}{gaps}"
+def _described(value: object) -> str:
+    if not isinstance(value, Tensor):
+        return "missing" if value is None else f"a {type(value).__name__}"
+    gaps = "" if value.is_contiguous() else " with gaps"
+    return f"{tuple(value.shape)} {value.dtype}{gaps}"

@@ -41,23 +41,23 @@ class BlockOwners:
         self.counts = [len(blocks) for blocks in owned]
         width = max(self.counts)
         shards = numbers.new_zeros(N, width)
-        places = torch.empty_like(numbers)
+        positions = torch.empty_like(numbers)
         for rank, blocks in enumerate(owned):
             shards[rank, : len(blocks)] = blocks
-            places[blocks] = rank * width + torch.arange(len(blocks), device=host.CPU)
+            positions[blocks] = rank * width + torch.arange(len(blocks), device=host.CPU)
         self.shards = shards.to(device)
-        self._places = places.to(device)
+        self._positions = positions.to(device)
 
     def split(self, body: Tensor) -> Tensor:
         """Returns (N, bytes): the body of each shard."""
         order = self.shards.view(-1)
-        parts = (each.index_select(0, order) for each in _rows(body[None], len(self._places)))
-        return torch.cat([each.view(len(self.counts), -1) for each in parts], 1)
+        parts = (section.index_select(0, order) for section in _rows(body[None], len(self._positions)))
+        return torch.cat([part.view(len(self.counts), -1) for part in parts], 1)
 
     def join(self, bodies: Tensor) -> Tensor:
         """Undoes `split`."""
         parts = _rows(bodies, self.shards.shape[1])
-        return torch.cat([each.index_select(0, self._places).view(-1) for each in parts])
+        return torch.cat([part.index_select(0, self._positions).view(-1) for part in parts])
 
 
 def _rows(bodies: Tensor, blocks: int) -> tuple[Tensor, Tensor]:
@@ -113,9 +113,9 @@ class BlockReduction:
         rows = self._bucket.u.view(-1, BLOCK)
         u = rows.index_select(0, blocks)
         self._work.wait()
-        others = [body for rank, body in enumerate(self._received) if rank != self._rank]
+        remote_bodies = [body for rank, body in enumerate(self._received) if rank != self._rank]
         codec = self._bucket.codec.copy_of_blocks(blocks)
-        total = codec.encode_sum(u.view(-1), others, self._bucket.bits)
+        total = codec.encode_sum(u.view(-1), remote_bodies, self._bucket.bits)
         self._send(total.repeat(len(self._rounded), 1))
         rows.index_copy_(0, blocks[:count], u[:count])
         self._rounded[self._rank] = total
@@ -152,27 +152,27 @@ class TileReduction:
         self._group = group
         self._rank = dist.get_rank(group)
         self._shards = [shards.get(rank, range(0)) for rank in range(dist.get_world_size(group))]
-        self._shard_bytes = [len(body) // bucket.blocks * len(each) for each in self._shards]
+        self._shard_bytes = [len(body) // bucket.blocks * len(blocks) for blocks in self._shards]
         self._own_bytes = [self._shard_bytes[self._rank]] * len(self._shards)
         self._send(torch.cat(self._sections(body)), self._shard_bytes, self._own_bytes)
 
     def sum_shard(self) -> None:
         self._work.wait()
-        owned = self._shards[self._rank]
+        owned_blocks = self._shards[self._rank]
         total = self._body[:0]
-        if owned:
+        if owned_blocks:
             bodies = torch.split(self._received, self._own_bytes)
-            others = [body for rank, body in enumerate(bodies) if rank != self._rank]
-            total = self._bucket.shard(owned).encode_sum(others)
+            remote_bodies = [body for rank, body in enumerate(bodies) if rank != self._rank]
+            total = self._bucket.shard(owned_blocks).encode_sum(remote_bodies)
             bits = self._bucket.bits
-            copy_each(sections_of(self._body, bits, owned), sections_of(total, bits))
+            copy_each(sections_of(self._body, bits, owned_blocks), sections_of(total, bits))
         self._send(total.repeat(len(self._shards)), self._own_bytes, self._shard_bytes)
 
     def wait(self) -> list[Tensor]:
         self._work.wait()
         self._sums = torch.empty_like(self._body)
         sections = self._sections(self._sums)
-        copy_each(sections, torch.split(self._received, [len(each) for each in sections]))
+        copy_each(sections, torch.split(self._received, [len(section) for section in sections]))
         return [has_overflow(self._sums, self._bucket.blocks)]
 
     def apply(self, factor: float, skip: Tensor) -> None:

@@ -10,7 +10,7 @@ So all stages run during the backward pass, and on a GPU in a stream of their ow
 applied after the last bucket, since an overflow in any bucket must leave all state as it was.
 
 Cost: with N machines, each link carries 2 (N - 1) / N compressed gradients in each direction.
-Memory: 12 bytes for each parameter, and up to four bodies during a step.
+Memory: 12 bytes for each parameter, and up to four *bodies* (encoded gradients) during a step.
 """
 
 # No `from __future__ import annotations`: DDP compares a hook's annotations with the classes.
@@ -171,8 +171,8 @@ class GradientHookState:
     def state_dict(self) -> dict[str, Any]:
         """Returns a copy of this rank's state on the CPU, which loads with `weights_only=True`."""
         tensors = {
-            name: {key: vector.to(host.CPU, copy=True) for key, vector in own._asdict().items()}
-            for name, own in self._feedback.items()
+            name: {key: vector.to(host.CPU, copy=True) for key, vector in feedback._asdict().items()}
+            for name, feedback in self._feedback.items()
         }
         rank = dist.get_rank(self._group)
         return {"format": STATE_FORMAT, "rank": rank, "steps": self._steps, "tensors": tensors}
@@ -194,15 +194,15 @@ class GradientHookState:
         self._feedback = {}
         for name, stored in state["tensors"].items():
             sizes = stored["sizes"].clone()
-            own = stored["residual"].clone() if residual else torch.zeros_like(sizes)
-            self._feedback[name] = TensorFeedback(own, sizes)
+            loaded_residual = stored["residual"].clone() if residual else torch.zeros_like(sizes)
+            self._feedback[name] = TensorFeedback(loaded_residual, sizes)
 
     def _check_stored(self, state: Mapping[str, Any], residual: bool) -> None:
-        found = state.get("format") if isinstance(state, Mapping) else None
-        if found != STATE_FORMAT or not {"rank", "tensors"} <= state.keys():
+        stored_format = state.get("format") if isinstance(state, Mapping) else None
+        if stored_format != STATE_FORMAT or not {"rank", "tensors"} <= state.keys():
             raise ConfigError(
-                f"GradientHookState: the state has the format {found!r}, or lacks a part; load "
-                f"what `state_dict()` has returned, whose format is {STATE_FORMAT}"
+                f"GradientHookState: the state has the format {stored_format!r}, or lacks a part; "
+                f"load what `state_dict()` has returned, whose format is {STATE_FORMAT}"
             )
         whole("GradientHookState", "the state's steps", state.get("steps", 0), 0, 1 << 62)
         rank = dist.get_rank(self._group)
@@ -230,7 +230,7 @@ class GradientHookState:
         # With its device, a future makes DDP's stream wait for the stream that completes it.
         result: Future[Tensor] = Future(devices=None if buffer.is_cpu else [buffer.device])
         self._sent.append(sent := _SentBucket(bucket, buffer, gradients, result))
-        self._stages.append(self._stages_of(sent))
+        self._stages.append(self._run_stages(sent))
         self._side.follow()
         with self._side():
             # Advance here, not on message arrival: all ranks must order their collectives alike.
@@ -246,7 +246,7 @@ class GradientHookState:
         self._sent = []  # A failed backward pass may have left buckets behind.
         self._stages = []
         if not self._buckets:
-            self._meet_ranks(device)
+            self._group_ranks(device)
         if self._groups.senders is not None:
             self._owner_loads = dict.fromkeys(range(self._groups.senders.size()), 0)
         if self._scaler is not None and self._scaler.is_enabled():
@@ -258,7 +258,7 @@ class GradientHookState:
         ended = [stages for stages in reversed(self._stages) if next(stages, stages) is stages]
         self._stages = [stages for stages in self._stages if stages not in ended]
 
-    def _stages_of(self, sent: _SentBucket) -> Iterator[None]:
+    def _run_stages(self, sent: _SentBucket) -> Iterator[None]:
         """Sends a bucket, and yields wherever its next stage would wait for other ranks."""
         local, senders = self._groups
         padded = sent.bucket.padded
@@ -299,7 +299,7 @@ class GradientHookState:
         local, senders = self._groups
         reductions = [sent.reduction for sent in self._sent if sent.reduction is not None]
         if senders is not None:
-            skip = torch.stack([mark for each in reductions for mark in each.wait()]).any()
+            skip = torch.stack([mark for reduction in reductions for mark in reduction.wait()]).any()
             for reduction in reductions:
                 reduction.apply(1 / dist.get_world_size(self._group), skip)
         if local is not None:
@@ -347,7 +347,7 @@ class GradientHookState:
     def _bucket_for(self, ddp_bucket: GradBucket) -> _Bucket:
         """Returns the `_Bucket` of a DDP bucket. A new one inherits its parameters' state."""
         params = ddp_bucket.parameters()
-        names = [self._name_of(param) for param in params]
+        names = [self._parameter_name(param) for param in params]
         bucket = self._buckets.get(ddp_bucket.index())
         if bucket is not None and bucket.names == names:
             return bucket
@@ -363,11 +363,11 @@ class GradientHookState:
             self._feedback[name] = new
         self._forget_buckets_with(names)
         layout = BucketLayout.of([shapes[index] for index in order], self._budget)
-        owners = self._owners_of([names[index] for index in order], device)
+        owners = self._block_owners([names[index] for index in order], device)
         bucket = self._buckets[ddp_bucket.index()] = _Bucket(names, padded, layout, owners)
         return bucket
 
-    def _owners_of(self, names: Sequence[str], device: torch.device) -> BlockOwners | None:
+    def _block_owners(self, names: Sequence[str], device: torch.device) -> BlockOwners | None:
         senders = self._groups.senders
         blocks = {name: blocks_of(param.numel()) for name, param in self._params.items()}
         if senders is None or senders.size() < 3 or not any(blocks[name] for name in names):
@@ -384,7 +384,7 @@ class GradientHookState:
             if moved.isdisjoint(bucket.names)
         }
 
-    def _name_of(self, param: Tensor) -> str:
+    def _parameter_name(self, param: Tensor) -> str:
         if id(param) not in self._names:
             raise ConfigError(
                 f"gradient_hook: DDP reduces a parameter of shape {tuple(param.shape)} that the "
@@ -393,22 +393,22 @@ class GradientHookState:
             )
         return self._names[id(param)]
 
-    def _meet_ranks(self, device: torch.device) -> None:
+    def _group_ranks(self, device: torch.device) -> None:
         """Groups the ranks by machine. Raises on all ranks if their bits or states differ."""
         group = self._group or dist.group.WORLD
         assert group is not None
-        checksum = sum(int(own.sizes.view(torch.int32).sum()) for own in self._feedback.values())
+        checksum = sum(int(feedback.sizes.view(torch.int32).sum()) for feedback in self._feedback.values())
         token = int.from_bytes(os.urandom(7), "little")
-        own = _RankInfo(
+        local_info = _RankInfo(
             WIDTHS.index(self._bits), self._steps, len(self._feedback), checksum % (1 << 63),
             machine_id(), token,
         )  # fmt: skip
-        sent = host.ints(own).to(device)
+        sent = host.ints(local_info).to(device)
         gathered = [torch.empty_like(sent) for _ in range(group.size())]
         dist.all_gather(gathered, sent, group)
         ranks = [_RankInfo(*numbers) for numbers in torch.stack(gathered).tolist()]
         _check_ranks(ranks)
-        self._groups = rank_groups(group, [each.machine for each in ranks], ranks[0].token)
+        self._groups = rank_groups(group, [info.machine for info in ranks], ranks[0].token)
         self._side = SideStream(device)
         if self._groups.local is not None:
             self._add_up_residuals(self._groups.local, device)
@@ -469,13 +469,13 @@ def _check_arguments(model: object, group: object, scaler: object) -> None:
 
 
 def _check_ranks(ranks: Sequence[_RankInfo]) -> None:
-    bits = [WIDTHS[each.width] for each in ranks]
+    bits = [WIDTHS[info.width] for info in ranks]
     if len(set(bits)) > 1:
         raise ConfigError(
             f"gradient_hook: the ranks have different bits, {bits}; pass the same value on all "
             "ranks"
         )
-    states = [(each.steps, each.tensors, each.checksum) for each in ranks]
+    states = [(info.steps, info.tensors, info.checksum) for info in ranks]
     for rank, state in enumerate(states):
         if state != states[0]:
             raise ConfigError(

@@ -4,9 +4,12 @@
     a matrix, or a convolution's weight         is cut into tiles, each sent as two factors
     a large embedding table                     sends the rows that have changed most
 
+A *width* is a number of bits per element, and a *body* is an encoded bucket. A *tile* is a matrix,
+or some of its rows. A *cut* is a block at which a body can be split without dividing a tile.
+
 All machines derive the same layout, so a body carries no description of itself. In a bucket's
-buffer the rounded tensors come first, and equal tiles follow each other. So a stack of tiles is one
-view, and one batched product serves all its layers.
+buffer the rounded tensors come first, and equal tiles follow each other. So a *stack* of tiles is
+one view, and one batched product serves all its layers.
 """
 
 from __future__ import annotations
@@ -60,7 +63,7 @@ class TensorShape(NamedTuple):
             >>> TensorShape.of((256, 64, 3, 3))[:2], TensorShape.of((8, 512, 2048))[:2]
             ((256, 576), (4096, 2048))
         """
-        splits = [(math.prod(shape[:at]), math.prod(shape[at:])) for at in range(len(shape) + 1)]
+        splits = [(math.prod(shape[:axis]), math.prod(shape[axis:])) for axis in range(len(shape) + 1)]
         rows, columns = max(splits, key=min)
         return TensorShape(rows, columns, is_table and rows >= MIN_TABLE_ROWS)
 
@@ -85,12 +88,12 @@ def shapes_of(params: Iterable[Tensor], modules: Iterable[nn.Module] = ()) -> li
     """Returns the shapes of `params`. `modules` is used to find the embedding tables."""
     layers = {layer for module in modules for layer in module.modules()}
     tables: set[int] = set()
-    others: set[int] = set()
+    non_tables: set[int] = set()
     for layer in layers:
         is_embedding = isinstance(layer, nn.Embedding | nn.EmbeddingBag)
-        (tables if is_embedding else others).update(map(id, layer.parameters(recurse=False)))
+        (tables if is_embedding else non_tables).update(map(id, layer.parameters(recurse=False)))
     # A table that is tied to an output layer has a gradient in every row.
-    untied = tables - others
+    untied = tables - non_tables
     return [TensorShape.of(p.shape, id(p) in untied) for p in params]
 
 
@@ -113,10 +116,10 @@ class Budget(NamedTuple):
     @staticmethod
     def of(shapes: Sequence[TensorShape], bits: float) -> Budget:
         """Returns the budget of a model with these tensors, for a low-rank width."""
-        total = sum(each.entries for each in shapes)
-        dense = sum(each.entries for each in shapes if not each.is_matrix)
+        total = sum(shape.entries for shape in shapes)
+        dense = sum(shape.entries for shape in shapes if not shape.is_matrix)
         max_dense = 0
-        counts = Counter(each.entries for each in shapes if each.is_matrix)
+        counts = Counter(shape.entries for shape in shapes if shape.is_matrix)
         for entries, count in sorted(counts.items()):
             if NUMBER_BITS * (dense + count * entries) > DENSE_SHARE * bits * total:
                 break
@@ -200,10 +203,10 @@ class BucketLayout(NamedTuple):
     @staticmethod
     def of(shapes: Sequence[TensorShape], budget: Budget) -> BucketLayout:
         """Returns the layout of some tensors that are in `buffer_order`."""
-        dense_blocks = sum(blocks_of(each.entries) for each in shapes if budget.is_dense(each))
+        dense_blocks = sum(blocks_of(shape.entries) for shape in shapes if budget.is_dense(shape))
         stacks: list[Stack] = []
         start = BLOCK * dense_blocks
-        for shape in (each for each in shapes if not budget.is_dense(each)):
+        for shape in (shape for shape in shapes if not budget.is_dense(shape)):
             _add_matrix(stacks, start, shape, budget)
             start += BLOCK * blocks_of(shape.entries)
         # The buffer of tensors that are all empty has one block.
@@ -292,9 +295,9 @@ def deal_tiles(layout: BucketLayout, loads: dict[int, int]) -> dict[int, range]:
     shards = {}
     owners = sorted(loads, key=lambda owner: (loads[owner], owner))
     start = 0
-    for place, owner in enumerate(owners):
-        waiting = owners[place:]
-        even_load = (sum(loads[each] for each in waiting) + layout.blocks - start) / len(waiting)
+    for index, owner in enumerate(owners):
+        waiting = owners[index:]
+        even_load = (sum(loads[waiting_owner] for waiting_owner in waiting) + layout.blocks - start) / len(waiting)
         stop = layout.nearest_cut(start + even_load - loads[owner])
         # The owner with the least load takes a tile even if that exceeds an even load.
         stop = max(stop, layout.next_cut(start))
@@ -320,4 +323,4 @@ def planned_bits(shapes: Sequence[TensorShape], bits: float) -> float:
     """Returns an upper bound on the bits per element that a model takes at a low-rank width."""
     ordered = [shapes[index] for index in buffer_order(shapes, range(len(shapes)))]
     blocks = BucketLayout.of(ordered, Budget.of(shapes, bits)).blocks
-    return NUMBER_BITS * blocks / max(1, sum(blocks_of(each.entries) for each in shapes))
+    return NUMBER_BITS * blocks / max(1, sum(blocks_of(shape.entries) for shape in shapes))

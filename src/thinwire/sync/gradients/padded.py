@@ -93,12 +93,12 @@ class PaddedGradients:
             gradients: the gradients of all tensors, or of consecutive tensors.
             first: the index of the first of those tensors.
         """
-        places = slice(first, first + len(gradients))
-        views = self._views[places]
+        indices = slice(first, first + len(gradients))
+        views = self._views[indices]
         copy_each(*_present(views, gradients))
         # A skipped step has left NaN in the gaps.
-        unwritten = [gap for gap in self._gaps[places] if gap is not None]
-        unwritten += [view for view, each in zip(views, gradients, strict=True) if each is None]
+        unwritten = [gap for gap in self._gaps[indices] if gap is not None]
+        unwritten += [view for view, gradient in zip(views, gradients, strict=True) if gradient is None]
         if unwritten:
             zero_each(unwritten)
 
@@ -122,5 +122,5 @@ class PaddedGradients:
 def _present(
     views: Sequence[Tensor], gradients: Sequence[Tensor | None]
 ) -> tuple[list[Tensor], list[Tensor]]:
-    kept = [view for view, each in zip(views, gradients, strict=True) if each is not None]
-    return kept, [each for each in gradients if each is not None]
+    present_views = [view for view, gradient in zip(views, gradients, strict=True) if gradient is not None]
+    return present_views, [gradient for gradient in gradients if gradient is not None]

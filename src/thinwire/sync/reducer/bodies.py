@@ -62,10 +62,10 @@ class Body:
         Raises:
             FrameError: the bytes are not a valid body.
         """
-        given = np.frombuffer(data, np.uint8)
+        array = np.frombuffer(data, np.uint8)
         # torch warns of read-only memory, which only small messages have.
-        if given.size == blocks * (_row_bytes(bits) + SCALE_BYTES) and given.flags.writeable:
-            body = Body(given, bits)
+        if array.size == blocks * (_row_bytes(bits) + SCALE_BYTES) and array.flags.writeable:
+            body = Body(array, bits)
         else:
             body = Body.empty(blocks, bits)
             body.unpack(range(blocks), data)
@@ -92,12 +92,12 @@ class Body:
         """Returns the bytes to send for some blocks (by default all), followed by `tail`."""
         first, last = (0, self._blocks) if blocks is None else (blocks.start, blocks.stop)
         scales = self._scales[first:last]
-        kept = int(np.count_nonzero(scales))
-        is_dense = kept >= (1 - MAX_ZERO_SHARE) * scales.size
+        nonzero_blocks = int(np.count_nonzero(scales))
+        is_dense = nonzero_blocks >= (1 - MAX_ZERO_SHARE) * scales.size
         if is_dense and blocks is None and not (tail or self._is_pinned):
             return self.data.data
         codes = self.data[self._row * first : self._row * last]
-        end = codes.size if is_dense else self._row * kept
+        end = codes.size if is_dense else self._row * nonzero_blocks
         packed = _new_memory(end + scales.nbytes + len(tail))
         if is_dense:
             packed[:end] = codes
@@ -112,20 +112,20 @@ class Body:
 
     def unpack(self, blocks: range, data: Bytes) -> None:
         """Fills some blocks from packed bytes; raises a FrameError if their size is wrong."""
-        given = np.frombuffer(data, np.uint8)
+        array = np.frombuffer(data, np.uint8)
         scales = self._scales[blocks.start : blocks.stop]
         codes = self.data[self._row * blocks.start : self._row * blocks.stop]
-        end = given.size - scales.nbytes
+        end = array.size - scales.nbytes
         if end >= 0:
-            scales.view(np.uint8)[:] = given[end:]
+            scales.view(np.uint8)[:] = array[end:]
         if end == codes.size:
-            codes[:] = given[:end]
+            codes[:] = array[:end]
         elif end >= 0 and end == self._row * np.count_nonzero(scales):
             codes[:] = 0
-            codes.reshape(-1, self._row)[scales != 0] = given[:end].reshape(-1, self._row)
+            codes.reshape(-1, self._row)[scales != 0] = array[:end].reshape(-1, self._row)
         else:
             raise FrameError(
-                f"a gradient's body is damaged: {given.size:,} bytes do not fit its "
+                f"a gradient's body is damaged: {array.size:,} bytes do not fit its "
                 f"{len(blocks):,} blocks"
             )
 

@@ -28,18 +28,18 @@ def buckets_of(
         >>> buckets_of([10, 900, 50, 50, 100, 30], least=100, most=150)
         [range(0, 1), range(1, 2), range(2, 4), range(4, 6)]
     """
-    left = sum(sizes)
-    enough = max(least, left / MAX_BUCKETS)
+    remaining = sum(sizes)
+    target_size = max(least, remaining / MAX_BUCKETS)
     buckets = []
-    first = held = 0
+    first = bucket_size = 0
     for index, size in enumerate(sizes):
-        is_full = held >= enough and left >= enough / 2
-        if held and size and (is_full or held + size > most):
+        is_full = bucket_size >= target_size and remaining >= target_size / 2
+        if bucket_size and size and (is_full or bucket_size + size > most):
             buckets.append(range(first, index))
             first = index
-            held = 0
-        held += size
-        left -= size
+            bucket_size = 0
+        bucket_size += size
+        remaining -= size
     return [*buckets, range(first, len(sizes))]
 
 
@@ -63,6 +63,6 @@ def shards_of(entries: int, owners: Sequence[int]) -> dict[int, range]:
         >>> shards_of(5 * 128, [0, 3])
         {0: range(0, 2), 3: range(2, 5)}
     """
-    ends = [blocks_of(entries) * (place + 1) // len(owners) for place in range(len(owners))]
+    ends = [blocks_of(entries) * (index + 1) // len(owners) for index in range(len(owners))]
     shards = zip(owners, map(range, [0, *ends], ends), strict=True)
     return {owner: blocks for owner, blocks in shards if blocks}

@@ -38,7 +38,7 @@ def checksum_of_tensors(tensors: Iterable[Tensor]) -> int:
 
 def are_finite(tensors: Iterable[Tensor]) -> bool:
     """Returns whether these tensors hold neither NaN nor +inf. A weight of -inf is a mask."""
-    pieces = (piece for each in filter(is_dense, tensors) for piece in _pieces_on_device(each))
+    pieces = (piece for tensor in filter(is_dense, tensors) for piece in _pieces_on_device(tensor))
     return all(entries_of([(piece < math.inf).all() for piece in pieces]))
 
 
@@ -62,4 +62,4 @@ def entries_of(tensors: Sequence[Tensor]) -> list[float]:
     """Returns all elements of some small tensors as a list, with a single GPU sync."""
     if not tensors:
         return []
-    return torch.cat([each.reshape(-1).to(tensors[0].device) for each in tensors]).tolist()
+    return torch.cat([tensor.reshape(-1).to(tensors[0].device) for tensor in tensors]).tolist()

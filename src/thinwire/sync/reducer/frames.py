@@ -28,8 +28,8 @@ _HEAD = struct.Struct("<Id8q8?5I")
 class Mismatch(FrameError):
     """This member cannot take a step with the given `machines`."""
 
-    def __init__(self, why: str, machines: Collection[int]) -> None:
-        super().__init__(why)
+    def __init__(self, reason: str, machines: Collection[int]) -> None:
+        super().__init__(reason)
         self.machines = machines
 
 
@@ -93,7 +93,7 @@ class ReplicaCheck(NamedTuple):
 
 
 class Orders(NamedTuple):
-    """What the leader of a group has decided before a step.
+    """The decisions that a group's leader has made before a step.
 
     Args:
         stop: whether `thinwire stop` was called, and the state is stored.
@@ -238,11 +238,11 @@ class StepFrame(NamedTuple):
         )  # fmt: skip
         rates = [math.nan if rate is None else rate for rate in info.rates]
         keys, values = zip(*info.losses, strict=True) if info.losses else ((), ())
-        lists = struct.pack(_lists(*counts), *rates, *keys, *values, *info.missing, *info.changed)
+        lists = struct.pack(_lists_format(*counts), *rates, *keys, *values, *info.missing, *info.changed)
         return b"".join((head, lists, text, self.statistics))
 
 
-def _lists(rates: int, losses: int, missing: int, changed: int) -> str:
+def _lists_format(rates: int, losses: int, missing: int, changed: int) -> str:
     """Returns the `struct` format of a frame's lists, given their lengths."""
     return f"<{rates}d{losses}q{losses}d{missing + changed}I"
 
@@ -281,8 +281,8 @@ class Frames(dict[int, StepFrame]):
         if self.have_same_label:
             self.is_void = labels.pop().is_empty
         else:
-            self.is_void = _are_apart([*self.headers.values()])
-        # A machine that was alone has read whole batches ahead, which hold the others' parts.
+            self.is_void = _at_different_batches([*self.headers.values()])
+        # A machine that was alone has prefetched whole batches, which include the others' parts.
         self.counted = wholes or parts
         self.reports: Reports = reports if len(reports) == len(self) else {}
 
@@ -306,16 +306,16 @@ class Frames(dict[int, StepFrame]):
         """Returns how many steps some machines have left out, if all are at one batch."""
         if self.have_same_label or self.is_void:
             return {}
-        labels = {m: each.batch for m, each in self.headers.items() if not each.is_newcomer}
+        labels = {m: header.batch for m, header in self.headers.items() if not header.is_newcomer}
         places = {label.place for label in labels.values()}
         if len(places) != 1 or () in places:
             return {}
-        most = max(label.step for label in labels.values())
-        return {m: most - label.step for m, label in labels.items() if label.step < most}
+        max_step = max(label.step for label in labels.values())
+        return {m: max_step - label.step for m, label in labels.items() if label.step < max_step}
 
 
-def read_frame(data: Bytes, machine: int, own: StepFrame) -> StepFrame:
-    """Parses another machine's frame, and checks it against `own`, this machine's frame.
+def read_frame(data: Bytes, machine: int, local_frame: StepFrame) -> StepFrame:
+    """Parses another machine's frame, and checks it against this machine's frame.
 
     Raises:
         FrameError: the frame is invalid, or belongs to another model.
@@ -325,17 +325,17 @@ def read_frame(data: Bytes, machine: int, own: StepFrame) -> StepFrame:
     except (struct.error, ValueError, TypeError, RecursionError, OverflowError):
         raise FrameError(f"the frame of machine {machine} has a damaged header") from None
     info = frame.header.gradient
-    expected = own.header.gradient
-    if info.layout == expected.layout and len(frame.statistics) == len(own.statistics):
+    expected = local_frame.header.gradient
+    if info.layout == expected.layout and len(frame.statistics) == len(local_frame.statistics):
         return frame
-    if _are_apart([frame.header, own.header]):
+    if _at_different_batches([frame.header, local_frame.header]):
         return frame  # It may belong to another optimizer, and the exchange is void.
-    where = f"the frame of machine {machine}"
+    frame_name = f"the frame of machine {machine}"
     if info.layout != expected.layout:
-        raise Mismatch(f"{where} belongs to a different optimizer or different tensors", [machine])
+        raise Mismatch(f"{frame_name} belongs to a different optimizer or different tensors", [machine])
     raise FrameError(
-        f"{where} has {len(frame.statistics):,} bytes of statistics, and not "
-        f"{len(own.statistics):,}"
+        f"{frame_name} has {len(frame.statistics):,} bytes of statistics, and not "
+        f"{len(local_frame.statistics):,}"
     )
 
 
@@ -345,7 +345,7 @@ def _parse(data: Bytes) -> StepFrame:
         overflows, is_whole, is_scaled, is_newcomer, has_place, may_drop, is_empty, is_repeat,
         rate_count, loss_count, missing_count, changed_count, text_length,
     ) = _HEAD.unpack_from(data)  # fmt: skip
-    lists = _lists(rate_count, loss_count, missing_count, changed_count)
+    lists = _lists_format(rate_count, loss_count, missing_count, changed_count)
     text_start = _HEAD.size + struct.calcsize(lists)
     text_end = text_start + text_length
     if not (0 <= divisor < math.inf and text_length <= MAX_EXTRAS and text_end <= len(data)):
@@ -375,14 +375,14 @@ def _parse(data: Bytes) -> StepFrame:
     report, check, orders = json.loads(bytes(data[text_start:text_end]))
     header = StepHeader(
         info, label, is_newcomer,
-        report=_report_in(report) if report else None,
-        check=_check_in(ReplicaCheck(*check)) if check else None,
+        report=_parse_report(report) if report else None,
+        check=_parse_check(ReplicaCheck(*check)) if check else None,
         orders=Orders(*orders) if orders else None,
     )  # fmt: skip
     return StepFrame(header, data[text_end:])
 
 
-def _report_in(parsed: Sequence[Any]) -> Report:
+def _parse_report(parsed: Sequence[Any]) -> Report:
     """Builds a `Report` from JSON; raises ValueError or TypeError for an invalid time or size."""
     step_fields, link_fields, *rest = parsed
     step = StepReport(*step_fields)
@@ -398,7 +398,7 @@ def _report_in(parsed: Sequence[Any]) -> Report:
     return report
 
 
-def _check_in(parsed: ReplicaCheck) -> ReplicaCheck:
+def _parse_check(parsed: ReplicaCheck) -> ReplicaCheck:
     """Converts a parsed check's fields; raises ValueError or TypeError unless all are numbers."""
     return ReplicaCheck(
         step=int(parsed.step),
@@ -407,12 +407,12 @@ def _check_in(parsed: ReplicaCheck) -> ReplicaCheck:
         codec=int(parsed.codec),
         model=int(parsed.model),
         weights=tuple(map(float, parsed.weights)),
-        buffers=tuple(tuple(map(float, each)) for each in parsed.buffers),
+        buffers=tuple(tuple(map(float, sketch)) for sketch in parsed.buffers),
         data=int(parsed.data),
     )
 
 
-def _are_apart(headers: Sequence[StepHeader]) -> bool:
+def _at_different_batches(headers: Sequence[StepHeader]) -> bool:
     if any(header.batch.is_empty for header in headers):
         return True
     furthest = furthest_batch(headers)
@@ -424,5 +424,5 @@ def furthest_batch(headers: Sequence[StepHeader]) -> BatchLabel:
     if not all(header.batch.may_drop for header in headers):
         return BatchLabel()
     # A run that is already training drops no batches for a machine that joins it.
-    labels = (each.batch for each in headers if not (each.is_newcomer and each.batch.step))
+    labels = (header.batch for header in headers if not (header.is_newcomer and header.batch.step))
     return max(labels, default=BatchLabel())

@@ -2,7 +2,8 @@
 
     mean = sum of (divisor * gradient) / sum of divisors
 
-This takes 12 bytes per parameter: a flat buffer, the residual, and the elements' sizes.
+This takes 12 bytes per parameter: a flat buffer, the residual, and the elements' *sizes* (their
+recent magnitudes). A *body* is an encoded bucket, and u = factor * gradient + residual.
 """
 
 from __future__ import annotations
@@ -40,21 +41,21 @@ CHECKED_PASSES = 2
 
 
 class _Bucket(NamedTuple):
-    """What a bucket's encoding needs, prepared once.
+    """The views and the codec that encode one bucket. They are prepared once.
 
     Args:
         tensors: the indices of the bucket's tensors.
         span: the bucket's slice of the flat buffer.
         u: that part of the buffer.
         codec: the codec of that part.
-        piece_of: the tensor's index if the bucket covers only part of one tensor; otherwise None.
+        split_tensor: the tensor's index if the bucket covers only part of one tensor; else None.
     """
 
     tensors: range
     span: slice
     u: Tensor
     codec: GradientCodec
-    piece_of: int | None
+    split_tensor: int | None
 
 
 class GradientMean:
@@ -104,9 +105,9 @@ class GradientMean:
             spans = [whole]
             if len(filled) == 1:
                 spans = pieces_of(whole, most, self.shapes[filled[0]].alignment)
-            piece_of = filled[0] if len(spans) > 1 else None
+            split_tensor = filled[0] if len(spans) > 1 else None
             self._buckets += [
-                _Bucket(tensors, span, self.flat[span], self.codec.part(span), piece_of)
+                _Bucket(tensors, span, self.flat[span], self.codec.part(span), split_tensor)
                 for span in spans
             ]
         self.buckets = [bucket.tensors for bucket in self._buckets]
@@ -128,7 +129,7 @@ class GradientMean:
 
     def sizes(self) -> list[Tensor]:
         """Returns views of each tensor's part of the codec's sizes."""
-        return [each.sizes for each in self._padded.feedback()]
+        return [feedback.sizes for feedback in self._padded.feedback()]
 
     def load_sizes(self, sizes: Sequence[Tensor] | Tensor) -> None:
         """Loads the tensors that `sizes` has returned, unless their lengths do not match.
@@ -140,9 +141,9 @@ class GradientMean:
             padded = [BLOCK * blocks_of(length) for length in lengths]
             parts = torch.split(sizes, padded) if sizes.shape == (sum(padded),) else ()
             sizes = [part[:length] for part, length in zip(parts, lengths, strict=False)]
-        if [len(each) for each in sizes] == lengths:
-            for own, given in zip(self.sizes(), sizes, strict=True):
-                own.copy_(given)
+        if [len(tensor_sizes) for tensor_sizes in sizes] == lengths:
+            for target, source in zip(self.sizes(), sizes, strict=True):
+                target.copy_(source)
 
     def codecs(self, bits: float) -> list[BucketCodec]:
         """Returns the codec of each bucket for the present step."""
@@ -153,7 +154,7 @@ class GradientMean:
             buckets = zip(self._buckets, self._low_rank_layouts(bits), strict=True)
             codecs = [LowRankBucket(b.u, b.codec, layout, self._steps) for b, layout in buckets]
         else:
-            codecs = [DenseBucket(each.u, each.codec, int(bits)) for each in self._buckets]
+            codecs = [DenseBucket(bucket.u, bucket.codec, int(bits)) for bucket in self._buckets]
         self._codecs = {bits: codecs}
         return codecs
 
@@ -188,20 +189,20 @@ class GradientMean:
     def _low_rank_layouts(self, bits: float) -> list[BucketLayout]:
         if bits not in self._layouts:
             budget = Budget.of(self.shapes, bits)
-            self._layouts = {bits: [self._layout_of(bucket, budget) for bucket in self._buckets]}
+            self._layouts = {bits: [self._bucket_layout(bucket, budget) for bucket in self._buckets]}
         return self._layouts[bits]
 
-    def _layout_of(self, bucket: _Bucket, budget: Budget) -> BucketLayout:
-        if bucket.piece_of is None:
+    def _bucket_layout(self, bucket: _Bucket, budget: Budget) -> BucketLayout:
+        if bucket.split_tensor is None:
             order = buffer_order(self.shapes, bucket.tensors)
             return BucketLayout.of([self.shapes[index] for index in order], budget)
         start = self._padded.span(bucket.tensors).start
         entries = range(bucket.span.start - start, bucket.span.stop - start)
-        return BucketLayout.of_piece(self.shapes[bucket.piece_of], entries, budget)
+        return BucketLayout.of_piece(self.shapes[bucket.split_tensor], entries, budget)
 
     def versions(self, bucket: int) -> object:
         """Returns a value that changes whenever a bucket's gradients do."""
-        grads = [each for each in self.gradients(bucket) if each is not None]
+        grads = [grad for grad in self.gradients(bucket) if grad is not None]
         is_checked = self.accumulations[bucket] and self._early_passes < CHECKED_PASSES
         checksum = checksum_of_tensors(grads) if is_checked else 0
         return self.accumulations[bucket], checksum, [*map(id, grads)], versions_of(grads)
@@ -223,12 +224,12 @@ class GradientMean:
     def encode(self, bucket: int, bits: float, factor: float | DeviceNumber) -> DeviceBody:
         """Returns the body of u = factor * gradients + residual, and keeps u in `flat`."""
         self._side.join()  # An abandoned attempt may still be summing.
-        tensors, span, u, _, piece_of = self._buckets[bucket]
+        tensors, span, u, _, split_tensor = self._buckets[bucket]
         with torch.no_grad():
-            if piece_of is None:
+            if split_tensor is None:
                 self._padded.read(self.gradients(bucket), tensors.start)
             else:
-                self._padded.read_piece(self.params[piece_of].grad, piece_of, span)
+                self._padded.read_piece(self.params[split_tensor].grad, split_tensor, span)
         if isinstance(factor, DeviceNumber) and factor.tensor.device == u.device:
             u.mul_(factor.tensor)
             factor = 1.0
@@ -236,7 +237,7 @@ class GradientMean:
         return DeviceBody(codec.encode(_in_float32(float(factor))), codec.bits, self._side)
 
     def sum_shard(
-        self, bucket: int, blocks: range, others: Iterable[Body], bits: float, counts: bool
+        self, bucket: int, blocks: range, remote_bodies: Iterable[Body], bits: float, counts: bool
     ) -> tuple[DeviceBody, Body | None]:
         """Adds up a shard, and keeps the sum in the place of u.
 
@@ -249,7 +250,7 @@ class GradientMean:
         shard = self.codecs(bits)[bucket].shard(blocks)
         # On the script's stream, the sum would wait for the rest of the backward pass.
         with self._side() if counts else nullcontext():
-            bodies = [each.to(self._device) for each in others]
+            bodies = [body.to(self._device) for body in remote_bodies]
             if not counts:
                 self._side.join()
                 shard.load_residual()
@@ -264,21 +265,21 @@ class GradientMean:
         A `DeviceBody` among them is this machine's, and its rounding error becomes the residual.
         """
         tensors = []
-        own = None
-        for place, body in enumerate(bodies):
+        local_index = None
+        for index, body in enumerate(bodies):
             if isinstance(body, DeviceBody):
-                own = place
+                local_index = index
                 tensors.append(body.tensor)
             else:
                 tensors.append(body.to(self._device))
-        self.codecs(bits)[bucket].apply(tensors, own, _in_float32(factor))
+        self.codecs(bits)[bucket].apply(tensors, local_index, _in_float32(factor))
 
     def apply_sum(
         self,
         bucket: int,
         total: Body,
-        own: DeviceBody | None,
-        owned: range,
+        local_body: DeviceBody | None,
+        owned_blocks: range,
         bits: float,
         factor: float,
     ) -> None:
@@ -287,19 +288,19 @@ class GradientMean:
         Args:
             bucket: the bucket's index.
             total: the sums of all its shards.
-            own: the body of u, if it is included in the sums. It is overwritten.
-            owned: the blocks that this machine has summed.
+            local_body: the body of u, if it is included in the sums. It is overwritten.
+            owned_blocks: the blocks that this machine has summed.
             bits: the number of bits per element.
             factor: 1 over the sum of all divisors.
         """
         sums = total.to(self._device)
         codec = self.codecs(bits)[bucket]
-        own_sum = sections_of(sums, codec.bits, owned)
-        if own is not None:
-            copy_each(sections_of(own.tensor, codec.bits, owned), own_sum)
-            codec.keep_error(own.tensor)
-        elif owned:
-            codec.shard(owned).keep_error(torch.cat(own_sum))
+        owned_sum = sections_of(sums, codec.bits, owned_blocks)
+        if local_body is not None:
+            copy_each(sections_of(local_body.tensor, codec.bits, owned_blocks), owned_sum)
+            codec.keep_error(local_body.tensor)
+        elif owned_blocks:
+            codec.shard(owned_blocks).keep_error(torch.cat(owned_sum))
         codec.apply([sums], None, _in_float32(factor))
 
     def skip(self) -> None:

@@ -48,13 +48,13 @@ class Means:
 
     def entries(self) -> dict[str, Sequence[Tensor] | Tensor]:
         """Returns the entries of a state that let a newcomer decode the same gradients."""
-        own = {f"{SIZES}{number}": mean.sizes() for number, mean in self.by_number.items()}
-        return dict(sorted((self._received_sizes | own).items()))
+        current_sizes = {f"{SIZES}{number}": mean.sizes() for number, mean in self.by_number.items()}
+        return dict(sorted((self._received_sizes | current_sizes).items()))
 
     def load(self, entries: Mapping[str, Any]) -> None:
         """Frees all means, and keeps the sizes in a state's entries for the means created next."""
         self.clear()
-        self._received_sizes = {n: each for n, each in entries.items() if n.startswith(SIZES)}
+        self._received_sizes = {n: sizes for n, sizes in entries.items() if n.startswith(SIZES)}
 
     def release(self, number: int) -> None:
         """Frees one mean, if it exists."""

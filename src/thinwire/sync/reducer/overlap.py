@@ -43,7 +43,7 @@ class _BucketHooks:
         self._handles: dict[int, RemovableHandle] = {}
         self._last_order: list[int] = []
         self._repeats = 0
-        self._may_thin_out = True
+        self._may_remove_hooks = True
         self._add_all()
 
     @property
@@ -65,12 +65,12 @@ class _BucketHooks:
         if self._repeats >= STEADY_PASSES:
             # The pass may have been for another optimizer, and reached none of these tensors.
             if order and not is_steady:
-                self._may_thin_out = False
+                self._may_remove_hooks = False
                 self._repeats = 0
                 self._add_all()
             return
         is_whole = len(order) == len(self._handles)
-        self._repeats = self._repeats + 1 if is_steady and is_whole and self._may_thin_out else 1
+        self._repeats = self._repeats + 1 if is_steady and is_whole and self._may_remove_hooks else 1
         self._last_order = order
         if self._repeats == STEADY_PASSES:
             stride = math.ceil(len(order) / KEPT_HOOKS) or 1
@@ -94,7 +94,7 @@ class _Pass(NamedTuple):
     """A backward pass whose buckets are sent."""
 
     reduction: Reduction
-    own: Contribution
+    contribution: Contribution
     hooks: list[_BucketHooks]
 
 
@@ -106,13 +106,13 @@ class BackwardOverlap:
         self._hooks: WeakKeyDictionary[GradientMean, list[_BucketHooks]] = WeakKeyDictionary()
         self._lock = Lock()  # Each GPU has a thread of its own in a backward pass.
 
-    def pass_begins(self, reduction: Reduction, own: Contribution) -> None:
+    def pass_begins(self, reduction: Reduction, contribution: Contribution) -> None:
         """Starts to track a backward pass that is expected to be the last of its step."""
         mean = reduction.mean
         hooks = self._hooks.get(mean) or self._add_hooks(mean)
-        for bucket, each in enumerate(hooks):
-            each.pass_begins(mean.has_changed(bucket))
-        self._pass = _Pass(reduction, own, hooks)
+        for bucket, bucket_hooks in enumerate(hooks):
+            bucket_hooks.pass_begins(mean.has_changed(bucket))
+        self._pass = _Pass(reduction, contribution, hooks)
 
     def drain_device(self) -> None:
         """After `backward()` has returned, sends each bucket as soon as the GPU has computed it."""
@@ -134,29 +134,29 @@ class BackwardOverlap:
         hooks = self._hooks[mean] = [
             _BucketHooks(
                 {index: mean.params[index] for index in indices},
-                partial(self._has_gradient, id(mean), bucket),
+                partial(self._on_gradient, id(mean), bucket),
             )
             for bucket, indices in enumerate(mean.buckets)
         ]
         finalize(mean, _remove, hooks)
         return hooks
 
-    def _has_gradient(self, mean_id: int, bucket: int, index: int, _: Tensor) -> None:
+    def _on_gradient(self, mean_id: int, bucket: int, index: int, _: Tensor) -> None:
         if self._pass is None or id(self._pass.reduction.mean) != mean_id:
             return
-        reduction, own, all_hooks = self._pass
+        reduction, contribution, all_hooks = self._pass
         hooks = all_hooks[bucket]
         # The exchange raises the same FrameError later, outside the script's backward pass.
         with self._lock, OWN_TIME, suppress(FrameError):
             reduction.mean.accumulations[bucket] += 1
             hooks.arrived.append(index)
             if hooks.is_complete and reduction.mean.is_final_after_pass(bucket):
-                reduction.send_bucket(bucket, own)
+                reduction.send_bucket(bucket, contribution)
             # Handling messages costs more than the backward pass of a small tensor.
             if hooks.is_turn_for_messages:
                 reduction.advance()
 
 
 def _remove(hooks: list[_BucketHooks]) -> None:
-    for each in hooks:
-        each.remove()
+    for bucket_hooks in hooks:
+        bucket_hooks.remove()

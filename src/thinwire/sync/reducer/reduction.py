@@ -1,6 +1,8 @@
 """One attempt to reduce a gradient among some members. It touches no socket and no clock.
 
 To *round* means to encode at the chosen width: element by element, or as low-rank factors.
+The result is a *body*. A *frame* is the metadata that a member sends beside its bodies.
+
 Two members swap their rounded gradients. With more, each *owner* sums one shard of each bucket:
 
     u      = factor * gradient + residual      on each member
@@ -106,13 +108,13 @@ class _Stage(IntEnum):
 
 
 @dataclass
-class _Sent:
+class _SentBucket:
     """A bucket that has been encoded.
 
     Args:
         number: the bucket's message number: twice its index, plus one if it is reduced again.
         gradient_versions: the gradients' versions when encoded; None if they cannot change.
-        own: the weight of those gradients in the mean.
+        contribution: the weight of those gradients in the mean.
         body: the rounded gradient; None on a machine without a share.
         stage: what the bucket is waiting for.
         shard_sum: the body of the shard that this member owns, until that is sent.
@@ -122,7 +124,7 @@ class _Sent:
 
     number: int
     gradient_versions: object
-    own: Contribution
+    contribution: Contribution
     body: DeviceBody | None
     stage: _Stage = _Stage.ENCODING
     shard_sum: DeviceBody | None = None
@@ -158,33 +160,33 @@ class Reduction:
         self._mail = mail
         self._layout = mean.layout
         self._shards = mean.shards(roles.owners, bits)
-        self._sent: dict[int, _Sent] = {}
+        self._sent: dict[int, _SentBucket] = {}
         # The buckets that still wait for a device or for messages, in the order of their encoding.
-        self._pending: dict[int, _Sent] = {}
+        self._pending: dict[int, _SentBucket] = {}
         # Held until the exchange, so that no new gradient gets the `id` of one that was sent.
         self._sent_gradients: list[object] = []
         self._staged_bytes = 0
         self._waits_for_device = False
         self._overflows = False
 
-    def send_bucket(self, bucket: int, own: Contribution, may_change: bool = True) -> None:
+    def send_bucket(self, bucket: int, contribution: Contribution, may_change: bool = True) -> None:
         """Encodes a bucket, which is sent once it is on the host, unless its gradients overflow.
 
         Args:
             bucket: the bucket's index.
-            own: the weight of the bucket's gradients in the mean.
+            contribution: the weight of the bucket's gradients in the mean.
             may_change: whether the script has control again before the exchange.
         """
         # Read the versions first, since another device's thread may be writing a gradient.
         versions = self._gradient_versions(bucket) if may_change else None
         if may_change:
             self._sent_gradients += self.mean.gradients(bucket)
-        body = self.mean.encode(bucket, self._bits, own.factor) if own.factor else None
-        earlier = self._sent.get(bucket)
-        if earlier is not None and earlier.body is not None:
-            self._staged_bytes -= earlier.body.pinned_bytes
-        number = 2 * bucket + (earlier is not None)
-        sent = self._sent[bucket] = self._pending[bucket] = _Sent(number, versions, own, body)
+        body = self.mean.encode(bucket, self._bits, contribution.factor) if contribution.factor else None
+        previous = self._sent.get(bucket)
+        if previous is not None and previous.body is not None:
+            self._staged_bytes -= previous.body.pinned_bytes
+        number = 2 * bucket + (previous is not None)
+        sent = self._sent[bucket] = self._pending[bucket] = _SentBucket(number, versions, contribution, body)
         self._scatter(bucket, sent)
 
     def advance(self) -> set[int]:
@@ -195,12 +197,12 @@ class Reduction:
             if sent.stage is _Stage.ENCODING:
                 self._scatter(bucket, sent)
             if sent.stage is _Stage.SCATTERING:
-                missing |= self._take_shards(bucket, sent)
+                missing |= self._receive_shards(bucket, sent)
             elif sent.stage is _Stage.SUMMING:
                 assert sent.shard_sum is not None
                 self._send_sum(sent, sent.shard_sum.on_host())
             if sent.stage is _Stage.GATHERING:
-                missing |= self._take_sums(bucket, sent)
+                missing |= self._receive_sums(bucket, sent)
             if sent.stage >= _Stage.COMPLETE:
                 del self._pending[bucket]
         return missing
@@ -213,32 +215,32 @@ class Reduction:
                 return missing
             self._pause()
 
-    def run(self, frame: StepFrame, own: Contribution) -> Generator[set[int], None, Frames]:
+    def run(self, frame: StepFrame, contribution: Contribution) -> Generator[set[int], None, Frames]:
         """Yields the members that it waits for, applies the mean, and returns all frames.
 
         Raises:
             FrameError: a message is invalid, or from another model; no residual has changed.
         """
-        frame = self._send_rest(frame, own)
+        frame = self._send_remaining(frame, contribution)
         # The key omits the layout, so that a member with other tensors is detected, not awaited.
         self._mail.send(Kind.FRAME, 0, 0, frame.to_bytes(), self._members)
-        while missing := {*self._members} - (got := self._mail.received(Kind.FRAME, 0, 0)).keys():
+        while missing := {*self._members} - (received := self._mail.received(Kind.FRAME, 0, 0)).keys():
             self.drain_device()
             yield missing
         frames = Frames(
-            {m: frame if m == self._machine else read_frame(d, m, frame) for m, d in got.items()}
+            {m: frame if m == self._machine else read_frame(d, m, frame) for m, d in received.items()}
         )
         if frames.is_void or frames.overflows:
             self.mean.skip()
             return frames
         if changed := {bucket for info in frames.infos.values() for bucket in info.changed}:
             for bucket in sorted(changed & self._sent.keys() - {*frame.header.gradient.changed}):
-                self.send_bucket(bucket, own, may_change=False)
+                self.send_bucket(bucket, contribution, may_change=False)
         while missing := self.drain_device():
             yield missing
         return self._apply(frames)
 
-    def _send_rest(self, frame: StepFrame, own: Contribution) -> StepFrame:
+    def _send_remaining(self, frame: StepFrame, contribution: Contribution) -> StepFrame:
         """Sends the remaining buckets, and returns the frame with its `GradientInfo` updated."""
         changed: tuple[int, ...] = ()
         if self._sent:
@@ -246,13 +248,13 @@ class Reduction:
                 bucket
                 for bucket, sent in self._sent.items()
                 if sent.gradient_versions != self._gradient_versions(bucket)
-                or not sent.own.is_same(own)
+                or not sent.contribution.is_same(contribution)
             )
             self.mean.note_changes(self._sent.keys(), changed)
             self._sent_gradients = []
         for bucket in reversed(range(len(self._shards))):
             if bucket in changed or bucket not in self._sent:
-                self.send_bucket(bucket, own, may_change=False)
+                self.send_bucket(bucket, contribution, may_change=False)
         if self._waits_for_device:
             self.drain_device()
         # A bucket that overflowed during the backward pass may have been sent again since.
@@ -273,7 +275,7 @@ class Reduction:
     def _blocks(self, bucket: int) -> int:
         return self.mean.codecs(self._bits)[bucket].blocks
 
-    def _scatter(self, bucket: int, sent: _Sent) -> None:
+    def _scatter(self, bucket: int, sent: _SentBucket) -> None:
         body = None
         if sent.body is not None:
             self._staged_bytes -= sent.body.pinned_bytes
@@ -292,13 +294,13 @@ class Reduction:
             sent.stage = _Stage.SCATTERING
             return
         shards = self._shards[bucket]
-        tail = bytes([sent.own.coverage])
+        tail = bytes([sent.contribution.coverage])
         for owner, blocks in shards.items():
             data = tail if body is None or owner == self._machine else body.packed(blocks, tail)
             self._mail.send(Kind.SHARD, self._layout, sent.number, data, [owner])
         sent.stage = _Stage.SCATTERING if self._machine in shards else _Stage.GATHERING
 
-    def _take_shards(self, bucket: int, sent: _Sent) -> Set[int]:
+    def _receive_shards(self, bucket: int, sent: _SentBucket) -> Set[int]:
         received = self._mail.received(Kind.SHARD, self._layout, sent.number)
         if missing := self._everyone - received.keys():
             return missing
@@ -313,7 +315,7 @@ class Reduction:
         sent.stage = _Stage.COMPLETE
         return missing
 
-    def _send_sum(self, sent: _Sent, body: Body | None) -> None:
+    def _send_sum(self, sent: _SentBucket, body: Body | None) -> None:
         if body is None:
             self._waits_for_device = True
             sent.stage = _Stage.SUMMING
@@ -323,7 +325,7 @@ class Reduction:
         sent.shard_sum = None
         sent.stage = _Stage.GATHERING
 
-    def _take_sums(self, bucket: int, sent: _Sent) -> Set[int]:
+    def _receive_sums(self, bucket: int, sent: _SentBucket) -> Set[int]:
         shards = self._shards[bucket]
         sums = self._mail.received(Kind.SUM, self._layout, sent.number)
         if missing := shards.keys() - sums.keys():
@@ -345,8 +347,8 @@ class Reduction:
                 raise FrameError("a gradient's body is damaged: its last byte is invalid")
         highest = max(Coverage.PART, *(data[-1] for data in received.values()))
         counted = [m for m in self._members if received[m][-1] == highest]
-        others = (received[m][:-1] for m in counted if m != self._machine)
-        bodies = (Body.unpacked(data, len(blocks), self._code_bits) for data in others)
+        remote_shards = (received[m][:-1] for m in counted if m != self._machine)
+        bodies = (Body.unpacked(data, len(blocks), self._code_bits) for data in remote_shards)
         return self.mean.sum_shard(bucket, blocks, bodies, self._bits, self._machine in counted)
 
     def _apply(self, frames: Frames) -> Frames:
@@ -357,13 +359,13 @@ class Reduction:
         factor = 1 / sum([frames.infos[machine].divisor for machine in counted])
         if self._owners:
             return self._apply_sums(frames, self._machine in counted, factor)
-        every = {bucket: self._bodies_of(sent, counted) for bucket, sent in self._sent.items()}
-        for bucket, bodies in every.items():
+        bodies_by_bucket = {bucket: self._counted_bodies(sent, counted) for bucket, sent in self._sent.items()}
+        for bucket, bodies in bodies_by_bucket.items():
             self.mean.apply(bucket, bodies, self._bits, factor)
         self.mean.step_ends(self._bits, frames.missing(), 1 / (factor * len(frames)))
         return frames
 
-    def _bodies_of(self, sent: _Sent, counted: Sequence[int]) -> list[Body | DeviceBody]:
+    def _counted_bodies(self, sent: _SentBucket, counted: Sequence[int]) -> list[Body | DeviceBody]:
         bodies: dict[int, Body | DeviceBody] = {**sent.swapped}
         if sent.body is not None:
             bodies[self._machine] = sent.body
@@ -381,9 +383,9 @@ class Reduction:
                     info = frames.infos[owner]._replace(overflows=True)
                     return Frames({**frames, owner: frames[owner].with_info(info)})
         for bucket, sent in self._sent.items():
-            owned = self._shards[bucket].get(self._machine, range(0))
-            own = sent.body if counts else None
+            owned_blocks = self._shards[bucket].get(self._machine, range(0))
+            local_body = sent.body if counts else None
             assert sent.total is not None
-            self.mean.apply_sum(bucket, sent.total, own, owned, self._bits, factor)
+            self.mean.apply_sum(bucket, sent.total, local_body, owned_blocks, self._bits, factor)
         self.mean.step_ends(self._bits, frames.missing(), 1 / (factor * len(frames)))
         return frames

@@ -18,40 +18,40 @@ class SkipWatch:
 
     def __init__(self, machine: int) -> None:
         self._machine = machine
-        self._in_a_row = 0
-        self._own_in_a_row = 0
-        self._unexpected = 0
+        self._consecutive_skips = 0
+        self._consecutive_local_overflows = 0
+        self._unexpected_skips = 0
 
     def is_skipped(self, frames: Frames, step: int) -> bool:
         """Returns whether an exchange skips its step; warns unless a scaler explains that."""
         if not frames.overflows:
-            self._own_in_a_row = 0
-            self._in_a_row = 0
+            self._consecutive_local_overflows = 0
+            self._consecutive_skips = 0
             return False
         infos = frames.infos
         culprits = sorted(machine for machine, info in infos.items() if info.overflows)
         unscaled = [machine for machine in culprits if not infos[machine].is_scaled]
         is_own_fault = self._machine in unscaled and any(info.is_sent for info in infos.values())
-        self._own_in_a_row = self._own_in_a_row + 1 if is_own_fault else 0
-        self._in_a_row += 1
-        if unscaled or self._in_a_row > MAX_SKIPS:
-            self._unexpected += 1
-            if math.log10(self._unexpected).is_integer():
+        self._consecutive_local_overflows = self._consecutive_local_overflows + 1 if is_own_fault else 0
+        self._consecutive_skips += 1
+        if unscaled or self._consecutive_skips > MAX_SKIPS:
+            self._unexpected_skips += 1
+            if math.log10(self._unexpected_skips).is_integer():
                 log_warning(
                     "non-finite",
                     "all machines skip step %d, since the gradient of machines %s is not finite "
                     "(%d such steps so far). If that repeats, check the data and the precision, "
-                    "or lower the learning rate", step, culprits, self._unexpected,
+                    "or lower the learning rate", step, culprits, self._unexpected_skips,
                 )  # fmt: skip
         return True
 
     @property
     def why_leave(self) -> str:
         """The reason why this machine keeps the others from training, or "" if it does not."""
-        if self._own_in_a_row < MAX_OWN_OVERFLOWS:
+        if self._consecutive_local_overflows < MAX_OWN_OVERFLOWS:
             return ""
         return (
             "this machine leaves the run, since its gradient was not finite in "
-            f"{self._own_in_a_row} steps in a row, while another machine's was. Use the same "
-            "precision as on the other machines, or float32"
+            f"{self._consecutive_local_overflows} steps in a row, while another machine's was. "
+            "Use the same precision as on the other machines, or float32"
         )
