@@ -1,1 +1,1 @@
-"""Estimates the cost of a step on the members' links, and decides by it. Read choice.py first."""
+"""Estimates a step's cost on the members' links, and chooses the bits. Read choice.py first."""

@@ -1,4 +1,8 @@
-"""Estimates what a machine on a slow link is worth to a run, and whether a newcomer catches up."""
+"""Estimates whether a machine on a slow link speeds up a run, and whether a newcomer catches up.
+
+A *probe* is a short test transfer to the listener. A machine that *stands by* is idle, and asks to
+be admitted again later. A newcomer's *gap* is the number of steps by which it is behind the run.
+"""
 
 from __future__ import annotations
 
@@ -30,10 +34,10 @@ MIN_PROGRESS = 0.25
 WEIGHT_BYTES = 4
 """The bytes per parameter that a newcomer receives with local steps: the weights."""
 STATE_BYTES = 16
-"""The same with synchronous steps, which also need the state of the optimizer and the codec."""
+"""The bytes per parameter with synchronous steps: the weights, and optimizer and codec state."""
 NO_GAIN = (
-    "with local steps the run would end no sooner than without this machine. To take them anyway, "
-    "start it with --sync updates"
+    "with local steps the run would end no sooner than without this machine. To use them anyway, "
+    "start the run with --sync updates"
 )
 
 
@@ -56,8 +60,8 @@ def is_too_slow(probed: StepCosts) -> bool:
     link = Wait(probed.link.latency, probed.link.per_byte / PROBE_ERROR)
     # A link that needs low-rank factors even then gets no benefit of the doubt: they cost time that
     # a first step does not show, and a wrong guess would leave the run no faster than one machine.
-    hopeful = probed._replace(link=link, min_bits=max(probed.min_bits, min(DENSE_WIDTHS)))
-    return best_bits(hopeful) == best_bits(probed) == LOCAL
+    optimistic = probed._replace(link=link, min_bits=max(probed.min_bits, min(DENSE_WIDTHS)))
+    return best_bits(optimistic) == best_bits(probed) == LOCAL
 
 
 def relative_speed(first_step: float, leader: Outlook) -> float:
@@ -67,12 +71,12 @@ def relative_speed(first_step: float, leader: Outlook) -> float:
     return min(1.0, FIRST_STEP_ERROR * leader.first_step / first_step)
 
 
-def local_steps_gain(costs: StepCosts, without: StepCosts, steps_left: int | None = None) -> bool:
+def local_steps_gain(costs: StepCosts, costs_without: StepCosts, steps_left: int | None = None) -> bool:
     """Returns whether local steps with a machine clearly beat synchronous ones without it.
 
     Args:
         costs: the costs of a step with the machine.
-        without: the costs of a step without the machine.
+        costs_without: the costs of a step without the machine.
         steps_left: the steps in which the model's transfer must be made up for; None for no limit.
 
     Example:
@@ -81,13 +85,13 @@ def local_steps_gain(costs: StepCosts, without: StepCosts, steps_left: int | Non
         >>> local_steps_gain(two, one, steps_left=5000), local_steps_gain(two, one, steps_left=200)
         (True, False)
     """
-    bits = best_bits(without)
+    bits = best_bits(costs_without)
     if bits == LOCAL:
         return True  # The other links are too slow as well.
     seconds = costs.seconds(LOCAL)
     if steps_left is not None:
         seconds += WEIGHT_BYTES * costs.entries * costs.link.per_byte / max(1, steps_left)
-    return without.seconds(bits) > MIN_GAIN * seconds
+    return costs_without.seconds(bits) > MIN_GAIN * seconds
 
 
 def needs_a_pause(gap: int, gap_before: float, optimizers: int) -> bool:
@@ -103,22 +107,22 @@ def needs_a_pause(gap: int, gap_before: float, optimizers: int) -> bool:
     return (1 - MIN_PROGRESS) * gap_before < gap <= 2 * MAX_READ_AHEAD * optimizers
 
 
-def log_slow_link(machine: int, why: str, slow_probes: int = MIN_SLOW_PROBES) -> None:
+def log_slow_link(machine: int, reason: str, slow_probes: int = MIN_SLOW_PROBES) -> None:
     """Logs that a machine stands by, after `slow_probes` slow probes in a row."""
     if slow_probes in (1, MIN_SLOW_PROBES):  # The other probes bring no news.
         log_warning(
             "slow-machine",
             "machine %d stands by, and measures its link again later, since %s",
-            machine, why, mild=slow_probes == 1,
+            machine, reason, mild=slow_probes == 1,
         )  # fmt: skip
 
 
 def costs_in(reports: Reports) -> StepCosts:
     """Returns the costs of a step of these members, of which at least one has a share."""
-    step = max(each.step.seconds for each in reports.values() if each.has_share)
-    links = [each.link for each in reports.values()]
+    step = max(report.step.seconds for report in reports.values() if report.has_share)
+    links = [report.link for report in reports.values()]
     link = LinkReport(*map(max, zip(*links, strict=True)))
-    slowest = max(links, key=lambda each: each.per_byte)
+    slowest = max(links, key=lambda link_report: link_report.per_byte)
     overlap = HiddenTransfer(slowest.overlap_seconds, min(1.0, slowest.overlap_share))
     wait = Wait(link.latency, link.per_byte) if len(links) > 1 else Wait()
     min_bits = max(link.asked_bits or DEFAULT_MIN_BITS, link.reachable_bits)
@@ -129,13 +133,13 @@ def costs_in(reports: Reports) -> StepCosts:
 
 def on_slowest_link(reports: Reports) -> int | None:
     """Returns the member whose link most others find slowest; None if none is named."""
-    named = Counter(each.link.slowest for each in reports.values() if each.link.slowest in reports)
-    return max(named, key=lambda machine: (named[machine], machine), default=None)
+    votes = Counter(report.link.slowest for report in reports.values() if report.link.slowest in reports)
+    return max(votes, key=lambda machine: (votes[machine], machine), default=None)
 
 
 def reports_without(machine: int, reports: Reports) -> Reports:
     """Returns the other members' reports, as they would be without that machine's link."""
-    return {m: _without(machine, each) for m, each in reports.items() if m != machine}
+    return {m: _without(machine, report) for m, report in reports.items() if m != machine}
 
 
 def dispensable_member(reports: Reports) -> int | None:
@@ -143,11 +147,11 @@ def dispensable_member(reports: Reports) -> int | None:
     slowest = on_slowest_link(reports)
     if slowest is None:
         return None
-    others = reports_without(slowest, reports)
-    fraction = sum(each.step.fraction for each in others.values() if each.has_share)
-    without = costs_in(others)
-    without = without._replace(step=without.step / min(1.0, fraction))
-    return None if local_steps_gain(costs_in(reports), without) else slowest
+    other_reports = reports_without(slowest, reports)
+    fraction = sum(report.step.fraction for report in other_reports.values() if report.has_share)
+    costs_without = costs_in(other_reports)
+    costs_without = costs_without._replace(step=costs_without.step / min(1.0, fraction))
+    return None if local_steps_gain(costs_in(reports), costs_without) else slowest
 
 
 def _without(machine: int, report: Report) -> Report:

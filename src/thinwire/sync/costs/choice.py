@@ -2,6 +2,9 @@
 
 4-bit gradients reach the same final loss as exact ones. Fewer bits are used only if clearly faster,
 and more bits if they cost little time, since the weights then stay closer to a single machine's.
+
+A *width* is a number of bits per gradient element, and a *body* is an encoded gradient. A *review*
+is an exchange in which the members report their timings; see membership/review.py.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from thinwire.sync.gradients.widths import WIDTHS, gradient_bytes, is_low_rank
 from thinwire.sync.reducer.buckets import MAX_BUCKETS, MIN_BUCKET
 
 LOCAL = 0
-"""Stands for local steps, in the place of a number of bits."""
+"""The width that stands for local steps."""
 SAFE_BITS = 4
 DEFAULT_MIN_BITS = 0.5
 """A run takes fewer bits only if the user allows it, since they cost noticeably more loss."""
@@ -41,7 +44,7 @@ MIN_STEPS = 4
 MIN_SAVED_SECONDS = 0.01
 """Fewer bits must also save this many seconds per step. Less may be the noise of a busy host."""
 MIN_RECOVERY = 1.5
-"""A run that has fallen below four bits rises again once its link has sped up by this factor."""
+"""A run below four bits returns to more bits once its link has sped up by this factor."""
 BACKWARD_SHARE = 2 / 3
 """The backward pass's fraction of the time of a forward and a backward pass."""
 MIN_SLOW_SECONDS = 600.0
@@ -97,8 +100,8 @@ class StepCosts(NamedTuple):
 
     def is_cheap(self, bits: float, slack: float = 1.0) -> bool:
         """Returns whether these bits add little time. A hidden transfer costs the host, too."""
-        little = max(LITTLE_SHARE * self.step, LITTLE_SECONDS)
-        return self.transfer(bits) <= self.transfer(self.safe_bits) + slack * little
+        cheap_seconds = max(LITTLE_SHARE * self.step, LITTLE_SECONDS)
+        return self.transfer(bits) <= self.transfer(self.safe_bits) + slack * cheap_seconds
 
     def seconds(self, bits: float) -> float:
         """Returns the duration of a step at the given width, or of a local step for `LOCAL`."""
@@ -170,8 +173,8 @@ def best_bits(costs: StepCosts, may_be_local: bool = True) -> float:
 class Choice(NamedTuple):
     """The width of a group's next step, and the evidence for changing it.
 
-    Times are noisy, so a link near a limit would cross it again and again. But a run rises above
-    four bits only once, and takes back a fall below four only if the link has really changed. So
+    Times are noisy, so a link near a limit would cross it again and again. But a run goes above
+    four bits only once, and undoes a drop below four bits only if the link has really changed. So
     on a steady link the bits change at most twice.
 
     Args:
@@ -229,8 +232,8 @@ class Choice(NamedTuple):
         if best < safe_bits or (self.may_rise and best > self.bits):
             return best
         # A width that was chosen as cheap is kept until it costs twice the limit.
-        stays = self.bits > safe_bits and costs.is_cheap(self.bits, slack=2)
-        return self.bits if stays else safe_bits
+        keeps_width = self.bits > safe_bits and costs.is_cheap(self.bits, slack=2)
+        return self.bits if keeps_width else safe_bits
 
 
 def sizes_of_probe(entries: int) -> list[int]:

@@ -1,6 +1,6 @@
-"""Measures how machines on one computer slow each other, so that the baseline is one machine's.
+"""Measures how machines on one computer slow each other, to correct the speedup's baseline.
 
-In a solo step, one machine computes while its neighbours wait. Machines that share a kernel are
+In a *solo step*, one machine computes while its neighbours wait. Machines that share a kernel are
 known to be neighbours. Virtual machines only may be, so they take fewer solo steps, and a solo step
 counts only if it stands out from the noise.
 """
@@ -37,7 +37,7 @@ class SoloStep(NamedTuple):
 
 def shares_kernel(reports: Reports) -> bool:
     """Returns whether any two of these machines are known to run on one computer."""
-    hosts = [each.host for each in reports.values() if each.host]
+    hosts = [report.host for report in reports.values() if report.host]
     return len({*hosts}) < len(hosts)
 
 
@@ -54,11 +54,11 @@ def solo_step_of(machine: int, reports: Reports, period: float) -> SoloStep | No
         reports: the reports of all members.
         period: the seconds of a usual step.
     """
-    own = reports[machine]
+    local_report = reports[machine]
     neighbours = [
         number
-        for number, each in reports.items()
-        if _on_one_kernel(own, each) or (own.may_be_virtual and each.may_be_virtual)
+        for number, report in reports.items()
+        if _on_one_kernel(local_report, report) or (local_report.may_be_virtual and report.may_be_virtual)
     ]
     if len(neighbours) < 2:
         return None
@@ -79,19 +79,19 @@ def whole_steps_alone(reports: Reports, min_solo_steps: int = 1) -> dict[int, fl
         reports: the reports of all members.
         min_solo_steps: a machine's own measurement counts only after this many solo steps.
     """
-    measured = [each for each in reports.values() if each.solo_steps >= min_solo_steps]
+    measured = [report for report in reports.values() if report.solo_steps >= min_solo_steps]
 
-    def contention_of(report: Report) -> float:
+    def contention_factor(report: Report) -> float:
         if report.was_timed_alone:
             return 1.0
         has_measured = report.solo_steps >= min_solo_steps
-        if sum(_on_one_kernel(report, each) for each in reports.values()) < 2:
+        if sum(_on_one_kernel(report, other_report) for other_report in reports.values()) < 2:
             return report.contention if has_measured and report.is_contention_clear else 1.0
         if has_measured:
             return report.contention
         return max((e.contention for e in measured if _on_one_kernel(report, e)), default=1.0)
 
-    return {machine: each.step.whole * contention_of(each) for machine, each in reports.items()}
+    return {machine: report.step.whole * contention_factor(report) for machine, report in reports.items()}
 
 
 def _on_one_kernel(first: Report, second: Report) -> bool:

@@ -96,14 +96,14 @@ class LinkTimer:
         quickest = self._quickest[0][1] if self._quickest else TimedTransfer(self.probed.up)
         if self._wider is not None and self._wider.per_byte > quickest.per_byte:
             quickest = self._wider
-        others = [each for machine, each in connections.items() if machine != quickest.slowest]
+        other_connections = [connection for machine, connection in connections.items() if machine != quickest.slowest]
         return LinkReport(
-            latency=trips * max((each.trip for each in connections.values()), default=0.0),
+            latency=trips * max((connection.trip for connection in connections.values()), default=0.0),
             per_byte=quickest.per_byte,
             overlap_seconds=quickest.overlap.seconds,
             overlap_share=quickest.overlap.share,
             slowest=quickest.slowest,
-            latency_without=trips * max((each.trip for each in others), default=0.0),
+            latency_without=trips * max((connection.trip for connection in other_connections), default=0.0),
             per_byte_without=quickest.per_byte_without,
             is_host_busy=quickest.is_host_busy,
         )
@@ -124,7 +124,7 @@ class LinkTimer:
         self,
         received: Sequence[Message],
         connections: Mapping[int, Connection],
-        began: float,
+        start_time: float,
         entries: int,
         bits: float,
     ) -> None:
@@ -133,36 +133,36 @@ class LinkTimer:
         Args:
             received: the messages from the other members.
             connections: the connections to those members.
-            began: the time at which this machine's gradient was ready.
+            start_time: the time at which this machine's gradient was ready.
             entries: the number of elements in the gradient.
             bits: the gradient's width.
         """
-        if not any(each.tag.kind != Kind.FRAME and len(each.data) > 1 for each in received):
+        if not any(message.tag.kind != Kind.FRAME and len(message.data) > 1 for message in received):
             return
         seconds = _busy_seconds(received)
-        all_began = max(began, *(each.due for each in received if each.tag.kind == Kind.FRAME))
-        window = max(0.0, all_began - min(each.due for each in received))
-        share = _busy_seconds(received, until=all_began) / seconds if seconds else 0.0
+        all_ready_at = max(start_time, *(message.due for message in received if message.tag.kind == Kind.FRAME))
+        window = max(0.0, all_ready_at - min(message.due for message in received))
+        share = _busy_seconds(received, until=all_ready_at) / seconds if seconds else 0.0
 
         def wait_for(machine: int) -> float:
-            of_machine = (each for each in received if each.author == machine)
-            return connections[machine].trip + _busy_seconds(of_machine)
+            machine_messages = (message for message in received if message.author == machine)
+            return connections[machine].trip + _busy_seconds(machine_messages)
 
-        others = (m for m, each in connections.items() if not each.leads_to_listener)
-        slowest = max(others, key=wait_for, default=-1)
-        without = _busy_seconds(each for each in received if each.author != slowest)
+        remote_machines = (m for m, connection in connections.items() if not connection.leads_to_listener)
+        slowest = max(remote_machines, key=wait_for, default=-1)
+        seconds_without = _busy_seconds(message for message in received if message.author != slowest)
         body_bytes = gradient_bytes(entries, bits)
         per_byte = seconds / body_bytes
         if body_bytes < MIN_TIMED_BYTES and seconds < MIN_TIMED_SECONDS:
             per_byte = min(per_byte, self.probed.up)
         # Connections wait in parallel, but the messages of one connection wait in sequence.
         messages = len(received) / max(1, len(connections))
-        host_delay = max((each.host_delay for each in connections.values()), default=0.0)
+        host_delay = max((connection.host_delay for connection in connections.values()), default=0.0)
         is_busy = seconds < WAKE_UPS_OF_MESSAGE * messages * host_delay
         overlap = HiddenTransfer(window, share)
         if bits != self._bits:
             self._width_changes(bits)
-        self._add(TimedTransfer(per_byte, began, overlap, slowest, without / body_bytes, is_busy))
+        self._add(TimedTransfer(per_byte, start_time, overlap, slowest, seconds_without / body_bytes, is_busy))
 
     def _width_changes(self, bits: float) -> None:
         if bits >= min(SAFE_BITS, self._bits):
@@ -196,7 +196,7 @@ def _busy_seconds(messages: Iterable[Message], until: float = math.inf) -> float
     """Returns the seconds for which any message was on a link, excluding waits for its author."""
     seconds = 0.0
     free_at = -math.inf
-    for due, arrived in sorted((each.due, min(until, each.arrived)) for each in messages):
+    for due, arrived in sorted((message.due, min(until, message.arrived)) for message in messages):
         seconds += max(0.0, arrived - max(due, free_at))
         free_at = max(free_at, arrived)
     return seconds
@@ -205,17 +205,17 @@ def _busy_seconds(messages: Iterable[Message], until: float = math.inf) -> float
 def _await_turn() -> StoreCoroutine[str]:
     """Takes a ticket, and returns its name once all earlier tickets are gone."""
     while True:
-        own = 1 + max(numbers((yield Names(TURNS))), default=0)
-        if (yield Create(f"{TURNS}/{own}", b"")):
+        ticket = 1 + max(numbers((yield Names(TURNS))), default=0)
+        if (yield Create(f"{TURNS}/{ticket}", b"")):
             break
     since: dict[int, float] = {}
     log_at = (yield from now()) + 2 * TURN_TIMEOUT
-    while (first := min(numbers((yield Names(TURNS))), default=own)) < own:
-        since.setdefault(first, (yield from now()))
+    while (first_ticket := min(numbers((yield Names(TURNS))), default=ticket)) < ticket:
+        since.setdefault(first_ticket, (yield from now()))
         time = yield Pause(TURN_TIMEOUT / 100)
         if time > log_at:
             log_at = math.inf
             LOG.info("waiting for other machines to measure their links to the listener")
-        if time - since[first] > TURN_TIMEOUT:
-            yield Remove((f"{TURNS}/{first}",))
-    return f"{TURNS}/{own}"
+        if time - since[first_ticket] > TURN_TIMEOUT:
+            yield Remove((f"{TURNS}/{first_ticket}",))
+    return f"{TURNS}/{ticket}"

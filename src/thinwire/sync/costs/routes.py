@@ -1,4 +1,4 @@
-"""Chooses the members that own shards, by which pairs have a direct connection."""
+"""Chooses which members sum the gradient's shards, given which pairs can connect directly."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ def best_routes(members: Sequence[int], relayed: Collection[tuple[int, int]]) ->
     pairs = Counter(machine for pair in relayed for machine in pair)
     order = sorted(members, key=lambda machine: (pairs[machine], machine))
 
-    def routes_of(owners: Sequence[int]) -> Routes:
+    def routes_with_owners(owners: Sequence[int]) -> Routes:
         through_listener = 2 * sum(pairs[owner] for owner in owners) / len(owners)
         load = gradients_on_link(len(members), len(owners)) + through_listener
         return Routes(sorted(owners), load)
 
-    every = (routes_of(order[:count]) for count in range(1, len(order) + 1))
-    return min(every, key=lambda each: each.load)
+    candidates = (routes_with_owners(order[:count]) for count in range(1, len(order) + 1))
+    return min(candidates, key=lambda routes: routes.load)

@@ -12,29 +12,29 @@ MIN_SOLO_STEPS = 3
 """Fewer solo steps may have been quick by chance, as with a short batch."""
 
 
-def slowdown_after(before: Slowdown, reports: Reports, steps: float) -> Slowdown:
+def slowdown_after(previous: Slowdown, reports: Reports, steps: float) -> Slowdown:
     """Returns the evidence after a further review, which follows the last one by `steps`."""
-    takers = {machine: each for machine, each in reports.items() if each.has_share}
-    if len(takers) < 2 or not all(each.period and each.step.whole for each in takers.values()):
-        return before  # New shares or bits are not measured yet.
-    whole = whole_steps_alone(takers, MIN_SOLO_STEPS)
-    alone = min(whole[machine] + each.shared_work for machine, each in takers.items())
-    return before.after(steps, min(each.period for each in takers.values()), alone)
+    active_reports = {machine: report for machine, report in reports.items() if report.has_share}
+    if len(active_reports) < 2 or not all(report.period and report.step.whole for report in active_reports.values()):
+        return previous  # New shares or bits are not measured yet.
+    whole_seconds = whole_steps_alone(active_reports, MIN_SOLO_STEPS)
+    seconds_alone = min(whole_seconds[machine] + report.shared_work for machine, report in active_reports.items())
+    return previous.after(steps, min(report.period for report in active_reports.values()), seconds_alone)
 
 
 def fastest_subset(reports: Reports, slowdown: Slowdown, bits: float) -> list[int]:
-    """Returns the machines that should train on: fewer than now, and at least one."""
-    takers = {machine: each for machine, each in reports.items() if each.has_share}
-    steps = {machine: each.step for machine, each in takers.items()}
+    """Returns the machines that should keep training: fewer than now, and at least one."""
+    active_reports = {machine: report for machine, report in reports.items() if report.has_share}
+    steps = {machine: report.step for machine, report in active_reports.items()}
     order = fastest_first(steps)
-    costs = costs_in(takers)
+    costs = costs_in(active_reports)
     overhead = max(0.0, slowdown.period - costs.step)
     per_gradient = overhead / gradients_on_link(len(order))
     subsets = [Subset(order[:n], gradients_on_link(n) * per_gradient) for n in range(2, len(order))]
-    slowest = on_slowest_link(takers)
+    slowest = on_slowest_link(active_reports)
     if slowest is not None and len(order) > 2:
-        others = reports_without(slowest, takers)
-        without = costs_in(others)
-        of_hosts = max(0.0, overhead - (costs.seconds(bits) - costs.step))
-        subsets.append(Subset([*others], without.seconds(bits) - without.step + of_hosts))
+        other_reports = reports_without(slowest, active_reports)
+        costs_without = costs_in(other_reports)
+        host_overhead = max(0.0, overhead - (costs.seconds(bits) - costs.step))
+        subsets.append(Subset([*other_reports], costs_without.seconds(bits) - costs_without.step + host_overhead))
     return slowdown.fastest_of(subsets, steps)

@@ -1,7 +1,8 @@
 """Computes a `ReplicaCheck`, and compares the checks of a group's members.
 
 All members apply the same gradient, but their optimizers may round differently. So weights are
-compared by distance. Only the codec's sizes must be bit-identical, since they decode the bodies.
+compared by distance. Only the codec's sizes (each element's recent magnitude) must be
+bit-identical, since they decode the gradients.
 """
 
 from __future__ import annotations
@@ -53,30 +54,30 @@ def check_of(
     step: int, optimizer: int, weights: Sequence[Tensor], buffers: Sequence[Tensor], sizes: Tensor
 ) -> ReplicaCheck:
     """Returns the check of an optimizer's tensors, and of the sizes of its codec."""
-    chosen = _spread(weights, SAMPLE_ENTRIES)
-    sketches = entries_of([_sketch(each) for each in _spread(buffers, MAX_BUFFERS)])
+    sampled_weights = _spread(weights, SAMPLE_ENTRIES)
+    sketches = entries_of([_sketch(buffer) for buffer in _spread(buffers, MAX_BUFFERS)])
     return ReplicaCheck(
         step=step,
         optimizer=optimizer,
         is_finite=are_finite(weights),
         codec=checksum_of_tensors([sizes]),
         model=checksum_of_tensors([*weights, *buffers]),
-        weights=entries_of([_sample(each, SAMPLE_ENTRIES // len(chosen)) for each in chosen]),
+        weights=entries_of([_sample(weight, SAMPLE_ENTRIES // len(sampled_weights)) for weight in sampled_weights]),
         buffers=[sketches[n : n + SKETCH_ENTRIES] for n in range(0, len(sketches), SKETCH_ENTRIES)],
     )
 
 
 def drift_in(checks: Mapping[int, ReplicaCheck]) -> Drift | None:
     """Compares the checks of one exchange; returns None unless two checks can be compared."""
-    taken = dict(sorted(checks.items()))
-    reference = next((check for check in taken.values() if check.is_finite), None)
-    if reference is None or len(taken) < 2:
+    sorted_checks = dict(sorted(checks.items()))
+    reference = next((check for check in sorted_checks.values() if check.is_finite), None)
+    if reference is None or len(sorted_checks) < 2:
         return None
     broken = {}
     differing = []
     weights = 0.0
     buffers = 0.0
-    for machine, check in taken.items():
+    for machine, check in sorted_checks.items():
         if not check.is_finite:
             broken[machine] = "its weights are not finite"
         elif check.codec != reference.codec:
@@ -98,9 +99,9 @@ def _relative_distance(first: Sequence[float], second: Sequence[float]) -> float
     return distance(first, second) / norm if norm else 0.0
 
 
-def _spread(tensors: Sequence[Tensor], most: int) -> list[Tensor]:
+def _spread(tensors: Sequence[Tensor], max_count: int) -> list[Tensor]:
     real = [t for t in tensors if is_dense(t) and not (t.is_complex() or t.is_quantized)]
-    return real[:: max(1, math.ceil(len(real) / most))]
+    return real[:: max(1, math.ceil(len(real) / max_count))]
 
 
 def _without_masks(tensor: Tensor) -> Tensor:
@@ -119,7 +120,7 @@ def _sketch(tensor: Tensor) -> Tensor:
     for piece in small_pieces([tensor]):
         values = _without_masks(piece.reshape(-1))
         values = nn.functional.pad(values, (0, -len(values) % SKETCH_ENTRIES))
-        places = torch.arange(len(values), device=tensor.device)
-        is_negative = places.mul_(places).mul_(40_503).bitwise_and_(1 << 19).bool()
+        indices = torch.arange(len(values), device=tensor.device)
+        is_negative = indices.mul_(indices).mul_(40_503).bitwise_and_(1 << 19).bool()
         sums += torch.where(is_negative, -values, values).view(-1, SKETCH_ENTRIES).sum(0)
     return sums

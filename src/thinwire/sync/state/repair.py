@@ -1,4 +1,4 @@
-"""Gives the members of a group the leader's weights, between two steps.
+"""Repairs drift: copies the leader's weights to the other members, between two steps.
 
 The optimizer state is not sent: it averages the same gradients on all machines, and forgets its
 rounding errors. The leader alone decides, and never waits. The others wait for its decision only
@@ -67,7 +67,7 @@ class Occasion(NamedTuple):
     is_final: bool = False
 
 
-class _Sent(NamedTuple):
+class _SentWeights(NamedTuple):
     """Describes the leader's weights: the key and the number of their messages, and a checksum."""
 
     key: int = 0
@@ -76,7 +76,7 @@ class _Sent(NamedTuple):
 
 
 @dataclass
-class _Watch:
+class _DriftWatch:
     """Tracks the drift of one optimizer's weights.
 
     Args:
@@ -85,15 +85,16 @@ class _Watch:
         have_differed: whether any check in those steps has found the members' tensors to differ.
         drift: the drift that a check has found in the current step.
         sent: the weights that this machine has most recently sent since the last exchange.
-        paid_until: the time by which all transfers so far amount to only `TIME_SHARE` of the time.
+        next_repair_at: the time by which all transfers so far amount to only `TIME_SHARE` of the
+            elapsed time.
     """
 
     steps: int = 0
     first: Sequence[float] = ()
     have_differed: bool = False
     drift: Drift | None = None
-    sent: _Sent | None = None
-    paid_until: float = -math.inf
+    sent: _SentWeights | None = None
+    next_repair_at: float = -math.inf
 
     @property
     def is_far(self) -> bool:
@@ -117,7 +118,7 @@ class Repairs:
     def __init__(self, machine: int, transfers: TransferMeter) -> None:
         self._machine = machine
         self._transfers = transfers
-        self._watches: defaultdict[int, _Watch] = defaultdict(_Watch)
+        self._watches: defaultdict[int, _DriftWatch] = defaultdict(_DriftWatch)
         # Both counters are reset at each exchange.
         self._occasions: Counter[str] = Counter()
         self._sent_bytes = 0
@@ -184,41 +185,41 @@ class Repairs:
         yield from self._send(group, tag, occasion, weights, per_byte)
         return {}
 
-    def _receive(self, group: StepGroup, tag: Tag, own: Weights) -> StoreCoroutine[Weights]:
+    def _receive(self, group: StepGroup, tag: Tag, local_weights: Weights) -> StoreCoroutine[Weights]:
         leader = group.leader
-        said = yield from group.collect(tag, [leader], TIMEOUT)
-        sent = _Sent(*json.loads(bytes(said.get(leader, b"[]"))))
-        if not sent.pieces or sent.checksum == checksum_of_tensors(own.values()):
+        announcements = yield from group.collect(tag, [leader], TIMEOUT)
+        sent = _SentWeights(*json.loads(bytes(announcements.get(leader, b"[]"))))
+        if not sent.pieces or sent.checksum == checksum_of_tensors(local_weights.values()):
             return {}
         weights: dict[str, Tensor] = {}
         for number in range(1, 1 + sent.pieces):
-            self._transfers.update("model", bytes_in(weights), bytes_in(own))
-            found = yield from group.collect(tag._replace(key=sent.key, number=number), [leader])
-            if not found:
+            self._transfers.update("model", bytes_in(weights), bytes_in(local_weights))
+            messages = yield from group.collect(tag._replace(key=sent.key, number=number), [leader])
+            if not messages:
                 return {}
-            weights |= tensor_file.load(io.BytesIO(found[leader]))
+            weights |= tensor_file.load(io.BytesIO(messages[leader]))
         return weights
 
     def _send(
         self, group: StepGroup, tag: Tag, occasion: Occasion, weights: Weights, per_byte: float
     ) -> StoreCoroutine[None]:
         watch = self._watches[occasion.optimizer]
-        began = yield from now()
+        start_time = yield from now()
         size = bytes_in(weights)
         if occasion.name == AFTER_STEP:
-            is_wanted = watch.is_far and began >= watch.paid_until
+            is_wanted = watch.is_far and start_time >= watch.next_repair_at
         else:
-            is_wanted = began + SECONDS_FOR_SAVES / TIME_SHARE >= watch.paid_until
+            is_wanted = start_time + SECONDS_FOR_SAVES / TIME_SHARE >= watch.next_repair_at
         # A buffer may be a mask of infinities.
-        trained = (each for each in weights.values() if each.requires_grad)
-        sent = _Sent()
-        pieces = list(pieces_of({name: each.detach() for name, each in weights.items()}))
+        trained = (tensor for tensor in weights.values() if tensor.requires_grad)
+        sent = _SentWeights()
+        pieces = list(pieces_of({name: tensor.detach() for name, tensor in weights.items()}))
         if (is_wanted or occasion.is_final) and are_finite(trained):
             checksum = checksum_of_tensors(weights.values())
             if watch.sent is not None and watch.sent.checksum == checksum:
                 sent = watch.sent
             elif self._sent_bytes + size < MAX_BYTES:
-                sent = _Sent(tag.key, len(pieces), checksum)
+                sent = _SentWeights(tag.key, len(pieces), checksum)
         group.mailbox.announce(tag, json.dumps(sent).encode())
         if not sent.pieces or sent == watch.sent:
             return
@@ -230,8 +231,8 @@ class Repairs:
             group.mailbox.announce(tag._replace(number=number), file.getvalue())
         time = yield from now()
         # The others need as long to unpack the pieces, in addition to the time on their links.
-        seconds = 2 * (time - began) + size * per_byte * len(group.members) / 2
-        watch.paid_until = max(watch.paid_until, time) + seconds / TIME_SHARE
+        seconds = 2 * (time - start_time) + size * per_byte * len(group.members) / 2
+        watch.next_repair_at = max(watch.next_repair_at, time) + seconds / TIME_SHARE
         if watch.drift is not None and watch.is_far:
             self._log(watch.drift)
 

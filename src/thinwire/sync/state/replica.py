@@ -10,8 +10,8 @@ from thinwire.sync.costs.choice import StepCosts
 from thinwire.sync.state.states import Steps
 
 Content = Literal["weights", "state", "export"]
-"""What is stored: the trained weights and the buffers; also the optimizers' state; or also the
-frozen weights."""
+"""The contents of a stored state. "weights" is the trained weights and the buffers, "state" adds
+the optimizer state, and "export" adds the frozen weights to that."""
 
 
 class Replica(Protocol):

@@ -90,18 +90,18 @@ def store_state(state: TrainingState, token: str, progress: Progress) -> StoreCo
     while True:
         if not (yield from write_state(f"{STATES}/{name}", state, progress)):
             return ""
-        written = sorted((each for each in (yield Names(STATES)) if each.startswith(name)), key=len)
+        written = sorted((path for path in (yield Names(STATES)) if path.startswith(name)), key=len)
         if len(written) == 1 + sum(1 for _ in pieces_of(state.entries)):
             break
         # Another machine's store has taken over during the transfer, and lacks the first pieces.
-        yield Remove(tuple(f"{STATES}/{each}" for each in written))
-    earlier = [
-        each for each in (yield from stored_states()) if position_of(each) <= position_of(name)
+        yield Remove(tuple(f"{STATES}/{path}" for path in written))
+    earlier_states = [
+        path for path in (yield from stored_states()) if position_of(path) <= position_of(name)
     ]
-    kept = {name, *[each for each in earlier if each != name][-1:]}
+    kept_states = {name, *[path for path in earlier_states if path != name][-1:]}
     names = sorted((yield Names(STATES)), key=len)  # Each index goes before its pieces.
-    older = (each for each in names if position_of(each) <= position_of(name))
-    yield Remove(tuple(f"{STATES}/{n}" for n in older if n.partition("-")[0] not in kept))
+    older_names = (path for path in names if position_of(path) <= position_of(name))
+    yield Remove(tuple(f"{STATES}/{n}" for n in older_names if n.partition("-")[0] not in kept_states))
     return f"{STATES}/{name}"
 
 

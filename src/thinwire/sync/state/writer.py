@@ -68,11 +68,11 @@ class StateWriter:
 
     def store(self, content: Content, is_last: bool = False) -> StoreCoroutine[StoredState]:
         """Stores the current state, or warns why not. `is_last` means that no training follows."""
-        began = yield from now()
-        self.due_at = max(self._written_until, began + MIN_INTERVAL)
+        start_time = yield from now()
+        self.due_at = max(self._written_until, start_time + MIN_INTERVAL)
         if not self._replica.is_finite():
-            why = "the model's weights are not finite. Resume the run from an earlier checkpoint"
-            return self._refuse("non-finite", why, is_last)
+            reason = "the model's weights are not finite. Resume the run from an earlier checkpoint"
+            return self._refuse("non-finite", reason, is_last)
         state = TrainingState(self._replica.steps, self._replica.entries(content))
         size = bytes_in(state.entries)
         # The script's next checkpoint is about as large, and must still fit.
@@ -87,27 +87,27 @@ class StateWriter:
             path = yield from store_state(state, self._random_bytes(4).hex(), progress)
             self._transfers.end()
         time = yield from now()
-        self.due_at = max(self.due_at, time + (time - began) / TIME_SHARE)
+        self.due_at = max(self.due_at, time + (time - start_time) / TIME_SHARE)
         if not path:
-            why = (
+            reason = (
                 f"the listener's disk has no room for a state of {format_size(size)}. Keep "
                 f"{format_size(needed)} free on the disk of the run's folder"
             )
-            return self._refuse("cannot-write", why, is_last)
+            return self._refuse("cannot-write", reason, is_last)
         written_until = max(time, self._written_until) + size / WRITE_RATE
         self._written_until = min(written_until, time + MAX_WEAR_INTERVAL)
         self.due_at = max(self.due_at, self._written_until)
         self._has_warned = False
         return StoredState(path)
 
-    def _refuse(self, name: WarningName, why: str, is_last: bool) -> StoredState:
+    def _refuse(self, name: WarningName, reason: str, is_last: bool) -> StoredState:
         if is_last:
             log_warning(
                 name,
                 "the run's folder lacks the latest steps, so a resumed run or an export will "
-                "also lack them: %s", why,
+                "also lack them: %s", reason,
             )  # fmt: skip
         elif not self._has_warned:
-            log_warning(name, "no state is stored, and no machine can join, since %s", why)
+            log_warning(name, "no state is stored, and no machine can join, since %s", reason)
         self._has_warned = True
-        return StoredState(why_not=why)
+        return StoredState(why_not=reason)
