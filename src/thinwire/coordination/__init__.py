@@ -8,6 +8,10 @@ Each subpackage imports only the subpackages listed above it:
     state/        the trainings and phases of a run
     membership/   which machines are present, and which of them begin together
 
+A *store* is the folder, object store or listener through which the machines share a run. A
+*launcher* is the `thinwire run` process of one machine, and its *heartbeat* is the status that it
+publishes in the store. A step is *split* if each machine computes a part of its gradient.
+
 This package knows nothing about scripts, loaders or trainers; `thinwire.script.join_mode` adapts
 them. Its clock, threads and store are passed in, so tests/integration/simulator can run this code.
 """

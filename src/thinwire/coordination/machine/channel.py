@@ -35,7 +35,7 @@ from thinwire.base.units import format_seconds, format_size
 from thinwire.transport.listener.address import Deputy
 
 State = Literal["starting", "training", "stopping", "stopped", "failed", "finished", "silent"]
-"""What a machine is doing. It is "silent" if its launcher has sent no heartbeat for a while."""
+"""A machine's state. It is "silent" if its launcher has sent no heartbeat for a while."""
 RUNNING: tuple[State, ...] = ("starting", "training")
 STOPPING = "stopping"
 HALTED = "halted"
@@ -173,7 +173,7 @@ class Peer(NamedTuple):
 
 
 class ClusterView(NamedTuple):
-    """What the launcher has read in the run's store.
+    """The state of the run and of the other machines, as the launcher last read it in the store.
 
     Args:
         peers: the other machines that have a heartbeat.

@@ -19,5 +19,5 @@ def refuse_after_end(peers: Mapping[int, Peer], reports_steps: bool = True) -> N
         if peer.state == "finished" and (peer.first_step >= 0 or not reports_steps):
             raise ConfigError(
                 f"this machine has come too late: machine {machine} has finished the training "
-                "meanwhile. Take the model that its script has saved"
+                "in the meantime. Take the model that its script has saved"
             )

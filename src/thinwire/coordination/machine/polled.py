@@ -23,7 +23,7 @@ SETTLING_SECONDS = 3.0
 """After a change of the view or of a flag, polling stays fast for this many seconds."""
 
 
-class _Seen(NamedTuple):
+class _Snapshot(NamedTuple):
     """The folder's contents at the last poll."""
 
     view: ClusterView
@@ -45,7 +45,7 @@ class PolledChannel(FolderChannel):
         self._is_closed = Event()
         self._unwritten: deque[Status] = deque(maxlen=1)
         self._waits_since = 0.0
-        self._seen = _Seen(ClusterView({}), False, False, (0, 0))
+        self._snapshot = _Snapshot(ClusterView({}), False, False, (0, 0))
 
     def start(self) -> None:
         """Starts the polling thread, unless it has already been started."""
@@ -75,16 +75,16 @@ class PolledChannel(FolderChannel):
         self._refresh()
 
     def view(self) -> ClusterView:
-        return self._seen.view if self._is_polling else super().view()
+        return self._snapshot.view if self._is_polling else super().view()
 
     def is_stopping(self) -> bool:
-        return self._seen.is_stopping if self._is_polling else super().is_stopping()
+        return self._snapshot.is_stopping if self._is_polling else super().is_stopping()
 
     def is_notified(self) -> bool:
-        return self._seen.is_notified if self._is_polling else super().is_notified()
+        return self._snapshot.is_notified if self._is_polling else super().is_notified()
 
     def traffic(self) -> tuple[int, int]:
-        return self._seen.traffic if self._is_polling else super().traffic()
+        return self._snapshot.traffic if self._is_polling else super().traffic()
 
     def report(self, status: Status) -> None:
         if not self._is_polling:
@@ -109,10 +109,10 @@ class PolledChannel(FolderChannel):
         changed_at = REAL.monotonic()
         interval = POLL_SECONDS
         while not REAL.wait(self._is_closed, interval):
-            before = self._seen._replace(traffic=(0, 0))
+            before = self._snapshot._replace(traffic=(0, 0))
             self._refresh()
             now = REAL.monotonic()
-            if self._seen._replace(traffic=(0, 0)) != before:
+            if self._snapshot._replace(traffic=(0, 0)) != before:
                 changed_at = now
             is_waiting = 0 < self._waits_since < now - POLL_SECONDS
             is_steady = now - changed_at > SETTLING_SECONDS and not is_waiting
@@ -129,6 +129,6 @@ class PolledChannel(FolderChannel):
                 status = Status(**vars(self._unwritten.pop()))
                 self._waits_since = status.waits_since
                 super().report(status)
-            self._seen = _Seen(
+            self._snapshot = _Snapshot(
                 super().view(), super().is_stopping(), super().is_notified(), super().traffic()
             )

@@ -31,26 +31,27 @@ class TransferMeter:
         self.current: Transfer | None = None
         self._name = name
         self._system = system
-        self._began = 0.0
-        self._done_at_begin = 0
-        self._next_line = 0.0
-        self._line_interval = FIRST_LINE
+        self._start_time = 0.0
+        self._bytes_at_start = 0
+        self._next_log_time = 0.0
+        self._log_interval = FIRST_LINE
 
     def update(self, kind: TransferKind, done: int, total: int) -> None:
         """Records the progress of a transfer; the first call starts the transfer."""
         now = self._system.monotonic()
         if self.current is None:
-            self._began = now
-            self._done_at_begin = done
-            self._line_interval = FIRST_LINE
-            self._next_line = now + FIRST_LINE
-        moved = done - self._done_at_begin
+            self._start_time = now
+            self._bytes_at_start = done
+            self._log_interval = FIRST_LINE
+            self._next_log_time = now + FIRST_LINE
+        moved_bytes = done - self._bytes_at_start
         total = max(done, total)
-        seconds_left = round((now - self._began) * (total - done) / moved, 1) if moved > 0 else 0.0
+        elapsed = now - self._start_time
+        seconds_left = round(elapsed * (total - done) / moved_bytes, 1) if moved_bytes > 0 else 0.0
         self.current = Transfer(kind, done, total, seconds_left)
-        if now >= self._next_line and moved > 0:
-            self._line_interval = min(MAX_LINE_INTERVAL, 2 * self._line_interval)
-            self._next_line = now + self._line_interval
+        if now >= self._next_log_time and moved_bytes > 0:
+            self._log_interval = min(MAX_LINE_INTERVAL, 2 * self._log_interval)
+            self._next_log_time = now + self._log_interval
             LOG.info("%s %s", self._name, self.current)
         self.on_change(self.current)
 

@@ -52,21 +52,21 @@ class Arrival:
             yield from self._wait(earlier, START_TIMEOUT, "was started first")
 
     def first_members(
-        self, step: int, model_bytes: int, known: Collection[int] = (), awaits_models: bool = True
+        self, step: int, model_bytes: int, earlier_members: Collection[int] = (), awaits_models: bool = True
     ) -> StoreCoroutine[list[int]]:
         """Returns the machines that would begin a new run together; empty if this one is alone.
 
         Args:
             step: the script's current step count.
             model_bytes: the total size of the tensors that the script trains.
-            known: the machines that have shared the script's earlier steps.
+            earlier_members: the machines that have shared the script's earlier steps.
             awaits_models: False if machines that train alone provide their state on request.
         """
 
         def coming(peers: Peers) -> list[int]:
             running = (m for m, peer in peers.items() if peer.state in RUNNING)
-            soon = [m for m in running if peers[m].state == "starting" or m in known]
-            return [] if partners(peers, self.folder) else soon
+            expected = [m for m in running if peers[m].state == "starting" or m in earlier_members]
+            return [] if partners(peers, self.folder) else expected
 
         is_new = self.identity.is_elastic and not (yield from self.has_run())
         if is_new:
@@ -77,13 +77,13 @@ class Arrival:
         if awaits_models:
             yield from self.await_models()
         peers = self.channel.view().peers
-        others = partners(peers, self.folder)
-        if is_new and not others and not (yield from self.has_run()):
+        partner_machines = partners(peers, self.folder)
+        if is_new and not partner_machines and not (yield from self.has_run()):
             # With a later optimizer, this machine already has a model, and may finish training too.
             if awaits_models and not self.folder:
                 refuse_after_end(peers)
             return []
-        at_same_step = (m for m in others if peers[m].first_step == step or m in known)
+        at_same_step = (m for m in partner_machines if peers[m].first_step == step or m in earlier_members)
         return sorted([self.identity.machine, *at_same_step])
 
     def await_models(self) -> StoreCoroutine[None]:
@@ -91,35 +91,35 @@ class Arrival:
 
         def without_stored_model(peers: Peers) -> StoreCoroutine[set[int]]:
             alone = training_alone(peers, self.folder)
-            held = {optimizer_folder(each) for machine in alone for each in peers[machine].holds}
+            held_folders = {optimizer_folder(folder) for machine in alone for folder in peers[machine].holds}
             # A machine that has just created the run waits for this machine's probe of the link.
-            if alone and (yield from self.has_run()) and self.folder not in held:
+            if alone and (yield from self.has_run()) and self.folder not in held_folders:
                 return set()
             return alone
 
         return stand_by(self.channel, without_stored_model, NO_MODEL_YET, 4 * FIRST_REMINDER)
 
     def _wait(
-        self, awaited: Callable[[Peers], list[int]], timeout: float, why: str
+        self, awaited: Callable[[Peers], list[int]], timeout: float, reason: str
     ) -> StoreCoroutine[None]:
-        began = yield from now()
+        start_time = yield from now()
         reminder = FIRST_REMINDER
         while machines := awaited(self.channel.view().peers):
-            waited = (yield Pause(POLL_INTERVAL)) - began
+            waited = (yield Pause(POLL_INTERVAL)) - start_time
             if waited >= timeout:
                 return
             if waited > reminder:
                 reminder = math.inf
-                LOG.info("waiting up to %.0f s for machine %d, which %s", timeout, machines[0], why)
+                LOG.info("waiting up to %.0f s for machine %d, which %s", timeout, machines[0], reason)
 
 
-def await_earlier_machines(machine: int, channel: Channel, why: str) -> StoreCoroutine[None]:
+def await_earlier_machines(machine: int, channel: Channel, reason: str) -> StoreCoroutine[None]:
     """Stands by while an earlier machine trains a script whose model no other machine can get.
 
     Args:
         machine: this machine's number.
         channel: the channel to the launcher.
-        why: the reason for standing by, which is logged.
+        reason: the reason for standing by, which is logged.
 
     Raises:
         ConfigError: another machine has finished the training.
@@ -130,5 +130,5 @@ def await_earlier_machines(machine: int, channel: Channel, why: str) -> StoreCor
         active = [m for m, peer in peers.items() if peer.state in (*RUNNING, "stopping")]
         return [m for m in active if m < machine]
 
-    yield from stand_by(channel, earlier, why, offline_after=OFFLINE_AFTER)
+    yield from stand_by(channel, earlier, reason, offline_after=OFFLINE_AFTER)
     refuse_after_end(channel.view().peers, reports_steps=False)

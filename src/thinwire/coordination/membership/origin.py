@@ -64,37 +64,38 @@ class OriginCheck:
     channel: Channel | None
     name_in_rounds: Callable[[], str | None]
 
-    def admit(self, own: Origin, may_wait: bool = True) -> StoreCoroutine[str]:
+    def admit(self, origin: Origin, may_wait: bool = True) -> StoreCoroutine[str]:
         """Checks and stores this machine's origin, and returns the name for its checkpoints.
 
         Args:
-            own: the origin of this machine's model.
+            origin: the origin of this machine's model.
             may_wait: whether to wait, if necessary, for the first machine to store its origin.
 
         Raises:
             ConfigError: this machine's checkpoint belongs to another run.
         """
-        is_foreign = own.name not in ("", name_of_run(self.seed))
-        stored = yield from self._read(awaits_first=may_wait and (is_foreign or own.is_plain))
+        is_foreign = origin.name not in ("", name_of_run(self.seed))
+        stored = yield from self._read(awaits_first=may_wait and (is_foreign or origin.is_plain))
         if not stored and (yield Names("states")):
-            own = own._replace(is_plain=True)  # An earlier release may have left out the name.
+            # An earlier release may have left out the name.
+            origin = origin._replace(is_plain=True)
         # A machine that has been the run's only machine so far may change the origin.
-        is_first = all(each > self.machine for each in stored) or {*stored} == {self.machine}
-        names = [] if is_first else [each.name for each in stored.values()]
-        if (is_first or is_foreign) and (in_rounds := self.name_in_rounds()) is not None:
-            names.insert(0, in_rounds)
-        is_of_other = is_foreign and bool(names) and not {"", own.name} & {*names}
+        is_first = all(machine > self.machine for machine in stored) or {*stored} == {self.machine}
+        names = [] if is_first else [other_origin.name for other_origin in stored.values()]
+        if (is_first or is_foreign) and (name_in_rounds := self.name_in_rounds()) is not None:
+            names.insert(0, name_in_rounds)
+        is_from_other_run = is_foreign and bool(names) and not {"", origin.name} & {*names}
         # A script may save its optimizer in a way that drops the origin, and resume from that.
         is_new = not is_first and self.machine not in stored
-        is_only_plain = own.is_plain and is_new and not any(o.is_plain for o in stored.values())
-        if is_of_other or is_only_plain:
+        is_only_plain = origin.is_plain and is_new and not any(o.is_plain for o in stored.values())
+        if is_from_other_run or is_only_plain:
             raise ConfigError(
-                "this machine has loaded a checkpoint of another run than the one that it joins. "
-                "Start it without that checkpoint; or copy the checkpoint to all machines, and "
-                "give a new folder"
+                "this machine has loaded a checkpoint of another run, not of the run that it is "
+                "joining. Start it without that checkpoint, or copy the checkpoint to all machines "
+                "and start a new run in a new folder"
             )
-        name = next(filter(None, [own.name, *names]), name_of_run(self.seed))
-        if (admitted := own._replace(name=name)) != stored.get(self.machine):
+        name = next(filter(None, [origin.name, *names]), name_of_run(self.seed))
+        if (admitted := origin._replace(name=name)) != stored.get(self.machine):
             path = f"{ORIGINS}/{self.optimizer}/{self.machine}"
             yield from replace_object(path, json.dumps(admitted).encode())
         return name
@@ -102,10 +103,10 @@ class OriginCheck:
     def _read(self, awaits_first: bool) -> StoreCoroutine[dict[int, Origin]]:
         """Returns the origins that the machines have stored, ordered by machine number."""
         folder = f"{ORIGINS}/{self.optimizer}"
-        began = yield from now()
+        start_time = yield from now()
         while True:
             machines = numbers((yield Names(folder)))
-            waited = (yield from now()) - began
+            waited = (yield from now()) - start_time
             lowest = min([*machines, self.machine])
             if not awaits_first or self.machine in machines or not self._expects(lowest, waited):
                 break

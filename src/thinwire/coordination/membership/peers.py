@@ -26,8 +26,8 @@ def at_work(peers: Peers) -> set[int]:
 
 def longest_scripts(peers: Peers) -> set[int]:
     """Returns the machines whose scripts are not known to end before another machine's script."""
-    most = max((peer.steps for peer in peers.values()), default=0)
-    return {machine for machine, peer in peers.items() if peer.steps == most}
+    max_steps = max((peer.steps for peer in peers.values()), default=0)
+    return {machine for machine, peer in peers.items() if peer.steps == max_steps}
 
 
 def just_ended(peers: Peers) -> set[int]:
@@ -48,8 +48,8 @@ def optimizer_folder(folder: str) -> str:
 
 def partners(peers: Peers, folder: str) -> set[int]:
     """Returns the machines that could split the steps of this folder's optimizer."""
-    own = optimizer_folder(folder)
-    return {m for m, peer in peers.items() if peer.state in RUNNING and own in peer.trains}
+    first_folder = optimizer_folder(folder)
+    return {m for m, peer in peers.items() if peer.state in RUNNING and first_folder in peer.trains}
 
 
 def training_alone(peers: Peers, folder: str) -> set[int]:
@@ -79,22 +79,23 @@ def turn_to_store(peers: Peers, folder: str, machine: int, listens: bool) -> int
         >>> turn_to_store(peers, "", 1, listens=False), turn_to_store(peers, "", 1, listens=True)
         (1, 0)
     """
-    able = [m for m in holding(peers, folder) if not peers[m].idle_at]
-    return sum((not peers[m].listens, m) < (not listens, machine) for m in able)
+    candidates = [m for m in holding(peers, folder) if not peers[m].idle_at]
+    return sum((not peers[m].listens, m) < (not listens, machine) for m in candidates)
 
 
 def seed_machine_of(
-    peers: Peers, machine: int, usual: int, own: int | None, must_decide: bool
+    peers: Peers, machine: int, default: int, first_step: int | None, must_decide: bool
 ) -> int | None:
     """Returns the machine whose model seeds a new run; None if it is too early to tell.
 
-    That is `usual`, unless that machine has stopped, or has no checkpoint while another has one.
+    That is `default`, unless that machine has stopped, or has no checkpoint while another has one.
 
     Args:
         peers: the heartbeats of the other machines.
         machine: this machine's number.
-        usual: the machine to choose if nothing else is known.
-        own: the step count at which this machine's script began; None if checkpoints do not matter.
+        default: the machine to choose if nothing else is known.
+        first_step: the step count at which this machine's script began; None if checkpoints do
+            not matter.
         must_decide: whether to decide without the machines that are still starting.
 
     Example:
@@ -102,11 +103,11 @@ def seed_machine_of(
         1
     """
     steps = {m: peer.first_step for m, peer in peers.items() if peer.state in RUNNING}
-    steps[machine] = own or 0
-    if own is None:
-        return usual if usual in steps else min(steps)
-    if steps.get(usual, 0) > 0:
-        return usual
+    steps[machine] = first_step or 0
+    if first_step is None:
+        return default if default in steps else min(steps)
+    if steps.get(default, 0) > 0:
+        return default
     if min(steps.values()) < 0 and not must_decide:
         return None
-    return max(steps, key=lambda m: (steps[m], m == usual, -m))
+    return max(steps, key=lambda m: (steps[m], m == default, -m))

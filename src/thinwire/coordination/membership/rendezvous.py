@@ -58,10 +58,10 @@ class SpeedInfo(NamedTuple):
     def read(data: bytes | None) -> SpeedInfo:
         """Parses a stored object; returns the defaults if it is missing or corrupt."""
         with suppress(ValueError, TypeError):
-            known = SpeedInfo(*json.loads(data or b""))
-            numbers = (known.user_speed, known.step_seconds, known.flops)
+            speed = SpeedInfo(*json.loads(data or b""))
+            numbers = (speed.user_speed, speed.step_seconds, speed.flops)
             if all(0 <= number < math.inf for number in numbers):
-                return known
+                return speed
         return SpeedInfo()
 
     def stored(self, machine: int, folder: str = "speeds") -> Create:
@@ -70,42 +70,42 @@ class SpeedInfo(NamedTuple):
 
 
 def exchange_shapes(
-    identity: MachineId, own: MachineShape, speed: SpeedInfo, channel: Channel | None, logs: bool
+    identity: MachineId, shape: MachineShape, speed: SpeedInfo, channel: Channel | None, logs: bool
 ) -> StoreCoroutine[list[MachineShape]]:
     """Returns the shape with which each machine began; in a new run, waits for all the shapes.
 
     Args:
         identity: this machine's identity.
-        own: this machine's shape, which also stands in for machines that do not arrive.
+        shape: this machine's shape, which also stands in for machines that do not arrive.
         speed: the information about this machine's speed, which is stored for the other machines.
         channel: the channel to the launcher, which knows which machines have failed.
         logs: whether this process logs what it is waiting for.
     """
     names = tuple(f"machines/ranks/{machine}" for machine in range(identity.machines))
-    text = " ".join(map(str, own)).strip().encode()
+    text = " ".join(map(str, shape)).strip().encode()
 
-    def store_own() -> StoreCoroutine[None]:
+    def store_shape() -> StoreCoroutine[None]:
         if identity.machines > 1:
             yield speed.stored(identity.machine)  # First, so that it is there when the shape is.
         yield Create(names[identity.machine], text)
 
-    yield from store_own()
+    yield from store_shape()
     if identity.is_elastic:  # An elastic run waits for no machine, and refuses other shapes.
-        return [own] * identity.machines
-    began = yield from now()
+        return [shape] * identity.machines
+    start_time = yield from now()
     pauses = doubling(MIN_POLL, 1.0)
     next_reminder = FIRST_REMINDER
     while None in (stored := (yield Get(names))):
         missing = [machine for machine, data in enumerate(stored) if data is None]
         if identity.machine in missing:  # A new listener has replaced the one that had the shape.
-            yield from store_own()
+            yield from store_shape()
         may_come = channel is None or not just_ended(channel.view().peers).issuperset(missing)
-        waited = (yield Pause(next(pauses))) - began
+        waited = (yield Pause(next(pauses))) - start_time
         if identity.awaits_all:
             if waited > next_reminder and logs:
                 next_reminder += REMINDER_INTERVAL
                 present = identity.machines - len(missing)
-                LOG.info("waiting for all %d machines; %d can begin", identity.machines, present)
+                LOG.info("waiting for all %d machines; %d are ready", identity.machines, present)
         elif waited > START_TIMEOUT or not may_come:
             for machine in missing:
                 yield speed._replace(user_speed=0.0).stored(machine)
@@ -116,7 +116,7 @@ def exchange_shapes(
                 "machine %d waits for machines %s to start; in %.0f s it begins without them",
                 identity.machine, missing, START_TIMEOUT - waited,
             )  # fmt: skip
-    return [_parsed(data) if _SHAPE.fullmatch(data) else own for data in stored]
+    return [_parsed(data) if _SHAPE.fullmatch(data) else shape for data in stored]
 
 
 def _parsed(data: bytes) -> MachineShape:

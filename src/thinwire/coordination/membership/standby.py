@@ -17,7 +17,7 @@ LONG_POLL_INTERVAL = 2.0
 def stand_by(
     channel: Channel,
     awaited: Callable[[Peers], StoreCoroutine[Collection[int]]],
-    why: str,
+    reason: str,
     log_after: float = 0.0,
     offline_after: float = math.inf,
 ) -> StoreCoroutine[None]:
@@ -26,16 +26,16 @@ def stand_by(
     Args:
         channel: the channel to the launcher, which reads the heartbeats.
         awaited: returns the machines to wait for, given the heartbeats.
-        why: the reason for standing by, which is logged.
+        reason: the reason for standing by, which is logged.
         log_after: the seconds after which the wait is logged.
         offline_after: the seconds without the store after which the other machines count as gone.
     """
-    began = connected_at = time = yield from now()
+    start_time = connected_at = time = yield from now()
     has_logged = False
     while machines := (yield from awaited((view := channel.view()).peers)):
-        if not has_logged and time - began >= log_after:
+        if not has_logged and time - start_time >= log_after:
             has_logged = True
-            log_standby(machines, why)
+            log_standby(machines, reason)
         time = yield Pause(LONG_POLL_INTERVAL if has_logged else POLL_INTERVAL)
         if view.is_connected:
             connected_at = time
@@ -43,9 +43,10 @@ def stand_by(
             return
 
 
-def log_standby(trainers: Collection[int], why: str) -> None:
+def log_standby(trainers: Collection[int], reason: str) -> None:
     """Logs that this machine leaves the training to the `trainers`."""
     LOG.info(
-        "this machine stands by while machine %d trains, and takes over if that one is gone: %s",
-        min(trainers), why,
+        "this machine stands by while machine %d trains, and takes over if that machine "
+        "leaves: %s",
+        min(trainers), reason,
     )  # fmt: skip

@@ -41,11 +41,11 @@ class StatusTracker:
     def trains(self, folder: str, is_alone: bool) -> None:
         """Records that the optimizer of this folder has split steps, and whether it is alone."""
         status = self.status
-        own = optimizer_folder(folder)
+        first_folder = optimizer_folder(folder)
         with self._lock:
-            if own not in status.trains:
-                status.trains = [*status.trains, own][-MAX_PHASES:]
-            alone = {*status.alone, own} if is_alone else {*status.alone} - {own}
+            if first_folder not in status.trains:
+                status.trains = [*status.trains, first_folder][-MAX_PHASES:]
+            alone = {*status.alone, first_folder} if is_alone else {*status.alone} - {first_folder}
             status.alone = sorted(alone)[-MAX_PHASES:]
             if is_alone:
                 status.share = 1.0
@@ -54,8 +54,8 @@ class StatusTracker:
     def has_trained(self, folder: str) -> None:
         """Records that the optimizer of this folder has finished training."""
         # The folder stays in `alone`, since the store will never have a model trained alone.
-        own = optimizer_folder(folder)
-        self.status.trains = [each for each in self.status.trains if each != own]
+        first_folder = optimizer_folder(folder)
+        self.status.trains = [name for name in self.status.trains if name != first_folder]
         self._continues()
 
     def wait_begins(self) -> None:

@@ -29,9 +29,9 @@ class TransferWaits:
     def __init__(self, name: str, system: System) -> None:
         self._name = name
         self._system = system
-        self._seen: dict[int, Transfer | None] = {}
-        self._next_line = -math.inf
-        self._line_interval = REMINDER_INTERVAL / 2
+        self._last_transfers: dict[int, Transfer | None] = {}
+        self._next_log_time = -math.inf
+        self._log_interval = REMINDER_INTERVAL / 2
 
     def busy(self, peers: Peers, silent: Sequence[int], uploads: bool) -> list[int]:
         """Returns the `silent` machines that are transferring data, or waiting for an upload.
@@ -43,10 +43,10 @@ class TransferWaits:
         """
         is_served = uploads or any(peer.uploads for peer in peers.values())
         busy = []
-        for machine in (each for each in silent if each in peers):
+        for machine in (m for m in silent if m in peers):
             transfer = peers[machine].transfer
-            has_moved = transfer is not None and transfer != self._seen.get(machine)
-            self._seen[machine] = transfer
+            has_moved = transfer is not None and transfer != self._last_transfers.get(machine)
+            self._last_transfers[machine] = transfer
             if peers[machine].is_transferring or has_moved or (transfer and is_served):
                 busy.append(machine)
         return busy
@@ -56,9 +56,9 @@ class TransferWaits:
         now = self._system.monotonic()
         # Every round has update transfers that report no progress, so those are logged later.
         limit = FIRST_REMINDER if peer.transfer else REMINDER_INTERVAL / 2
-        if waited <= limit or now < self._next_line:
+        if waited <= limit or now < self._next_log_time:
             return
-        self._next_line = now + self._line_interval
-        self._line_interval = min(MAX_LINE_INTERVAL, 2 * self._line_interval)
-        doing = peer.transfer or "is sending or receiving an update"
-        LOG.info("round %d: %s %s machine %d, which %s", round, self._name, verb, machine, doing)
+        self._next_log_time = now + self._log_interval
+        self._log_interval = min(MAX_LINE_INTERVAL, 2 * self._log_interval)
+        activity = peer.transfer or "is sending or receiving an update"
+        LOG.info("round %d: %s %s machine %d, which %s", round, self._name, verb, machine, activity)

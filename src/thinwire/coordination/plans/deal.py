@@ -1,7 +1,8 @@
 """The single rule that assigns the items of a step to machines.
 
 The items are a step's micro-batches, a batch's samples, or the batches that all machines train on
-in one cycle of their step ratio.
+in one cycle of their step ratio. To *deal* items is to assign them, and a `Cut` describes the items
+into which a step is split.
 """
 
 from __future__ import annotations
@@ -41,20 +42,20 @@ def dealt(
         >>> [dealt(3, (1, 1), 0, step) for step in range(3)]
         [[0], [0, 1], [0]]
     """
-    takers = len(shares) - shares.count(0)
+    machines_left = len(shares) - shares.count(0)
     if not shares[machine]:
         return list(range(min(least, items)))
-    if items < least * takers:
+    if items < least * machines_left:
         return list(range(items))
     total = sum(shares)
     offset = step * _stride(total) % total
     start = end = 0
-    for share, so_far in zip(shares[: machine + 1], accumulate(shares), strict=False):
+    for share, cumulative_share in zip(shares[: machine + 1], accumulate(shares), strict=False):
         if share:
-            takers -= 1
+            machines_left -= 1
             start = end
-            end = max((items * so_far + offset) // total, start + least)
-            end = min(end, items - least * takers)
+            end = max((items * cumulative_share + offset) // total, start + least)
+            end = min(end, items - least * machines_left)
     return [(index + shift) % items for index in range(start, end)]
 
 
@@ -123,24 +124,24 @@ class Cut(NamedTuple):
             [[2, 3], [0, 1, 4, 5]]
         """
         size = 1 if items % self.multiple else self.multiple
-        own = _interleaved(items // size, tuple(shares), machine, self.least // size)
-        return [bundle * size + index for bundle in own for index in range(size)]
+        bundles = _interleaved(items // size, tuple(shares), machine, self.least // size)
+        return [bundle * size + index for bundle in bundles for index in range(size)]
 
 
 @lru_cache(64)
-def _interleaved(items: int, shares: tuple[int, ...], machine: int, least: int) -> tuple[int, ...]:
+def _interleaved(items: int, shares: tuple[int, ...], machine: int, min_items: int) -> tuple[int, ...]:
     """Returns as many indices as `dealt` gives a machine, at even distances."""
-    takers = [each for each, share in enumerate(shares) if share]
-    if machine not in takers or items < least * len(takers):
-        return tuple(dealt(items, shares, machine, least=least))
+    active_machines = [m for m, share in enumerate(shares) if share]
+    if machine not in active_machines or items < min_items * len(active_machines):
+        return tuple(dealt(items, shares, machine, least=min_items))
     turns = []
-    for taker in takers:
-        count = len(dealt(items, shares, taker, least=least))
+    for active_machine in active_machines:
+        count = len(dealt(items, shares, active_machine, least=min_items))
         for turn in range(count):
             # Machines with equal counts alternate in going first, so none always gets the longest.
-            precedence = -taker if turn % 2 else taker
-            turns.append(((turn + 0.5) / count, precedence, taker))
-    return tuple(index for index, (*_, taker) in enumerate(sorted(turns)) if taker == machine)
+            precedence = -active_machine if turn % 2 else active_machine
+            turns.append(((turn + 0.5) / count, precedence, active_machine))
+    return tuple(index for index, turn in enumerate(sorted(turns)) if turn[-1] == machine)
 
 
 _STORED_UNITS = {"batch": "nothing", "micro-batch": "window", "sample": "batch"}

@@ -1,4 +1,8 @@
-"""Applies the plans on one machine: its part of each step, and the weight of its steps."""
+"""Applies the plans on one machine: its part of each step, and the weight of its steps.
+
+To *deal* is to assign items, such as samples, to a machine. A `Cut` describes the items of a step,
+and a `Slot` is the position of a step or a batch in the data.
+"""
 
 from __future__ import annotations
 
@@ -47,8 +51,8 @@ class Dealer:
 
     def plan_at(self, epoch: int, at: int) -> Plan:
         """Returns the plan that applies at a position in the data."""
-        begun = [each for each in self.plans if (each.epoch, each.at) <= (epoch, at)]
-        return begun[-1] if begun else self.plans[0]
+        started_plans = [plan for plan in self.plans if (plan.epoch, plan.at) <= (epoch, at)]
+        return started_plans[-1] if started_plans else self.plans[0]
 
     def deal(self, cut: Cut, slot: Slot) -> tuple[Callable[[int], list[int]], Plan]:
         """Returns a function from a slot's size to this machine's indices, and the slot's plan.
@@ -112,18 +116,18 @@ class StepWeights:
 
     def __init__(self, steps: Sequence[int], machine: int) -> None:
         self.steps = tuple(steps)
-        self._own = steps[machine]
+        self._machine_steps = steps[machine]
         # The fraction of a step that earlier steps have left uncounted, as a numerator. It is
         # rounded up: a machine that is ahead in its count cannot end before the others.
-        self._remainder = max(0, self._own - 1)
+        self._remainder = max(0, self._machine_steps - 1)
 
     def next(self) -> int:
         """Returns the weight of the next step. The machine must have a share."""
         self._remainder += max(self.steps)
-        weight = max(1, self._remainder // self._own)
-        self._remainder -= weight * self._own
+        weight = max(1, self._remainder // self._machine_steps)
+        self._remainder -= weight * self._machine_steps
         return weight
 
     def take_back(self, steps: int) -> None:
         """Lowers the weights of the next steps, to make up for `steps` steps counted too early."""
-        self._remainder -= steps * self._own
+        self._remainder -= steps * self._machine_steps

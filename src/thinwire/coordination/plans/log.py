@@ -1,4 +1,4 @@
-"""Logs what a new assignment changes."""
+"""Logs changes of the machines' shares, and of the machines that rounds wait for."""
 
 from __future__ import annotations
 
@@ -15,24 +15,24 @@ def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
     """Logs how `plan` differs from `before`; `machine` is this machine's number."""
     if plan.how in ("alone", FEWER) or machine not in plan.members:
         return
-    takers = plan.takers
-    ratio = ":".join(str(plan.shares[each]) for each in plan.members)
+    active_machines = plan.takers
+    ratio = ":".join(str(plan.shares[member]) for member in plan.members)
     division = "split each step" if plan.splits_steps else "take steps"
     joined = sorted({*plan.members} - {*before.members})
     left = sorted({*before.takers} - {*plan.members})
     if joined or left:
-        events = [f"machine {each} has joined" for each in joined]
-        events += [f"machine {each} has left" for each in left]
+        events = [f"machine {member} has joined" for member in joined]
+        events += [f"machine {member} has left" for member in left]
         result = f"machines {', '.join(map(str, plan.members))} {division} in the ratio {ratio}"
-        if len(takers) == 1:
-            result = f"machine {takers[0]} takes whole steps"
+        if len(active_machines) == 1:
+            result = f"machine {active_machines[0]} takes whole steps"
         LOG.info("%s, so %s", " and ".join(events), result)
     elif plan.shares != before.shares:
-        how = "given" if plan.how == "typed" else plan.how or "assumed"
-        LOG.info("based on their %s speeds, the machines %s in the ratio %s", how, division, ratio)
-    for each in sorted({*joined, *before.takers} & {*plan.members} - {*takers}):
+        source = "given" if plan.how == "typed" else plan.how or "assumed"
+        LOG.info("based on their %s speeds, the machines %s in the ratio %s", source, division, ratio)
+    for member in sorted({*joined, *before.takers} & {*plan.members} - {*active_machines}):
         log_warning(
-            "slow-machine", "machine %d %s. You may stop it", each, _why_no_share(plan, cut)
+            "slow-machine", "machine %d %s. You may stop it", member, _why_no_share(plan, cut)
         )
 
 
@@ -43,12 +43,12 @@ def _why_no_share(plan: Plan, cut: Cut) -> str:
             "the fastest. It would only hold up the others, so it takes no part, and gets their "
             "model at the end"
         )
-    why = "is slow: even with the smallest part of a step it would hold up the others"
+    reason = "is slow: even with the smallest part of a step it would hold up the others"
     if cut.why:
         return "stands by, since these steps cannot be split"
     if len(plan.takers) == cut.capacity:
-        why = f"is not needed: {len(plan.takers)} machines already share {cut.in_words}"
-    return f"{why}. The other machines take all samples, and do not wait for it"
+        reason = f"is not needed: {len(plan.takers)} machines already share {cut.in_words}"
+    return f"{reason}. The other machines take all samples, and do not wait for it"
 
 
 def log_stragglers(before: Collection[int], now: Collection[int]) -> None:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from typing import Any, Literal, NamedTuple
 
 Unit = Literal["batch", "micro-batch", "sample"]
-"""What a plan divides: the batches of an epoch, or the micro-batches or samples of each step."""
+"""The items that a plan divides: an epoch's batches, or each step's micro-batches or samples."""
 KEPT_PLANS = 4
 """The number of plans in a manifest, since a loader may still be reading under an older plan."""
 FEWER = "fewer"
@@ -111,7 +111,7 @@ def stored_plans(plans: Sequence[Plan]) -> list[Any]:
     return [plan[1:] for plan in plans]
 
 
-def plans_in(stored: Sequence[Any] | None, like: Plan) -> list[Plan]:
+def plans_in(stored: Sequence[Any] | None, template: Plan) -> list[Plan]:
     """Parses the result of `stored_plans`; skips plans for a different number of machines."""
-    plans = [Plan(like.unit, tuple(s), tuple(members), *rest) for s, members, *rest in stored or ()]
-    return [plan for plan in plans if len(plan.shares) == len(like.shares)]
+    plans = [Plan(template.unit, tuple(s), tuple(members), *rest) for s, members, *rest in stored or ()]
+    return [plan for plan in plans if len(plan.shares) == len(template.shares)]

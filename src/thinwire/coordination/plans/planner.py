@@ -3,6 +3,8 @@
 `replan` is a pure function of the last assignment and of the machines' reports. A machine that
 reports has arrived, and a machine that does not report has left. The writer of a round's manifest
 calls `replan`, and all other machines read the result from the manifest.
+
+A *review* compares the newest plan with the best plan for the measured speeds.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ Reports = Mapping[int, StepReport]
 
 
 class Review(NamedTuple):
-    """What the latest rounds show about the newest plan.
+    """The result of comparing the newest plan with the best plan for the measured speeds.
 
     Args:
         streak: the consecutive rounds in which other shares would have been faster.
@@ -99,8 +101,8 @@ class Assignment(NamedTuple):
         members = tuple(m for m in plan.members if plan.shares[m] or m not in machines)
         if members == plan.members:
             return self
-        following = plan._replace(members=members, number=plan.number + 1)
-        return self._replace(plans=(*self.plans, following))
+        next_plan = plan._replace(members=members, number=plan.number + 1)
+        return self._replace(plans=(*self.plans, next_plan))
 
     def to_json(self) -> tuple[list[Any], list[Any]]:
         """Returns the values of `RoundManifest.shares` and `RoundManifest.planner`."""
@@ -136,8 +138,8 @@ def replan(before: Assignment, reports: Reports, work: Workload, H: int) -> Assi
     else:
         review = _review_of_whole_steps(before, reports, work, H)
     plans = before.plans
-    if (following := _next_plan(plan, review, reports, work)) is not None:
-        plans = (*plans, following)
+    if (next_plan := _next_plan(plan, review, reports, work)) is not None:
+        plans = (*plans, next_plan)
         review = Review()
     slow_rounds = _slow_rounds(plans[-1], before.slow_rounds, reports)
     return Assignment(plans, _awaited(plans, slow_rounds, reports), slow_rounds, review)
@@ -154,12 +156,12 @@ def only_among(
         The assignment, or None if no report names a position at which a new plan could begin.
     """
     plan = before.newest
-    unread = max(tuple(each.unread) for each in reports.values())
+    unread = max(tuple(report.unread) for report in reports.values())
     if not unread:
         return None
     speeds = _speeds_of_members(plan, {machine: reports[machine] for machine in machines})
-    following = beginning_at(plan, shares_for(speeds, work.cut), unread, work)._replace(how=FEWER)
-    plans = (*before.plans, following)
+    next_plan = beginning_at(plan, shares_for(speeds, work.cut), unread, work)._replace(how=FEWER)
+    plans = (*before.plans, next_plan)
     return Assignment(plans, _awaited(plans, (), reports))
 
 
@@ -176,15 +178,15 @@ def _review_of_split_steps(before: Assignment, reports: Reports, cut: Cut, H: in
         if share and not is_timed:
             return Review()
         whole_steps.append(report.seconds / report.fraction if is_timed else math.inf)
-    if any(each.speed for each in reports.values()):
+    if any(report.speed for report in reports.values()):
         return Review(is_balanced=True)
     speeds = speeds_of(whole_steps)
-    present = step_time(cut.sizes(plan.shares), speeds)
-    speedup = present / step_time(cut.sizes(shares_for(speeds, cut)), speeds)
+    current_time = step_time(cut.sizes(plan.shares), speeds)
+    speedup = current_time / step_time(cut.sizes(shares_for(speeds, cut)), speeds)
     has_equal_shares = len(set(plan.shares) - {0}) == 1
     if speedup < (MIN_SPEEDUP if has_equal_shares else MIN_REFINEMENT):
         return Review(is_balanced=True)
-    streak = before.review.streak.after(H * min(whole_steps) * present, speedup)
+    streak = before.review.streak.after(H * min(whole_steps) * current_time, speedup)
     is_small = speedup < MIN_SPEEDUP
     if is_small:
         # The more plans a run has had, the longer a small gain must last, so shapes rarely change.
@@ -201,14 +203,14 @@ def _review_of_whole_steps(before: Assignment, reports: Reports, work: Workload,
         return Review()  # A machine is absent, or has not measured its steps yet.
     speeds = speeds_of(seconds)
     best = step_ratio_for(speeds, work)
-    present = max(relative_times(steps, speeds))
+    current_time = max(relative_times(steps, speeds))
     speedup = max(
-        present / max(relative_times(best, speeds)),
+        current_time / max(relative_times(best, speeds)),
         relative_epoch_time(steps, speeds, work) / relative_epoch_time(best, speeds, work),
     )
     if speedup < MIN_SPEEDUP:
         return Review(is_balanced=True)
-    streak = before.review.streak.after(H * min(seconds) * present, speedup)
+    streak = before.review.streak.after(H * min(seconds) * current_time, speedup)
     is_lockstep = max(steps) == 1 and not work.has_shards and _can_change(reports)
     if is_lockstep and speedup < LARGE_SPEEDUP_IN_LOCKSTEP:
         is_proven = streak.rounds >= MIN_ROUNDS and streak.saved_ms >= MIN_SAVED_MS_IN_LOCKSTEP
@@ -218,7 +220,7 @@ def _review_of_whole_steps(before: Assignment, reports: Reports, work: Workload,
 
 
 def _can_change(reports: Reports) -> bool:
-    return all(each.unread for each in reports.values())
+    return all(report.unread for report in reports.values())
 
 
 # The next plan.
@@ -226,25 +228,25 @@ def _can_change(reports: Reports) -> bool:
 
 def _next_plan(plan: Plan, review: Review, reports: Reports, work: Workload) -> Plan | None:
     """Returns a new plan if the machines or their speeds have changed; None if `plan` stays."""
-    is_typed = any(each.speed for each in reports.values())
+    has_user_speeds = any(report.speed for report in reports.values())
     has_same_machines = {*plan.takers} <= reports.keys() <= {*plan.members}
-    is_outdated = not has_same_machines or (is_typed and plan.how not in ("typed", FEWER))
+    is_outdated = not has_same_machines or (has_user_speeds and plan.how not in ("typed", FEWER))
     # A sharded epoch has a fixed length, so no machine can take over an absent machine's shard.
     if is_outdated and (plan.splits_steps or work.is_elastic):
         shares = _shares_for(plan, _speeds_of_members(plan, reports), work)
         members = tuple(reports)
-        how = "typed" if is_typed else ""
+        source = "typed" if has_user_speeds else ""
     elif review.speeds and _can_change(reports):
         shares = _shares_for(plan, review.speeds, work)
         members = plan.members
-        how = "measured"
+        source = "measured"
     else:
         return None
-    unread = max(tuple(each.unread) for each in reports.values())
+    unread = max(tuple(report.unread) for report in reports.values())
     if plan.splits_steps and not unread:
         return None
     # Without a loader, a plan applies immediately.
-    return beginning_at(plan, shares, unread or (0, 0), work)._replace(members=members, how=how)
+    return beginning_at(plan, shares, unread or (0, 0), work)._replace(members=members, how=source)
 
 
 def beginning_at(
@@ -256,7 +258,7 @@ def beginning_at(
         epoch, at = max((epoch, at), (last.epoch, last.at))
         # The plan begins where a group of batches ends under both plans, so that a stream which
         # resumes later finds the boundaries of its groups.
-        groups = (group_size(work.samples, each) for each in (last.shares, shares))
+        groups = (group_size(work.samples, ratio) for ratio in (last.shares, shares))
         at += -at % math.lcm(*groups)
     return last._replace(shares=shares, epoch=epoch, at=at, number=last.number + 1)
 
@@ -270,17 +272,17 @@ def _shares_for(plan: Plan, speeds: Sequence[float], work: Workload) -> tuple[in
 def _speeds_of_members(plan: Plan, reports: Reports) -> list[float]:
     """Returns the speed of each machine that has reported, and 0 for the others."""
     machines = range(len(plan.shares))
-    if not plan.splits_steps or any(each.speed for each in reports.values()):
+    if not plan.splits_steps or any(report.speed for report in reports.values()):
         # Whole steps begin in lockstep, and only lasting evidence may change that ratio.
         return [reports[m].speed or 1.0 if m in reports else 0.0 for m in machines]
-    known = {m: each.whole for m, each in reports.items() if each.is_measured}
+    measured = {m: report.whole for m, report in reports.items() if report.is_measured}
     for machine, report in reports.items():
         if machine in plan.members and report.seconds:
-            known[machine] = report.seconds / report.fraction
-    usual = fmean(known.values()) if known else max(1.0, *(r.seconds for r in reports.values()))
+            measured[machine] = report.seconds / report.fraction
+    default_seconds = fmean(measured.values()) if measured else max(1.0, *(r.seconds for r in reports.values()))
     # A newcomer's first steps say little of its speed.
-    whole = {m: known.get(m, max(usual, report.seconds)) for m, report in reports.items()}
-    return speeds_of([whole.get(machine, math.inf) for machine in machines], EQUAL_IF_ESTIMATED)
+    estimates = {m: measured.get(m, max(default_seconds, report.seconds)) for m, report in reports.items()}
+    return speeds_of([estimates.get(machine, math.inf) for machine in machines], EQUAL_IF_ESTIMATED)
 
 
 # Which machines a round waits for.
@@ -289,7 +291,7 @@ def _speeds_of_members(plan: Plan, reports: Reports) -> list[float]:
 def _slow_rounds(plan: Plan, before: Sequence[int], reports: Reports) -> tuple[int, ...]:
     """Counts each machine's consecutive rounds of delaying the others even with a single step."""
     steps = plan.shares
-    seconds = {m: each.seconds for m, each in reports.items() if each.seconds and steps[m]}
+    seconds = {m: report.seconds for m, report in reports.items() if report.seconds and steps[m]}
     # With equal steps, not waiting for a machine would lose a whole share of the run's data.
     if plan.splits_steps or len(seconds) < 2 or not (any(before) or max(steps) > 1):
         return tuple(before)
@@ -311,6 +313,6 @@ def _awaited(
     finishing = {
         machine
         for machine in reports.keys() & {*plan.members}
-        if any(each.shares[machine] for each in plans if each.number >= reports[machine].plan)
+        if any(recent_plan.shares[machine] for recent_plan in plans if recent_plan.number >= reports[machine].plan)
     }
     return tuple(sorted(({*plan.takers} | finishing) - stragglers))

@@ -55,7 +55,7 @@ def speeds_of(seconds: Sequence[float], equal_above: float = EQUAL_IF_MEASURED) 
     """
     shortest = min(seconds)
     slower_from = max(shortest + NOISE_SECONDS, shortest / equal_above)
-    return [1.0 if each < slower_from else shortest / each for each in seconds]
+    return [1.0 if time < slower_from else shortest / time for time in seconds]
 
 
 def relative_times(steps: Sequence[int], speeds: Sequence[float]) -> list[float]:

@@ -29,7 +29,7 @@ def group_size(samples: Sequence[int], steps: Sequence[int]) -> int:
         >>> group_size([8, 8], [4, 1]), group_size([8, 16], [1, 1])
         (5, 6)
     """
-    weights = [each // math.gcd(*samples) for each in samples]
+    weights = [step_samples // math.gcd(*samples) for step_samples in samples]
     return math.lcm(*weights) * sum(w * n for w, n in zip(weights, steps, strict=True))
 
 
@@ -74,7 +74,7 @@ class Shard:
     @cached_property
     def _weights(self) -> list[int]:
         """Each machine's samples per step, in the units of `group_size`."""
-        return [each // math.gcd(*self.samples) for each in self.samples]
+        return [step_samples // math.gcd(*self.samples) for step_samples in self.samples]
 
     @cached_property
     def batches_per_group(self) -> int:

@@ -21,24 +21,24 @@ def shares_for(speeds: Sequence[float], cut: Cut) -> tuple[int, ...]:
     if len(set(speeds) - {0}) == 1:
         return tuple(int(speed > 0) for speed in speeds)
     bundles = cut.items // cut.multiple
-    least = cut.least // cut.multiple
+    min_bundles = cut.least // cut.multiple
     # This order prefers more machines to fewer.
     candidates = [
-        _filled([s if s >= slowest else 0 for s in speeds], bundles, least)
+        _filled([s if s >= slowest else 0 for s in speeds], bundles, min_bundles)
         for slowest in sorted(set(speeds) - {0})
     ]
-    shortest = min(step_time(each, speeds) for each in candidates)
-    best = next(each for each in candidates if step_time(each, speeds) <= TOLERANCE * shortest)
+    shortest = min(step_time(shares, speeds) for shares in candidates)
+    best = next(shares for shares in candidates if step_time(shares, speeds) <= TOLERANCE * shortest)
     return tuple(share // math.gcd(*best) for share in best)
 
 
-def _filled(speeds: Sequence[float], items: int, least: int) -> list[int]:
+def _filled(speeds: Sequence[float], items: int, min_items: int) -> list[int]:
     """Returns the number of items per machine that lets the last machine finish soonest."""
-    takers = [machine for machine, speed in enumerate(speeds) if speed]
-    spare = (items - least * len(takers)) / sum(speeds)
-    counts = [max(least, int(spare * speed)) if speed else 0 for speed in speeds]
+    active_machines = [machine for machine, speed in enumerate(speeds) if speed]
+    spare = (items - min_items * len(active_machines)) / sum(speeds)
+    counts = [max(min_items, int(spare * speed)) if speed else 0 for speed in speeds]
     for _ in range(items - sum(counts)):
-        counts[min(takers, key=lambda machine: (counts[machine] + 1) / speeds[machine])] += 1
+        counts[min(active_machines, key=lambda machine: (counts[machine] + 1) / speeds[machine])] += 1
     return counts
 
 

@@ -2,6 +2,8 @@
 
 Whether the run is slower is measured. Which smaller group is fastest can only be estimated, so
 that group is then measured in turn. Synchronous steps and local steps both use these rules.
+
+A *review* is one comparison of the group's step time with the step time of the fastest machine.
 """
 
 from __future__ import annotations
@@ -70,18 +72,18 @@ class Slowdown(NamedTuple):
         lost = self.seconds * (1 - self.alone / self.period) if self.reviews else 0.0
         return max(MIN_TRIAL_COST, lost)
 
-    def fastest_of(self, subsets: Iterable[Subset], takers: Reports) -> list[int]:
+    def fastest_of(self, subsets: Iterable[Subset], reports: Reports) -> list[int]:
         """Returns the machines that should keep training: a subset, or just the fastest machine."""
-        estimates = [(self.alone / MIN_ESTIMATED_GAIN, fastest_first(takers)[:1])]
+        estimates = [(self.alone / MIN_ESTIMATED_GAIN, fastest_first(reports)[:1])]
         for machines, overhead in subsets:
-            computing = _computing_seconds([takers[machine] for machine in machines])
+            computing = _computing_seconds([reports[machine] for machine in machines])
             estimates.append((computing + overhead, [*machines]))
         return sorted(min(estimates)[1])
 
-    def warn(self, takers: Reports, outcome: str) -> None:
-        """Logs what was measured, its likely cause, a remedy, and what the run does about it."""
-        computing = max(each.seconds for each in takers.values())
-        if computing > (1 + 1 / len(takers)) / 2 * self.alone:
+    def warn(self, reports: Reports, outcome: str) -> None:
+        """Logs the slowdown, its likely cause, a remedy, and the action that the run takes."""
+        computing = max(report.seconds for report in reports.values())
+        if computing > (1 + 1 / len(reports)) / 2 * self.alone:
             cause = (
                 f"A machine needs {format_seconds(computing)} just for its share. Try a larger "
                 "batch"
@@ -95,16 +97,16 @@ class Slowdown(NamedTuple):
             "slow-rounds",
             "%d machines are slower than one for this job (%.2fx): a step takes %s instead of %s. "
             "%s. %s",
-            len(takers), self.alone / self.period, format_seconds(self.period),
+            len(reports), self.alone / self.period, format_seconds(self.period),
             format_seconds(self.alone), cause, outcome,
         )  # fmt: skip
 
 
-def fastest_first(takers: Reports) -> list[int]:
+def fastest_first(reports: Reports) -> list[int]:
     """Sorts machines by speed. Ties go to the lowest number, which is usually the listener."""
-    rates = [each.seconds / each.fraction for each in takers.values()]
-    speeds = dict(zip(takers, speeds_of(rates), strict=True))
-    return sorted(takers, key=lambda machine: (-speeds[machine], machine))
+    rates = [report.seconds / report.fraction for report in reports.values()]
+    speeds = dict(zip(reports, speeds_of(rates), strict=True))
+    return sorted(reports, key=lambda machine: (-speeds[machine], machine))
 
 
 def seconds_to_retry(tries: int, cost: float = 0.0) -> float:
@@ -117,12 +119,12 @@ def seconds_to_retry(tries: int, cost: float = 0.0) -> float:
     return max(min(FIRST_RETRY * 2.0 ** min(tries - 1, 16), MAX_RETRY), cost / RETRY_SHARE)
 
 
-def who_trains(kept: Collection[int], machines: Collection[int]) -> str:
+def who_trains(kept_machines: Collection[int], machines: Collection[int]) -> str:
     """Returns a log message that says which of the `machines` keep training and which stand by."""
-    dropped = {*machines} - {*kept}
-    training = f"Machines {_listed(kept)} train on"
-    if len(kept) == 1:
-        training = f"Machine {_listed(kept)} trains on alone"
+    dropped = {*machines} - {*kept_machines}
+    training = f"Machines {_listed(kept_machines)} train on"
+    if len(kept_machines) == 1:
+        training = f"Machine {_listed(kept_machines)} trains on alone"
     if len(dropped) == 1:
         return f"{training}. Machine {_listed(dropped)} stands by, and is tried again later"
     return f"{training}. Machines {_listed(dropped)} stand by, and are tried again later"

@@ -99,7 +99,7 @@ class SpeedUp:
             covered: the fraction of the samples that the reporting machines have trained on.
             weight: the weight of these reports in the mean single-machine step time.
         """
-        measured = {m: each.whole for m, each in reports.items() if each.is_measured and each.whole}
+        measured = {m: report.whole for m, report in reports.items() if report.is_measured and report.whole}
         if measured:
             machine = min(measured, key=measured.__getitem__)
             self.whole = measured[machine]
@@ -107,7 +107,7 @@ class SpeedUp:
         if self.whole:
             self._whole_sum += weight * covered * self.whole
             self._weight += weight
-        spans = {m: each.span for m, each in reports.items() if len(each.span) == 4}
+        spans = {m: report.span for m, report in reports.items() if len(report.span) == 4}
         if spans:
             # Ties go to the fastest machine's span, since its evaluations are the baseline.
             best = min(spans, key=lambda m: (-spans[m][0], measured.get(m, math.inf), m))
@@ -128,10 +128,10 @@ class SpeedUp:
 
 def _is_outpaced(machine: int, reports: Mapping[int, StepReport]) -> bool:
     """Returns whether a machine without a measured whole step seems faster than `machine`."""
-    own = reports[machine]
-    others = (each for each in reports.values() if each.seconds and not each.is_measured)
-    rates = (each.seconds / each.fraction for each in others)
-    return any(MIN_SPEEDUP * rate < own.seconds / own.fraction for rate in rates)
+    baseline = reports[machine]
+    unmeasured = (report for report in reports.values() if report.seconds and not report.is_measured)
+    rates = (report.seconds / report.fraction for report in unmeasured)
+    return any(MIN_SPEEDUP * rate < baseline.seconds / baseline.fraction for rate in rates)
 
 
 def _in_words(ratio: float, machine: float) -> str:

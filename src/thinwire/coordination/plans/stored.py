@@ -51,8 +51,8 @@ def read_plans(work: Workload) -> StoreCoroutine[list[Plan]]:
             plans.append(parse_plan(json.loads(data), work)._replace(number=len(plans)))
         except (ValueError, TypeError):
             raise ConfigError(
-                f"{name} of the run is damaged, so this machine cannot tell which data is its own. "
-                "`thinwire export` writes the model; start a new run from it"
+                f"{name} of the run is damaged, so this machine cannot tell which data to train "
+                "on. `thinwire export` writes the model; start a new run from it"
             ) from None
 
 

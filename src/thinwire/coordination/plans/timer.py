@@ -7,6 +7,7 @@ training. If the partial steps later become slower or faster, because of the dat
 whole step is assumed to change by the same factor.
 
 Machines on one computer slow each other down. Steps in which they take turns measure by how much.
+Such a step, during which only one machine computes, is a *solo step*.
 """
 
 from __future__ import annotations
@@ -98,7 +99,7 @@ class StepTimes:
         has_new_plan = bool(self.steps) and self.steps[-1].plan != step.plan
         if (has_new_plan or step.fraction < 1) and self._has_only_whole_steps():
             self.alone = self.seconds_alone()
-            self._was_alone_exclusive = all(each.is_exclusive for each in self.steps)
+            self._was_alone_exclusive = all(earlier.is_exclusive for earlier in self.steps)
             self._first_rate = 0.0
             self.steps.clear()  # Whole steps would make this machine seem faster at its part.
         elif has_new_plan:
@@ -117,15 +118,15 @@ class StepTimes:
         count = len(self.steps)
         is_solo = step.is_exclusive and step.fraction < 1 and not is_pause
         if is_solo and count >= MIN_STEPS_OF_MEAN and not self.steps[-1].is_exclusive:
-            rate = _rate_of(step)
-            quickest = min(_rate_of(each) for each in self.steps if not each.is_exclusive)
+            rate = _scaled_seconds(step)
+            quickest = min(_scaled_seconds(earlier) for earlier in self.steps if not earlier.is_exclusive)
             self._solo_steps.append(_SoloTime(rate / self._rate(), rate < quickest))
         self.steps.append(step)
         self._summary = None
         self._stale_seconds += step.seconds
         if count < MIN_STEPS_OF_MEAN or self._stale_seconds > STALE_SECONDS:
             self._stale_seconds = 0.0
-            self._usual = median([each.seconds / each.fraction for each in self.steps])
+            self._usual = median([earlier.seconds / earlier.fraction for earlier in self.steps])
         if count + 1 == MIN_STEPS_OF_MEAN and step.fraction < 1:
             self._first_rate = self._rate()
 
@@ -142,7 +143,7 @@ class StepTimes:
         steps = self.steps
         if len(steps) < MIN_STEPS or steps[-1].fraction != 1:
             return False
-        return all(each.fraction == 1 for each in steps)
+        return all(step.fraction == 1 for step in steps)
 
     @property
     def solo_steps(self) -> int:
@@ -151,13 +152,13 @@ class StepTimes:
 
     def contention(self) -> float:
         """Returns the factor by which a step shrinks if this computer runs no other machine."""
-        ratios = [each.ratio for each in self._solo_steps]
+        ratios = [step.ratio for step in self._solo_steps]
         return min(1.0, median(ratios)) if ratios else 1.0
 
     @property
     def is_contention_clear(self) -> bool:
         """Whether most solo steps were faster than all the non-solo steps that preceded them."""
-        return 2 * sum(each.is_quickest for each in self._solo_steps) > len(self._solo_steps)
+        return 2 * sum(step.is_quickest for step in self._solo_steps) > len(self._solo_steps)
 
     @property
     def was_timed_alone(self) -> bool:
@@ -170,7 +171,7 @@ class StepTimes:
         if not self._has_only_whole_steps():
             return self.alone
         if len(self.steps) < MIN_STEPS_OF_MEAN:
-            return median(each.seconds - each.own for each in self.steps)
+            return median(step.seconds - step.own for step in self.steps)
         return self.usual_seconds()
 
     def quick(self) -> tuple[float, float]:
@@ -195,10 +196,10 @@ class StepTimes:
 
     def _summarized(self) -> _Summary:
         if self._summary is None:
-            fraction = fmean([each.fraction for each in self.steps])
-            rates = sorted(each.seconds / each.fraction for each in self.steps)
+            fraction = fmean([step.fraction for step in self.steps])
+            rates = sorted(step.seconds / step.fraction for step in self.steps)
             quick = rates[len(rates) // 4] * fraction, fraction
-            self._summary = _Summary(quick, _mean_of(_typical(self.steps)))
+            self._summary = _Summary(quick, _mean_step(_typical(self.steps)))
         return self._summary
 
 
@@ -209,7 +210,7 @@ class _SoloTime(NamedTuple):
     is_quickest: bool
 
 
-def _rate_of(step: TimedStep) -> float:
+def _scaled_seconds(step: TimedStep) -> float:
     """Returns the script's seconds in a step, divided by the fraction of the step it computed."""
     return (step.seconds - step.own) / step.fraction
 
@@ -223,17 +224,17 @@ class _Summary(NamedTuple):
 
 def _typical(steps: Iterable[TimedStep]) -> list[TimedStep]:
     """Returns the steps that are typical of a machine training alone, without outliers."""
-    quiet = [each for each in steps if not each.is_beside_round] or list(steps)
-    usual = median(each.seconds / each.fraction for each in quiet)
-    return [each for each in quiet if each.seconds <= 2 * usual * each.fraction]
+    quiet = [step for step in steps if not step.is_beside_round] or list(steps)
+    usual = median(step.seconds / step.fraction for step in quiet)
+    return [step for step in quiet if step.seconds <= 2 * usual * step.fraction]
 
 
-def _mean_of(steps: Sequence[TimedStep]) -> TimedStep:
+def _mean_step(steps: Sequence[TimedStep]) -> TimedStep:
     """Returns the mean of the steps, excluding the time of thinwire's own work."""
-    inner = [each.in_micro_batches - each.own_in_micro_batches for each in steps]
+    inner = [step.in_micro_batches - step.own_in_micro_batches for step in steps]
     return TimedStep(
-        fraction=fmean([each.fraction for each in steps]),
-        seconds=fmean([each.seconds - each.own for each in steps]),
+        fraction=fmean([step.fraction for step in steps]),
+        seconds=fmean([step.seconds - step.own for step in steps]),
         in_micro_batches=fmean(inner),
     )
 
@@ -257,7 +258,7 @@ class StepTimer:
         self._has_events = has_streams(device)
         # The start of the current step, and the points between its micro-batches.
         self._marks: list[Any] = []
-        self._own: list[float] = []  # The `OWN_TIME` total at each mark.
+        self._own_times: list[float] = []  # The `OWN_TIME` total at each mark.
         self._waited = 0.0
         # The start and the end of each exchange during the step.
         self._gaps: list[Any] = []
@@ -266,7 +267,7 @@ class StepTimer:
     def step_begins(self) -> None:
         """Marks the start of a step, when the script has control again."""
         self._marks = [self._now()]
-        self._own = [OWN_TIME.total()]
+        self._own_times = [OWN_TIME.total()]
         self._waited = 0.0
         self._gaps = []
 
@@ -283,41 +284,41 @@ class StepTimer:
         """Marks the start of a step's first micro-batch, or the end of any micro-batch."""
         if self._marks:
             self._marks[2:] = [self._now()]
-            self._own[2:] = [OWN_TIME.total()]
+            self._own_times[2:] = [OWN_TIME.total()]
 
     def step_ends(self, step: TimedStep) -> None:
         """Marks the end of a step, before its round."""
         if self._marks:
             marks = [*self._marks, self._now()]
-            own = [*self._own, OWN_TIME.total()]
-            self._queued.append(_Marked(step, self._waited, self._gaps, marks, own))
+            own_times = [*self._own_times, OWN_TIME.total()]
+            self._queued.append(_Marked(step, self._waited, self._gaps, marks, own_times))
             self._marks = []
         while self._queued and (not self._has_events or self._queued[0].marks[-1].query()):
             self._take(self._timed(self._queued.popleft()))
 
     def _timed(self, marked: _Marked) -> TimedStep:
-        step, waited, gaps, (began, *passes, ended), own = marked
+        step, waited, gaps, (start, *passes, end), own_times = marked
         inner = own_inner = 0.0
         if passes:
             inner = max(0.0, self._between(passes[0], passes[-1]) - waited)
-            own_inner = self._cost_of(own[-2] - own[1] - waited, inner)
+            own_inner = self._overhead_seconds(own_times[-2] - own_times[1] - waited, inner)
         if gaps:
             waited += sum(map(self._between, gaps[::2], gaps[1::2]))
-        seconds = max(MIN_SECONDS, self._between(began, ended) - waited)
+        seconds = max(MIN_SECONDS, self._between(start, end) - waited)
         return step._replace(
             seconds=seconds,
             in_micro_batches=inner,
-            own=self._cost_of(own[-1] - own[0] - waited, seconds),
+            own=self._overhead_seconds(own_times[-1] - own_times[0] - waited, seconds),
             own_in_micro_batches=own_inner,
         )
 
-    def _cost_of(self, own: float, seconds: float) -> float:
-        """Returns how much of `seconds` is due to `own` seconds of thinwire's work on the host."""
+    def _overhead_seconds(self, own_seconds: float, seconds: float) -> float:
+        """Returns how much of `seconds` is due to `own_seconds` of thinwire's work on the host."""
         # A GPU keeps computing during that work, so there the work may have cost no time.
-        return max(0.0, min(own, seconds / 2 if self._has_events else seconds - MIN_SECONDS))
+        return max(0.0, min(own_seconds, seconds / 2 if self._has_events else seconds - MIN_SECONDS))
 
     def _now(self) -> Any:
         return mark(self._device, timed=True) if self._has_events else REAL.monotonic()
 
-    def _between(self, began: Any, ended: Any) -> float:
-        return float(began.elapsed_time(ended) / 1e3 if self._has_events else ended - began)
+    def _between(self, start: Any, end: Any) -> float:
+        return float(start.elapsed_time(end) / 1e3 if self._has_events else end - start)

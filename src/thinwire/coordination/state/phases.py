@@ -45,14 +45,14 @@ class Phase(NamedTuple):
         parts = (("training", self.training), ("optimizer", self.optimizer), ("phase", self.number))
         return "".join(f"/{word}-{number}" for word, number in parts if number)
 
-    def fits(self, held: int) -> bool:
-        """Returns whether an optimizer with `held` tensors can take part; it may get more later."""
-        return max(self.trained, default=0) < held
+    def fits(self, tensor_count: int) -> bool:
+        """Returns whether an optimizer with this many tensors can take part; it may gain more."""
+        return max(self.trained, default=0) < tensor_count
 
 
-def has_rounds(optimizer: int, held: int) -> StoreCoroutine[bool]:
+def has_rounds(optimizer: int, tensor_count: int) -> StoreCoroutine[bool]:
     """Returns whether this training's folder has a run for an optimizer's newest phase."""
-    phase = yield from read_newest_phase(optimizer, held)
+    phase = yield from read_newest_phase(optimizer, tensor_count)
     return SETTINGS in (yield Names(phase.folder.lstrip("/")))
 
 
@@ -69,9 +69,9 @@ def read_phase(optimizer: int, number: int) -> StoreCoroutine[Phase | None]:
     return Phase(*json.loads(text)) if text else None
 
 
-def read_newest_phase(optimizer: int, held: int) -> StoreCoroutine[Phase]:
+def read_newest_phase(optimizer: int, tensor_count: int) -> StoreCoroutine[Phase]:
     """Returns the newest phase that `fits` an optimizer."""
     for number in numbers((yield Names(f"machines/phases/{optimizer}")))[::-1]:
-        if (phase := (yield from read_phase(optimizer, number))) and phase.fits(held):
+        if (phase := (yield from read_phase(optimizer, number))) and phase.fits(tensor_count):
             return phase
     return Phase(optimizer)

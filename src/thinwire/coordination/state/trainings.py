@@ -56,15 +56,15 @@ def begin_training(channel: Channel, training: Training, script_steps: int) -> N
 
     `script_steps` is the step count of the script's checkpoint.
     """
-    before = Training.read(channel.text_of(BEGUN)) or training
+    previous = Training.read(channel.text_of(BEGUN)) or training
     channel.mark(BEGUN, str(training))
-    is_other_script = before.arguments != training.arguments and not script_steps
-    if before.number == training.number and is_other_script:
+    is_other_script = previous.arguments != training.arguments and not script_steps
+    if previous.number == training.number and is_other_script:
         log_warning(
             "old-run",
-            "the process before this one had other arguments, but has not finished its training. "
-            "So this one continues that training, with its model. If it is another training, give "
-            "it its own `thinwire run`, with a new folder",
+            "the previous process had other arguments, but has not finished its training. So this "
+            "process continues that training and its model. If it is another training, start "
+            "it with a separate `thinwire run` and a new folder",
         )
     elif training.number:
         LOG.info("this process runs a new training, in the folder training-%d", training.number)
@@ -72,21 +72,21 @@ def begin_training(channel: Channel, training: Training, script_steps: int) -> N
 
 def checksum_of_arguments(arguments: Sequence[str]) -> int:
     """Returns a checksum of a process's arguments that is the same on all ranks of a machine."""
-    shared = [each for each in arguments if not re.match(r"--local[-_]rank", each)]
+    shared = [argument for argument in arguments if not re.match(r"--local[-_]rank", argument)]
     return zlib.crc32(repr(shared).encode(errors="replace")) & 0xFFFFF
 
 
 def find_training(machine: int, arguments: int, last: Training | None) -> StoreCoroutine[Training]:
     """Returns the training for a process with this `arguments` checksum that runs after `last`."""
     folder = f"machines/trainings/{machine}"
-    following = Training(0, arguments)
+    next_training = Training(0, arguments)
     if last is not None:
-        following = Training(last.number + 1, arguments, last.steps)
-    for known in sorted(filter(None, map(Training.read, (yield Names(folder))))):
-        if known.number >= following.number and known.arguments == arguments:
-            return known
+        next_training = Training(last.number + 1, arguments, last.steps)
+    for stored in sorted(filter(None, map(Training.read, (yield Names(folder))))):
+        if stored.number >= next_training.number and stored.arguments == arguments:
+            return stored
     if last is not None:
         if last.number == 0:  # A command with only one training stores nothing.
             yield Create(f"{folder}/{last._replace(steps=0)}", b"")
-        yield Create(f"{folder}/{following}", b"")
-    return following
+        yield Create(f"{folder}/{next_training}", b"")
+    return next_training

@@ -48,7 +48,7 @@ RENEWAL_TIMEOUT = 5.0
 """Seconds for which a call that the store refuses is retried with renewed credentials."""
 NOT_RETRIED = (ConfigError, AttributeError, LookupError, NameError, ArithmeticError)
 """Errors that indicate a mistake rather than an outage."""
-NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 STOP_GRACE = 1.0
 """Seconds that a coroutine may still take once its machine was told to stop."""
 MAX_SILENCE = 30.0
@@ -70,7 +70,10 @@ class Signals(Protocol):
 
 
 def followed(N: int) -> Follow:
-    """Returns what a listener pushes to each of N workers, so that a round waits only to write."""
+    """Returns the folders that a listener pushes to each of N workers that take local steps.
+
+    Reads of those folders need no round trip, so a round waits only for its writes.
+    """
     names = ("lives", "rounds", "lists", "state", "rest", "settings", "ends", "wants", "links")
     # `Bucket` refuses a wrong N only after it has opened its store.
     ahead = 3 * (N + 1) if isinstance(N, int) else 0
@@ -78,7 +81,7 @@ def followed(N: int) -> Follow:
 
 
 def followed_steps(N: int) -> Follow:
-    """Returns what a listener pushes to each of N workers that take synchronous steps."""
+    """Returns the folders that a listener pushes to each of N workers with synchronous steps."""
     return Follow(("steps",), ("steps",), 3 * (N + 1))
 
 
@@ -86,8 +89,8 @@ class _StopDeadline:
     """The time at which one coroutine must end, once its machine was told to stop.
 
     Attributes:
-        began: the time of the coroutine's first wait.
-        next_line: the seconds after `began` from which a slow store call is logged.
+        start_time: the time of the coroutine's first wait.
+        log_after: the seconds after `start_time` from which a slow store call is logged.
     """
 
     def __init__(self, launcher: Signals, system: System, grace: Callable[[], float]) -> None:
@@ -95,13 +98,13 @@ class _StopDeadline:
         self._system = system
         self._grace = grace
         self._stopping_since = math.inf
-        self.began = math.inf
-        self.next_line = LONG_WAIT
+        self.start_time = math.inf
+        self.log_after = LONG_WAIT
 
     def seconds_left(self) -> float:
         """Returns the seconds until the deadline; infinity until the machine is told to stop."""
         now = self._system.monotonic()
-        self.began = min(self.began, now)
+        self.start_time = min(self.start_time, now)
         if self._launcher.is_stopping():
             self._stopping_since = min(self._stopping_since, now)
         return self._stopping_since + self._grace() - now
@@ -238,11 +241,11 @@ class Driver:
     def _seconds_to_log(self, deadline: _StopDeadline) -> float:
         if not self.logs_slow_calls:
             return math.inf
-        return max(SLOW_CALL, deadline.began + deadline.next_line - self.system.monotonic())
+        return max(SLOW_CALL, deadline.start_time + deadline.log_after - self.system.monotonic())
 
     def _log_slow_call(self, deadline: _StopDeadline) -> None:
-        waited = self.system.monotonic() - deadline.began
-        deadline.next_line = waited + min(waited, MAX_LINE_INTERVAL)
+        waited = self.system.monotonic() - deadline.start_time
+        deadline.log_after = waited + min(waited, MAX_LINE_INTERVAL)
         if self.logs_slow_calls and not self._warned_of_outage_at:
             LOG.info("waiting for %s to complete a request (%.0f s so far)", self.store, waited)
 
@@ -260,19 +263,19 @@ class Driver:
         if isinstance(request, Create):
             create = partial(self._create, request)
             return self._retried(
-                f"write {request.name}", partial(self._moving, request.name, create)
+                f"write {request.name}", partial(self._call_as_transfer, request.name, create)
             )
         if isinstance(request, Names):
             return self._retried(f"list {request.folder}/", partial(store.names, request.folder))
         if isinstance(request, FreeBytes):
-            return self._retried("tell its free space", store.free_bytes)
+            return self._retried("report its free space", store.free_bytes)
         if isinstance(request, Remove):
             return self._remove(request.names)
         objects: dict[str, bytes | None] = {}
         read = partial(self._read, request.names, objects)
         self._retried(
             f"read {', '.join(request.names[:3])}",
-            partial(self._moving, request.names[-1] if request.names else "", read),
+            partial(self._call_as_transfer, request.names[-1] if request.names else "", read),
         )
         return [objects[name] for name in request.names]
 
@@ -281,11 +284,11 @@ class Driver:
         try:
             return self.store.create_of(request.name, pieces)
         except OSError as error:
-            if request.waits_for_room or error.errno not in NO_ROOM:
+            if request.waits_for_room or error.errno not in DISK_FULL_ERRNOS:
                 raise
             return False
 
-    def _moving(self, name: str, call: Callable[[], R]) -> R:
+    def _call_as_transfer(self, name: str, call: Callable[[], R]) -> R:
         if not name.startswith(MAY_BE_LARGE):
             return call()
         self.on_transfer(True)
@@ -324,8 +327,8 @@ class Driver:
         """Tries once to remove objects and then folders; training does not depend on it."""
         try:
             objects = [[name] for name in names if not name.endswith("/")]
-            each = self._pool.map if main_thread().is_alive() else map
-            list(each(self.store.remove, objects))
+            map_function = self._pool.map if main_thread().is_alive() else map
+            list(map_function(self.store.remove, objects))
             self.store.remove([name for name in names if name.endswith("/")])
         except Exception as error:
             if self.store.restarts and isinstance(error, ConnectionError):
@@ -341,10 +344,10 @@ class Driver:
             return False
         return True
 
-    def _retried(self, what: str, call: Callable[[], R]) -> R:
+    def _retried(self, action: str, call: Callable[[], R]) -> R:
         """Calls the store until it answers, refuses, or has failed for `timeout` seconds."""
-        began = self.system.monotonic()
-        away_since = math.inf
+        start_time = self.system.monotonic()
+        down_since = math.inf
         has_retried = False
         refused_since: float | None = None
         backoff = doubling(MIN_BACKOFF, MAX_BACKOFF_OF_PORT if self.store.restarts else MAX_BACKOFF)
@@ -357,7 +360,7 @@ class Driver:
                 raise
             except Exception as error:
                 # The error itself is not passed on: its text may hold a password.
-                why = self.store.explain(error)
+                reason = self.store.explain(error)
                 is_refusal = lasts(error)
             now = self.system.monotonic()
             if self._launcher is not None and self._launcher.is_stopping():
@@ -368,27 +371,27 @@ class Driver:
                 refused_since = now
             if self._is_unusable(refused_since, now):
                 raise ConfigError(
-                    f"{self.store} cannot be used: {why} (when asked to {what}). Check that it "
-                    "exists, and that this worker's credentials are valid and may read, write and "
-                    "list there; `thinwire doctor` with its URL tries each"
+                    f"{self.store} cannot be used: {reason} (when asked to {action}). Check that "
+                    "it exists, and that this worker's credentials are valid and may read, write "
+                    "and list there. `thinwire doctor` with the store's URL tests each permission"
                 )
             # A long upload may have run for most of the call's time.
-            away_since = min(away_since, max(began, now - MAX_SILENCE))
-            if now - away_since >= self.offline_after:
-                raise Offline(f"{self.store} has not answered for {now - away_since:.0f} s")
-            if now - began >= self.timeout:
+            down_since = min(down_since, max(start_time, now - MAX_SILENCE))
+            if now - down_since >= self.offline_after:
+                raise Offline(f"{self.store} has not answered for {now - down_since:.0f} s")
+            if now - start_time >= self.timeout:
                 is_join_mode = self._launcher is not None or "join" in command_options()
-                other_way = "" if is_join_mode else ", or give Bucket more patience="
+                patience_hint = "" if is_join_mode else ", or pass a larger patience= to Bucket"
                 raise TransportError(
-                    f"{self.store} has failed for {now - began:.0f} s to {what}: {why}. Start this "
-                    f"worker again when the store is back{other_way}"
+                    f"{self.store} has failed for {now - start_time:.0f} s to {action}: {reason}. "
+                    f"Start this worker again when the store is back{patience_hint}"
                 )
             has_retried = True
             warned_at = self._warned_of_outage_at
             if warned_at is None or now - warned_at > REMINDER_INTERVAL:
                 self._warned_of_outage_at = now
                 log_warning(
-                    "unreachable", "%s: does not answer (%s); trying again", self.store, why
+                    "unreachable", "%s: does not answer (%s); trying again", self.store, reason
                 )
             self.system.sleep(min(next(backoff), self.timeout))
             self.store.renew()

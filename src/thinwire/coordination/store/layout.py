@@ -24,8 +24,8 @@ The format of a new run depends on the features that it needs:
   started in place of the run's. A large update has pieces, such as `rounds/123/2.5e0c1d2f-0`.
   `links/` holds the machines' probes of their links, the stages of the first rounds, and empty
   markers by which machines connect to each other, which no later start needs.
-  If steps are split, each machine's shape names its cut, and `run.json` has the first step and
-  the first shares. Each manifest has the latest plans, and the planner's state.
+  If steps are split, each machine's shape says how it splits them, and `run.json` has the first
+  step and the first shares. Each manifest has the latest plans, and the planner's state.
   A run with synchronous steps has only `machines/` of these folders, and keeps its weights and its
   optimizer state in `states/`; see sync/state/states.py. `notes/` holds a few numbers from
   the latest steps, which no later start reads; see sync/group/stored_notes.py.
@@ -180,8 +180,8 @@ class RoundManifest:
             return None
         if manifest.of not in (None, [run, round]):
             raise ConfigError(
-                f"{place}: lists/{round} belongs to another run or round. Put back this run's own, "
-                "and give each run a folder of its own"
+                f"{place}: lists/{round} belongs to another run or round. Restore this run's "
+                "copy of that object, and use a separate folder for each run"
             )
         return manifest
 

@@ -29,12 +29,12 @@ def probe_link(
         connections: returns the number of times that the store has connected.
         seconds: the probe ends once a transfer takes this much longer than the previous transfer.
     """
-    trips = []
+    round_trips = []
     for _ in range(PINGS):
-        began = yield from now()
+        start_time = yield from now()
         yield from get(prefix)
-        trips.append((yield from now()) - began)
-    trip = min(trips)
+        round_trips.append((yield from now()) - start_time)
+    round_trip = min(round_trips)
     up: list[Timing] = []
     down: list[Timing] = []
     names: list[str] = []
@@ -43,17 +43,17 @@ def probe_link(
             names.append(f"{prefix}.{size}.{attempt}")
             data = noise(size)
             connected = connections()
-            began = yield from now()
+            start_time = yield from now()
             yield Create(names[-1], data)
-            written = yield from now()
+            written_at = yield from now()
             # A `PortStore` opens more connections for its first large object, which takes many
             # round trips.
             if connections() == connected:
                 break
         yield from get(names[-1])
-        up.append(Timing(size, written - began))
-        down.append(Timing(size, (yield from now()) - written))
-        if probe_is_done(up, trip, seconds) or probe_is_done(down, trip, seconds):
+        up.append(Timing(size, written_at - start_time))
+        down.append(Timing(size, (yield from now()) - written_at))
+        if probe_is_done(up, round_trip, seconds) or probe_is_done(down, round_trip, seconds):
             break
     yield Remove(tuple(names))
-    return MeasuredLink(trip, probed_per_byte(up), probed_per_byte(down))
+    return MeasuredLink(round_trip, probed_per_byte(up), probed_per_byte(down))
