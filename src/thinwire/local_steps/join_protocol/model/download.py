@@ -1,8 +1,9 @@
-"""How a machine that is behind gets to the run's newest model, by the way with the fewest bytes.
+"""Brings a machine that is behind to the run's newest model, with the fewest bytes.
 
-It may replay the rounds since the model that it holds, since the checkpoint on its own disk, or
-since one in the store. If each of these costs much more than a model, it asks for a new checkpoint.
-Of a checkpoint it reads only the chunks that are neither in its own model nor on its disk.
+A *way* is a starting model plus the rounds to replay from there. The starting model may be the
+machine's current model, the checkpoint on its disk, or a checkpoint in the store. If every way
+costs much more than a model, the machine requests a new checkpoint. It downloads only those chunks
+of a checkpoint that are neither in its current model nor on its disk.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ from thinwire.local_steps.store_rounds.whole_model import WholeModel
 
 MAX_MODELS = 1.05
 MIN_SAVED_BYTES = 1 << 20
-"""A new checkpoint is asked for if each other way costs so many models, and so many bytes more."""
+"""A new checkpoint is requested if every way costs over `MAX_MODELS` models plus these bytes."""
 GUESS_TIMEOUT = 600.0
 """Seconds without any progress after which a machine without heartbeats stops asking."""
 KEEP_ALIVE_INTERVAL = 10.0
@@ -58,11 +59,11 @@ MISSING_SECONDS = 3.0
 
 @dataclass(frozen=True)
 class Others:
-    """What the launcher knows of the other machines.
+    """Queries about the other machines, answered from their heartbeats.
 
     Args:
-        have_model: returns whether one of them holds the run's model.
-        may_get_model: returns whether one of them runs, and so may yet find it on its disk.
+        have_model: returns whether any other machine holds the run's model.
+        may_get_model: returns whether any is running, and so may yet find the model on its disk.
         is_guess: whether no heartbeats are behind these answers, as under srun.
     """
 
@@ -75,9 +76,9 @@ class _Way(NamedTuple):
     """A model from which to replay, and the bytes that lead from here to the run's newest one.
 
     Args:
-        cost: those bytes.
-        round: of the model.
-        checkpoint: its index; None for the model that the worker holds, or a whole stored one.
+        cost: the bytes to download.
+        round: the round of the starting model.
+        checkpoint: that model's index; None for the worker's model, or an unchunked checkpoint.
     """
 
     cost: int
@@ -94,24 +95,24 @@ def read_manifest(config: WorkerConfig, round: int) -> StoreCoroutine[RoundManif
 
 def total_before(config: WorkerConfig, round: int) -> StoreCoroutine[int]:
     """Returns the bytes of all updates before a round; 0 if that is not known."""
-    return _total_of((yield from read_manifest(config, round - 1)))
+    return _total_bytes((yield from read_manifest(config, round - 1)))
 
 
 class Downloader:
-    """One machine's way back to the run's model. It is the `CheckpointSource` of its rounds.
+    """Downloads the run's model for one machine. It is the `CheckpointSource` of its rounds.
 
     Args:
-        config: the machine's.
-        whole: its model.
-        cache: on its disk, if it has one.
-        others: what it knows of the other machines.
-        meter: shows its progress.
+        config: this machine's configuration.
+        whole: this machine's model, across all its ranks.
+        cache: the cache on this machine's disk, if any.
+        others: answers queries about the other machines.
+        meter: reports the download's progress.
         model_bytes: the size of a checkpoint in float32.
-        system: has the clock and the random bytes.
+        system: provides the clock and the random bytes.
 
     Attributes:
-        checkpoints: copies its model, and reads whole checkpoints; set once its frozen tensors are
-            the run's.
+        checkpoints: copies the model, and reads whole checkpoints; set once this machine has the
+            run's frozen tensors.
         damaged: the rounds of the stored checkpoints that could not be read.
     """
 
@@ -131,24 +132,24 @@ class Downloader:
         self._config = config
         self._whole = whole
         self._disk = cache
-        self._others = others
+        self._other_machines = others
         self._meter = meter
         self._model_bytes = model_bytes
         self._system = system
-        self._done = 0
+        self._received_bytes = 0
         self._progressed_at = self._kept_alive_at = system.monotonic()
         self._request = ""
-        self._own: ModelCopy | None = None
+        self._local_copy: ModelCopy | None = None
         # The folders of uploads that have broken off, or are damaged.
         self._abandoned: set[str] = set()
         self._missing_since: tuple[int, float] | None = None
 
     # Progress.
 
-    def advance(self, kind: TransferKind, received: int, left: int) -> None:
-        """Counts bytes of the way back, of which so many are left."""
-        self._done = (0 if self._meter.current is None else self._done) + received
-        self._meter.update(kind, self._done, self._done + left)
+    def advance(self, kind: TransferKind, received: int, bytes_left: int) -> None:
+        """Records that `received` more bytes have arrived, and that `bytes_left` remain."""
+        self._received_bytes = (0 if self._meter.current is None else self._received_bytes) + received
+        self._meter.update(kind, self._received_bytes, self._received_bytes + bytes_left)
         if received:
             self._progressed_at = self._system.monotonic()
         self.keep_ranks_waiting()
@@ -161,11 +162,11 @@ class Downloader:
 
     def _others_have_model(self) -> bool:
         is_overdue = self._system.monotonic() - self._progressed_at > GUESS_TIMEOUT
-        return self._others.have_model() and not (self._others.is_guess and is_overdue)
+        return self._other_machines.have_model() and not (self._other_machines.is_guess and is_overdue)
 
     def backlog(self, round: int) -> StoreCoroutine[int]:
         """Returns the bytes of all updates from a round on."""
-        newest = _total_of((yield from self.last_manifest()))
+        newest = _total_bytes((yield from self.last_manifest()))
         return max(0, newest - (yield from total_before(self._config, round)))
 
     def _open_round(self) -> StoreCoroutine[int]:
@@ -176,7 +177,7 @@ class Downloader:
         return max(rounds)
 
     def last_manifest(self) -> StoreCoroutine[RoundManifest | None]:
-        """Returns that of the store's last decided round."""
+        """Returns the manifest of the store's last decided round."""
         round = yield from self._open_round()
         last = yield from read_manifest(self._config, round - 1)
         while (later := (yield from read_manifest(self._config, round))) is not None:
@@ -186,20 +187,21 @@ class Downloader:
 
     # The choice of a way.
 
-    def cheapest(self, own: int | None) -> StoreCoroutine[StoredCheckpoint | None]:
+    def cheapest(self, local_round: int | None) -> StoreCoroutine[StoredCheckpoint | None]:
         """Returns the checkpoint from which to replay; None if the worker's own model is best.
 
         Args:
-            own: the round of the worker's model; None if that is not the run's.
+            local_round: the round of the worker's model; None if that model is not from this run.
 
         Raises:
-            ConfigError: there is no way.
+            ConfigError: neither the store nor any machine can provide the model.
         """
         self._progressed_at = self._system.monotonic()
-        return (yield from self._find(-1 if own is None else own, own, must_find=own is None))
+        after = -1 if local_round is None else local_round
+        return (yield from self._find(after, local_round, must_find=local_round is None))
 
     def newest(self, after: int) -> StoreCoroutine[StoredCheckpoint | None]:
-        """Returns a checkpoint that is later than a round which cannot be read; else None."""
+        """Returns a checkpoint later than the unreadable round `after`; None if there is none."""
         time = yield from now()
         if self._missing_since is None or self._missing_since[0] != after:
             self._missing_since = (after, time)
@@ -210,58 +212,58 @@ class Downloader:
         return (yield from self._find(after, None, must_find=False))
 
     def _find(
-        self, after: int, own: int | None, must_find: bool
+        self, after: int, local_round: int | None, must_find: bool
     ) -> StoreCoroutine[StoredCheckpoint | None]:
-        began = yield from now()
+        start_time = yield from now()
         pauses = doubling(MIN_POLL, 1.0)
         earliest: int | None = None
         while True:
             open_round = yield from self._open_round()
-            way = min((yield from self._ways(after, own, open_round)), key=_cost, default=None)
-            is_dear = way is None or way.cost > MAX_MODELS * self._model_bytes + MIN_SAVED_BYTES
+            way = min((yield from self._ways(after, local_round, open_round)), key=_cost, default=None)
+            is_expensive = way is None or way.cost > MAX_MODELS * self._model_bytes + MIN_SAVED_BYTES
             if way is not None and earliest is not None and way.round >= earliest:
-                is_dear = False  # It is the one that this machine has asked for.
+                is_expensive = False  # This machine has requested that checkpoint.
             # Without heartbeats, all machines might be starting, and each would ask the others.
-            may_ask = self._others_have_model() and not self._others.is_guess
-            if way is not None and not (is_dear and may_ask):
-                if way.round == own and way.checkpoint is None:
+            may_ask = self._others_have_model() and not self._other_machines.is_guess
+            if way is not None and not (is_expensive and may_ask):
+                if way.round == local_round and way.checkpoint is None:
                     yield from self._stop_asking()
                     return None
                 if found := (yield from self._follow(way)):
                     yield from self._stop_asking()
                     return found
                 earliest = None
-                began = yield from now()
+                start_time = yield from now()
             elif self._others_have_model():
                 if earliest is None:
                     # A folder is named by its content, so a damaged one cannot be written again.
                     earliest = max(after + 1, open_round, *(n + 1 for n in self.damaged))
                 self.advance("model", 0, self._model_bytes)
                 yield from self._ask_for_checkpoint(earliest)
-                began = yield from now()
+                start_time = yield from now()
             elif not must_find:
                 yield from self._stop_asking()
                 return None
             else:
-                self._check_may_come((yield from now()) - began, "the run's model")
+                self._check_may_come((yield from now()) - start_time, "the run's model")
             self.keep_ranks_waiting()
             yield Pause(next(pauses))
 
-    def _ways(self, after: int, own: int | None, open_round: int) -> StoreCoroutine[list[_Way]]:
+    def _ways(self, after: int, local_round: int | None, open_round: int) -> StoreCoroutine[list[_Way]]:
         """Returns the ways whose rounds the store still has."""
         replayable = {open_round, *numbers((yield Names("rounds")))}
         last = yield from self.last_manifest()
-        total = _total_of(last)
+        total = _total_bytes(last)
         ways = []
-        if own is not None and (own in replayable or own > open_round):
-            ways.append(_Way(total - (yield from total_before(self._config, own)), own))
+        if local_round is not None and (local_round in replayable or local_round > open_round):
+            ways.append(_Way(total - (yield from total_before(self._config, local_round)), local_round))
         index = self._disk.checkpoint() if self._disk else None
         if self._disk is not None and index is not None and index.round > after:
             reached = self._disk.first_missing_round(index.round)
             is_usable = reached in replayable or reached == open_round + 1
             if is_usable and (yield from self._is_of_run(index)):
                 rounds = total - (yield from total_before(self._config, reached))
-                if self._lacked_bytes(index) == 0:
+                if self._missing_bytes(index) == 0:
                     ways.append(_Way(max(0, rounds), index.round, index))
         complete = numbers((yield Names("state")))
         for round in complete:
@@ -270,9 +272,9 @@ class Downloader:
                 index = CheckpointIndex.read(data, self._config.run, round)
                 rounds = total - (yield from total_before(self._config, round))
                 if index is not None:
-                    ways.append(_Way(self._lacked_bytes(index) + rounds, round, index))
+                    ways.append(_Way(self._missing_bytes(index) + rounds, round, index))
                 elif data is not None and not data.startswith(INDEX_PREFIX):
-                    ways.append(_Way(self._model_bytes + rounds, round))  # Of an earlier release.
+                    ways.append(_Way(self._model_bytes + rounds, round))  # An earlier release's.
         for name in sorted((yield Names("pieces"))) if self._others_have_model() else ():
             for round in numbers([name.partition(".")[0]]):
                 is_pending = round not in complete and f"pieces/{name}" not in self._abandoned
@@ -281,41 +283,42 @@ class Downloader:
                     index = CheckpointIndex.read(data, self._config.run, round)
                     if index is not None and (yield from self._is_of_run(index)):
                         rounds = total - (yield from total_before(self._config, round))
-                        ways.append(_Way(self._lacked_bytes(index) + rounds + 1, round, index))
+                        ways.append(_Way(self._missing_bytes(index) + rounds + 1, round, index))
         base = (last.base or 0) if last else 0
         return [way for way in ways if way.round >= base]
 
     def _is_of_run(self, index: CheckpointIndex) -> StoreCoroutine[bool]:
-        """Returns False for a checkpoint after rounds that a lost store has taken with it."""
+        """Returns False for a checkpoint that follows rounds which were lost with a store."""
         manifest = yield from read_manifest(self._config, index.round - 1)
         return index.after == (manifest.digest if manifest else None)
 
-    def _lacked_bytes(self, index: CheckpointIndex) -> int:
+    def _missing_bytes(self, index: CheckpointIndex) -> int:
         cached = set(self._disk.names(index.folder)) if self._disk else set()
         return sum(c.nbytes for number, c in enumerate(index.chunks) if str(number) not in cached)
 
-    def _check_may_come(self, waited: float, what: str) -> None:
-        timeout = self._config.timeout if self._others.may_get_model() else VISIBILITY_TIMEOUT
+    def _check_may_come(self, waited: float, description: str) -> None:
+        timeout = self._config.timeout if self._other_machines.may_get_model() else VISIBILITY_TIMEOUT
         if waited > timeout:
             damaged = "".join(f"state/{number} is damaged, and " for number in sorted(self.damaged))
             raise ModelLost(
                 f"{self._config.place}: {damaged}neither the store nor a running machine has "
-                f"{what}. Start a machine that has trained in this run and still has its disk. If "
-                "there is none, start a new run in another folder, from a script's checkpoint"
+                f"{description}. Start a machine that has trained in this run and still has its "
+                "disk. If there is none, start a new run in another folder, from a script's "
+                "checkpoint"
             )
 
     # Requests.
 
-    def _own_model(self) -> ModelCopy:
+    def _local_model(self) -> ModelCopy:
         """Returns a copy of the worker's model, into which a checkpoint is then written."""
-        if self._own is None:
-            self._own = self.checkpoints.copy(self._whole.worker, None)
-        return self._own
+        if self._local_copy is None:
+            self._local_copy = self.checkpoints.copy(self._whole.worker, None)
+        return self._local_copy
 
     def _ask_for_checkpoint(self, round: int) -> StoreCoroutine[None]:
         if not (yield from self._has_asked(f"{self._config.rank}.{round}.")):
-            held = [chunk.checksum for chunk in self._own_model().index.chunks]
-            yield from self._ask(round, held)
+            local_checksums = [chunk.checksum for chunk in self._local_model().index.chunks]
+            yield from self._ask(round, local_checksums)
 
     def _has_asked(self, prefix: str) -> StoreCoroutine[bool]:
         # A new listener has lost the request.
@@ -327,7 +330,7 @@ class Downloader:
         self._request = yield from requests.ask(self._config.rank, round, items, token)
 
     def _stop_asking(self) -> StoreCoroutine[None]:
-        self._own = None
+        self._local_copy = None
         if self._request:
             self._request = ""
             yield from requests.withdraw(self._config.rank)
@@ -338,15 +341,15 @@ class Downloader:
         """Returns the checkpoint of a way; None if it turns out to be damaged or abandoned."""
         index = way.checkpoint
         if index is None:
-            self._own = None
+            self._local_copy = None
             self.advance("model", 0, way.cost)
             found = yield from self.checkpoints.newest(after=way.round - 1)
             self.damaged |= self.checkpoints.damaged
             return found
         try:
-            if not (yield from self._read_chunks(index, way.cost - self._lacked_bytes(index))):
+            if not (yield from self._read_chunks(index, way.cost - self._missing_bytes(index))):
                 return None
-            state, statistics = index.unpack(self._own_model().vectors, self._whole.like_state())
+            state, statistics = index.unpack(self._local_model().vectors, self._whole.like_state())
         except FrameError as error:
             self.damaged.add(index.round)
             self._abandoned.add(index.folder)
@@ -356,16 +359,16 @@ class Downloader:
             self._disk.commit(index)
         return self.checkpoints.with_statistics(StoredCheckpoint(index.round, state, statistics))
 
-    def _read_chunks(self, index: CheckpointIndex, later: int) -> StoreCoroutine[bool]:
-        """Writes a checkpoint into the copy of the own model; `later` bytes of rounds follow."""
-        own = self._own_model()
-        if not index.fits(own.vectors):
+    def _read_chunks(self, index: CheckpointIndex, replay_bytes: int) -> StoreCoroutine[bool]:
+        """Writes a checkpoint into the local model's copy; `replay_bytes` of rounds follow."""
+        local_copy = self._local_model()
+        if not index.fits(local_copy.vectors):
             raise FrameError("it describes another model")
         cached = set(self._disk.names(index.folder)) if self._disk else set()
-        lacking = []
+        missing = []
         for number, chunk in enumerate(index.chunks):
             name = f"{index.folder}/{number}"
-            data = chunk.encode(own.vectors)
+            data = chunk.encode(local_copy.vectors)
             is_on_disk = False
             if self._disk is not None and str(number) in cached:
                 on_disk = self._disk.get(name)
@@ -375,30 +378,30 @@ class Downloader:
                 else:
                     self._disk.discard(name)
             if not (is_on_disk or chunk.is_in(data)):
-                lacking.append((name, chunk))
+                missing.append((name, chunk))
                 continue
-            chunk.write(bytes(data), own.vectors)
+            chunk.write(bytes(data), local_copy.vectors)
             if self._disk is not None and not is_on_disk:
                 self._disk.put(name, data)
-        left = later + sum(chunk.nbytes for _, chunk in lacking)
-        # What it holds now, for a request.
-        lacked = {chunk for _, chunk in lacking}
-        held = ["" if chunk in lacked else chunk.checksum for chunk in index.chunks]
-        self._own = replace(own)  # Without its index, which is no longer true.
-        for name, chunk in lacking:
-            self.advance("model", 0, left)
-            received = yield from self._await_chunk(index, name, chunk, held)
+        bytes_left = replay_bytes + sum(chunk.nbytes for _, chunk in missing)
+        # The chunks that this machine has now, in case it must send a request.
+        missing_chunks = {chunk for _, chunk in missing}
+        local_checksums = ["" if chunk in missing_chunks else chunk.checksum for chunk in index.chunks]
+        self._local_copy = replace(local_copy)  # Drops the cached index, which is out of date.
+        for name, chunk in missing:
+            self.advance("model", 0, bytes_left)
+            received = yield from self._await_chunk(index, name, chunk, local_checksums)
             if received is None:
                 return False
-            chunk.write(received, own.vectors)
+            chunk.write(received, local_copy.vectors)
             if self._disk is not None:
                 self._disk.put(name, received)
-            left -= chunk.nbytes
-            self.advance("model", chunk.nbytes, left)
+            bytes_left -= chunk.nbytes
+            self.advance("model", chunk.nbytes, bytes_left)
         return True
 
     def _await_chunk(
-        self, index: CheckpointIndex, name: str, chunk: Chunk, held: Sequence[str]
+        self, index: CheckpointIndex, name: str, chunk: Chunk, local_checksums: Sequence[str]
     ) -> StoreCoroutine[bytes | None]:
         """Returns a chunk once it is stored; None if its upload has been given up."""
         pauses = doubling(MIN_POLL, 1.0)
@@ -415,7 +418,7 @@ class Downloader:
             if index.folder.removeprefix("pieces/") not in folders or not self._others_have_model():
                 return None
             if not (yield from self._has_asked(f"{self._config.rank}.")):
-                yield from self._ask(index.round, held)
+                yield from self._ask(index.round, local_checksums)
             self.keep_ranks_waiting()
             yield Pause(next(pauses))
         if not chunk.is_in(data):
@@ -425,22 +428,22 @@ class Downloader:
     # Frozen tensors.
 
     def read_frozen(self, checksums: dict[int, int]) -> StoreCoroutine[None]:
-        """Gives the worker the run's frozen tensors, by their numbers and their checksums there.
+        """Gives the worker the run's frozen tensors, given the run's checksum for each number.
 
         Raises:
-            ConfigError: nobody has them.
+            ConfigError: neither the store nor any machine has those tensors.
         """
         frozen = self._whole.worker.frozen
         names = [unwrapped_name(frozen[number][0]) for number in checksums]
-        left = sum(frozen[number][1].nbytes for number in checksums)
+        bytes_left = sum(frozen[number][1].nbytes for number in checksums)
         for number, checksum in checksums.items():
-            name, own = frozen[number]
-            full = torch.empty(own.shape, dtype=own.dtype, device=host.CPU)
+            name, local_tensor = frozen[number]
+            full = torch.empty(local_tensor.shape, dtype=local_tensor.dtype, device=host.CPU)
             for piece_name, piece in frozen_pieces(name, full):
-                self.advance("frozen", 0, left)
+                self.advance("frozen", 0, bytes_left)
                 write_piece((yield from self._await_frozen(piece_name, names)), piece)
-                left -= piece.nbytes
-                self.advance("frozen", piece.nbytes, left)
+                bytes_left -= piece.nbytes
+                self.advance("frozen", piece.nbytes, bytes_left)
             if piecewise.checksum(full) != checksum:
                 raise ConfigError(
                     f"this machine's frozen tensor {name!r} differs from that of the run in "
@@ -452,22 +455,22 @@ class Downloader:
         yield from self._stop_asking()
 
     def _await_frozen(self, name: str, tensors: Sequence[str]) -> StoreCoroutine[bytes]:
-        began = yield from now()
+        start_time = yield from now()
         pauses = doubling(MIN_POLL, 1.0)
         while (data := (yield from get(name))) is None:
             if self._others_have_model():
-                began = yield from now()
+                start_time = yield from now()
             self._check_may_come(
-                (yield from now()) - began, "its frozen tensors, which differ here"
+                (yield from now()) - start_time, "its frozen tensors, which differ here"
             )
             if not (yield from self._has_asked(f"{self._config.rank}.frozen.")):
                 yield from self._ask(None, tensors)
-            if why := (yield from requests.refusal_of(self._request)):
+            if reason := (yield from requests.refusal_of(self._request)):
                 yield from self._stop_asking()
                 raise ConfigError(
                     f"this machine's frozen tensor {tensors[0]!r} differs from that of the run in "
-                    f"{self._config.place}, and another machine could not store the run's: {why}. "
-                    "Load the same weights on all machines"
+                    f"{self._config.place}, and another machine could not store the run's "
+                    f"tensors: {reason}. Load the same weights on all machines"
                 )
             self.keep_ranks_waiting()
             yield Pause(next(pauses))
@@ -478,5 +481,5 @@ def _cost(way: _Way) -> int:
     return way.cost
 
 
-def _total_of(manifest: RoundManifest | None) -> int:
+def _total_bytes(manifest: RoundManifest | None) -> int:
     return (manifest.total or 0) if manifest else 0

@@ -25,89 +25,94 @@ from thinwire.local_steps.worker.writes import is_quantized
 
 REPLACED = "replaced"
 FINGERPRINTS = "fingerprints"
-"""The key of a run's settings that has those of its frozen parameters."""
+"""The key of a run's settings that holds the fingerprints of its frozen parameters."""
 
 
 def frozen_fingerprints(worker: Worker) -> Fingerprints:
-    """Returns the fingerprints of a machine's frozen parameters, also of offloaded ones."""
+    """Returns the fingerprints of a machine's frozen parameters, including offloaded ones."""
     if not isinstance(worker.given, nn.Module):
         return {}
     found = fingerprints_of(worker.given, {id(p) for _, p in worker.named})
     # The handshake compares quantized weights.
-    return {name: each for name, each in found.items() if name not in worker.quantized}
+    return {name: fingerprint for name, fingerprint in found.items() if name not in worker.quantized}
 
 
-def _check_irreplaceable(own: Run, run: Run, place: str) -> None:
-    """Raises a ConfigError if a frozen tensor differs that has no checksum of the run's kind."""
-    own_exact = frozen_in(own)
-    run_exact = frozen_in(run)
-    ours = own[FINGERPRINTS]
-    theirs = run.get(FINGERPRINTS)
-    names = [*own_exact, *run_exact] if theirs is None else [*ours, *theirs]
+def _check_irreplaceable(proposal: Run, run: Run, place: str) -> None:
+    """Raises a ConfigError if a frozen tensor differs, and its checksums are not comparable."""
+    local_checksums = frozen_in(proposal)
+    run_checksums = frozen_in(run)
+    local_prints = proposal[FINGERPRINTS]
+    run_prints = run.get(FINGERPRINTS)
+    names = [*local_checksums, *run_checksums] if run_prints is None else [*local_prints, *run_prints]
     for name in names:
-        if name in own_exact and name in run_exact and own_exact[name][:2] == run_exact[name][:2]:
+        if name in local_checksums and name in run_checksums and local_checksums[name][:2] == run_checksums[name][:2]:
             continue
-        if theirs is None:  # An earlier release has created the run.
-            why = "is missing or offloaded, or has another shape or dtype"
-        elif name not in ours or name not in theirs:
-            why = f"is only in {'this machine' if name in ours else 'the run'}'s model"
-        elif shape_in(ours[name]) != shape_in(theirs[name]):
-            why = f"has the shape {shape_in(ours[name])} here, and {shape_in(theirs[name])} there"
-        elif not may_be_same(ours[name], theirs[name]):
-            why = "has other values, and cannot be replaced in another dtype or while offloaded"
+        if run_prints is None:  # An earlier release has created the run.
+            reason = "is missing or offloaded, or has another shape or dtype"
+        elif name not in local_prints or name not in run_prints:
+            reason = f"is only in {'this machine' if name in local_prints else 'the run'}'s model"
+        elif shape_in(local_prints[name]) != shape_in(run_prints[name]):
+            local_shape = shape_in(local_prints[name])
+            run_shape = shape_in(run_prints[name])
+            reason = f"has the shape {local_shape} here, and {run_shape} there"
+        elif not may_be_same(local_prints[name], run_prints[name]):
+            reason = "has other values, and cannot be replaced in another dtype or while offloaded"
         else:
             continue
         raise ConfigError(
             f"this machine's base differs from that of the run in {place}: the frozen tensor "
-            f"{name!r} {why}. Load the same weights on all machines; for another base, start a "
+            f"{name!r} {reason}. Load the same weights on all machines; for another base, start a "
             "new run in another folder"
         )
 
 
 def frozen_to_replace(
-    worker: Worker, config: WorkerConfig, own: Run, run: Run, resumes: bool
+    worker: Worker, config: WorkerConfig, proposal: Run, run: Run, resumes: bool
 ) -> StoreCoroutine[dict[int, int]]:
     """Returns the run's checksum of each frozen tensor that differs here, by the tensor's number.
 
     Args:
-        worker: the machine's.
-        config: the machine's.
-        own: the run that it would create.
-        run: the one that it has found.
+        worker: this machine's worker.
+        config: this machine's configuration.
+        proposal: the run that this machine would create.
+        run: the run that it has found in the store.
         resumes: whether its script has loaded a checkpoint.
 
     Raises:
-        ConfigError: they cannot be replaced, or that would undo what the script has written.
+        ConfigError: the tensors cannot be replaced, or that would undo the script's writes.
     """
-    _check_irreplaceable(own, run, config.place)
-    of_run = frozen_in(run)
+    _check_irreplaceable(proposal, run, config.place)
+    run_tensors = frozen_in(run)
     differing = {
-        number: of_run[name].checksum
-        for number, (name, ours) in enumerate(frozen_in(own).items())
-        if name in of_run and ours.dtype == of_run[name].dtype and ours != of_run[name]
+        number: run_tensors[name].checksum
+        for number, (name, local_tensor) in enumerate(frozen_in(proposal).items())
+        if name in run_tensors and local_tensor.dtype == run_tensors[name].dtype and local_tensor != run_tensors[name]
     }
     if not differing:
         return {}
     first = worker.frozen[min(differing)][0]
-    what = f"this machine's frozen tensor {first!r} differs from that of the run in {config.place}"
+    problem = (
+        f"this machine's frozen tensor {first!r} differs from that of the run in {config.place}"
+    )
     tensors = (worker.frozen[number][1] for number in differing)
     if trains_a_mirror(worker) or any(is_quantized(local(tensor)) for tensor in tensors):
         raise ConfigError(
-            f"{what}, and cannot be replaced if it is quantized or under ZeRO-3. Load the same "
+            f"{problem}, and cannot be replaced if it is quantized or under ZeRO-3. Load the same "
             "weights on all machines"
         )
     # A script that loads another base at every start has done so before any step, too.
-    checksums = [each.checksum for each in frozen_in(own).values()]
+    checksums = [tensor.checksum for tensor in frozen_in(proposal).values()]
     mark = sha256(json.dumps(checksums).encode()).hexdigest()[:16]
     if resumes and (yield Names("lists")) and mark not in (yield Names(REPLACED)):
         raise ConfigError(
-            f"{what}: it has changed since the run began, as by a merge, or comes from another "
+            f"{problem}: it has changed since the run began, as by a merge, or comes from another "
             "file. To continue from this checkpoint, copy it to all machines, and give a new folder"
         )
     yield Create(f"{REPLACED}/{mark}", b"")
     log_warning(
         "different-weights",
-        "machine %d: %d frozen tensors differ from the run's, first %r, and are replaced by them",
+        "machine %d: %d frozen tensors differ from the run's, first %r, and are replaced by the "
+        "run's tensors",
         config.rank, len(differing), first,
     )  # fmt: skip
     return differing

@@ -18,25 +18,25 @@ from thinwire.local_steps.store_rounds.manifests import Frames, WorkerConfig
 from thinwire.local_steps.worker.worker import Worker
 
 CHECKPOINT_INTERVAL = 100
-"""A checkpoint that nobody has asked for is stored only after a multiple of so many rounds."""
+"""A checkpoint that no machine has requested is stored only at multiples of this round count."""
 CHECKPOINT_MODELS = 2
-"""And only if the updates since the last one weigh so many models. It bounds the size of the store,
-and the time that an export takes."""
+"""It is stored only if the updates since the last checkpoint total this many model sizes.
+That bounds the size of the store, and the time that an export takes."""
 MIN_CACHED_BYTES = 1 << 20
-"""The updates in a machine's cache may weigh as much as the model, or so many bytes."""
+"""The updates in a machine's cache may total the model's size, or this many bytes if larger."""
 
 
 class ModelProvider:
     """One machine's part in keeping the model available. The round's thread calls all methods.
 
     Args:
-        config: the machine's.
+        config: this machine's configuration.
         checkpoints: copies the model.
         uploader: stores such copies.
-        cache: on this machine's disk, if it has one.
+        cache: the cache on this machine's disk, if any.
         model_bytes: the size of a checkpoint in float32.
         is_local: whether the store is on this machine, so that an upload crosses no link.
-        system: has the threads.
+        system: provides the threads.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class ModelProvider:
     def store_if_missing(
         self, worker: Worker, last: RoundManifest | None
     ) -> StoreCoroutine[ModelCopy | None]:
-        """Begins to store what the store has no version of; returns the copy, if it took one."""
+        """Begins to store a missing checkpoint or frozen tensors; returns any new model copy."""
         if self.uploader.is_busy:
             return None
         copy = None
@@ -83,7 +83,7 @@ class ModelProvider:
     ) -> StoreCoroutine[ModelCopy]:
         """Begins to store the model in a store whose rounds do not lead to it; returns the copy.
 
-        If it `is_only_copy`, all of the model is stored, however long that takes.
+        With `is_only_copy`, the whole model is stored, however long that takes.
         """
         # The rounds that lead on from any earlier checkpoint are lost.
         self.uploader.drop_unrequested()
@@ -132,7 +132,7 @@ class ModelProvider:
     def serve(
         self, worker: Worker, last: RoundManifest | None, may_begin: Callable[[Request], bool]
     ) -> StoreCoroutine[None]:
-        """Serves new requests, by an upload that runs, or by a new one if it `may_begin` that."""
+        """Serves new requests with a running upload, or with a new one if `may_begin` allows."""
         self._served -= self.uploader.take_failed()
         for request in (yield from read_requests(self._served)):
             if not self.uploader.attach(request):
@@ -156,7 +156,7 @@ class ModelProvider:
     def start_cache(
         self, worker: Worker, last: RoundManifest | None, copy: ModelCopy | None
     ) -> None:
-        """Makes the cache lead to the model that the worker holds; `copy` may be of that one."""
+        """Ensures that the cache can restore the worker's model; `copy` is that model, or None."""
         if self._disk is None:
             return
         index = self._disk.checkpoint()
@@ -169,7 +169,7 @@ class ModelProvider:
             self.renew_cache(worker, last, copy)
 
     def cache_round(self, worker: Worker, last: RoundManifest, new: Frames, nbytes: int) -> None:
-        """Keeps the `new` updates of the round just applied, all of which weigh `nbytes`."""
+        """Caches the `new` updates of the round just applied, whose updates total `nbytes`."""
         if self._disk is None:
             return
         self._disk.add_round(worker.round - 1, new)
@@ -213,17 +213,17 @@ class ModelProvider:
         """Ends all uploads, and removes the cache unless it has the only model for an export.
 
         Args:
-            worker: has finished.
+            worker: the worker, which has finished training.
             last: the manifest of its last round.
             stores: whether this machine is the one to store a model that the store lacks.
-            has_listener: whether that is another one, which listens, and so needs no link for it.
+            has_listener: whether another machine is the listener, which can store it locally.
         """
         self.uploader.drop_base()
         lacks_model = not (yield from _has_checkpoint(last))
         is_needed = lacks_model or (yield from self._lacks_frozen(worker))
         if not self._is_local:
             self.uploader.only_quick()
-        # Its other ranks may have ended, so only a machine without any can copy its model now.
+        # Other ranks may have exited, so only a machine with one rank can copy its model now.
         may_store = stores and worker.site.size == 1
         if lacks_model and may_store and (self._is_local or not self._takes_long()):
             yield from self.store_if_missing(worker, last)
@@ -249,6 +249,6 @@ class ModelProvider:
 
 
 def _has_checkpoint(last: RoundManifest | None) -> StoreCoroutine[bool]:
-    """Returns whether the store has a model from which the rounds up to this one follow."""
+    """Returns whether the store has a checkpoint from which rounds can be replayed to `last`."""
     base = (last.base or 0) if last else 0
     return any(round >= base for round in numbers((yield Names("state"))))

@@ -28,9 +28,9 @@ class Request(NamedTuple):
     """One request.
 
     Args:
-        name: of its object.
-        machine: the one that asks.
-        round: the earliest checkpoint that serves; None if it asks for frozen tensors.
+        name: the name of the request's object.
+        machine: the number of the requesting machine.
+        round: the round of the earliest acceptable checkpoint; None for frozen tensors.
         items: the checksums of the machine's chunks, or the names of those tensors.
     """
 
@@ -47,30 +47,30 @@ def ask(machine: int, round: int | None, items: Sequence[str], token: str) -> St
     return name
 
 
-def refuse(request: Request, why: str) -> Create:
+def refuse(request: Request, reason: str) -> Create:
     """Returns the call that tells a machine why it will not get what it has asked for."""
-    return Create(f"{FOLDER}/{request.name}.no", why.encode())
+    return Create(f"{FOLDER}/{request.name}.no", reason.encode())
 
 
 def refusal_of(name: str) -> StoreCoroutine[str]:
     """Returns why the request of this name was refused; "" if it was not."""
-    why = yield from get(f"{FOLDER}/{name}.no")
-    return one_line((why or b"").decode(errors="replace"), 200)
+    reason = yield from get(f"{FOLDER}/{name}.no")
+    return one_line((reason or b"").decode(errors="replace"), 200)
 
 
 def withdraw(machine: int) -> StoreCoroutine[None]:
-    """Removes all requests of a machine, also those of its earlier incarnations."""
-    own = [name for name in (yield Names(FOLDER)) if name.startswith(f"{machine}.")]
-    if own:
-        yield Remove(tuple(f"{FOLDER}/{name}" for name in own))
+    """Removes all requests of a machine, including requests from its earlier incarnations."""
+    names = [name for name in (yield Names(FOLDER)) if name.startswith(f"{machine}.")]
+    if names:
+        yield Remove(tuple(f"{FOLDER}/{name}" for name in names))
 
 
-def read_requests(known: Container[str]) -> StoreCoroutine[list[Request]]:
-    """Returns the requests that are not `known` by their name."""
+def read_requests(known_names: Container[str]) -> StoreCoroutine[list[Request]]:
+    """Returns the requests whose names are not in `known_names`."""
     requests = []
     for name in sorted((yield Names(FOLDER))):
         found = _NAME.fullmatch(name)
-        if found is None or name in known:
+        if found is None or name in known_names:
             continue
         text = yield from get(f"{FOLDER}/{name}")
         if text is None:

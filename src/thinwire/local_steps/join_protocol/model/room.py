@@ -1,10 +1,10 @@
-"""Leaves room on the link of a machine that catches up. No clock, and no store.
+"""Throttles rounds to spare the link of a machine that catches up. It uses no clock or store.
 
 While a machine receives the model or replays rounds, each new round adds to what it must read. So
-the others add only a small share of what it has received meanwhile. That needs no estimate of any
-link, and its backlog shrinks whatever holds it up: its link, its disk or its processor.
+the other machines add only a small fraction of the bytes that it has received meanwhile. That needs
+no estimate of any link, and the backlog shrinks whether the bottleneck is link, disk or processor.
 
-With H="auto" they do so by longer rounds, and wait only for what these do not save.
+With H="auto" they lengthen the rounds, and wait only if that does not save enough bytes.
 """
 
 from __future__ import annotations
@@ -15,18 +15,18 @@ from thinwire.base.schedules import Stage
 from thinwire.coordination.membership.peers import Peers
 
 SHARE = 0.15
-"""New updates may weigh this share of what the machine receives: 1.18 models for one model."""
+"""New updates may total this fraction of the received bytes, so one model costs 1.18 models."""
 SLACK = 0.02
-"""They may always weigh this share of its whole transfer, so that a quick one holds nobody up."""
+"""New updates may always total this fraction of the transfer, so a quick one delays no round."""
 MAX_H = 32
-"""Rounds are lengthened up to so many steps, which still costs little loss."""
+"""Rounds are lengthened up to this many steps, which still costs little loss."""
 STALL_TIMEOUT = 60.0
-"""Seconds without any progress after which nobody waits for it."""
+"""Seconds without any progress after which rounds stop waiting for the machine."""
 
 
 @dataclass
 class _Account:
-    """What has happened since a machine was first seen catching up."""
+    """The bytes that a machine has received, and that rounds have added, while it catches up."""
 
     incarnation: int
     received_before: int
@@ -37,7 +37,7 @@ class _Account:
 
 
 class Room:
-    """Decides whether this machine's next round must wait for one that catches up."""
+    """Decides whether this machine's next round must wait for a machine that catches up."""
 
     def __init__(self) -> None:
         self._accounts: dict[int, _Account] = {}
@@ -45,7 +45,7 @@ class Room:
         self._stage_before: Stage | None = None
 
     def proposal(self, stage: Stage, proposed: Stage | None) -> Stage | None:
-        """Returns the stage for the next rounds, given the newest one and the pacer's proposal."""
+        """Returns the stage for the next rounds, given the newest and the proposed stage."""
         before = self._stage_before
         if not self._accounts:
             self._stage_before = None

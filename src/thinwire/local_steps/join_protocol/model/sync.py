@@ -33,31 +33,31 @@ from thinwire.local_steps.store_rounds.whole_model import WholeModel
 from thinwire.local_steps.worker.worker import Worker
 
 REQUEST_INTERVAL = 30.0
-"""Seconds between two looks for requests, while no heartbeat shows a machine that catches up."""
+"""Seconds between two polls for requests, while no heartbeat shows a machine that catches up."""
 STORE_TURN = 20.0
-"""Seconds for which a machine leaves a request to each one whose turn comes before its own."""
+"""Seconds for which a machine leaves a request to each machine that is before it in turn."""
 UNSTORED_SECONDS = 60.0
-"""For so long a listener stores no model if the machines begin with the script's own. A restart
-replays the rounds from that one, and an export asks."""
+"""Seconds for which a listener stores no model, if all machines begin with the script's initial
+model. A restart replays the rounds from the initial model, and an export requests a checkpoint."""
 LOST_MODEL_TIMEOUT = 300.0
-"""With split steps, a machine waits so many seconds for a starting one that may have the model."""
+"""With split steps, the seconds to wait for a starting machine that may have the model."""
 
 
 class ModelSync:
-    """Gets the run's model for one machine, and gives it to the others.
+    """Gets the run's model for one machine, and provides it to the other machines.
 
     Args:
-        config: the machine's.
-        whole: its model.
-        open_cache: returns the cache on its disk, given the run's fingerprint and a model's bytes.
-        system: has the clock and the threads.
-        membership: knows the other machines.
+        config: this machine's configuration.
+        whole: this machine's model, across all its ranks.
+        open_cache: returns the disk cache, given the run's fingerprint and the model's bytes.
+        system: provides the clock and the threads.
+        membership: tracks the other machines.
         meter: shows the progress of downloads.
 
     Attributes:
         nbytes: the size of a checkpoint in float32.
         provider: exists after `set_up`.
-        has_chosen_way: whether the present catching up has compared a replay with a checkpoint.
+        has_chosen_way: whether the current catch-up has compared a replay with a checkpoint.
     """
 
     provider: ModelProvider
@@ -71,8 +71,8 @@ class ModelSync:
         membership: MachineMembership,
         meter: TransferMeter,
     ) -> None:
-        like = whole.like_state()
-        self.nbytes = sum(v.nbytes for v in long_vectors(like.anchor, like.outer).values())
+        template = whole.like_state()
+        self.nbytes = sum(v.nbytes for v in long_vectors(template.anchor, template.outer).values())
         self.has_chosen_way = False
         self._config = config
         self._system = system
@@ -82,20 +82,20 @@ class ModelSync:
         if membership.takes_over:
             config = replace(config, timeout=LOST_MODEL_TIMEOUT)
         self.downloader = Downloader(
-            config, whole, self._disk, _others_of(membership), meter, self.nbytes,
+            config, whole, self._disk, _peer_queries(membership), meter, self.nbytes,
             system,
         )  # fmt: skip
         self._store_at = math.inf
         self._backlog = 0
-        self._at_hand: Frames = {}
-        # When it last looked for requests, and when it first saw each.
-        self._looked_at = -math.inf
+        self._cached_frames: Frames = {}
+        # The time of the last poll for requests, and the time at which each was first seen.
+        self._polled_at = -math.inf
         self._requests_seen: dict[str, float] = {}
 
     def set_up(
         self, checkpoints: Checkpoints, connect: Callable[[], Driver], meter: TransferMeter
     ) -> None:
-        """Prepares uploads, once the machine's frozen tensors are the run's."""
+        """Prepares uploads, once this machine has the run's frozen tensors."""
         membership = self._membership
         system = self._system
         self.downloader.checkpoints = checkpoints
@@ -120,11 +120,11 @@ class ModelSync:
                 self._backlog = 0
                 return checkpoint
         self.downloader.advance("rounds", 0, self._backlog)
-        self._at_hand = {} if self._disk is None else self._disk.frames(round)
-        return dict(self._at_hand)
+        self._cached_frames = {} if self._disk is None else self._disk.frames(round)
+        return dict(self._cached_frames)
 
     def has_caught_up(self) -> None:
-        """Ends the present catching up."""
+        """Ends the current catch-up."""
         self.has_chosen_way = False
         self._backlog = 0
 
@@ -136,16 +136,16 @@ class ModelSync:
         """Begins to store the model that the machine has just got, where that is due.
 
         Args:
-            worker: has it.
-            last: the manifest of the round before it.
+            worker: the worker that holds the model.
+            last: the manifest of the last round that the model includes.
             is_created: whether this machine has created the run.
-            is_initial: whether it is the model with which the script begins.
+            is_initial: whether the model is the script's initial model.
         """
         running = [p for p in self._membership.peers.values() if p.state in RUNNING]
-        # A listener stores it for nothing, so the creator leaves that to one that runs.
+        # A listener stores the model without using a link, so the run's creator leaves it to one.
         has_listener = any(p.listens for p in running)
         copy = None
-        # Of several ranks, one may save a checkpoint alone, and could then copy no model.
+        # With several ranks, one rank may save a checkpoint alone, and cannot copy the model then.
         if self._listens and is_initial and running and worker.site.size == 1:
             self._store_at = (yield from now()) + UNSTORED_SECONDS
         elif self._listens or (is_created and not has_listener):
@@ -158,7 +158,7 @@ class ModelSync:
         return self._store_at < math.inf
 
     def store_postponed(self, worker: Worker, last: RoundManifest | None) -> StoreCoroutine[None]:
-        """Begins to store that one."""
+        """Begins to store the first model, if that has been postponed."""
         if self.is_postponed and not self.provider.uploader.is_busy:
             yield from self.provider.store_if_missing(worker, last)
             self._store_at = math.inf
@@ -170,8 +170,8 @@ class ModelSync:
         manifest = decision.manifest
         assert manifest is not None
         nbytes = sum(map(len, decision.frames.values()))
-        at_hand, self._at_hand = self._at_hand, {}
-        new = {m: frame for m, frame in decision.frames.items() if at_hand.get(m) is not frame}
+        cached_frames, self._cached_frames = self._cached_frames, {}
+        new = {m: frame for m, frame in decision.frames.items() if cached_frames.get(m) is not frame}
         self.provider.cache_round(worker, manifest, new, nbytes)
         if not has_posted:
             self._backlog -= nbytes
@@ -196,16 +196,16 @@ class ModelSync:
         return any(peer.listens and m in ranks for m, peer in self._membership.peers.items())
 
     def finish(self, worker: Worker, last: RoundManifest | None) -> StoreCoroutine[None]:
-        """Ends its uploads and its cache after the last round."""
+        """Ends this machine's uploads and caching after the last round."""
         yield from self.provider.finish(worker, last, self.stores(last), self._has_listener(last))
 
     def serve_requests(self, worker: Worker, last: RoundManifest | None) -> StoreCoroutine[None]:
         """Lets the provider serve the machines that ask for the model."""
         time = yield from now()
         is_likely = self._membership.channel is None or catching_up(self._membership.peers)
-        if time - self._looked_at < (1.0 if is_likely else REQUEST_INTERVAL):
+        if time - self._polled_at < (1.0 if is_likely else REQUEST_INTERVAL):
             return
-        self._looked_at = time
+        self._polled_at = time
 
         def may_begin(request: Request) -> bool:
             peers = self._membership.peers
@@ -220,8 +220,8 @@ class ModelSync:
         yield from self.provider.serve(worker, last, may_begin)
 
 
-def _others_of(membership: MachineMembership) -> Others:
-    """Returns what a download needs to know of the other machines."""
+def _peer_queries(membership: MachineMembership) -> Others:
+    """Returns the queries about the other machines that a download needs."""
     if membership.channel is None:  # Without heartbeats, any of them may have the model.
         return Others(lambda: membership.size > 1, may_get_model=lambda: False, is_guess=True)
     return Others(

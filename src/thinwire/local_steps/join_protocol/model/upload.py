@@ -1,6 +1,6 @@
 """Stores the model from a copy, in a thread and on a connection of its own, while training runs.
 
-Chunks that a machine has asked for go first. The others follow only if their bytes are justified,
+Chunks that a machine has asked for go first. The rest follow only if `is_justified` is set,
 or while the whole upload promises to be quick: a stored model lets `thinwire export` work from
 anywhere, and lets a run continue after all disks were lost.
 """
@@ -41,13 +41,13 @@ from thinwire.local_steps.store_rounds.chunks import (
 from thinwire.local_steps.store_rounds.opening import find_run
 
 QUICK_SECONDS = 20.0
-"""An upload that nobody needs yet continues only if all of it takes no longer."""
+"""An upload that no machine needs yet continues only if it takes at most this many seconds."""
 MIN_MEASURED_SECONDS = 2.0
-"""The speed of uploads counts as known after so many seconds of them."""
+"""The speed of uploads counts as known after this many seconds of uploading."""
 STOP_UPLOAD_TIMEOUT = 300.0
 """Seconds for which a machine that stops waits for the upload of a model that only it has."""
 MAX_FAILURES = 30
-"""After so many failures in a row, which take ten minutes, an upload is given up."""
+"""After this many failures in a row, which take ten minutes, an upload is given up."""
 
 
 class _Object(NamedTuple):
@@ -64,10 +64,10 @@ class Upload:
     """A model checkpoint, or the frozen tensors, on their way to the store.
 
     Args:
-        content: what is stored.
+        content: the model copy or the frozen tensors to store.
         is_justified: whether all of it is stored, however long that takes.
-        requests: those that it serves; the round's thread may add more.
-        is_dropped: whether a newer one replaces it.
+        requests: the requests that the upload serves; the round's thread may add more.
+        is_dropped: whether the upload was cancelled, as when a newer upload replaces it.
         is_base: whether only the tensors that a request names are stored.
         is_whole: False if it lacks frozen tensors, which are offloaded here or have another dtype.
         is_only_copy: whether no other machine has the model, so that the upload outlasts a stop.
@@ -85,17 +85,17 @@ class Upload:
 
     @property
     def round(self) -> int | None:
-        """That of its checkpoint; None for frozen tensors."""
+        """The round of the uploaded checkpoint; None for frozen tensors."""
         return self.content.round if isinstance(self.content, ModelCopy) else None
 
     def serves(self, request: Request) -> bool:
-        """Returns whether it has what a request asks for."""
+        """Returns whether this upload satisfies a request."""
         if self.round is None or request.round is None:
             return self.round == request.round
         return self.round >= request.round
 
     def objects(self) -> Iterator[_Object]:
-        """Yields its objects, but for the index."""
+        """Yields the upload's objects, except its index."""
         content = self.content
         if isinstance(content, ModelCopy):
             for number, chunk in enumerate(content.index.chunks):
@@ -108,7 +108,7 @@ class Upload:
             if first_names.setdefault(id(tensor), name) == name:
                 is_named = partial(_names_tensor, unwrapped_name(name))
                 for piece_name, piece in frozen_pieces(name, tensor):
-                    yield _Object(piece_name, piece.nbytes, partial(_bytes_of, piece), is_named)
+                    yield _Object(piece_name, piece.nbytes, partial(_host_bytes, piece), is_named)
 
 
 def _lacks_chunk(number: int, checksum: str, request: Request) -> bool:
@@ -119,7 +119,7 @@ def _names_tensor(name: str, request: Request) -> bool:
     return not request.items or name in request.items
 
 
-def _bytes_of(piece: Tensor) -> Bytes:
+def _host_bytes(piece: Tensor) -> Bytes:
     # Not through pinned memory, which rounds need and torch never gives back.
     return host.bytes_of(piece.to(host.CPU))
 
@@ -131,7 +131,7 @@ class Uploader:
         run: the run's fingerprint.
         connect: returns a new driver, which does not retry. A retry might reach another run.
         meter: shows the progress.
-        system: has the clock and the threads.
+        system: provides the clock and the threads.
         is_running: returns whether the machine of a request still runs.
         may_clean_up: returns False while a machine may still read old objects.
 
@@ -163,7 +163,7 @@ class Uploader:
         self._is_idle.set()
         self._only_quick = False
         self._is_stopped = False
-        # Of all uploads so far.
+        # The totals of all uploads so far.
         self._sent_bytes = 0
         self._sending_seconds = 0.0
 
@@ -186,7 +186,7 @@ class Uploader:
         )
 
     def add(self, upload: Upload) -> None:
-        """Begins an upload, after those that have not ended."""
+        """Begins an upload, after any unfinished uploads."""
         with self._lock:
             self._uploads.append(upload)
             if self.is_busy:
@@ -221,7 +221,7 @@ class Uploader:
                     upload.is_dropped = True
 
     def drop_base(self) -> None:
-        """Gives up the upload of a base, which nobody needs after the last step."""
+        """Gives up the upload of a frozen base model, which is not needed after the last step."""
         with self._lock:
             for upload in self._uploads:
                 upload.is_dropped |= upload.is_base
@@ -237,7 +237,7 @@ class Uploader:
         self.stop()
 
     def wait(self, timeout: float) -> None:
-        """Returns when all uploads have ended, or after so many seconds."""
+        """Returns when all uploads have ended, or after `timeout` seconds."""
         self._system.wait(self._is_idle, timeout)
 
     def stop(self) -> None:
@@ -288,7 +288,7 @@ class Uploader:
             self._system.wait(None, next(pauses), unless=lambda: self._is_stopped)
 
     def _store(self, upload: Upload) -> StoreCoroutine[None]:
-        """Stores what the store lacks of an upload."""
+        """Stores the objects of an upload that the store lacks."""
         run = yield from find_run("the store")
         if run is None or fingerprint(run) != self._run:
             raise TransportError("the store has lost the run")
@@ -296,9 +296,9 @@ class Uploader:
         objects = list(upload.objects())
         missing = yield from _missing(objects)
         if not upload.is_whole:
-            held = set(map(unwrapped_name, cast("Mapping[str, Tensor]", content)))
+            local_names = set(map(unwrapped_name, cast("Mapping[str, Tensor]", content)))
             for request in upload.requests:
-                if not (request.items and held.issuperset(request.items)):
+                if not (request.items and local_names.issuperset(request.items)):
                     yield refuse(request, "it has offloaded them, or has them in another dtype")
         if isinstance(content, ModelCopy):
             yield Create(f"{content.index.folder}/list", content.index.to_bytes())
@@ -308,12 +308,12 @@ class Uploader:
             if not due or self._is_stopped or upload.is_dropped:
                 return
             kind: TransferKind = "store frozen" if upload.round is None else "store"
-            self._meter.update(kind, sent, sent + sum(each.nbytes for each in due))
+            self._meter.update(kind, sent, sent + sum(item.nbytes for item in due))
             first = due[0]
-            began = self._system.monotonic()
+            start_time = self._system.monotonic()
             if (yield Create(first.name, (first.read(),))):
                 upload.stored.append(first.name)
-            self._sending_seconds += self._system.monotonic() - began
+            self._sending_seconds += self._system.monotonic() - start_time
             self._sent_bytes += first.nbytes
             missing.remove(first)
             sent += first.nbytes
@@ -328,20 +328,20 @@ class Uploader:
     def _due(self, upload: Upload, missing: Sequence[_Object], sent: int) -> Sequence[_Object]:
         """Returns the objects that are still to be sent, in their order."""
         if not self._only_quick:
-            requests = [each for each in upload.requests if self._is_running(each.machine)]
+            requests = [request for request in upload.requests if self._is_running(request.machine)]
             if wanted := [o for o in missing if any(map(o.is_wanted, requests))]:
                 return wanted
         must_be_quick = self._only_quick or not upload.is_justified
         if upload.is_base:
             return ()
-        if must_be_quick and self.takes_long(sent + sum(each.nbytes for each in missing)):
+        if must_be_quick and self.takes_long(sent + sum(item.nbytes for item in missing)):
             return ()
         self._system.wait(self.link_is_free)
         return missing
 
 
 def _remove_failed(upload: Upload, error: Exception) -> StoreCoroutine[None]:
-    """Removes what a failed upload has stored, unless another machine has completed it."""
+    """Removes a failed upload's objects, unless another machine has completed the upload."""
     folder, index = ("frozen", "list") if upload.round is None else ("state", str(upload.round))
     if upload.stored and index not in (yield Names(folder)):
         yield Remove(tuple(upload.stored))
@@ -350,11 +350,11 @@ def _remove_failed(upload: Upload, error: Exception) -> StoreCoroutine[None]:
 
 
 def _missing(objects: Sequence[_Object]) -> StoreCoroutine[list[_Object]]:
-    """Returns those objects that the store lacks, after an earlier upload has broken off."""
-    folders = {each.name.rpartition("/")[0] for each in objects}
+    """Returns the objects that the store lacks; an interrupted upload may have stored some."""
+    folders = {item.name.rpartition("/")[0] for item in objects}
     top = next(iter(folders), "").partition("/")[0]
     stored = set()
     for name in sorted((yield Names(top))) if top else ():
         if f"{top}/{name}" in folders:
-            stored |= {f"{top}/{name}/{inside}" for inside in (yield Names(f"{top}/{name}"))}
-    return [each for each in objects if each.name not in stored]
+            stored |= {f"{top}/{name}/{entry}" for entry in (yield Names(f"{top}/{name}"))}
+    return [item for item in objects if item.name not in stored]

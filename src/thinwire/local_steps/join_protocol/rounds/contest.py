@@ -1,6 +1,7 @@
-"""Decides which model a run keeps, when a machine joins with one that it has trained on its own.
+"""Decides which model a run keeps, when a machine joins with a model that it has trained alone.
 
-The more advanced one wins. It replaces the run's by a manifest of its own; see stored_run.py.
+The model with more steps wins. If that is the joining machine's model, the machine writes a special
+manifest that replaces the run's model; see stored_run.py.
 """
 
 from __future__ import annotations
@@ -25,62 +26,64 @@ from thinwire.local_steps.store_rounds.manifests import ModelLost
 
 
 class ModelContest:
-    """Compares one machine's model with the run's.
+    """Compares one machine's model with the run's model.
 
     Attributes:
-        dropped_step: that of a model which it has given up, until a round has told the others.
+        dropped_step: the step count of a model that this machine has discarded. It is reset to 0
+            once a round has reported it to the other machines.
     """
 
     def __init__(self, run: StoredRun) -> None:
         self._run = run
         self._machine = run.config.rank
         self.dropped_step = 0
-        self._has_logged_own = False
+        self._has_logged_replacement = False
 
     def refuse_older_model(self, base: int, step: int) -> StoreCoroutine[None]:
         """Raises `ModelLost` if an older model has replaced this machine's while it was silent."""
         last = yield from self._run.model.downloader.last_manifest()
-        theirs = most_advanced_of(last)
-        if last and theirs and (last.base or 0) != base and theirs.step < step:
-            raise ModelLost(f"the run has gone back from step {step} to {theirs.step}")
+        run_model = most_advanced_of(last)
+        if last and run_model and (last.base or 0) != base and run_model.step < step:
+            raise ModelLost(f"the run has gone back from step {step} to {run_model.step}")
 
-    def drop_model(self, kept: MostAdvanced, step: int) -> None:
-        """Logs that this machine's model of some step gives way to another."""
+    def drop_model(self, kept_model: MostAdvanced, step: int) -> None:
+        """Records and logs that this machine discards its model of `step` for `kept_model`."""
         self.dropped_step = step
-        _log_kept_model(kept, step)
+        _log_kept_model(kept_model, step)
 
     def take_round(self, manifest: RoundManifest, metadata: Metadata) -> None:
-        """Logs the models that other machines have given up."""
+        """Logs the models that other machines have discarded."""
         if self._machine in metadata:
             self.dropped_step = 0
-        kept = most_advanced_of(manifest)
-        for machine, each in metadata.items():
-            if kept is not None and each.sender.dropped and machine != self._machine:
-                if not self._has_logged_own and each.sender.dropped <= kept.step:
-                    _log_kept_model(kept, each.sender.dropped)
-                self._has_logged_own = False
+        kept_model = most_advanced_of(manifest)
+        for machine, entry in metadata.items():
+            if kept_model is not None and entry.sender.dropped and machine != self._machine:
+                if not self._has_logged_replacement and entry.sender.dropped <= kept_model.step:
+                    _log_kept_model(kept_model, entry.sender.dropped)
+                self._has_logged_replacement = False
 
     def publish(self, state: RunState) -> StoreCoroutine[RoundManifest | None]:
-        """Replaces the run's model by the one that this machine has trained while others stood by.
+        """Replaces the run's model with the model that this machine has trained alone.
 
         Returns:
-            The new manifest; None if another machine has taken over, and has a model as advanced.
+            The new manifest; None if another machine has taken over, with at least as many steps.
         """
-        own = state.most_advanced
-        assert own is not None
+        local_model = state.most_advanced
+        assert local_model is not None
         while True:
             last = yield from self._run.model.downloader.last_manifest()
-            theirs = most_advanced_of(last)
-            # An earlier try of this machine may have broken off after its manifest.
-            if theirs is not None and theirs.step >= own.step and theirs.rank != self._machine:
+            run_model = most_advanced_of(last)
+            # An earlier attempt by this machine may have failed after writing its manifest.
+            if run_model is not None and run_model.step >= local_model.step and run_model.rank != self._machine:
                 log_warning(
                     "different-weights",
                     "machine %d has taken over, and the run keeps its model of step %d. This "
-                    "machine's model of step %d differs from that. If this script ends here, get "
-                    "the run's model with `thinwire export`", theirs.rank, theirs.step, own.step,
+                    "machine's model of step %d is not part of the run. If this script ends here, "
+                    "get the run's model with `thinwire export`",
+                    run_model.rank, run_model.step, local_model.step,
                 )  # fmt: skip
                 return None
-            if manifest := (yield from self._run.replace_model(state, own, last)):
+            if manifest := (yield from self._run.replace_model(state, local_model, last)):
                 return manifest
 
     # A machine that joins.
@@ -88,23 +91,23 @@ class ModelContest:
     def replace_if_ahead(
         self, state: RunState, step: int, origin: str | None
     ) -> StoreCoroutine[RoundManifest | None]:
-        """Replaces the run's model by the script's, if that has trained on alone up to this step.
+        """Replaces the run's model with the script's model of `step`, if the latter is ahead.
 
-        `origin` is that of the script's checkpoint.
+        `origin` names the run that the script's checkpoint comes from.
         """
         run = self._run
         membership = run.membership
-        is_of_run = state.is_alone or (origin and origin == state.origin)
-        if not is_of_run and holding(membership.peers, membership.folder):
-            return None  # It may be left over from another experiment.
+        is_from_this_run = state.is_alone or (origin and origin == state.origin)
+        if not is_from_this_run and holding(membership.peers, membership.folder):
+            return None  # The checkpoint may be left over from another experiment.
         while True:
             last = yield from run.model.downloader.last_manifest()
-            theirs = most_advanced_of(last) or MostAdvanced(0, state.first_step, [])
+            run_model = most_advanced_of(last) or MostAdvanced(0, state.first_step, [])
             # A checkpoint from between two rounds counts steps that its weights lack.
             lead = 0 if state.is_alone else 2 * _longest_round(run.site.H, last)
-            if step <= theirs.step + lead:
+            if step <= run_model.step + lead:
                 if last is not None and (state.is_alone or last.base):
-                    self.drop_model(theirs, min(step, theirs.step))
+                    self.drop_model(run_model, min(step, run_model.step))
                 return None
             if manifest := (yield from self._replace(state, step, last)):
                 return manifest
@@ -112,12 +115,12 @@ class ModelContest:
     def has_better_partner(self, step: int) -> bool:
         """Returns whether another machine's checkpoint should replace a lost model."""
         peers = self._run.membership.peers
-        others = partners(peers, self._run.membership.folder)
-        is_better = any((peers[m].first_step, -m) > (step, -self._machine) for m in others)
+        partner_machines = partners(peers, self._run.membership.folder)
+        is_better = any((peers[m].first_step, -m) > (step, -self._machine) for m in partner_machines)
         return is_better and self._run.site.round is None
 
     def replace_lost(self, state: RunState, step: int) -> StoreCoroutine[RoundManifest]:
-        """Replaces a model that nobody has by the script's, or by the last that could be read."""
+        """Replaces a lost model with the script's model, or with the last readable model."""
         run = self._run
         refuse_after_end(run.membership.peers)
         if run.site.round is not None:
@@ -131,32 +134,32 @@ class ModelContest:
     def _replace(
         self, state: RunState, step: int, last: RoundManifest | None
     ) -> StoreCoroutine[RoundManifest | None]:
-        own = MostAdvanced(self._machine, step, [])
-        theirs = most_advanced_of(last)
-        manifest = yield from self._run.replace_model(state, own, last)
+        local_model = MostAdvanced(self._machine, step, [])
+        run_model = most_advanced_of(last)
+        manifest = yield from self._run.replace_model(state, local_model, last)
         if manifest is not None:
-            _log_kept_model(own, theirs.step if theirs else state.first_step)
-            self._has_logged_own = True
+            _log_kept_model(local_model, run_model.step if run_model else state.first_step)
+            self._has_logged_replacement = True
         return manifest
 
 
 def _longest_round(H: HSchedule, last: RoundManifest | None) -> int:
-    """Returns the most steps that a run's latest rounds have had."""
+    """Returns the largest H of a run's latest rounds."""
     if last is not None and last.stages:
         return max(Stage(*stage).H for stage in last.stages)
     return H_at(H, last.of[1] if last and last.of else 0)
 
 
-def _log_kept_model(kept: MostAdvanced, dropped_step: int) -> None:
+def _log_kept_model(kept_model: MostAdvanced, dropped_step: int) -> None:
     """Logs which of two models the run continues with."""
-    if kept.step >= dropped_step:
+    if kept_model.step >= dropped_step:
         LOG.info(
-            "the more advanced model is kept: that of machine %d at step %d, and not the one of "
-            "step %d", kept.rank, kept.step, dropped_step,
+            "the more advanced model is kept: that of machine %d at step %d. The model of step %d "
+            "is discarded", kept_model.rank, kept_model.step, dropped_step,
         )  # fmt: skip
     else:
         log_warning(
             "missing-checkpoint",
-            "no running machine has the model of step %d, so the run continues with that of "
-            "machine %d at step %d", dropped_step, kept.rank, kept.step,
+            "no running machine has the model of step %d, so the run continues with the model of "
+            "machine %d at step %d", dropped_step, kept_model.rank, kept_model.step,
         )  # fmt: skip

@@ -1,7 +1,8 @@
-"""What the machines do once a run has dropped some of them; slowdown.py decides when it does.
+"""Handles a run that has dropped machines to become faster; slowdown.py decides when to drop.
 
-A dropped machine stands by. If one machine is left, it posts no updates. It publishes its whole
-model instead, when the store needs that, by a manifest of its own; see contest.py.
+A dropped machine *stands by*: it waits without training. If only one machine is left, it posts no
+updates. When the store needs its model, it *publishes* the whole model with a special manifest; see
+contest.py.
 """
 
 from __future__ import annotations
@@ -32,20 +33,20 @@ class Standby:
     It replays no round meanwhile, since the other machines would have to leave room on its link.
 
     Args:
-        state: this machine's.
-        takers: the machines that train on.
-        channel: to its launcher.
+        state: this machine's run state.
+        active_machines: the machines that keep training.
+        channel: the channel to the launcher.
         downloader: reads the run's manifests.
     """
 
     def __init__(
-        self, state: RunState, takers: set[int], channel: Channel, downloader: Downloader
+        self, state: RunState, active_machines: set[int], channel: Channel, downloader: Downloader
     ) -> None:
         self._state = state
-        self._takers = takers
+        self._active_machines = active_machines
         self._channel = channel
         self._downloader = downloader
-        # The highest `unpublished_step` in the heartbeats of the takers.
+        # The highest `unpublished_step` in the heartbeats of the active machines.
         self._unpublished_step = 0
 
     def wait(self) -> StoreCoroutine[RoundManifest | None]:
@@ -57,9 +58,9 @@ class Standby:
         Raises:
             ConfigError: a machine has finished the training, and has not published its model.
         """
-        why = "the run is faster without this machine"
+        reason = "the run is faster without this machine"
         try:
-            yield from stand_by(self._channel, self._awaited, why)
+            yield from stand_by(self._channel, self._awaited, reason)
             last = yield from self._downloader.last_manifest()
         except Offline:
             self._refuse_after_unpublished_end(self._state.step)
@@ -68,7 +69,7 @@ class Standby:
         stored = most_advanced_of(last)
         step = self._state.step if stored is None else stored.step
         self._refuse_after_unpublished_end(step)
-        if not self._takers & at_work(self._channel.view().peers):
+        if not self._active_machines & at_work(self._channel.view().peers):
             self._warn_of_lost_steps(step)
         return last
 
@@ -76,8 +77,8 @@ class Standby:
         if self._channel.view().stop:
             self._channel.halt()
         self._downloader.keep_ranks_waiting()
-        takers = {machine: peers[machine] for machine in self._takers if machine in peers}
-        steps = [peer.unpublished_step for peer in takers.values()]
+        active_peers = {machine: peers[machine] for machine in self._active_machines if machine in peers}
+        steps = [peer.unpublished_step for peer in active_peers.values()]
         self._unpublished_step = max([self._unpublished_step, *steps])
         last = yield from self._downloader.last_manifest()
         if last is None or last.of is None:
@@ -85,13 +86,13 @@ class Standby:
         # A script that handles a signal publishes its model when it exits.
         publishing = {
             machine
-            for machine, peer in takers.items()
+            for machine, peer in active_peers.items()
             if peer.state == "stopping" and (peer.unpublished_step or peer.uploads)
         }
         if self._state.assignment.with_stored(last.shares, None).newest.how != FEWER:
             return publishing
         left = (yield from read_membership(last.of[1] + 1, last)).left
-        return ((self._takers & at_work(peers)) | publishing) - left
+        return ((self._active_machines & at_work(peers)) | publishing) - left
 
     def _refuse_after_unpublished_end(self, stored_step: int) -> None:
         for machine, peer in self._channel.view().peers.items():
@@ -107,15 +108,16 @@ class Standby:
                 "missing-checkpoint",
                 "this machine cannot get the model of step %d from machine %d, so it takes over "
                 "from step %d, and repeats %d steps",
-                self._unpublished_step, min(self._takers), step, self._unpublished_step - step,
+                self._unpublished_step, min(self._active_machines), step,
+                self._unpublished_step - step,
             )  # fmt: skip
 
 
 class LoneTrainer:
-    """Decides when the one machine that trains publishes its model, and does so.
+    """Decides when the only active machine must publish its model, and publishes it.
 
     Args:
-        membership: knows the other machines.
+        membership: tracks the other machines.
         contest: replaces the run's model.
         uploader: stores the model.
         driver: makes the machine's calls to the store.
@@ -133,13 +135,13 @@ class LoneTrainer:
         self._uploader = uploader
         self._driver = driver
         # The number and the incarnation of each machine that stands by.
-        self._standing_by: set[tuple[int, int]] = set()
+        self._standby_machines: set[tuple[int, int]] = set()
         self._has_published = False
 
     def begin_if_due(self, state: RunState, retry_at: float, may_drop: bool) -> None:
         """Sets `trains_unpublished` if no machine needs this machine's updates any more."""
         if self._membership.trains_for_all and not state.trains_unpublished:
-            self._standing_by = self._membership.incarnations
+            self._standby_machines = self._membership.incarnations
             state.trains_unpublished = may_drop and not self.model_is_due(retry_at, may_drop)
 
     def model_is_due(self, retry_at: float, may_drop: bool) -> bool:
@@ -150,10 +152,10 @@ class LoneTrainer:
             may_drop: whether this machine still lets the run drop machines.
         """
         view = self._membership.view
-        others = self._membership.incarnations
-        is_retry = bool(others) and self._driver.system.monotonic() >= retry_at
-        is_asked = view.stop or view.wants_model or bool(others - self._standing_by)
-        return view.is_connected and (is_retry or is_asked or not may_drop)
+        running = self._membership.incarnations
+        is_retry = bool(running) and self._driver.system.monotonic() >= retry_at
+        is_requested = view.stop or view.wants_model or bool(running - self._standby_machines)
+        return view.is_connected and (is_retry or is_requested or not may_drop)
 
     def publish(self, state: RunState) -> StoreCoroutine[RoundManifest | None]:
         """Like `ModelContest.publish`, but a signal to stop does not cut it short."""
@@ -170,8 +172,8 @@ class LoneTrainer:
         """Gives the published model time to reach the store, before this machine stops."""
         if self._has_published and self._uploader.is_busy:
             LOG.info(
-                "only this machine has the newest model, so it stores that before it stops, for "
-                "up to %.0f s", STOP_UPLOAD_TIMEOUT,
+                "only this machine has the newest model, so it stores the model before it stops, "
+                "for up to %.0f s", STOP_UPLOAD_TIMEOUT,
             )  # fmt: skip
             self._uploader.wait(STOP_UPLOAD_TIMEOUT)
 
@@ -182,7 +184,7 @@ class LoneTrainer:
 
 
 def warn_of_unpublished_model(step: int) -> None:
-    """Warns that the ranks of the one machine that trains have ended without publishing."""
+    """Warns that the ranks of the only active machine have ended without publishing the model."""
     log_warning(
         "missing-checkpoint",
         "this machine's ranks have not reached the script's end together, so they cannot "

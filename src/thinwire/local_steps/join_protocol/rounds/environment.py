@@ -1,4 +1,4 @@
-"""What the protocol of join mode is given: which machine it runs on, and its store and disk."""
+"""The resources that the join protocol is given: its store, disk, launcher and network."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from thinwire.transport.peers.messages import Network
 
 @dataclass(frozen=True)
 class Environment:
-    """All that the protocol is given of its machine.
+    """The protocol's access to everything outside its process.
 
     Args:
         driver: makes the calls to the run's store.
-        connect: returns a further driver for uploads, which does not retry.
-        channel: to the launcher; None if that runs on another host.
-        open_cache: returns the cache on its disk, given the run's fingerprint and a model's bytes.
+        connect: returns a separate driver for uploads, which does not retry.
+        channel: the channel to the launcher; None if the launcher runs on another host.
+        open_cache: returns the disk cache, given the run's fingerprint and the model's bytes.
         find_next_phase: returns the phase after this one, if a machine has announced it.
-        route_kind: what kind of store it is.
-        network: connects it to the other machines, if that store is a listener.
+        route_kind: the kind of the run's store.
+        network: connects this machine to the other machines, if the store is a listener.
     """
 
     driver: Driver
@@ -39,7 +39,7 @@ class Environment:
 
 
 class MachineIncarnation(Incarnation):
-    """The claim of a machine, which knows when a store has lost the run for good."""
+    """One start of a machine, which can tell whether the store has lost the run permanently."""
 
     def __init__(
         self, rank: int, run: Run, token: str, driver: Driver, channel: Channel | None

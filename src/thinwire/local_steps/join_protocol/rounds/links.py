@@ -1,6 +1,6 @@
-"""How the machines of a new run learn their links, and agree on the stages of its first rounds.
+"""Measures the links of a new run's machines, and agrees on the stages of its first rounds.
 
-    links/2         the `MeasuredLink` of machine 2; a listener has none
+    links/2         the `MeasuredLink` of machine 2; empty for a listener
     links/2.differs machine 2 has begun with other weights, and says so before the probes end
     links/stages    the stages of rounds 0 and 1, from the first machine that comes to round 0
     probes/         the objects of a probe, while it runs
@@ -39,7 +39,7 @@ from thinwire.local_steps.join_protocol.rounds.mesh import RELAYED, UpdateMesh
 
 STAGES = "links/stages"
 TIMEOUT = 30.0
-"""Seconds for which a machine waits for the probes of the others."""
+"""Seconds for which a machine waits for the other machines' link probes."""
 MAX_POLL = 0.25
 LISTENS = b"[]"
 
@@ -55,10 +55,10 @@ def measure_links(
     """Probes this machine's link unless that is known, and waits a while for the other machines.
 
     Args:
-        identity: this machine's.
+        identity: this machine's identity.
         route: how the run's updates travel.
-        sizes: of the probe's objects.
-        driver: has the store and the random bytes.
+        sizes: the sizes of the probe's objects, in bytes.
+        driver: provides the store and the random bytes.
         mesh: finds out meanwhile which machines reach each other.
         is_running: returns False for a machine that has ended.
 
@@ -68,7 +68,7 @@ def measure_links(
     if (yield from get("lists/0")) is not None:
         # The run is under way, and a probe would share the link with its rounds.
         route = yield from _with_relayed(route)
-        return _wait_of(route, (yield Get(tuple(f"links/{m}" for m in range(identity.machines)))))
+        return _estimate_wait(route, (yield Get(tuple(f"links/{m}" for m in range(identity.machines)))))
     name = f"links/{identity.machine}"
     deadline = (yield from now()) + TIMEOUT
     stored: dict[int, bytes] = {}
@@ -90,10 +90,10 @@ def measure_links(
     if identity.listens:
         yield Create(name, LISTENS)
     elif (yield from get(name)) is None:
-        # They take turns, since they would share the listener's link.
+        # The machines take turns, since they would share the listener's link.
         takes_turns = route.kind == "listener" and route.N > 2
         is_in_time = yield from await_links(range(identity.machine if takes_turns else 0))
-        if is_in_time or _wait_of(route, stored.values()) is None:
+        if is_in_time or _estimate_wait(route, stored.values()) is None:
             noise = driver.system.random_bytes
             prefix = f"probes/{noise(4).hex()}"
             link = yield from probe_link(prefix, sizes, noise, driver.store.connections)
@@ -101,7 +101,7 @@ def measure_links(
             yield Create(name, json.dumps(link).encode())
     yield from await_links(range(identity.machines))
     yield from mesh.connect()
-    return _wait_of((yield from _with_relayed(route)), stored.values())
+    return _estimate_wait((yield from _with_relayed(route)), stored.values())
 
 
 def _with_relayed(route: Route) -> StoreCoroutine[Route]:
@@ -116,12 +116,12 @@ def say_weights_differ(machine: int) -> Create:
 
 
 def some_weights_differ() -> StoreCoroutine[bool]:
-    """Returns whether a machine has made that call."""
+    """Returns whether any machine has stored the marker of `say_weights_differ`."""
     return any(name.endswith(".differs") for name in (yield Names("links")))
 
 
-def _wait_of(route: Route, objects: Iterable[bytes | None]) -> Wait | None:
-    """Returns the wait by the links in these objects; None if all are a listener's or damaged."""
+def _estimate_wait(route: Route, objects: Iterable[bytes | None]) -> Wait | None:
+    """Estimates a round's wait from stored links; None if no object holds a valid link."""
     links = []
     for data in objects:
         with suppress(ValueError, TypeError):
@@ -131,27 +131,28 @@ def _wait_of(route: Route, objects: Iterable[bytes | None]) -> Wait | None:
     return route.wait(links) if links else None
 
 
-def agree_on_stages(own: list[list[int]], may_choose: bool) -> StoreCoroutine[list[list[int]]]:
-    """Returns the stages that a machine has stored first; its own if those are damaged.
+def agree_on_stages(proposal: list[list[int]], may_choose: bool) -> StoreCoroutine[list[list[int]]]:
+    """Returns the first stages that any machine has stored; `proposal` if they are damaged.
 
     Args:
-        own: the stages that this machine would choose.
-        may_choose: False to leave the choice to the others for a while.
+        proposal: the stages that this machine would choose.
+        may_choose: False to leave the choice to the other machines for a while.
     """
     deadline = (yield from now()) + (0.0 if may_choose else DEFAULT_WAIT)
     pauses = doubling(MIN_POLL, MAX_POLL)
     try:
-        # A listener has pushed them ahead of the first update. Any answer would wait behind that.
+        # Read first: a listener pushes the stages ahead of the first update, whereas the answer
+        # to a write would queue behind that update.
         data = yield from get(STAGES)
         while data is None and (yield from now()) < deadline:
             yield Pause(next(pauses))
             data = yield from get(STAGES)
-        if data is None and not (yield Create(STAGES, json.dumps(own).encode())):
+        if data is None and not (yield Create(STAGES, json.dumps(proposal).encode())):
             data = yield from get(STAGES)
     except Stopped:
-        return own
+        return proposal
     with suppress(ValueError, TypeError, LookupError, ConfigError):
         stages = Stages().then(json.loads(data or b""))
         check_schedule(stages)
         return stages.since(0)
-    return own
+    return proposal

@@ -1,10 +1,10 @@
-"""Sends a machine's updates straight to the others, so that the listener need not relay them.
+"""Sends a machine's updates directly to its peers, so that the listener need not relay them.
 
     links/peers/2.5e0c1d2f   machine 2 takes connections, which have this token in their names
     links/relayed/1.2        machines 1 and 2 cannot reach each other
 
-The listener still gets every update, and only those that it has stored count. A copy from a peer
-just saves the download, and whatever fails here, a machine reads the stored update.
+The listener still gets every update, and only the updates that it has stored count. A copy from a
+peer just saves the download. If anything fails here, a machine reads the stored update.
 
 A copy must be the update that was stored. So a machine sends none if the store has one already,
 and it takes a new token, which ends its connections, before it posts a round for a second time.
@@ -36,9 +36,9 @@ class _PeerLink:
     """The connection to one machine, and the updates that it has brought.
 
     Attributes:
-        made_in: the round in which it was made.
+        made_in: the round in which the connection was made.
         posted: the latest round in which the other machine is known to have posted.
-        copies: of its latest two updates, by round.
+        copies: the other machine's latest two updates, keyed by round.
     """
 
     def __init__(
@@ -62,7 +62,7 @@ class _PeerLink:
         return self.connection.state in ("broken", "failed")
 
     def flush(self) -> None:
-        """Asks for a message that follows all that the other machine has sent so far."""
+        """Requests a reply, which arrives after everything that the peer has sent so far."""
         self._flushes += 1
         self.connection.send(Message(Tag(Kind.FLUSH, self._flushes), 0))
 
@@ -80,17 +80,17 @@ class _PeerLink:
         else:
             self.posted = number
             self.copies[number] = message.data
-            for old in [each for each in list(self.copies) if each < number - 1]:
+            for old in [round for round in list(self.copies) if round < number - 1]:
                 self.copies.pop(old, None)
         self._wake()
 
 
 class UpdateMesh:
-    """One machine's connections to the others, of which none is the listener.
+    """One machine's direct connections to the other machines, except the listener.
 
     Args:
-        membership: knows the machines that run.
-        driver: has the listener's store.
+        membership: tracks the running machines.
+        driver: provides the listener's store.
         network: makes the connections; None if the run has no listener.
     """
 
@@ -108,16 +108,16 @@ class UpdateMesh:
         self._unreachable: set[int] = set()
 
     def connect(self) -> StoreCoroutine[None]:
-        """Makes the connections that are missing, without a wait for them."""
+        """Starts to open the missing connections, without waiting for them."""
         if self._network is None:
             return
         peers = self._membership.peers
         running = {m for m, peer in peers.items() if peer.state in RUNNING}
         tokens = sorted((yield Names(TOKENS)))
-        if _tokens_of(self._machine, tokens) != [self._token]:
+        if _machine_tokens(self._machine, tokens) != [self._token]:
             yield from self._replace_token(tokens, is_needed=len(running) >= 2)
-        of_others = {m: _tokens_of(m, tokens) for m in running}
-        names = {m: ".".join(sorted((self._token, *its))) for m, its in of_others.items() if its}
+        tokens_by_peer = {m: _machine_tokens(m, tokens) for m in running}
+        names = {m: ".".join(sorted((self._token, *peer_tokens))) for m, peer_tokens in tokens_by_peer.items() if peer_tokens}
         for machine, link in list(self._links.items()):
             is_due = link.has_ended and link.made_in != self._round
             if link.name != names.get(machine) or (is_due and not link.connection.is_relayed):
@@ -134,7 +134,7 @@ class UpdateMesh:
         self._mute()
 
     def await_connections(self) -> StoreCoroutine[None]:
-        """Waits a while until it is known which of the present machines this one reaches."""
+        """Waits up to `CONNECT_TIMEOUT` seconds to learn which machines are reachable."""
         deadline = (yield from now()) + CONNECT_TIMEOUT
         yield from self.connect()
         while any(link.connection.state == "connecting" for link in self._links.values()):
@@ -205,10 +205,10 @@ class UpdateMesh:
                 yield Pause(MAX_POLL)
         finally:
             self._driver.on_transfer(False)
-        self._wake()  # These pauses may have taken the news for which the round waits next.
+        self._wake()  # These pauses may have consumed the event that the round waits for next.
 
     def _replace_token(self, tokens: Sequence[str], is_needed: bool) -> StoreCoroutine[None]:
-        if stale := [f"{TOKENS}/{each}" for each in _tokens_of(self._machine, tokens)]:
+        if stale := [f"{TOKENS}/{token}" for token in _machine_tokens(self._machine, tokens)]:
             yield Remove(tuple(stale))
         if is_needed or stale:
             self._token = f"{self._machine}.{self._driver.system.random_bytes(4).hex()}"
@@ -237,8 +237,8 @@ class UpdateMesh:
         self._driver.store.changes.set()
 
 
-def _tokens_of(machine: int, tokens: Sequence[str]) -> list[str]:
-    return [each for each in tokens if each.startswith(f"{machine}.")]
+def _machine_tokens(machine: int, tokens: Sequence[str]) -> list[str]:
+    return [token for token in tokens if token.startswith(f"{machine}.")]
 
 
 def _is_stored(name: str) -> StoreCoroutine[bool]:

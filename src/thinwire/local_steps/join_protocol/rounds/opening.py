@@ -1,4 +1,7 @@
-"""Finds the run of one optimizer in the store, or decides that this machine creates it."""
+"""Finds the run of one optimizer in the store, or decides that this machine creates it.
+
+The *seed machine* is the machine whose model a new run begins with.
+"""
 
 from __future__ import annotations
 
@@ -31,10 +34,10 @@ from thinwire.local_steps.worker.worker import Worker
 
 
 def seed_timeout(machine: int) -> float:
-    """Returns the seconds for which a machine leaves it to another to seed the run.
+    """Returns the seconds for which a machine waits for another machine to seed the run.
 
     Machines join after a forward pass, so their statistics differ even if their weights do not.
-    The run begins with those of the seed machine, whichever machine is the quickest.
+    The run begins with the seed machine's statistics, even if another machine is faster.
     """
     return DEFAULT_WAIT + TURN_DELAY * machine
 
@@ -45,11 +48,11 @@ def find_or_seed(
     """Returns the run; None if this machine is to create it.
 
     Args:
-        membership: knows the other machines.
-        phase: of the run.
-        driver: has its store.
-        step: the steps that this machine's script has.
-        has_trained: whether it has taken them alone, just now.
+        membership: tracks the other machines.
+        phase: the phase that the run belongs to.
+        driver: provides the run's store.
+        step: the step count of this machine's script.
+        has_trained: whether this machine has just taken those steps alone.
     """
     machine = membership.identity.machine
     channel = membership.channel
@@ -72,7 +75,7 @@ def find_or_seed(
 def probe_links(
     membership: MachineMembership, worker: Worker, kind: RouteKind, driver: Driver, mesh: UpdateMesh
 ) -> StoreCoroutine[Wait | None]:
-    """Probes the links of a new run before any model is on them, or reads the run's probes."""
+    """Probes the links of a new run before a model occupies them, or reads the stored probes."""
     identity = membership.identity
     sizes = probe_sizes(worker.whole_spans.d)
     if identity.machines == 1 or not (sizes and worker.settings.auto_stages):

@@ -1,4 +1,7 @@
-"""Runs the planner in one optimizer's rounds, and gives its plans to the machine's dealer."""
+"""Runs the planner in one optimizer's rounds, and passes its plans to the machine's `Dealer`.
+
+The `Dealer` applies the plans: it picks this machine's part of each step.
+"""
 
 from __future__ import annotations
 
@@ -16,13 +19,15 @@ from thinwire.local_steps.runtime.runner import RoundRunner
 
 
 class Planning:
-    """A script's optimizers read the same data, so the rounds of one, the leader, plan for all.
+    """Connects one optimizer's rounds to the planner.
+
+    A script's optimizers read the same data, so only one of them, the *leader*, chooses the plans.
 
     Args:
         protocol: runs the optimizer's rounds.
-        runner: of those rounds.
-        dealer: this process's.
-        work: returns what a plan must fit.
+        runner: the runner of those rounds.
+        dealer: applies the plans in this process.
+        work: returns the constraints that a plan must fit.
         store: keeps new plans of sharded data for the machines that start later.
     """
 
@@ -56,10 +61,10 @@ class Planning:
     def _assign(self, metadata: Metadata) -> Assignment:
         protocol = self._protocol
         before = protocol.state.assignment
-        reports = {machine: each.report for machine, each in metadata.items()}
+        reports = {machine: entry.report for machine, entry in metadata.items()}
         if not self.leads:
             before = before._replace(plans=tuple(self._dealer.plans))
-            reports = {machine: each._replace(unread=()) for machine, each in reports.items()}
+            reports = {machine: report._replace(unread=()) for machine, report in reports.items()}
         worker = self._runner.worker
         work = self._work()
         assignment = replan(before, reports, work, H_at(worker.settings.H, worker.round))
@@ -68,13 +73,13 @@ class Planning:
         return protocol.slow_rounds.revised(assignment, metadata, work, protocol.system.monotonic())
 
     def unread_slot(self, slots_per_step: int) -> tuple[int, ...]:
-        """Returns the `unread` of split steps, for the round that has just begun."""
+        """Returns `StepReport.unread` for split steps, for the round that has just begun."""
         runner = self._runner
         late = runner.pacer.late_at(max(0, runner.begun - 1))
         return self._dealer.take_unread(late, slots_per_step) if self.leads else ()
 
     def round_is_applied(self) -> None:
-        """Takes the run's assignment. All ranks of the machine do so at the same step."""
+        """Adopts the run's assignment. All ranks of the machine do so at the same step."""
         assignment = self._protocol.state.assignment
         dealer = self._dealer
         plan = assignment.newest
@@ -82,11 +87,11 @@ class Planning:
             self._runner.pacer.follow_ratio(plan.steps, plan.shares, dealer.machine)
         if not self.leads:
             return
-        new = [each for each in assignment.plans if each.number > dealer.plans[-1].number]
+        new_plans = [run_plan for run_plan in assignment.plans if run_plan.number > dealer.plans[-1].number]
         dealer.follow(assignment.plans)
         if self._runner.worker.site.rank:
             return
         log_stragglers(self._stragglers, assignment.stragglers)
         self._stragglers = assignment.stragglers
-        if new and not self._protocol.membership.takes_over:
-            self._store(new)
+        if new_plans and not self._protocol.membership.takes_over:
+            self._store(new_plans)

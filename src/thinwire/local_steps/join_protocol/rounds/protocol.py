@@ -4,11 +4,11 @@ Read `joining`, `rounds` and `leave`. They are built from the steps in
 local_steps/store_rounds/rounds.py, and add:
 
 - round metadata beside each update, from which all machines derive the same `RunState`;
-- whom a round waits for, and when a run has ended (membership/);
+- the machines that a round waits for, and the end of a run (state/members.py);
 - the choice of the machine whose model seeds a new run (opening.py);
-- getting the model by the cheapest way, and giving it to others (model/);
+- downloading the model with the fewest bytes, and providing it to other machines (model/);
 - the stages of H="auto" (stages.py) and the planner's result (planning.py), in each manifest;
-- waits that no timeout ends while bytes are moving (waits.py);
+- waits that do not time out while bytes are moving (coordination/membership/waits.py);
 - storing the run again if a new listener has replaced the one that had it (stored_run.py);
 - leaving the store, after which the machine trains alone, and later joins again (contest.py);
 - dropping machines while the run is slower than one machine (slowdown.py, dropped.py).
@@ -118,40 +118,39 @@ from thinwire.local_steps.worker.writes import Change
 
 R = TypeVar("R")
 WAIT_WITHOUT_SHARE = 1800.0
-"""Seconds for which a machine without a share waits for those that take whole steps meanwhile."""
+"""Seconds for which a machine without a share waits for the machines that are training."""
 UNMEASURED_ROUNDS = 3
 UNMEASURED_SLOWDOWN = 3
-"""The first rounds, before a plan fits the speeds, wait for a machine that is so much slower."""
-MEETS_AGAIN = "If it meets the run again, the more advanced model is kept"
-STAYS_ALONE = "To meet the run again, start its command again once the store is back"
+"""The first rounds, before a plan fits the speeds, wait for a machine up to this factor slower."""
+REJOINS_LATER = "If it rejoins the run, the more advanced model is kept"
+STAYS_ALONE = "To rejoin the run, restart this machine's command once the store is back"
 
 
 class JoinProtocol(StoreRounds):
     """One machine's part in the run of one optimizer.
 
     Args:
-        identity: this machine's.
+        identity: this machine's identity.
         phase: each optimizer of the script, and each of its phases, has a run of its own.
         environment: the store, the disk and the launcher of that run.
-        plans: those that the machine has followed so far.
+        plans: the plans that the machine has followed so far.
 
     Attributes:
-        state: what this machine knows of the run. Before it joins, the script's side sets whether
-            it `is_alone` so far.
-        metadata: what it says in its next round; its script's side sets this.
-        origin_of_run: what `OriginCheck` has returned.
-        origin: that of the checkpoint which its script has loaded; see `OriginCheck`. It is ""
+        state: this machine's copy of the run state. Before joining, the caller sets `is_alone`.
+        metadata: the metadata that this machine sends in its next round; set by the caller.
+        origin_of_run: the origin that `OriginCheck.admit` has returned.
+        origin: the origin of the checkpoint that the script has loaded; see `OriginCheck`. It is ""
             if the checkpoint names none, and None without a checkpoint.
-        membership: what it knows of the other machines.
+        membership: tracks the other machines.
         assign: returns the assignment for a round's manifest, given the machines' metadata.
-        may_drop: returns whether the script's side lets a slow run drop machines.
-        slow_rounds: finds out when that is due.
+        may_drop: returns whether the caller lets a slow run drop machines.
+        slow_rounds: decides when to drop machines.
         expects_further_round: whether the script has shown that a regular round follows the
-            present one; its script's side sets this.
-        may_pause: whether the script's side can end these rounds amid its training, and join again.
-        driver: makes its calls to the store.
-        transfers, uploads: follow the transfers for which its rounds wait, and the others.
-        on_metadata: functions that get the metadata of each round in which it takes part.
+            current round; set by the caller.
+        may_pause: whether the caller can end these rounds during training, and join again later.
+        driver: makes the calls to the store.
+        transfers, uploads: track the transfers that rounds wait for, and the background uploads.
+        on_metadata: functions that get the metadata of each round that this machine takes part in.
         on_round_end: functions that are called when a round has ended, in the round's thread.
     """
 
@@ -196,7 +195,7 @@ class JoinProtocol(StoreRounds):
         self.on_round_end: list[Callable[[], object]] = []
         self._environment = environment
         self._room = Room()
-        self._round_began = Clock()
+        self._round_start = Clock()
         self._outages_before_round = 0
         self._total_with_others: int | None = None
         self._waits = TransferWaits(self.name, self.system)
@@ -219,9 +218,9 @@ class JoinProtocol(StoreRounds):
 
     def joining(self, worker: Worker) -> StoreCoroutine[None]:
         state = self.state
-        if state.is_alone:  # It can train on if the store fails again.
+        if state.is_alone:  # This machine can keep training if the store fails again.
             self.driver.offline_after = OFFLINE_AFTER
-        own, opened = yield from self._open_run()
+        proposal, opened = yield from self._open_run()
         state.origin = opened.settings.get("origin", "")
         if opened.has_other_weights:
             yield say_weights_differ(self.rank)
@@ -229,10 +228,11 @@ class JoinProtocol(StoreRounds):
         state.probed = yield from probe_links(
             self.membership, worker, self.route_kind, self.driver, self._mesh
         )
-        has_other_frozen = yield from self._make_parts(worker, own, opened.settings)
+        has_other_frozen = yield from self._make_parts(worker, proposal, opened.settings)
         yield from self._get_model(opened)
         was_alone, state.is_alone = state.is_alone, False
-        # If a new listener has got the claim, no later check would find the rest missing.
+        # If a new listener has recorded this incarnation, no later check would notice that it
+        # lacks the rest of the run.
         if self.driver.outages and SETTINGS not in (yield Names("")):
             yield from self._check_store(worker, is_lost=True)
         last = self._manifests.last
@@ -259,27 +259,27 @@ class JoinProtocol(StoreRounds):
         self._look_for_next_phase()
 
     def _open_run(self) -> StoreCoroutine[tuple[Run, OpenedRun]]:
-        """Returns the run that this machine would create, and the one that the store now has."""
+        """Returns the run that this machine would create, and the run that the store now has."""
         state = self.state
         step = self.metadata.script.step - 1
         found = yield from find_or_seed(
             self.membership, self.phase, self.driver, step, state.is_alone
         )
-        own = self._proposal(found, join_format())
+        proposal = self._proposal(found, join_format())
         if found is not None:
             # The launcher has checked the number of machines, which may change after a stop.
-            own["settings"]["N"] = found["settings"].get("N")
-        own[FINGERPRINTS] = frozen_fingerprints(self._site.worker)
-        own["origin"] = self.origin or self.origin_of_run or own["name"]
+            proposal["settings"]["N"] = found["settings"].get("N")
+        proposal[FINGERPRINTS] = frozen_fingerprints(self._site.worker)
+        proposal["origin"] = self.origin or self.origin_of_run or proposal["name"]
         if self.membership.takes_over:
-            own |= {"step": step, "shares": stored_plans(state.assignment.plans)}
-        opened = yield from self._open(own, found)
+            proposal |= {"step": step, "shares": stored_plans(state.assignment.plans)}
+        opened = yield from self._open(proposal, found)
         if self.membership.takes_over:
             state.first_step = opened.settings.get("step", self.phase.step)
             self._take_assignment(state.assignment.with_stored(opened.settings.get("shares"), None))
-        return own, opened
+        return proposal, opened
 
-    def _make_parts(self, worker: Worker, own: Run, run: Run) -> StoreCoroutine[bool]:
+    def _make_parts(self, worker: Worker, proposal: Run, run: Run) -> StoreCoroutine[bool]:
         """Prepares to take part; returns whether the worker had other frozen tensors."""
         config = self._config
         membership = self.membership
@@ -295,7 +295,7 @@ class JoinProtocol(StoreRounds):
         )
         yield from withdraw(self.rank)
         resumes = self.origin is not None or self.metadata.script.step > 1
-        other_frozen = yield from frozen_to_replace(worker, config, own, run, resumes)
+        other_frozen = yield from frozen_to_replace(worker, config, proposal, run, resumes)
         if other_frozen:
             yield from model.downloader.read_frozen(other_frozen)
         self._set_up(worker, run, claim)
@@ -312,7 +312,7 @@ class JoinProtocol(StoreRounds):
         return bool(other_frozen)
 
     def _get_model(self, opened: OpenedRun, may_defer: bool = True) -> StoreCoroutine[None]:
-        """Gives the worker the run's newest model, unless its own is the more advanced one."""
+        """Gives the worker the run's newest model, unless the worker's model has more steps."""
         state = self.state
         step = self.metadata.script.step - 1
         manifest = None
@@ -346,7 +346,7 @@ class JoinProtocol(StoreRounds):
         yield from self._replay_and_claim()
 
     def position_of(self, runner: RoundRunner, script_steps: int) -> RunPosition:
-        """Returns what keeps a runner that has just joined at the run's steps."""
+        """Returns the object that aligns a newly joined runner with the run's step count."""
         earlier = self.state.first_step if self.membership.takes_over else self.phase.step
         splits = self.state.assignment.newest.splits_steps
         return RunPosition(lambda: self.state, runner, script_steps, earlier, splits)
@@ -365,7 +365,7 @@ class JoinProtocol(StoreRounds):
             self.metadata = self.metadata._replace(sender=sender)
             yield from self._begin_round(round)
             paused = self._pacer.baseline.paused
-            self._round_began = Clock(self.metadata.script.step, self.system.monotonic(), paused)
+            self._round_start = Clock(self.metadata.script.step, self.system.monotonic(), paused)
             self._lone_trainer.begin_if_due(state, self.slow_rounds.retry_at, may_drop)
             if state.trains_unpublished:
                 yield from self._run_for_all(round)
@@ -400,12 +400,12 @@ class JoinProtocol(StoreRounds):
                 raise
             self._leave_store()
             self.state.was_cut_off = True
-            why = "the run has lost its newest model" if isinstance(error, ModelLost) else error
-            later = MEETS_AGAIN if self.may_pause else STAYS_ALONE
+            reason = "the run has lost its newest model" if isinstance(error, ModelLost) else error
+            advice = REJOINS_LATER if self.may_pause else STAYS_ALONE
             log_warning(
                 "unreachable",
                 "%s, so this machine continues alone, and finishes the training if need be. %s",
-                why, later,
+                reason, advice,
             )  # fmt: skip
 
     def is_alone(self) -> bool:
@@ -413,7 +413,10 @@ class JoinProtocol(StoreRounds):
         return self.state.is_alone or self.state.trains_unpublished
 
     def _store_is_needless(self) -> bool:
-        """Returns whether so many rounds were its own that a newcomer would replay none."""
+        """Returns whether the updates of this machine's rounds alone outweigh the model.
+
+        A newcomer would then download the model instead of replaying those rounds.
+        """
         last = self._manifests.last
         view = self.membership.view
         if last is None or not (self.may_pause and self.membership.identity.is_elastic):
@@ -424,7 +427,7 @@ class JoinProtocol(StoreRounds):
         return (last.total or 0) - self._total_with_others >= self._model.nbytes
 
     def _leave_store(self) -> None:
-        """Ends this machine's part in the run. The script's side then ends its rounds."""
+        """Ends this machine's part in the run. The caller then ends its rounds."""
         state = self.state
         self.driver.is_offline = True
         state.is_alone = True
@@ -438,9 +441,9 @@ class JoinProtocol(StoreRounds):
         round.mark_disturbed()
         self._site.apply_alone(self._statistics.of_own_round())
         self._site.worker.count_workers(1)
-        own = self.metadata.script
-        if own.step >= self.state.step:
-            self.state.most_advanced = MostAdvanced(self.rank, own.step, own.rates)
+        progress = self.metadata.script
+        if progress.step >= self.state.step:
+            self.state.most_advanced = MostAdvanced(self.rank, progress.step, progress.rates)
 
     def _run_until_counted(self, round: Round) -> StoreCoroutine[None]:
         """Runs rounds until this machine's update counts, the run ends, or the machine stops."""
@@ -455,7 +458,8 @@ class JoinProtocol(StoreRounds):
             try:
                 yield from self._follow_while_left_out(round)
                 has_lost_objects = yield from self._check_store(worker)
-                # A round that may count its update is no missed one, or that would count twice.
+                # Do not replay a round in which this machine has posted: its update could
+                # count twice.
                 if self._posted_in != worker.round:
                     is_usual = self.rank in membership.not_awaited or self.metadata.update.is_idle
                     replay = self._catch_up if is_usual else self._replay_missed
@@ -480,7 +484,7 @@ class JoinProtocol(StoreRounds):
                 self.transfers.end()
         had_outage = self.driver.outages > outages
         if had_outage or self._updates.is_held or len(membership.takers) == 1 or not counts:
-            round.mark_disturbed()  # Its time says nothing of the link.
+            round.mark_disturbed()  # The round's duration says nothing about the link.
         if counts:
             is_direct = self.route_kind == "listener" and membership.size == 2
             round.set_transferred(self._updates.seconds(is_direct))
@@ -522,7 +526,7 @@ class JoinProtocol(StoreRounds):
     def _may_drop_machines(self) -> bool:
         # Only the launcher's heartbeats tell a dropped machine that another one still trains.
         has_heartbeats = self.membership.channel is not None
-        # Several ranks can only publish their model together, and may not meet at their end.
+        # Several ranks can only publish their model together, and may not all reach the end.
         can_publish_later = self._has_one_rank or self.expects_further_round
         return has_heartbeats and can_publish_later and self.may_drop()
 
@@ -565,7 +569,7 @@ class JoinProtocol(StoreRounds):
             self._on_first_rank(self._publish)
 
     def _publish(self) -> StoreCoroutine[None]:
-        """Makes this machine's model the run's, so that the machines that stand by return."""
+        """Makes this machine's model the run's model, so that the standby machines return."""
 
         def publishing() -> StoreCoroutine[None]:
             manifest = yield from self._lone_trainer.publish(self.state)
@@ -615,7 +619,7 @@ class JoinProtocol(StoreRounds):
         return bool(busy)
 
     def holds_back(self) -> bool:
-        """Leaves room on the link of a machine that catches up."""
+        """Returns whether the round must wait, to spare the link of a machine that catches up."""
         peers = self.membership.peers
         machine = self._room.waits_for(peers, self.system.monotonic())
         if machine is not None:
@@ -637,8 +641,8 @@ class JoinProtocol(StoreRounds):
     def _allowance(self, round: Round) -> float:
         if self.membership.lacks_share:
             return WAIT_WITHOUT_SHARE
-        # Beside overlapped rounds a machine falls behind until the others must wait for it. And one
-        # that is a tenth slower keeps its share of the steps.
+        # With overlapped rounds, a machine falls behind until the others must wait for it. And a
+        # machine that is a tenth slower keeps its share of the steps.
         steps = self._pacer.late_at(round.worker.round) + round.local_steps / 4
         if round.worker.round < UNMEASURED_ROUNDS and not self.membership.takes_over:
             # A machine that misses a round before its shard has shrunk stays behind for good.
@@ -687,7 +691,7 @@ class JoinProtocol(StoreRounds):
 
     def compatible(self, round: int, frames: Frames) -> Frames:
         """Leaves out updates of another density, as when a store has lost the first stages."""
-        # A machine may have posted one before the run was stopped, and continued with fewer.
+        # A machine may have posted before the run was stopped and resumed with fewer machines.
         frames = {rank: frame for rank, frame in frames.items() if rank < self.N} or frames
         metadata = metadata_in(frames, self.fingerprint, round) if round == 0 else {}
         if not metadata:
@@ -695,8 +699,8 @@ class JoinProtocol(StoreRounds):
         sparsity = metadata[min(metadata)].update.sparsity
         return {
             rank: frames[rank]
-            for rank, each in metadata.items()
-            if each.update.sparsity == sparsity
+            for rank, entry in metadata.items()
+            if entry.update.sparsity == sparsity
         }
 
     # What a round changes in the run state.
@@ -716,13 +720,13 @@ class JoinProtocol(StoreRounds):
         had_outage = self.driver.outages > self._outages_before_round
         is_disturbed = had_outage or bool(catching_up(self.membership.peers))
         plan = self.state.assignment.newest
-        self.slow_rounds.take_round(plan, metadata, self._round_began, is_disturbed)
-        following = self.state.assignment.with_stored(manifest.shares, None).newest
-        if following.how == FEWER and following.number > plan.number:
+        self.slow_rounds.take_round(plan, metadata, self._round_start, is_disturbed)
+        next_plan = self.state.assignment.with_stored(manifest.shares, None).newest
+        if next_plan.how == FEWER and next_plan.number > plan.number:
             nbytes = self._model.nbytes
             probed = self.state.probed
             transfer = nbytes / ASSUMED_LINK if probed is None else probed.of(nbytes)
-            self.slow_rounds.machines_are_dropped(following, self.system.monotonic(), transfer)
+            self.slow_rounds.machines_are_dropped(next_plan, self.system.monotonic(), transfer)
         self.membership.log_changes(round, manifest, self._manifests.last)
 
     def _workers_after(self, manifest: RoundManifest) -> int:
@@ -734,7 +738,7 @@ class JoinProtocol(StoreRounds):
             self.state.most_advanced = most_advanced_of(manifest)
             self._follow_stages(manifest.stages)
             self.state.base = manifest.base or 0
-            # Without a share, it has nothing to add to the round's steps.
+            # Without a share, this machine has nothing to add to the round's steps.
             if self.rank not in manifest.ranks or self.membership.lacks_share:
                 self.state.missed_until = self.state.step
             self._take_assignment(
@@ -744,10 +748,10 @@ class JoinProtocol(StoreRounds):
     def _take_assignment(self, assignment: Assignment) -> None:
         if not self.membership.takes_over:
             # A shard depends on all plans of its epoch, and a phase may not know the newest.
-            known = self.state.assignment.plans
-            if assignment.newest.number < known[-1].number:
+            known_plans = self.state.assignment.plans
+            if assignment.newest.number < known_plans[-1].number:
                 return
-            earlier = [plan for plan in known if plan.number < assignment.plans[0].number]
+            earlier = [plan for plan in known_plans if plan.number < assignment.plans[0].number]
             assignment = assignment._replace(plans=(*earlier, *assignment.plans))
         self.state.assignment = assignment
         self.membership.assignment = assignment
@@ -784,7 +788,7 @@ class JoinProtocol(StoreRounds):
     def script_saves(self) -> None:
         """Stores a model if there is none, since the script may resume with other weights.
 
-        No round may be on its way.
+        No round may be in progress.
         """
         if self.lacks_first_model and not self.is_alone():
             self.drive(unless_stopped(self._store_first_model()))
@@ -796,7 +800,7 @@ class JoinProtocol(StoreRounds):
     # A store that has lost the run.
 
     def _check_store(self, worker: Worker, is_lost: bool = False) -> StoreCoroutine[bool]:
-        """Returns once the store holds this run, with whether it has lost objects meanwhile."""
+        """Waits until the store holds this run; returns whether the store has lost objects."""
         if not is_lost:
             with suppress(StoreLost):
                 return (yield from self._incarnation.check(self._config.timeout))
@@ -807,16 +811,16 @@ class JoinProtocol(StoreRounds):
     def _load(self, checkpoint: StoredCheckpoint) -> StoreCoroutine[None]:
         state = self.state
         base = state.base
-        own_step = state.step if self.driver.has_joined else self.metadata.script.step - 1
+        local_step = state.step if self.driver.has_joined else self.metadata.script.step - 1
         if self.membership.takes_over and (self.driver.has_joined or state.is_alone):
-            yield from self._contest.refuse_older_model(base, own_step)
+            yield from self._contest.refuse_older_model(base, local_step)
         yield from super()._load(checkpoint)
         if state.base != base and self.driver.has_joined:
-            # The model that has replaced the run's has had the samples of these local steps.
+            # The replacement model has already trained on the samples of these local steps.
             self._site.drop_residual()
             self.metadata = self.metadata.as_idle()
             if state.most_advanced is not None and not self._contest.dropped_step:
-                self._contest.drop_model(state.most_advanced, own_step)
+                self._contest.drop_model(state.most_advanced, local_step)
         self._follow_stages((yield from read_all_stages(self._manifests)))
         self._model.provider.start_cache(self._site.worker, self._manifests.last, None)
 
@@ -830,7 +834,7 @@ class JoinProtocol(StoreRounds):
         channel = self.membership.channel
         was_signalled = channel is not None and channel.was_signalled()
         if self.must_publish_with_all_ranks:
-            # It does not mark that it has left, or the others would take the stored model as final.
+            # Write no `left` marker, or the other machines would take the stored model as final.
             if worker.site.rank == 0:
                 warn_of_unpublished_model(self.state.step)
         # A script that leaves because its store has failed would wait for it once more.
@@ -847,7 +851,7 @@ class JoinProtocol(StoreRounds):
         super().release()
 
     def stop_threads(self) -> None:
-        """Gives up what runs in the background."""
+        """Stops the peer connections, the uploads and the cache's background writes."""
         self._mesh.close()
         if hasattr(self, "_model"):
             self._model.provider.stop()
@@ -856,7 +860,7 @@ class JoinProtocol(StoreRounds):
         if self.state.trains_unpublished:
             yield from self._publish()
         self._lone_trainer.await_upload_at_end()
-        # Its other ranks may have ended, so only a machine without any can store its model now.
+        # Other ranks may have exited, so only a machine with one rank can store its model now.
         if self._incarnation.restores_lost_store() and self._has_one_rank:
             with suppress(ConfigError, StoreLost):
                 yield from self._check_store(worker)
@@ -865,9 +869,9 @@ class JoinProtocol(StoreRounds):
         yield from self._model.finish(worker, last)
 
     def model_changed(self, worker: Worker, change: Change, fresh: bool) -> None:
-        """Lets a write travel with the next update; refuses other tensors than before."""
+        """Accepts changed weights, which the next update carries; refuses other tensors."""
         if change.names != worker.spans.names:
             raise ConfigError(
                 f"{self.name}, round {worker.round}: {change.described(worker.spans.names)}, which "
-                "machines cannot follow with this optimizer. Make a new one at that point"
+                "machines cannot follow with this optimizer. Create a new optimizer at that point"
             )

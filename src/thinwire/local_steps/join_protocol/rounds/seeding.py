@@ -1,4 +1,7 @@
-"""What a machine does if its store has no run: it waits for a lost one, or finds who seeds one."""
+"""Handles a store without a run: waits for a lost run to return, or chooses the seed machine.
+
+The *seed machine* is the machine whose model a new run begins with.
+"""
 
 from __future__ import annotations
 
@@ -24,15 +27,15 @@ from thinwire.local_steps.store_rounds.opening import find_run
 
 
 def wait_for_lost_run(channel: Channel, machine: int, phase: Phase) -> StoreCoroutine[None]:
-    """Returns once the store has the run, or no machine has one that the store has lost."""
-    began = yield from now()
+    """Returns once the store has the run, or no machine has a model to restore it from."""
+    start_time = yield from now()
     pauses = doubling(MIN_POLL, 1.0)
     next_reminder = FIRST_REMINDER
     while SETTINGS not in (yield Names("")):
         holders = holding(channel.view().peers, phase.folder)
         if not holders:
             return
-        if (yield Pause(next(pauses))) - began > next_reminder:
+        if (yield Pause(next(pauses))) - start_time > next_reminder:
             next_reminder += REMINDER_INTERVAL
             LOG.info(
                 "machine %d waits for machine %d, which has the run's model, and stores it at its "
@@ -47,35 +50,35 @@ def choose_seed_machine(
 
     Args:
         membership: knows what the other machines have loaded.
-        phase: of the run.
-        step: of the checkpoint that this machine's script has loaded; 0 for none.
+        phase: the phase that the run belongs to.
+        step: the step count of the checkpoint that the script has loaded; 0 without one.
     """
-    began = yield from now()
+    start_time = yield from now()
     pauses = doubling(MIN_POLL, 1.0)
     machine = membership.identity.machine
-    usual = phase.seed_machine
+    default = phase.seed_machine
     # Only the first phase begins from what the scripts have loaded.
-    own_step = None if phase.folder else step
+    local_step = None if phase.folder else step
     while SETTINGS not in (yield Names("")):
-        must_decide = (yield from now()) - began > DEFAULT_WAIT
+        must_decide = (yield from now()) - start_time > DEFAULT_WAIT
         peers = {m: peer for m, peer in membership.peers.items() if membership.is_at_start(m)}
-        chosen = seed_machine_of(peers, machine, usual, own_step, must_decide)
+        chosen = seed_machine_of(peers, machine, default, local_step, must_decide)
         if chosen is not None:
-            if chosen == machine != usual and own_step:
+            if chosen == machine != default and local_step:
                 log_warning(
                     "missing-checkpoint",
                     "machine %d begins a new run from its checkpoint of step %d: machine %d has "
-                    "none", machine, own_step, usual,
+                    "none", machine, local_step, default,
                 )  # fmt: skip
             return chosen
         yield Pause(next(pauses))
-    return usual
+    return default
 
 
 def remove_remains(place: str) -> StoreCoroutine[None]:
-    """Removes what a machine has written to a new listener, if it died before it stored the run.
+    """Removes the objects left on a new listener by a machine that died before storing the run.
 
-    Without settings and a model they are of no use, and no new run could begin beside them.
+    Without settings and a model those objects are useless, and they would block a new run.
     """
     folders = yield Names("")
     if {SETTINGS, "state"} & {*folders}:
@@ -86,9 +89,9 @@ def remove_remains(place: str) -> StoreCoroutine[None]:
             if top == "lists":
                 remains.append(f"{top}/{name}")
                 continue
-            inside = yield Names(f"{top}/{name}")
-            remains += [f"{top}/{name}/{each}" for each in (*inside, "")]
+            entries = yield Names(f"{top}/{name}")
+            remains += [f"{top}/{name}/{entry}" for entry in (*entries, "")]
         remains.append(f"{top}/")
-    # Only now, so that none of these objects can be a new run's.
+    # Check only after the listing, so that none of these objects can belong to a new run.
     if remains and (yield from find_run(place)) is None:
         yield Remove(tuple(remains))

@@ -1,8 +1,10 @@
 """Drops machines from a run with split steps whose rounds are slower than one machine.
 
 Every machine times the rounds by its own clock, and the writer of a manifest acts on its own
-evidence, so manifests store nothing but the new plan. The rules are those of synchronous steps.
+evidence, so manifests store nothing but the new plan. Synchronous steps use the same rules.
 The class has no clock and no store.
+
+A *review* compares the run's step time, over one or more rounds, with a single machine's time.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from thinwire.local_steps.runtime.pacer import NUMBERS, Times
 MIN_REVIEW_SECONDS = 5.0
 """Shorter rounds are judged together, since their durations vary."""
 UNTIMED_ROUNDS = 3
-"""A trial has about so many rounds that no review covers, in which machines come and go."""
+"""The approximate number of unreviewed rounds in a trial, during which machines join and leave."""
 KEEPS_MACHINES = (
     "All machines train on, since one has --sync updates, --H or another option for local steps, "
     "several optimizers, several ranks and a script whose end is unknown or near, a launcher on "
@@ -45,51 +47,51 @@ class SlowRounds:
         self.retry_at = -math.inf
         self._slowdown = Slowdown()
         # The start of the present review, and the number of the plan that it measures.
-        self._since: Clock | None = None
+        self._review_start: Clock | None = None
         self._plan = -1
         # The metadata of the machines with a share, and the steps of a round, at the last review.
-        self._takers: Metadata = {}
+        self._active_metadata: Metadata = {}
         self._round_steps = 1
         self._last_step = 0
         self._tries = 0
         self._has_warned = False
 
-    def take_round(self, plan: Plan, metadata: Metadata, began: Clock, is_disturbed: bool) -> None:
-        """Takes a round in which this machine has posted.
+    def take_round(self, plan: Plan, metadata: Metadata, round_start: Clock, is_disturbed: bool) -> None:
+        """Records a round in which this machine has posted.
 
         Args:
             plan: the newest plan before the round.
-            metadata: of the machines whose updates count.
-            began: this machine's counters at the start of the round.
+            metadata: the metadata of the machines whose updates count.
+            round_start: this machine's counters at the start of the round.
             is_disturbed: whether an outage or a model transfer may have held up the run.
         """
-        takers = {machine: metadata[machine] for machine in plan.takers if machine in metadata}
-        reports = _reports_in(takers).values()
-        wholes = [each.whole for each in reports if each.is_measured and each.whole]
-        is_timed = all(each.seconds and each.plan == plan.number for each in reports)
-        is_complete = plan.splits_steps and 1 < len(takers) == len(plan.takers)
-        round_steps = began.steps - self._last_step
-        self._last_step = began.steps
-        if is_disturbed or not (is_complete and is_timed and wholes):
-            self._since = None
+        active = {machine: metadata[machine] for machine in plan.takers if machine in metadata}
+        reports = _reports_in(active).values()
+        whole_step_seconds = [report.whole for report in reports if report.is_measured and report.whole]
+        is_timed = all(report.seconds and report.plan == plan.number for report in reports)
+        is_complete = plan.splits_steps and 1 < len(active) == len(plan.takers)
+        round_steps = round_start.steps - self._last_step
+        self._last_step = round_start.steps
+        if is_disturbed or not (is_complete and is_timed and whole_step_seconds):
+            self._review_start = None
             return
         if plan.number != self._plan:
             self._plan = plan.number
             self._slowdown = Slowdown()
-            self._since = None
-        since = self._since = self._since or began
-        steps = began.steps - since.steps
+            self._review_start = None
+        since = self._review_start = self._review_start or round_start
+        steps = round_start.steps - since.steps
         # One machine would have the evaluations and checkpoints, too.
-        seconds = began.seconds - since.seconds - (began.paused - since.paused)
+        seconds = round_start.seconds - since.seconds - (round_start.paused - since.paused)
         if steps < 1 or seconds < MIN_REVIEW_SECONDS:
             return
-        self._since = began
-        self._takers = takers
+        self._review_start = round_start
+        self._active_metadata = active
         self._round_steps = max(1, round_steps)
-        self._slowdown = self._slowdown.after(steps, seconds / steps, min(wholes))
-        if self._slowdown.is_proven and not (_may_drop(takers) or self._has_warned):
+        self._slowdown = self._slowdown.after(steps, seconds / steps, min(whole_step_seconds))
+        if self._slowdown.is_proven and not (_may_drop(active) or self._has_warned):
             self._has_warned = True
-            self._slowdown.warn(_reports_in(takers), KEEPS_MACHINES)
+            self._slowdown.warn(_reports_in(active), KEEPS_MACHINES)
 
     def revised(
         self, assignment: Assignment, metadata: Metadata, work: Workload, now: float
@@ -97,13 +99,13 @@ class SlowRounds:
         """Returns the assignment for a manifest: with fewer machines, or with all again, if due."""
         plan = assignment.newest
         is_proven = self._slowdown.is_proven and plan.number == self._plan
-        if is_proven and _may_drop(metadata) and metadata.keys() >= self._takers.keys():
-            kept = self._fastest_subset()
-            return only_among(kept, assignment, _reports_in(metadata), work) or assignment
+        if is_proven and _may_drop(metadata) and metadata.keys() >= self._active_metadata.keys():
+            kept_machines = self._fastest_subset()
+            return only_among(kept_machines, assignment, _reports_in(metadata), work) or assignment
         has_ended = {*assignment.awaited} == {*plan.takers}  # The dropped machines' last steps.
         if plan.how == FEWER and has_ended and now >= self.retry_at:
-            following = plan.open_to_dropped()._replace(number=plan.number + 1)
-            return assignment._replace(plans=(*assignment.plans, following))
+            next_plan = plan.open_to_dropped()._replace(number=plan.number + 1)
+            return assignment._replace(plans=(*assignment.plans, next_plan))
         return assignment
 
     def machines_are_dropped(self, plan: Plan, now: float, transfer_seconds: float) -> None:
@@ -111,7 +113,7 @@ class SlowRounds:
 
         Args:
             plan: the new plan.
-            now: the time.
+            now: the monotonic time, in seconds.
             transfer_seconds: the time in which a dropped machine would get the model again.
         """
         self._tries += 1
@@ -119,39 +121,39 @@ class SlowRounds:
         cost = self._slowdown.cost_of_trial + untimed + transfer_seconds
         self.retry_at = now + seconds_to_retry(self._tries, cost)
         if self._slowdown.reviews:
-            self._slowdown.warn(_reports_in(self._takers), who_trains(plan.takers, self._takers))
+            self._slowdown.warn(_reports_in(self._active_metadata), who_trains(plan.takers, self._active_metadata))
         self._slowdown = Slowdown()
 
     def _overhead(self) -> float:
         """Returns the seconds that the rounds have added to each step."""
-        computing = max((each.report.seconds for each in self._takers.values()), default=0.0)
+        computing = max((entry.report.seconds for entry in self._active_metadata.values()), default=0.0)
         return max(0.0, self._slowdown.period - computing)
 
     def _fastest_subset(self) -> list[int]:
-        reports = _reports_in(self._takers)
+        reports = _reports_in(self._active_metadata)
         order = fastest_first(reports)
         overhead = self._overhead()
         times = {
-            machine: Times(*each.update.times) if len(each.update.times) == NUMBERS else Times()
-            for machine, each in self._takers.items()
+            machine: Times(*entry.update.times) if len(entry.update.times) == NUMBERS else Times()
+            for machine, entry in self._active_metadata.items()
         }
         # Compression takes as long with fewer machines, but each has fewer updates to receive.
-        coding = max(each.coding for each in times.values()) / 1e6 / self._round_steps
-        on_link = max(0.0, overhead - coding)
+        compression = max(timing.coding for timing in times.values()) / 1e6 / self._round_steps
+        on_link = max(0.0, overhead - compression)
         subsets = [
             Subset(order[:count], overhead - on_link * (1 - (count - 1) / (len(order) - 1)))
             for count in range(2, len(order))
         ]
-        *others, slowest = sorted(order, key=lambda machine: times[machine].transferred)
-        if len(others) > 1 and times[slowest].transferred:
-            saved = 1 - times[others[-1]].transferred / times[slowest].transferred
-            subsets.append(Subset(others, overhead - on_link * saved))
+        *faster_machines, slowest = sorted(order, key=lambda machine: times[machine].transferred)
+        if len(faster_machines) > 1 and times[slowest].transferred:
+            saved = 1 - times[faster_machines[-1]].transferred / times[slowest].transferred
+            subsets.append(Subset(faster_machines, overhead - on_link * saved))
         return self._slowdown.fastest_of(subsets, reports)
 
 
 def _reports_in(metadata: Metadata) -> Reports:
-    return {machine: each.report for machine, each in metadata.items()}
+    return {machine: entry.report for machine, entry in metadata.items()}
 
 
 def _may_drop(metadata: Metadata) -> bool:
-    return all(each.sender.may_drop for each in metadata.values())
+    return all(entry.sender.may_drop for entry in metadata.values())

@@ -25,8 +25,8 @@ def next_stages(stages: Stages, round: int, metadata: Metadata, pacer: Pacer, ro
     if round == 0:
         stages = with_first_sparsity(stages, metadata[min(metadata)].update.sparsity)
     first = first_open_round(stages, round)
-    noted = largest_times(metadata, list(Times()))
-    proposed = pacer.proposal(noted, stages, round, first)
+    reported_times = largest_times(metadata, list(Times()))
+    proposed = pacer.proposal(reported_times, stages, round, first)
     stage = room.proposal(stages.chosen[-1], proposed)
     return stages if stage is None else stages.then([stage._replace(first=first)])
 

@@ -26,7 +26,7 @@ class RoundStatusTracker(StatusTracker):
             self.trains(protocol.phase.folder, protocol.state.is_alone)
 
     def joins(self, protocol: JoinProtocol, step: int) -> None:
-        """Records that an optimizer with so many steps is about to join its run."""
+        """Records that an optimizer that has taken `step` steps is about to join its run."""
         protocol.driver.on_transfer = self.set_moving
         protocol.transfers.on_change = self.set_transfer
         protocol.uploads.on_change = self._set_upload
@@ -52,7 +52,7 @@ class RoundStatusTracker(StatusTracker):
     def has_left(self, protocol: JoinProtocol) -> None:
         """Records that an optimizer has no rounds any more."""
         folder = protocol.phase.folder
-        self.status.holds = [each for each in self.status.holds if each != folder]
+        self.status.holds = [name for name in self.status.holds if name != folder]
         self.status.unpublished_step = protocol.state.unpublished_step
         self.has_trained(folder)
 
@@ -70,7 +70,10 @@ class RoundStatusTracker(StatusTracker):
         self._continues()
 
     def _count_open_rounds(self, change: int) -> None:
-        """Ends a wait with the last open round: the script may evaluate before it applies that."""
+        """Updates the count of open rounds, and ends the wait when the last open round ends.
+
+        The script may evaluate before it applies that round, which must not count as waiting.
+        """
         with self._lock:
             self._open_rounds += change
             self.status.has_open_round = self._open_rounds > 0

@@ -1,8 +1,8 @@
 """Writes a machine's state into a store that lacks it: after a loss, or after training alone.
 
-A model that was trained alone replaces the run's in a round of its own. That round's manifest is
+A model that was trained alone replaces the run's model in a special round. That round's manifest is
 created once, like any other, so machines agree on which model is kept. It names no stored update,
-and whoever reads it asks for a checkpoint.
+so a machine that reads it asks for a checkpoint.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ START = "start"
 
 @dataclass
 class StoredRun:
-    """A run that a machine has opened, with the parts by which it writes there."""
+    """A run that a machine has opened, with the objects through which it writes to the store."""
 
     config: WorkerConfig
     site: WholeWorker
@@ -65,24 +65,24 @@ class StoredRun:
     system: System
 
     def share_first_statistics(self, is_created: bool, timeout: float) -> StoreCoroutine[None]:
-        """Gives a machine with the run's first weights its first running statistics, too."""
-        own = self.statistics.behind_state(0)
-        # A store that was lost has neither these nor the first round.
-        if not own or numbers((yield Names("rounds")))[:1] not in ([], [0]):
+        """Shares the initial running statistics among machines with the run's initial weights."""
+        local_statistics = self.statistics.behind_state(0)
+        # A store that was lost has neither those statistics nor the first round.
+        if not local_statistics or numbers((yield Names("rounds")))[:1] not in ([], [0]):
             return
-        began = yield from now()
+        start_time = yield from now()
         pauses = doubling(MIN_POLL, 1.0)
         while (frame := (yield from get(START))) is None:
-            if is_created or (yield Pause(next(pauses))) - began > timeout:
-                yield Create(START, own)
+            if is_created or (yield Pause(next(pauses))) - start_time > timeout:
+                yield Create(START, local_statistics)
         self.site.whole.write_statistics(self.statistics.of_state(frame, 0))
 
     def restore(self, worker: Worker) -> StoreCoroutine[StoredCheckpoint | None]:
-        """Stores the run as this machine knows it.
+        """Writes this machine's copy of the run into a store that has lost the run.
 
-        Several machines may do so, each at its own round. Those that are behind then find a later
-        checkpoint, as after any lost manifest. If they have got past this machine's round already,
-        with other updates, their model holds, and is returned.
+        Several machines may do so, each at its own round. Machines that are behind then find a
+        later checkpoint, as after any lost manifest. If other machines have already passed this
+        machine's round with different updates, their model wins, and its checkpoint is returned.
         """
         log_warning(
             "unreachable",
@@ -90,21 +90,21 @@ class StoredRun:
             self.config.rank, self.config.place, worker.round,
         )  # fmt: skip
         last = self.manifests.last
-        nobody = RoundMembership.of([], None)
-        # These come before the settings: a machine that finds those must see how far the run is.
+        empty_round = RoundMembership.of([], None)
+        # Write these first: a machine that finds the settings must see how far the run has got.
         if last is not None:
             yield Create(f"lists/{worker.round - 1}", last.to_bytes())
-            yield nobody.mark(worker.round, self.config.rank, "here")
-        # Else a machine that comes later would train on from a finished model.
+            yield empty_round.mark(worker.round, self.config.rank, "here")
+        # Without these markers, a later machine would continue to train a finished model.
         finished = {
             machine for machine, peer in self.membership.peers.items() if peer.state == "finished"
         }
         for machine in sorted((finished | self.manifests.left) - {self.config.rank}):
-            yield nobody.mark(worker.round, machine, "left")
+            yield empty_round.mark(worker.round, machine, "left")
         if last is None and (statistics := self.statistics.behind_state(0)):
             yield Create(START, statistics)
         if last is None and isinstance(H := self.site.H, Stages) and H.auto:
-            # Else a new listener would choose other ones, and plan without this machine's overlap.
+            # Otherwise a new listener would choose other stages, without this machine's overlap.
             yield Create(STAGES, json.dumps(H.since(0)).encode())
         yield from self.incarnation.put_back()
         stored = None if last is None else (yield from self.manifests.read(worker.round - 1))
@@ -121,13 +121,13 @@ class StoredRun:
         return None
 
     def replace_model(
-        self, state: RunState, own: MostAdvanced, last: RoundManifest | None
+        self, state: RunState, local_model: MostAdvanced, last: RoundManifest | None
     ) -> StoreCoroutine[RoundManifest | None]:
-        """Makes the worker's model the run's, and begins to store it.
+        """Makes the worker's model the run's model, and begins to store it.
 
         Args:
-            state: this machine's.
-            own: how far its model is.
+            state: this machine's run state.
+            local_model: this machine's number, and its model's step count and learning rates.
             last: the store's last manifest.
 
         Returns:
@@ -137,14 +137,14 @@ class StoredRun:
         # In a store that has lost the run, machines that are behind must find a later round.
         round = last.of[1] + 1 if last and last.of else worker.round
         before = state.assignment.with_stored(last.shares if last else None, None)
-        shares, planner = Assignment.of([before.newest.only_for(own.rank)]).to_json()
+        shares, planner = Assignment.of([before.newest.only_for(local_model.rank)]).to_json()
         stages = last.stages if last else state.stages
         manifest = RoundManifest(
-            ranks=[own.rank],
+            ranks=[local_model.rank],
             sums=[self.system.random_bits(31)],  # So that no other manifest has its digest.
             of=[self.config.run, round],
             after=last.digest if last else None,
-            front=[*own],
+            front=[*local_model],
             stages=stages and stages[-STAGES_IN_MANIFEST:],
             total=last.total if last else 0,
             shares=shares,
@@ -159,13 +159,13 @@ class StoredRun:
             if stored.digest != manifest.digest:
                 return None
         if state.trains_unpublished and worker.round > round + 1:
-            # It has counted rounds meanwhile, and the numbers in its logs must not go back.
+            # This machine has counted rounds meanwhile, and its logged numbers must not go back.
             round = worker.round - 1
             manifest = replace(manifest, of=[self.config.run, round], base=round + 1)
             yield Create(f"lists/{round}", manifest.to_bytes())
         self.site.renumber(round + 1)
         self.manifests.last = manifest
-        yield RoundMembership.of([], None).mark(round + 1, own.rank, "here")
+        yield RoundMembership.of([], None).mark(round + 1, local_model.rank, "here")
         provider = self.model.provider
         copy = yield from provider.store_again(worker, manifest, state.trains_unpublished)
         provider.renew_cache(worker, manifest, copy)

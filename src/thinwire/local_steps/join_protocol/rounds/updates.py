@@ -1,4 +1,4 @@
-"""Moves the updates of a machine's rounds, and times that."""
+"""Sends and receives the updates of a machine's rounds, and times those transfers."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class UpdateTransfers:
     """Sends and receives updates, and shows the progress on a meter.
 
     Attributes:
-        is_held: whether the present round has left room on another machine's link.
+        is_held: whether the current round has waited to spare another machine's link.
     """
 
     def __init__(self, meter: TransferMeter, mesh: UpdateMesh, system: System) -> None:
@@ -29,35 +29,35 @@ class UpdateTransfers:
         self.round_begins()
 
     def round_begins(self) -> None:
-        """Starts the times anew."""
+        """Resets the transfer times."""
         self.is_held = False
         self._sending = 0.0
         self._receiving = 0.0
 
     def send(self, name: str, frame: bytes, link_is_free: Event) -> StoreCoroutine[bool]:
-        """Stores an update ahead of any upload; returns False if one of its name exists."""
+        """Stores an update ahead of any upload; returns False if that name already exists."""
         link_is_free.clear()
-        began = self._system.monotonic()
+        start_time = self._system.monotonic()
         try:
             yield from self._mesh.send(name, frame)
             return (yield from create_update(name, frame, partial(self._meter.update, "send")))
         finally:
-            self._sending += self._system.monotonic() - began
+            self._sending += self._system.monotonic() - start_time
             link_is_free.set()
             self._meter.end()
 
     def receive(self, names: Sequence[str]) -> StoreCoroutine[list[bytes | None]]:
-        """Returns these objects of a round."""
+        """Returns the named objects of a round, with None for each missing object."""
         current = self._meter.current
         if current is not None and current.catches_up:
             return (yield from get_updates(names))
-        began = self._system.monotonic()
+        start_time = self._system.monotonic()
         try:
             objects = yield from self._get(names, partial(self._meter.update, "receive"))
         finally:
             self._meter.end()
         if any(objects):
-            self._receiving += self._system.monotonic() - began
+            self._receiving += self._system.monotonic() - start_time
         return objects
 
     def _get(self, names: Sequence[str], progress: Progress) -> StoreCoroutine[list[bytes | None]]:

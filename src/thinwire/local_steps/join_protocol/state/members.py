@@ -1,4 +1,4 @@
-"""Who takes part in a run: whom its rounds wait for, who has left, and whether it has ended.
+"""Tracks a run's members: which machines a round waits for, which have left, and the run's end.
 
 This reads the launcher's view and the round metadata. It has no clock, and no store.
 """
@@ -36,15 +36,15 @@ PAUSE_TIMEOUT = 10.0
 
 
 class PeerTracker:
-    """Decides whom the rounds of one machine wait for.
+    """Decides which other machines this machine's rounds wait for.
 
     A heartbeat lags by a second or two, and rounds may be shorter. So round metadata names the
     incarnation of its machine: a heartbeat that still says "starting" then belongs to a machine
     that takes part.
 
     Args:
-        machine: its number.
-        machines: how many the run has.
+        machine: this machine's number.
+        machines: the number of machines in the run.
     """
 
     def __init__(self, machine: int, machines: int) -> None:
@@ -55,22 +55,22 @@ class PeerTracker:
         self._step = 0
 
     def take(self, metadata: Mapping[int, RoundMetadata]) -> None:
-        """Takes the metadata of a round in which this machine has taken part."""
+        """Records the metadata of a round in which this machine has taken part."""
         self._incarnations |= {
-            machine: each.sender.incarnation for machine, each in metadata.items()
+            machine: entry.sender.incarnation for machine, entry in metadata.items()
         }
         if self._machine in metadata:
             self._step = metadata[self._machine].script.step
 
     def expected(
-        self, peers: Peers, known: set[int], members: RoundMembership, is_long: bool
+        self, peers: Peers, candidates: set[int], members: RoundMembership, is_long: bool
     ) -> set[int]:
         """Returns the machines that a round waits for.
 
         Args:
-            peers: the heartbeats of the others.
-            known: the machines that have taken part, or have just arrived.
-            members: of the round.
+            peers: the heartbeats of the other machines.
+            candidates: the machines that have taken part, or have just arrived.
+            members: the round's membership.
             is_long: whether the round has waited long enough for a machine that has paused.
         """
         running = {machine: peer for machine, peer in peers.items() if peer.state in RUNNING}
@@ -83,29 +83,29 @@ class PeerTracker:
             is_new = peer.state == "starting" or machine in self._incarnations
             if is_new and not has_sent and machine not in members.arrived:
                 return False
-            # After a pause at its last step, it saves its model, which must be that of all.
+            # After a pause at its last step, a machine saves its model, so that must be in sync.
             pauses_before_end = 0 < peer.idle_at < max(peer.steps, self._step)
             return not (is_long and pauses_before_end)
 
-        return {m for m in known if m in running and will_come(m, running[m])}
+        return {m for m in candidates if m in running and will_come(m, running[m])}
 
     def away(self, peers: Peers, present: set[int]) -> list[int]:
-        """Returns the machines that have stopped, of those that are not `present` in a round."""
-        others = set(range(self._machines)) - present - {self._machine}
-        return sorted(m for m in others if m not in peers or peers[m].state not in RUNNING)
+        """Returns the machines that are not `present` in a round, and have stopped."""
+        absent = set(range(self._machines)) - present - {self._machine}
+        return sorted(m for m in absent if m not in peers or peers[m].state not in RUNNING)
 
 
 class MachineMembership:
-    """What one machine knows of the others in one optimizer's rounds.
+    """One machine's view of the other machines in one optimizer's rounds.
 
     Args:
-        identity: this machine's.
-        channel: to its launcher; None if that runs on another host.
-        folder: that of the rounds' phase.
-        assignment: the run's first, or its latest.
+        identity: this machine's identity.
+        channel: the channel to the launcher; None if the launcher runs on another host.
+        folder: the folder of the rounds' phase.
+        assignment: the run's first or latest assignment.
 
     Attributes:
-        assignment: as of the last round.
+        assignment: the assignment as of the last round.
         takes_over: whether the others take over the share of a machine that is away, so that any
             one machine can finish the training.
         waited: the seconds for which the present round has waited.
@@ -125,12 +125,12 @@ class MachineMembership:
         self._machine = identity.machine
         self._tracker = PeerTracker(identity.machine, identity.machines)
         self._last_steps: dict[int, int] = {}
-        # The same, with the rounds that it has only replayed.
+        # Each machine's last step, like `_last_steps`, but including replayed rounds.
         self._seen_steps: dict[int, int] = {}
 
     @property
     def view(self) -> ClusterView:
-        """What the launcher has read last."""
+        """The launcher's latest view of the run."""
         return ClusterView({}) if self.channel is None else self.channel.view()
 
     @property
@@ -140,7 +140,7 @@ class MachineMembership:
 
     @property
     def size(self) -> int:
-        """How many machines the run has; an elastic one, just now."""
+        """The number of machines in the run; for an elastic run, the current number."""
         if self.identity.is_elastic:
             return 1 + len(partners(self.peers, self.folder))
         return self.identity.machines
@@ -195,14 +195,14 @@ class MachineMembership:
 
     def still_running(self, metadata: Metadata) -> Metadata:
         """Leaves out machines that have ended since they posted, unless all have."""
-        return {m: each for m, each in metadata.items() if self.is_running(m)} or metadata
+        return {m: entry for m, entry in metadata.items() if self.is_running(m)} or metadata
 
     # The decision of a round.
 
     def expected(
-        self, ranks: set[int], members: RoundMembership, waited: float, took: float
+        self, ranks: set[int], members: RoundMembership, waited: float, steps_seconds: float
     ) -> set[int]:
-        """Returns whom a round waits for, after local steps that `took` so many seconds."""
+        """Returns the machines that a round waits for; its local steps took `steps_seconds`."""
         too_slow = self.not_awaited
         if self.channel is None:
             return ranks - too_slow
@@ -211,7 +211,7 @@ class MachineMembership:
         if self.lacks_share:  # A round without them would have no samples.
             return ({*self.assignment.awaited} & at_work(peers)) - members.left
         # Machines that evaluate at the same step need not take equally long for it.
-        is_long = waited > max(PAUSE_TIMEOUT, took / 4)
+        is_long = waited > max(PAUSE_TIMEOUT, steps_seconds / 4)
         return (
             self._tracker.expected(peers, ranks | self.takers, members, is_long)
             - too_slow
@@ -236,7 +236,7 @@ class MachineMembership:
             return False
         finished = members.left & {*last.ranks} & longest_scripts(self.peers)
         return bool(finished) and all(
-            each.script.step <= advanced.step for each in metadata.values()
+            entry.script.step <= advanced.step for entry in metadata.values()
         )
 
     def _repeats_finished_steps(
@@ -251,47 +251,47 @@ class MachineMembership:
         if advanced is None:
             return False
         end = max((self._seen_steps.get(machine, 0) for machine in left), default=0)
-        return end >= max([1, advanced.step, *(each.script.step for each in metadata.values())])
+        return end >= max([1, advanced.step, *(entry.script.step for entry in metadata.values())])
 
     def comes_after_end(
-        self, own: RoundMetadata, last: RoundManifest | None, members: RoundMembership
+        self, local_metadata: RoundMetadata, last: RoundManifest | None, members: RoundMembership
     ) -> bool:
         """Returns whether the model is final for the script that has just joined."""
         # Machines that all start again may mean to train for longer.
         is_saved = any(peer.state == "finished" for peer in self.peers.values())
-        if is_saved and repeats_own_end(self._machine, own.script.step, last, members.left):
+        if is_saved and repeats_own_end(self._machine, local_metadata.script.step, last, members.left):
             return True
-        return self.has_ended({self._machine: own}, last, members)
+        return self.has_ended({self._machine: local_metadata}, last, members)
 
     # What a round shows.
 
     def see_round(self, metadata: Metadata) -> None:
-        """Takes any round that this machine applies, also one that it only replays."""
-        self._seen_steps |= {machine: each.script.step for machine, each in metadata.items()}
+        """Records any round that this machine applies, including a replayed round."""
+        self._seen_steps |= {machine: entry.script.step for machine, entry in metadata.items()}
 
     def take_round(
-        self, state: RunState, own: RoundMetadata, manifest: RoundManifest, metadata: Metadata
+        self, state: RunState, local_metadata: RoundMetadata, manifest: RoundManifest, metadata: Metadata
     ) -> None:
-        """Writes into the run state what a round shows in which this machine has posted."""
-        self._last_steps |= {machine: each.script.step for machine, each in metadata.items()}
+        """Updates the run state from a round in which this machine has posted."""
+        self._last_steps |= {machine: entry.script.step for machine, entry in metadata.items()}
         state.finished_earlier = {
             machine: step
             for machine, step in self._last_steps.items()
-            if machine in manifest.left and machine not in metadata and step < own.script.step
+            if machine in manifest.left and machine not in metadata and step < local_metadata.script.step
         }
-        others = (each.script for machine, each in metadata.items() if machine != self._machine)
-        state.join_blocks = [each.block for each in others if each.block]
-        steps = {each.script.step for each in metadata.values()}
+        other_scripts = (entry.script for machine, entry in metadata.items() if machine != self._machine)
+        state.join_blocks = [script.block for script in other_scripts if script.block]
+        steps = {entry.script.step for entry in metadata.values()}
         state.steps_differ = len(steps) > 1 or 0 < len(metadata) < self.size
-        epochs = [each.script.epoch for each in (own, *metadata.values())]
+        epochs = [entry.script.epoch for entry in (local_metadata, *metadata.values())]
         state.shares_epochs = all(epoch and epoch == epochs[0] for epoch in epochs)
-        self.was_last_round = any(each.sender.stop for each in metadata.values())
-        if last_step := max((each.script.last_step for each in metadata.values()), default=0):
+        self.was_last_round = any(entry.sender.stop for entry in metadata.values())
+        if last_step := max((entry.script.last_step for entry in metadata.values()), default=0):
             state.last_step = last_step
         self._tracker.take(metadata)
 
     def read_launcher(self, state: RunState, last: RoundManifest | None) -> None:
-        """Writes into the run state what the launcher knows at the end of a round."""
+        """Updates the run state from the launcher's view, at the end of a round."""
         if self.channel is None:
             return
         if self.was_last_round:
@@ -308,7 +308,7 @@ class MachineMembership:
     def log_changes(self, round: int, manifest: RoundManifest, last: RoundManifest | None) -> None:
         """Logs which other machines have come into a round, or have dropped out unexplained."""
         if self.takes_over:
-            return  # The line on the new shares names them.
+            return  # The log line about the new shares names those machines.
         # Before a stop the run may have had more machines.
         before = {
             machine for machine in (last or manifest).ranks if machine < self.identity.machines

@@ -1,8 +1,8 @@
-"""Keeps a machine's rounds at the steps at which the other machines have theirs.
+"""Aligns a machine's rounds with the steps at which the other machines run their rounds.
 
 A machine that starts late, or misses rounds, has its round at another step than the others. It then
-skips the steps of the rounds that have run without it, and no others, since it may have a share in
-those. Its next round is as much longer or shorter as it takes to end with theirs.
+skips the steps of the rounds that have run without it. It skips no later steps, since it may have a
+share in them. Its next round is lengthened or shortened to end with the other machines' round.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ class RunPosition:
     """Corrects the runner of a script that has just joined.
 
     Args:
-        state: returns the machine's newest.
-        runner: of the script's rounds.
-        script_steps: those that the script has.
-        earlier_steps: those that the run took before these rounds began.
+        state: returns this machine's newest run state.
+        runner: the runner of the script's rounds.
+        script_steps: the script's step count.
+        earlier_steps: the number of steps that the run took before these rounds began.
         shares_steps: whether all machines take the same steps, and each computes a part of them.
     """
 
@@ -39,15 +39,15 @@ class RunPosition:
         self._shares_steps = shares_steps
         self._applied = 0
         self._base = state().base
-        # The step at which its last round has begun, by the run's count.
-        self._round_began_at = script_steps
+        # The step at which this machine's last round has begun, by the run's count.
+        self._round_start_step = script_steps
         runner.on_begin.append(self._round_begins)
 
     def _round_begins(self) -> None:
-        self._round_began_at += self._runner.on_way[-1].local_steps
+        self._round_start_step += self._runner.on_way[-1].local_steps
 
     def correct(self) -> None:
-        """Runs at the start, and after each round."""
+        """Corrects the runner's position. Runs at the start, and after each round."""
         runner = self._runner
         state = self._state()
         passed = runner.applied - self._applied
@@ -66,11 +66,11 @@ class RunPosition:
         if state.base != self._base:  # Another machine's model has replaced the run's.
             was_in_step = False
         self._base = state.base
-        own = max(self._round_began_at + runner.local, state.missed_until)
-        self._round_began_at = own - runner.local
-        of_others = state.step + steps_of(range(runner.applied, runner.begun), runner.worker)
+        local_step = max(self._round_start_step + runner.local, state.missed_until)
+        self._round_start_step = local_step - runner.local
+        run_step = state.step + steps_of(range(runner.applied, runner.begun), runner.worker)
         if was_in_step:
-            # The run's step stands still if only scripts are left that count from an earlier one.
-            of_others = max(of_others, self._round_began_at)
-        runner.count_from(runner.run_rounds, self._round_began_at - self.earlier_steps)
-        runner.lengthen_round(of_others - self._round_began_at)
+            # The run's step stands still if all remaining scripts count from an earlier step.
+            run_step = max(run_step, self._round_start_step)
+        runner.count_from(runner.run_rounds, self._round_start_step - self.earlier_steps)
+        runner.lengthen_round(run_step - self._round_start_step)

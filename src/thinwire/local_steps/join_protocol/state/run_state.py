@@ -1,4 +1,4 @@
-"""What a machine knows of its run, and what a round's manifest adds to that. Pure functions.
+"""A machine's copy of the run state, and pure functions that update it from a round's manifest.
 
 From the round metadata of all machines, the writer of a manifest derives what all must agree on:
 the schedule of H="auto", and which machine is the most advanced. A machine that returns reads both
@@ -20,7 +20,7 @@ from thinwire.coordination.store.layout import RoundManifest
 from thinwire.local_steps.store_rounds.metadata import RoundMetadata, ScriptProgress
 
 Metadata = Mapping[int, RoundMetadata]
-"""That of one round, by machine."""
+"""The metadata of one round, keyed by machine number."""
 STAGES_IN_MANIFEST = 8
 """A manifest names only the last stages of the schedule, or it would grow with the run's age."""
 
@@ -39,18 +39,18 @@ class RunEnded(Exception):
 
 @dataclass
 class RunState:
-    """What a machine knows of its run, as of its last round. All its ranks have a copy.
+    """The state of a run as of this machine's last round. Each of its ranks has a copy.
 
     Args:
-        assignment: who takes what, and whom a round waits for.
+        assignment: the machines' shares, and the machines that a round waits for.
         origin: tells the checkpoints of this run's scripts from others; "" if that is not known.
         began_with_other_weights: whether this machine's first weights were not the run's.
-        most_advanced: None before the first round.
+        most_advanced: the machine with the most steps; None before the first round.
         probed: the seconds for which a round will wait, by the probes of a new run's links.
         stages: the schedule that H="auto" has chosen so far.
-        last_step: at which the trainer of the fastest machine ends; 0 if that is not known.
+        last_step: the step at which the fastest machine's trainer ends; 0 if unknown.
         has_ended: whether the run's model is final.
-        next_phase: the one for which other machines have left this phase.
+        next_phase: the phase for which other machines have left this phase.
         steps_differ: whether some machine is behind, or away.
         away: the machines that have stopped.
         finished_earlier: the last step of each machine that has left while this one goes further.
@@ -98,7 +98,7 @@ class RunState:
 
     @property
     def step(self) -> int:
-        """The steps that are in the global model."""
+        """The number of steps in the global model."""
         return self.first_step if self.most_advanced is None else self.most_advanced.step
 
     @property
@@ -107,7 +107,7 @@ class RunState:
         return self.step if self.trains_unpublished else 0
 
     def to_json(self) -> dict[str, Any]:
-        """Returns what `from_json` takes, also after a trip through `json`."""
+        """Returns the state as data that `from_json` accepts, also after JSON serialization."""
         plans = self.assignment.plans
         assignment = [plans[-1], stored_plans(plans), self.assignment[1:]]
         return vars(self) | {"assignment": assignment}
@@ -136,7 +136,7 @@ def most_advanced_of(manifest: RoundManifest | None) -> MostAdvanced | None:
 def has_ended(
     metadata: Metadata, last: RoundManifest | None, left: Container[int], H: int = 1
 ) -> bool:
-    """Returns whether the most advanced script has finished, and none of these goes further.
+    """Returns whether the most advanced script has finished, and no script here goes further.
 
     It may have taken up to H - 1 steps after its last round. A slower machine ends with it.
     """
@@ -144,7 +144,7 @@ def has_ended(
     if advanced is None or advanced.rank not in left or advanced.rank in metadata:
         return False
     return all(
-        each.script.lead or each.script.step < advanced.step + H for each in metadata.values()
+        entry.script.lead or entry.script.step < advanced.step + H for entry in metadata.values()
     )
 
 
@@ -162,7 +162,7 @@ def repeats_own_end(
 
 
 def goes_further(machine: int, step: int, advanced: MostAdvanced, H: int) -> bool:
-    """Returns whether a script has passed the end of the one that has finished.
+    """Returns whether a script has passed the last step of the script that has finished.
 
     Example:
         >>> [goes_further(machine, 25, MostAdvanced(0, 24, []), H=8) for machine in (0, 1)]
@@ -178,10 +178,10 @@ def with_most_advanced(
     """Returns a new manifest that names the most advanced machine."""
     before = most_advanced_of(last)
     # The steps of an idle machine are not in the model.
-    counted = {m: each.script for m, each in metadata.items() if not each.update.is_idle}
+    counted = {m: entry.script for m, entry in metadata.items() if not entry.update.is_idle}
     if before is None and not counted:
-        counted = {m: each.script for m, each in metadata.items()}
-    candidates = [MostAdvanced(m, each.step, each.rates) for m, each in counted.items()]
+        counted = {m: entry.script for m, entry in metadata.items()}
+    candidates = [MostAdvanced(m, script.step, script.rates) for m, script in counted.items()]
     # Its script may be in a long last evaluation, so it counts until it sends again.
     if before is not None and before.rank not in counted:
         candidates.append(before)
@@ -194,7 +194,7 @@ def with_most_advanced(
 
 def first_open_round(stages: Stages, round: int) -> int:
     """Returns the first round whose stage the manifest of a round can still change."""
-    # Beside an overlapped round, the steps of the next one have begun.
+    # During an overlapped round, the steps of the next round have already begun.
     return round + 2 if stages.at(round).late else round + 1
 
 
@@ -207,7 +207,7 @@ def with_first_sparsity(stages: Stages, sparsity: int) -> Stages:
 def merged_stages(
     earlier: list[list[int]] | None, later: list[list[int]] | None
 ) -> list[list[int]] | None:
-    """Returns a schedule whose stages are the later ones, from the first of these on.
+    """Returns the `earlier` schedule, replaced by `later` from its first round on.
 
     Example:
         >>> merged_stages([[0, 8, 0, 0], [9, 4, 0, 0]], [[9, 6, 0, 0]])
