@@ -4,6 +4,9 @@ In DDP mode, rounds replace the all-reduce of the script's DDP wrapper. In join 
 each machine runs the script with its own process group, and the machines exchange gradients or
 updates with each other.
 
+The *follower* is the object that watches a script through hooks and patches. A *site* is the set of
+ranks that together form one worker, usually the ranks of one machine.
+
 The parts are listed from the top down, and each part imports only the parts below it:
 
     startup/, prefix.py     detect when a process under `thinwire run` imports a library

@@ -30,25 +30,25 @@ def stepping_with(first: Optimizer, models: Sequence[nn.Module]) -> list[Optimiz
     params = dict.fromkeys(p for model in models for p in model.parameters() if p.requires_grad)
     order = {id(p): index for index, p in enumerate(params)}
 
-    def is_like_first(other: Optimizer) -> bool:
-        if isinstance(other, LocalSGD | BackwardSteps) or "param_groups" not in vars(other):
+    def is_like_first(candidate: Optimizer) -> bool:
+        if isinstance(candidate, LocalSGD | BackwardSteps) or "param_groups" not in vars(candidate):
             return False
-        held = params_of(other)
-        if rounds_of(other) is not None or not held or not all(id(p) in order for p in held):
+        tensors = params_of(candidate)
+        if rounds_of(candidate) is not None or not tensors or not all(id(p) in order for p in tensors):
             return False
         # A hook on the graph's node leaves no mark on its parameter.
-        is_twin = type(other) is type(first) and len(held) == len(params_of(first)) == 1
-        return is_twin or any(map(has_hook_after_gradient, held))
+        is_twin = type(candidate) is type(first) and len(tensors) == len(params_of(first)) == 1
+        return is_twin or any(map(has_hook_after_gradient, tensors))
 
     found: list[Optimizer] = []
     covered: set[int] = set()
     # A trainer may also hold a placeholder for all parameters.
-    others = filter(is_like_first, objects_of(Optimizer, params_of(first)[0]))
-    for each in (first, *sorted(others, key=lambda other: len(params_of(other)))):
-        if covered.isdisjoint(map(id, params_of(each))):
-            covered.update(map(id, params_of(each)))
-            found.append(each)
-    return sorted(found, key=lambda each: order.get(id(params_of(each)[0]), -1))
+    candidates = filter(is_like_first, objects_of(Optimizer, params_of(first)[0]))
+    for optimizer in (first, *sorted(candidates, key=lambda item: len(params_of(item)))):
+        if covered.isdisjoint(map(id, params_of(optimizer))):
+            covered.update(map(id, params_of(optimizer)))
+            found.append(optimizer)
+    return sorted(found, key=lambda optimizer: order.get(id(params_of(optimizer)[0]), -1))
 
 
 class BackwardSteps(Optimizer):
@@ -59,12 +59,12 @@ class BackwardSteps(Optimizer):
     """
 
     def __init__(self, members: Sequence[Optimizer]) -> None:
-        super().__init__([{"params": params_of(each)} for each in members], {})
+        super().__init__([{"params": params_of(member)} for member in members], {})
         # A closure hides the members, since rounds search an optimizer's attributes for optimizers.
         self._members: Callable[[], Sequence[Optimizer]] = lambda: members
         self._has_stale_gradients = False
         self._last_rounds: Callable[[], object] = lambda: None
-        self.stands_for = _behaviour_of(members)
+        self.stands_for = _combined_behaviour(members)
         self.follow_members()
         members[0].register_state_dict_pre_hook(self._before_state)
         members[0].register_state_dict_post_hook(self._with_state)
@@ -78,9 +78,9 @@ class BackwardSteps(Optimizer):
     def follow_members(self) -> None:
         """Copies the members' parameter groups and state, which a checkpoint may have replaced."""
         members = self._members()
-        self.param_groups = [group for each in members for group in each.param_groups]
-        for each in members:
-            self.state.update(each.state)
+        self.param_groups = [group for member in members for group in member.param_groups]
+        for member in members:
+            self.state.update(member.state)
         if members[0] in LOADED_STATES:
             LOADED_STATES[self] = LOADED_STATES.pop(members[0])
 
@@ -121,7 +121,7 @@ class BackwardSteps(Optimizer):
                 rounds.manual_step_ends()
 
 
-def _behaviour_of(members: Sequence[Optimizer]) -> Behaviour:
+def _combined_behaviour(members: Sequence[Optimizer]) -> Behaviour:
     """Returns the optimizers' combined behaviour. Only one optimizer of each kind is probed."""
     probed: dict[str, Behaviour] = {}
     decays: set[Kind] = set()
@@ -134,13 +134,13 @@ def _behaviour_of(members: Sequence[Optimizer]) -> Behaviour:
         decays.update((groups + group, axes) for group, axes in probed[kind].decays)
         rounds_decay.update((groups + group, axes) for group, axes in probed[kind].rounds_decay)
         groups += len(member.param_groups)
-    seen = list(probed.values())
+    behaviours = list(probed.values())
     return replace(
-        max(seen, key=lambda each: (each.undoes is not False, bool(each.doubt), each.persists)),
-        adaptive=all(each.adaptive for each in seen),
-        takes_signs=any(each.takes_signs for each in seen),
+        max(behaviours, key=lambda behaviour: (behaviour.undoes is not False, bool(behaviour.doubt), behaviour.persists)),
+        adaptive=all(behaviour.adaptive for behaviour in behaviours),
+        takes_signs=any(behaviour.takes_signs for behaviour in behaviours),
         decays=frozenset(decays),
         rounds_decay=frozenset(rounds_decay),
-        moves={place: moves for each in seen for place, moves in each.moves.items()},
-        names=frozenset().union(*(each.names for each in seen)),
+        moves={place: moves for behaviour in behaviours for place, moves in behaviour.moves.items()},
+        names=frozenset().union(*(behaviour.names for behaviour in behaviours)),
     )

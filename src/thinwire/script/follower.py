@@ -2,6 +2,9 @@
 
 A script never passes its optimizer to thinwire. So a global optimizer hook waits for the first step
 of each optimizer. Attaching earlier would not work: the model may still be on the meta device.
+
+The object that does this is the *follower*, and a `World` holds the behaviour that depends on the
+mode. A *plain* optimizer has no rounds: it takes synchronous steps, or trains alone for now.
 """
 
 from __future__ import annotations
@@ -266,7 +269,7 @@ class ScriptFollower:
             return None
         members = stepping_with(optimizer, self.world.models_of(optimizer))
         # In the checkpoints of earlier releases, each of these optimizers has its own rounds.
-        if len(members) < 2 or any(each in LOADED_STATES for each in members[1:]):
+        if len(members) < 2 or any(member in LOADED_STATES for member in members[1:]):
             return None
         # The log names an optimizer by its class.
         shared = type(type(members[0]).__name__, (BackwardSteps,), {})(members)
@@ -339,7 +342,7 @@ class ScriptFollower:
         if not models:
             # Wrapped parameters that are frozen now may train later.
             param_ids = set(map(id, params_of(optimizer)))
-            if not any(each.params() & param_ids for each in self.wrapped):
+            if not any(model.params() & param_ids for model in self.wrapped):
                 self._without_rounds.add(optimizer, Reason.NOT_SHARED, self.rounds)
             return
         self.evaluation.put_back()
@@ -367,10 +370,10 @@ class ScriptFollower:
         older = self._plain_on(params)
         # An optimizer that comes back only once may just begin a final phase of training.
         if older and self._times_replaced.get(optimizer, 0) > 1:
-            why = _take_turns(optimizer, older[0])
-            self._taking_turns.update(dict.fromkeys([optimizer, *older], why))
+            reason = _take_turns(optimizer, older[0])
+            self._taking_turns.update(dict.fromkeys([optimizer, *older], reason))
             if any(old in self.deferred for old in older):
-                self.world.cannot_share(why)
+                self.world.cannot_share(reason)
             return
         for old in older:
             self._times_replaced[old] = self._times_replaced.get(old, 0) + 1
@@ -396,13 +399,13 @@ class ScriptFollower:
     def _plain_on(self, params: set[int] | None) -> list[Optimizer]:
         if params is None:
             return self.plain
-        return [each for each in self.plain if not params.isdisjoint(map(id, params_of(each)))]
+        return [optimizer for optimizer in self.plain if not params.isdisjoint(map(id, params_of(optimizer)))]
 
     def end_plain(self, params: set[int] | None = None) -> None:
         """Ends all optimizers without rounds, or only those with a parameter id in `params`."""
         for optimizer in self._plain_on(params):
             (self.deferred.pop(optimizer, None) or self.synchronous.pop(optimizer)).end()
-            self._manual = [each for each in self._manual if each is not optimizer]
+            self._manual = [manual for manual in self._manual if manual is not optimizer]
 
     def start_rounds(
         self,
@@ -456,7 +459,7 @@ class ScriptFollower:
             self.world.backward_begins(losses)
         if has_plain and not self._manual:
             return  # The script's optimizer steps, so there is nothing to search for.
-        if not all(isinstance(each, ManualSteps) and each.is_in_plain_step for each in self.plain):
+        if not all(isinstance(optimizer, ManualSteps) and optimizer.is_in_plain_step for optimizer in self.plain):
             return
         # Once rounds are running, search only if no step has followed the previous backward pass,
         # as happens when another model trains.
@@ -474,7 +477,7 @@ class ScriptFollower:
             return
         # Take the parameters in the model's order, including those that this pass has not used.
         all_params = dict.fromkeys(p for m in models for p in m.parameters())
-        followed = trained_with_rounds() | {id(p) for each in self.plain for p in params_of(each)}
+        followed = trained_with_rounds() | {id(p) for optimizer in self.plain for p in params_of(optimizer)}
         self._manual.append(
             ManualSteps([p for p in all_params if p.requires_grad and id(p) not in followed])
         )
@@ -547,7 +550,7 @@ class ScriptFollower:
     def optimizers_of(self, wrapped: WrappedModel) -> list[Optimizer]:
         """Searches the heap for all optimizers that hold parameters of a wrapped module."""
         found = dict.fromkeys(map(innermost, objects_of(Optimizer, wrapped.module)))
-        return [each for each in found if wrapped.params() & set(map(id, params_of(each)))]
+        return [optimizer for optimizer in found if wrapped.params() & set(map(id, params_of(optimizer)))]
 
     def forward_begins(self, wrapped: WrappedModel) -> None:
         """Checks, at a wrapper's forward pass, that rounds synchronize the weights that change."""
@@ -585,15 +588,15 @@ class ScriptFollower:
             wait_for(barrier, method, guards)
         return functools.partial(wait_for, guards=guards)
 
-    def _take_part(self, weak: ref[WrappedModel], optimizer_index: int, round: int) -> bool:
+    def _take_part(self, wrapped_ref: ref[WrappedModel], optimizer_index: int, round: int) -> bool:
         """Takes part in a round of a wrapper's optimizer, if this rank has not begun it."""
-        wrapped = weak()
+        wrapped = wrapped_ref()
         assert wrapped is not None
         if optimizer_index < len(wrapped.rounds_history):
             rounds = wrapped.rounds_history[optimizer_index]()
             return rounds is not None and rounds in self.rounds and rounds.take_part_in(round)
         # This rank has skipped the optimizer's very first step, which creates the rounds.
-        new = [each for each in self.optimizers_of(wrapped) if rounds_of(each) is None]
+        new = [optimizer for optimizer in self.optimizers_of(wrapped) if rounds_of(optimizer) is None]
         if len(new) != 1 or round != FIRST_STEP or new[0] in self.plain:
             return False
         self.follow(new[0])
@@ -695,9 +698,9 @@ class ScriptFollower:
             self.release(rounds, finish)
 
 
-def _take_turns(one: Optimizer, other: Optimizer) -> str:
+def _take_turns(first: Optimizer, second: Optimizer) -> str:
     return (
-        f"{type(one).__name__} and {type(other).__name__} take turns on the same parameters, and "
-        "with local steps each would undo the other's exchanges. Give each parameter to one "
+        f"{type(first).__name__} and {type(second).__name__} take turns on the same parameters, "
+        "and with local steps each would undo the other's exchanges. Give each parameter to one "
         "optimizer"
     )

@@ -8,6 +8,7 @@ step, its last steps need an extra round.
 
 `counts_epochs` inspects the same loops. Its result decides how a slower machine's progress is
 counted. closing/ uses this module to find the running loops, and whether a step is their last.
+A *place* is a snapshot of the call stack, which identifies a point in the script.
 """
 
 from __future__ import annotations
@@ -96,7 +97,7 @@ def counts_epochs() -> bool:
 def _reads_loader(node: ast.expr, variables: Mapping[str, Any]) -> bool:
     """Returns whether an expression is a `DataLoader`, possibly wrapped as by `enumerate`."""
     if isinstance(node, ast.Call):
-        if _name_of(node) not in ITERATOR_WRAPPERS or not node.args:
+        if _callee_name(node) not in ITERATOR_WRAPPERS or not node.args:
             return False
         return _reads_loader(node.args[0], variables)
     with suppress(Exception):
@@ -159,7 +160,7 @@ def progress_of(
 
     See `_iterations_left` for the meaning of `batches`.
     """
-    loops = [each for each in enclosing_loops(frame) if each[0] in chosen]
+    loops = [entry for entry in enclosing_loops(frame) if entry[0] in chosen]
     limits = [limit for loop, variables in loops for limit in _step_limits(loop, variables, step)]
     innermost = _range_progress(*loops[0]) if loops else None
     return Progress(innermost, _iterations_left(loops, batches), limits)
@@ -209,7 +210,7 @@ def loops_of_file(file: str) -> list[Loop]:
 def _loops_in(file: str) -> list[tuple[Loop, bool]]:
     """Returns a file's loops, the outer ones first, and whether each runs in a frame of its own."""
     loops: list[tuple[Loop, bool]] = []
-    for node in _nodes_of("".join(linecache.getlines(file))):
+    for node in _parse_nodes("".join(linecache.getlines(file))):
         if isinstance(node, Loop):
             loops.append((node, False))
         elif isinstance(node, ast.GeneratorExp | ast.ListComp | ast.SetComp | ast.DictComp):
@@ -220,7 +221,7 @@ def _loops_in(file: str) -> list[tuple[Loop, bool]]:
     return loops
 
 
-def _nodes_of(source: str) -> list[ast.AST]:
+def _parse_nodes(source: str) -> list[ast.AST]:
     with suppress(SyntaxError, ValueError, RecursionError, Warning):
         return list(ast.walk(ast.parse(source)))
     return []
@@ -261,10 +262,10 @@ def _range_progress(loop: Loop, variables: Mapping[str, Any]) -> tuple[int, int]
     if current is None:
         return None  # `range.index` would scan the whole range for anything but an int.
     calls = (node for node in ast.walk(loop.iter) if isinstance(node, ast.Call))
-    call = next((c for c in calls if _name_of(c) in ("range", "trange")), None)
+    call = next((c for c in calls if _callee_name(c) in ("range", "trange")), None)
     with suppress(Exception):
         if call is not None:
-            values = range(*(evaluate(each, variables) for each in call.args))
+            values = range(*(evaluate(argument, variables) for argument in call.args))
         else:
             values = vars(evaluate(loop.iter, variables))["iterable"]  # Unwrap a progress bar.
         if type(values) is range:
@@ -272,7 +273,7 @@ def _range_progress(loop: Loop, variables: Mapping[str, Any]) -> tuple[int, int]
     return None
 
 
-def _name_of(call: ast.Call) -> str:
+def _callee_name(call: ast.Call) -> str:
     return getattr(call.func, "id", getattr(call.func, "attr", ""))
 
 
@@ -318,7 +319,7 @@ def _comparisons(
 @functools.lru_cache(64)
 def _comparisons_in(code: CodeType) -> list[ast.Compare]:
     with suppress(OSError):
-        nodes = _nodes_of(textwrap.dedent(inspect.getsource(code)))
+        nodes = _parse_nodes(textwrap.dedent(inspect.getsource(code)))
         return [node for node in nodes if isinstance(node, ast.Compare)]
     return []
 
@@ -342,7 +343,7 @@ def evaluate(node: ast.expr, variables: Mapping[str, Any]) -> Any:
         container = evaluate(node.value, variables)
         if type(container) in (dict, tuple, Size):  # Another type might run the script's code.
             return container[evaluate(node.slice, variables)]
-    if isinstance(node, ast.Call) and _name_of(node) == "len":
+    if isinstance(node, ast.Call) and _callee_name(node) == "len":
         sized = evaluate(node.args[0], variables)
         if type(sized) in (list, tuple, Tensor, ndarray):
             return len(sized)

@@ -26,61 +26,61 @@ class LossSum:
         self._sum = 0.0
         self._steps = 0
         # This step's loss: as the script passed it, and divided by a `GradScaler`'s scale.
-        self._given: Tensor | None = None
+        self._step_loss: Tensor | None = None
         self._unscaled: Tensor | None = None
         # A sum that is still on the GPU, and its number of steps.
-        self._held: tuple[Tensor, int] | None = None
+        self._on_device: tuple[Tensor, int] | None = None
         # A sum that is being copied to the host, its number of steps, and the copy's event.
-        self._coming: tuple[Tensor, int, Any] | None = None
+        self._in_transit: tuple[Tensor, int, Any] | None = None
 
     def add(self, losses: Any) -> None:
         """Adds the losses that were passed to a backward pass. Only scalars count as losses."""
         for loss in losses if isinstance(losses, (list, tuple)) else (losses,):
             if not (isinstance(loss, Tensor) and loss.numel() == 1) or is_capturing():
                 continue
-            own = loss.data if type(loss) is Tensor else local(loss.detach())
-            if type(own) is not Tensor or own.numel() != 1 or not own.is_floating_point():
+            value = loss.data if type(loss) is Tensor else local(loss.detach())
+            if type(value) is not Tensor or value.numel() != 1 or not value.is_floating_point():
                 continue
-            if own.device.type in WITHOUT_STREAMS or has_streams(own.device):
+            if value.device.type in WITHOUT_STREAMS or has_streams(value.device):
                 # A copy, since a CUDA graph overwrites its outputs.
-                own = own.reshape(()).to(torch.float32, copy=True)
-                given = self._given
-                self._given = own if given is None or given.device != own.device else own + given
+                value = value.reshape(()).to(torch.float32, copy=True)
+                previous = self._step_loss
+                self._step_loss = value if previous is None or previous.device != value.device else value + previous
 
     def unscale(self, scale: Callable[[Tensor], Tensor]) -> None:
         """Divides this step's loss by the factor that `scale` multiplies with."""
-        if (given := self._given) is not None and not is_capturing():
-            self._unscaled = given / scale(torch.ones_like(given))
-            self._given = None
+        if (loss := self._step_loss) is not None and not is_capturing():
+            self._unscaled = loss / scale(torch.ones_like(loss))
+            self._step_loss = None
 
     def drop_step(self) -> None:
         """Leaves out this step's loss."""
-        self._given = None
+        self._step_loss = None
         self._unscaled = None
 
     def step_ends(self) -> tuple[float, int]:
         """Returns the sum of all finite losses that are known, and the number of their steps."""
-        loss = self._given if self._unscaled is None else self._unscaled
-        self._given = self._unscaled = None
+        loss = self._step_loss if self._unscaled is None else self._unscaled
+        self._step_loss = self._unscaled = None
         if loss is not None and loss.device.type == "cpu":
             self._count(float(loss), 1)
         elif loss is not None and not is_capturing():
-            held, steps = self._held or (None, 0)
-            self._held = loss, 1
-            if held is not None and held.device == loss.device:
-                self._held = loss + held, steps + 1
+            device_sum, steps = self._on_device or (None, 0)
+            self._on_device = loss, 1
+            if device_sum is not None and device_sum.device == loss.device:
+                self._on_device = loss + device_sum, steps + 1
             if loss.device.type == "mps":
-                if self._held[1] >= MPS_STEPS:
-                    self._count(float(self._held[0]), self._held[1])
-                    self._held = None
+                if self._on_device[1] >= MPS_STEPS:
+                    self._count(float(self._on_device[0]), self._on_device[1])
+                    self._on_device = None
                 return self._sum, self._steps
-            if self._coming is not None and self._coming[2].query():
-                self._count(float(self._coming[0]), self._coming[1])
-                self._coming = None
-            if self._coming is None:
-                total, steps = self._held
-                self._held = None
-                self._coming = total.to("cpu", non_blocking=True), steps, mark(total.device)
+            if self._in_transit is not None and self._in_transit[2].query():
+                self._count(float(self._in_transit[0]), self._in_transit[1])
+                self._in_transit = None
+            if self._in_transit is None:
+                total, steps = self._on_device
+                self._on_device = None
+                self._in_transit = total.to("cpu", non_blocking=True), steps, mark(total.device)
         return self._sum, self._steps
 
     def _count(self, total: float, steps: int) -> None:

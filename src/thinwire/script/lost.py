@@ -35,8 +35,8 @@ def install_excepthook() -> None:
 
     def hook(kind: type[BaseException], error: BaseException, trace: TracebackType | None) -> None:
         if not is_lost_rank(error):
-            is_ours = isinstance(error, ThinwireError)
-            if is_ours and command_options() and not _script_imports_thinwire(trace):
+            is_thinwire_error = isinstance(error, ThinwireError)
+            if is_thinwire_error and command_options() and not _script_imports_thinwire(trace):
                 sys.stderr.write(f"thinwire: {error}\n")
                 if command_options().get("join"):
                     # torch can abort if only Python's last collection frees a step's tensors.
@@ -72,5 +72,5 @@ def _is_custom_hook(hook: Any) -> bool:
     if package == "torch" and inspect.isfunction(hook):
         # `init_process_group` has wrapped the hook that it found.
         captured = inspect.getclosurevars(hook).nonlocals.values()
-        return any(_is_custom_hook(each) for each in captured if callable(each))
+        return any(_is_custom_hook(value) for value in captured if callable(value))
     return package not in DEFAULT_HOOK_PACKAGES

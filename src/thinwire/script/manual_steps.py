@@ -68,11 +68,11 @@ class ManualStepFinder:
         if not is_power_of_two:
             return []
         # Also leave out the parameters of a trainer's plug-in, or of the script's own rounds.
-        stepped = {id(p) for each in optimizers for p in params_of(each)} | trained_with_rounds()
+        stepped = {id(p) for optimizer in optimizers for p in params_of(optimizer)} | trained_with_rounds()
         roots = [losses] if torch.is_tensor(losses) else losses
         nodes = [getattr(t, "grad_fn", None) for t in roots]
         seen: set[Any] = set()
-        named: list[tuple[str, Tensor]] = []
+        named_params: list[tuple[str, Tensor]] = []
         while nodes:
             node = nodes.pop()
             if node is None or node in seen:
@@ -82,14 +82,15 @@ class ManualStepFinder:
             p = getattr(node, "variable", None)
             # FSDP frees the memory of unsharded weights after a forward pass.
             if type(p) is nn.Parameter and p.data_ptr() and id(p) not in stepped:
-                named.append(("", p))
-        changed = self._writes.found(named)  # This returns all parameters if most have changed.
-        if named and len(changed) == len(named):
+                named_params.append(("", p))
+        # This returns all parameters if most have changed.
+        changed = self._writes.found(named_params)
+        if named_params and len(changed) == len(named_params):
             self._consecutive_changes += 1
         else:
             self._consecutive_changes = 0
-        self._writes.note(named)
-        return [p for _, p in named] if self._consecutive_changes > 1 else []
+        self._writes.note(named_params)
+        return [p for _, p in named_params] if self._consecutive_changes > 1 else []
 
 
 class ManualSteps(torch.optim.Optimizer):
@@ -111,9 +112,9 @@ class ManualSteps(torch.optim.Optimizer):
     def plain_step_begins(self, on_end: Callable[[Any], None]) -> None:
         """Begins a step on a machine that trains alone, and calls `on_end(self)` when it ends."""
         self._end_plain_step = on_end
-        self._writes.note(self._named())
+        self._writes.note(self._named_params())
 
-    def _named(self) -> list[tuple[str, Tensor]]:
+    def _named_params(self) -> list[tuple[str, Tensor]]:
         return [("", p) for p in params_of(self)]
 
     def backward_ended(self, rounds: ScriptRounds) -> None:
@@ -135,7 +136,7 @@ class ManualSteps(torch.optim.Optimizer):
 
     def end_step_if_changed(self) -> None:
         """Ends the local step if the weights have changed since it began."""
-        if (on_end := self._end_plain_step) is not None and self._writes.found(self._named()):
+        if (on_end := self._end_plain_step) is not None and self._writes.found(self._named_params()):
             self._end_plain_step = None
             on_end(self)
         rounds = self.rounds

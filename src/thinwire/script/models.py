@@ -52,10 +52,10 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
 
     def trained_indices(module: nn.Module) -> set[int]:
         """Returns the indices in `params` of the module's parameters that train."""
-        own = (p for m in module.modules() for p in own_parameters(m).values() if p is not None)
+        module_params = (p for m in module.modules() for p in own_parameters(m).values() if p is not None)
         return {
             indices[id(p)]
-            for p in own
+            for p in module_params
             if id(p) in indices and (p.requires_grad or p.grad is not None)
         }
 
@@ -70,11 +70,11 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
     # Cover the parameters greedily, starting with the module that holds the most.
     by_first_index: dict[int, nn.Module] = {}
     covered: set[int] = set()
-    for own, root in sorted(roots, key=lambda pair: (-len(pair[0]), type(pair[1]).__name__)):
-        uncovered = own - covered
+    for root_indices, root in sorted(roots, key=lambda pair: (-len(pair[0]), type(pair[1]).__name__)):
+        uncovered = root_indices - covered
         if uncovered:
             by_first_index[min(uncovered)] = root
-            covered |= own
+            covered |= root_indices
     models = [by_first_index[index] for index in sorted(by_first_index)]
     if wrappers or not models:
         return models
@@ -94,9 +94,9 @@ def modules_of_script(made_after: object) -> list[nn.Module]:
         return _SEARCH[-1]
     modules = [m for m in objects_of(nn.Module, made_after) if _is_initialized(m)]
     # Leave out the containers that thinwire has created itself.
-    own_lists = {id(m.module) for m in modules if isinstance(m, Part) and len(m.wrapped) > 1}
-    ours = (Part, Mirror, LooseParameters)
-    found = [m for m in modules if not (isinstance(m, ours) or id(m) in own_lists)]
+    internal_lists = {id(m.module) for m in modules if isinstance(m, Part) and len(m.wrapped) > 1}
+    internal_types = (Part, Mirror, LooseParameters)
+    found = [m for m in modules if not (isinstance(m, internal_types) or id(m) in internal_lists)]
     if _SEARCH:
         _SEARCH[-1] = found
     return found
@@ -131,7 +131,7 @@ def is_container(optimizer: torch.optim.Optimizer) -> bool:
 
     The inner optimizers have the learning rates and the optimizer state, which rounds need.
     """
-    lists = (each for each in vars(optimizer).values() if isinstance(each, list | tuple))
-    inner = [each for items in lists for each in items if isinstance(each, torch.optim.Optimizer)]
-    inner_ids = {id(p) for each in inner if each is not optimizer for p in params_of(each)}
+    lists = (value for value in vars(optimizer).values() if isinstance(value, list | tuple))
+    inner = [item for items in lists for item in items if isinstance(item, torch.optim.Optimizer)]
+    inner_ids = {id(p) for child in inner if child is not optimizer for p in params_of(child)}
     return bool(inner_ids) and inner_ids.issuperset(map(id, params_of(optimizer)))

@@ -65,7 +65,7 @@ class LossFall:
                 "precise-regression",
                 "the training loss has fallen from %.3g to %.3g. If its last digits matter, as in "
                 "a regression without noise, compare with one machine alone: local steps can end "
-                "at many times its loss", self._first, mean,
+                "at many times that machine's loss", self._first, mean,
             )  # fmt: skip
 
 
@@ -112,13 +112,13 @@ class LossWatch:
 
 def _is_cross_entropy(losses: Any) -> bool:
     """Returns whether a cross-entropy is among the last operations before these losses."""
-    each = losses if isinstance(losses, (list, tuple)) else (losses,)
-    nodes = deque(getattr(loss, "grad_fn", None) for loss in each)
+    roots = losses if isinstance(losses, (list, tuple)) else (losses,)
+    nodes = deque(getattr(loss, "grad_fn", None) for loss in roots)
     for _ in range(MAX_NODES):
         node = nodes.popleft() if nodes else None
         if node is None:
             continue
         if CROSS_ENTROPY.search(node.name()):
             return True
-        nodes.extend(before for before, _ in node.next_functions if before is not None)
+        nodes.extend(parent for parent, _ in node.next_functions if parent is not None)
     return False

@@ -1,6 +1,6 @@
 """Patches a library once a process under `thinwire run` has imported it.
 
-The name is that of the command's form: `thinwire run` is a prefix to the user's own command.
+The module is named for the command's form: `thinwire run` is a prefix to the user's own command.
 
 `startup/` calls the functions here. The rest of thinwire is imported only when a model is wrapped
 or begins to train, so a launcher or a data loader's worker process never pays for that import.

@@ -103,14 +103,14 @@ class SiteSteps:
         self._post()
         start = time.monotonic()
         while (waited := time.monotonic() - start) < QUERY_TIMEOUT:
-            others = self._read()
-            if all(each.last_query == self._last_query for each in others):
+            peers = self._read()
+            if all(peer.last_query == self._last_query for peer in peers):
                 return  # The others have queried here, too, though they may have stepped since.
-            if any(each.sync_points > self._sync_points for each in others):
+            if any(peer.sync_points > self._sync_points for peer in peers):
                 self._count_idle_steps(runner.until_meeting)
                 return
-            own = (self._sync_points, passes)
-            if all((each.sync_points, each.passes) >= own for each in others):
+            position = (self._sync_points, passes)
+            if all((peer.sync_points, peer.passes) >= position for peer in peers):
                 return
             time.sleep(min(POLL_INTERVAL, waited / 8))
         self._queries_enabled = False
@@ -124,8 +124,8 @@ class SiteSteps:
         """Catches up if another rank is blocked at a sync point before this rank's collective."""
         collectives = self._guard.collectives
         is_awaited = any(
-            each.sync_points > self._sync_points and each.collectives < collectives
-            for each in self._read()
+            peer.sync_points > self._sync_points and peer.collectives < collectives
+            for peer in self._read()
         )
         if is_awaited:
             self._count_idle_steps(self._runner.until_meeting)

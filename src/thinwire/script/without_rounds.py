@@ -44,12 +44,12 @@ class _Entry:
 
 def rounds_on(optimizer: Optimizer, running: Sequence[ScriptRounds]) -> list[ScriptRounds]:
     """Returns the rounds that synchronize some parameter of an optimizer."""
-    held = set(map(id, params_of(optimizer)))
-    return [each for each in running if any(id(p) in held for _, p in each.worker.named)]
+    param_ids = set(map(id, params_of(optimizer)))
+    return [rounds for rounds in running if any(id(p) in param_ids for _, p in rounds.worker.named)]
 
 
-def _counted(some: Sequence[ScriptRounds]) -> list[tuple[int, int]]:
-    return [(id(each), each.cycle.steps) for each in some]
+def _step_counts(running: Sequence[ScriptRounds]) -> list[tuple[int, int]]:
+    return [(id(rounds), rounds.cycle.steps) for rounds in running]
 
 
 class WithoutRounds:
@@ -66,7 +66,7 @@ class WithoutRounds:
 
     def add(self, optimizer: Optimizer, reason: Reason, running: Sequence[ScriptRounds]) -> None:
         """Records why an optimizer has no rounds. This holds until it gains a parameter group."""
-        counted = _counted(rounds_on(optimizer, running) if reason is Reason.DELEGATED else running)
+        counted = _step_counts(rounds_on(optimizer, running) if reason is Reason.DELEGATED else running)
         self._entries[optimizer] = _Entry(reason, len(optimizer.param_groups), counted)
 
     def discard(self, optimizer: Optimizer) -> None:
@@ -87,7 +87,7 @@ class WithoutRounds:
         if entry.steps % CHECK_INTERVAL:
             return False
         before = entry.counted
-        entry.counted = _counted(rounds_on(optimizer, running))
+        entry.counted = _step_counts(rounds_on(optimizer, running))
         return entry.counted == before
 
     def trains_alone(self, optimizer: Optimizer, running: Sequence[ScriptRounds]) -> bool:
@@ -97,4 +97,4 @@ class WithoutRounds:
             return False
         entry.steps += 1
         # The optimizer of an adversarial attack takes all its steps between two steps of the model.
-        return entry.steps == LASTING_STEPS and _counted(running) != entry.counted
+        return entry.steps == LASTING_STEPS and _step_counts(running) != entry.counted

@@ -1,4 +1,4 @@
-"""Holds what the follower knows about a module that the script has wrapped in DDP."""
+"""Tracks a module that the script has wrapped in DDP, and the rounds that synchronize it."""
 
 from __future__ import annotations
 
@@ -55,14 +55,14 @@ class WrappedModel:
         if self._has_warned or not is_power_of_two:
             return
         unsynced = self.params() - trained_with_rounds()
-        named = [(name, p) for name, p in self.module.named_parameters() if id(p) in unsynced]
+        named_params = [(name, p) for name, p in self.module.named_parameters() if id(p) in unsynced]
         written_before = self._written
-        self._written = self._writes.found(named)
-        self._writes.note(named)
+        self._written = self._writes.found(named_params)
+        self._writes.note(named_params)
         # A single change may be weights that were loaded, or initialized from the first batch.
-        changing = [(name, p) for name, p in named if id(p) in written_before & self._written]
+        changing = [(name, p) for name, p in named_params if id(p) in written_before & self._written]
         changing_trainable = [name for name, p in changing if p.requires_grad]
-        trainable = [name for name, p in named if p.requires_grad]
+        trainable = [name for name, p in named_params if p.requires_grad]
         trains_without_rounds = 2 * len(changing_trainable) > len(trainable) and not self.rounds
         if trains_without_rounds and may_raise:
             raise ConfigError(f"{changing_trainable[0]!r} and {STEPS_COPIES_ERROR}")
@@ -74,11 +74,11 @@ class WrappedModel:
                 "per-rank-tensors",
                 f"{changing[0][0]!r} of the wrapped {type(self.module).__name__} changes, but no "
                 "optimizer steps it, as in a teacher that follows the student. So each rank has "
-                "its own, and a saved model has that of the rank that saves it",
+                "its own values, and a saved model has the values of the rank that saves it",
             )
 
 
 def ignored_by(wrapper: Any) -> set[int]:
     """Returns the ids of the tensors that DDP was told to ignore."""
-    named = (*wrapper.module.named_parameters(), *wrapper.module.named_buffers())
-    return {id(t) for name, t in named if name in wrapper.parameters_to_ignore}
+    named_tensors = (*wrapper.module.named_parameters(), *wrapper.module.named_buffers())
+    return {id(t) for name, t in named_tensors if name in wrapper.parameters_to_ignore}

@@ -38,7 +38,7 @@ class DistributedDataParallel(WithoutReducer, TORCHS):
 
     Args:
         module: the model.
-        args: DDP's other arguments. Those that tune its all-reduce apply inside a machine.
+        args: DDP's other arguments. The all-reduce options apply inside a machine.
         kwargs: DDP's arguments, and those of `LocalSGD` except `site`, such as a preset, `H`,
             `late` (overlapped rounds) or `group`. The defaults are those of `isoloco(H="auto")`.
             With `late`, `fragments`, a bucket or a quorum, H defaults to 8. With a hub, or with
@@ -143,7 +143,7 @@ def _set_attributes(self: Any, module: nn.Module, ddp_args: dict[str, Any]) -> N
     is_on_one_gpu = self.device_type != "cpu" and len(devices) == 1
     ids = ddp_args.get("device_ids") if is_on_one_gpu else None
     if ids:
-        self.device_ids = [_device_index(each, self.device) for each in ids]
+        self.device_ids = [_device_index(device, self.device) for device in ids]
         output = ddp_args.get("output_device")
         self.output_device = _device_index(ids[0] if output is None else output, self.device)
     else:

@@ -3,7 +3,7 @@
 board.py     where machines leave short texts for each other
 settings.py  the optimizers' settings, at the first step
 bases.py     the weights outside the trained modules, at the first step
-saves.py     follows what the script saves
-weights.py   finds the weights in what it saves, and takes their checksums
-verdict.py   says whether the machines have saved the same
+saves.py     tracks the models that the script saves
+weights.py   finds the weights in a saved object, and takes their checksums
+verdict.py   decides whether the machines have saved the same model
 """

@@ -53,21 +53,21 @@ def bases_beside(optimizer: Optimizer, models: Sequence[nn.Module], resumes: boo
     shapes = frozenset(map(shape_of, trained))
     if resumes:
         _TRAINED_SHAPES.add(shapes)
-    made = (each for each in (optimizer, *MADE_AT) if "param_groups" in vars(each))
-    known = {id(p) for each in made for p in params_of(each) if p.requires_grad}
-    known |= {id(p) for model in models for p in model.parameters() if not p.requires_grad}
+    optimizers = (candidate for candidate in (optimizer, *MADE_AT) if "param_groups" in vars(candidate))
+    skipped_ids = {id(p) for candidate in optimizers for p in params_of(candidate) if p.requires_grad}
+    skipped_ids |= {id(p) for model in models for p in model.parameters() if not p.requires_grad}
     bases: Bases = {}
     for module in outermost(modules_of_script(params_of(optimizer)[0])):
         if id(module) in _COMPARED:
             continue
         try:
             _COMPARED.update({id(part): part for part in module.modules()})
-            found = fingerprints_of(module, known)
+            found = fingerprints_of(module, skipped_ids)
         except Exception as error:  # Any library's module may be on the heap, in any state.
             detail("the weights of a %s are not compared: %r", type(module).__name__, error)
             continue
-        held = set(map(shape_in, found.values()))
-        if any(each <= held for each in _TRAINED_SHAPES):
+        module_shapes = set(map(shape_in, found.values()))
+        if any(trained_shapes <= module_shapes for trained_shapes in _TRAINED_SHAPES):
             continue
         for name in sorted(found, key=lambda name: zlib.crc32(name.encode()))[:MAX_TENSORS]:
             label = f"{type(unwrapped_module(module)).__name__}.{name} ({shape_in(found[name])})"
@@ -76,15 +76,15 @@ def bases_beside(optimizer: Optimizer, models: Sequence[nn.Module], resumes: boo
     return bases
 
 
-def differing(own: Bases, other: Bases) -> list[str]:
+def differing(local: Bases, remote: Bases) -> list[str]:
     """Returns the labels under which each side has a tensor that the other lacks."""
 
     def has_more(first: list[str], second: list[str]) -> bool:
         return not all(any(may_be_same(a, b) for b in second) for a in first)
 
     # One side may have an extra module, such as one that is not yet garbage collected.
-    common = sorted(own.keys() & other.keys())
-    return [n for n in common if has_more(own[n], other[n]) and has_more(other[n], own[n])]
+    common = sorted(local.keys() & remote.keys())
+    return [n for n in common if has_more(local[n], remote[n]) and has_more(remote[n], local[n])]
 
 
 class BaseCheck(PostedCheck):

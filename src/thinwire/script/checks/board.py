@@ -51,7 +51,7 @@ class PostedCheck(ABC):
     def __init__(self, board: Noticeboard, topic: str, text: str) -> None:
         self._board = board
         self._topic = topic
-        self._looks_left = 2
+        self._polls_left = 2
         board.post(topic, text)
 
     def compare(self, *_: object) -> None:
@@ -60,12 +60,12 @@ class PostedCheck(ABC):
         Call it at the first step and again after rounds, since another machine may reach its first
         step later.
         """
-        if not self._looks_left:
+        if not self._polls_left:
             return
         texts = self._board.read(self._topic)
         has_warned = any(self._warn_if_different(member, text) for member, text in texts.items())
         is_done = has_warned or texts.keys() >= self._board.others()
-        self._looks_left = 0 if is_done else self._looks_left - 1
+        self._polls_left = 0 if is_done else self._polls_left - 1
 
     @abstractmethod
     def _warn_if_different(self, member: int, text: str) -> bool:

@@ -2,7 +2,8 @@
 
 The check sees each `state_dict()`, and each file of `torch.save`, safetensors, Keras and
 `torch.distributed.checkpoint`. Checksums tell which round's model a file holds, even if the script
-has kept a copy of it for many epochs.
+has kept a copy of it for many epochs. The machines exchange the checksums on a *board*; see
+board.py.
 """
 
 from __future__ import annotations
@@ -79,7 +80,7 @@ class SaveCheck:
         self._shapes: set[torch.Size] = set()
         self._sizes: set[int] = set()
         # The checksums of the global models that the script may have copied, each with its step.
-        self._known: deque[tuple[frozenset[int], int]] = deque(maxlen=MAX_KNOWN_MODELS)
+        self._global_models: deque[tuple[frozenset[int], int]] = deque(maxlen=MAX_KNOWN_MODELS)
         self._global_step = 0
         self._last_step = 0
         self._joined_at = 0
@@ -123,20 +124,20 @@ class SaveCheck:
 
     def _follow_shared(self) -> None:
         """Records the current weights of optimizers without rounds as the global model."""
-        for each in self._equal:
-            params = [p for weak in each.params if (p := weak()) is not None]
+        for entry in self._equal:
+            params = [p for param_ref in entry.params if (p := param_ref()) is not None]
             if params and not self._models:
                 self._shapes.update(p.shape for p in params)
                 self._sizes.add(sum(p.numel() for p in params))
-                self._last_step = each.steps()
+                self._last_step = entry.steps()
                 with untraced():
-                    self.add_global_model(checksums_of(map(sample_of, params)), each.steps())
+                    self.add_global_model(checksums_of(map(sample_of, params)), entry.steps())
 
     def add_global_model(self, checksums: frozenset[int], step: int) -> None:
         """Remembers the model of the newest round. `checksums` is empty for a sharded model."""
         self._global_step = step
         if checksums:
-            self._known.append((checksums, step))
+            self._global_models.append((checksums, step))
 
     def set_last_step(self, step: int) -> None:
         """Records the run's total number of steps."""
@@ -148,7 +149,7 @@ class SaveCheck:
         """Records a save. A save without checksums is assumed to hold the newest global model."""
         saved = Saved(self._global_step, self._global_step, 0, sketch, self._joined_at)
         if checksums:
-            steps = (step for known, step in reversed(self._known) if known <= checksums)
+            steps = (step for model, step in reversed(self._global_models) if model <= checksums)
             checksum = zlib.crc32(repr(sorted(checksums)).encode()) | 1
             saved = saved._replace(step=next(steps, UNKNOWN), checksum=checksum)
         for label in labels:
@@ -169,10 +170,10 @@ class SaveCheck:
             file: a path or an open file.
             is_distributed: whether `value` has objects that will be asked for their state.
         """
-        is_own = not self._is_writing and os.getpid() == self._pid
-        if is_own:
+        is_top_level = not self._is_writing and os.getpid() == self._pid
+        if is_top_level:
             self._follow_shared()
-        is_watched = self._sizes and is_own
+        is_watched = self._sizes and is_top_level
         weights = self._weights_in(value) if is_watched else []
         if not (weights or (is_watched and is_distributed)):
             yield
@@ -206,7 +207,7 @@ class SaveCheck:
         if self._models:
             self._global_step = self._models[-1].global_step
         saved = self.record([LAST_FILE, *labels], checksums, sketch_of(samples))
-        is_global = not checksums or any(checksums == known for known, _ in self._known)
+        is_global = not checksums or any(checksums == model for model, _ in self._global_models)
         if not is_global and current_thread() is main_thread():
             self._check_early(labels[-1] if labels else LAST_FILE, saved)
 
@@ -218,12 +219,12 @@ class SaveCheck:
             return
         self._checked_early.add(label)
         topic = f"file-{len(self._checked_early)}"
-        own = {label: saved}
-        board.post(topic, json.dumps(own))
+        local_saves = {label: saved}
+        board.post(topic, json.dumps(local_saves))
         for member, text in board.read(topic).items():
-            other = verdict.read_saves(text)
-            is_same_moment = label in other and other[label].written_at == saved.written_at
-            warning = verdict.difference(board.noun, (board.member, member), own, other)
+            peer_saves = verdict.read_saves(text)
+            is_same_moment = label in peer_saves and peer_saves[label].written_at == saved.written_at
+            warning = verdict.difference(board.noun, (board.member, member), local_saves, peer_saves)
             if is_same_moment and warning:
                 log_warning("different-saves", "%s", warning)
                 return
@@ -250,28 +251,28 @@ class SaveCheck:
             return
         if not board.others():
             return
-        others = {m: verdict.read_saves(text) for m, text in _texts_at_end(board).items()}
-        for member, other in others.items():
-            if text := verdict.difference(board.noun, (board.member, member), self._saves, other):
+        saves_by_member = {m: verdict.read_saves(text) for m, text in _texts_at_end(board).items()}
+        for member, peer_saves in saves_by_member.items():
+            if text := verdict.difference(board.noun, (board.member, member), self._saves, peer_saves):
                 self._last_line = partial(log_warning, "different-saves", "%s", text)
                 return
-        same = [m for m, other in others.items() if verdict.common_labels(self._saves, other)]
+        matching = [m for m, peer_saves in saves_by_member.items() if verdict.common_labels(self._saves, peer_saves)]
         text = f"{board.noun} {board.member} has saved a model"
-        if same and board.others() <= {*same}:
-            text = f"all {1 + len(same)} {board.noun}s have saved the same model"
-        elif same:
-            text = f"{board.noun}s {sorted([board.member, *same])} have saved the same model"
+        if matching and board.others() <= {*matching}:
+            text = f"all {1 + len(matching)} {board.noun}s have saved the same model"
+        elif matching:
+            text = f"{board.noun}s {sorted([board.member, *matching])} have saved the same model"
         text += f", {verdict.described(self._saves, max(self._last_step, self._global_step))}"
         if board.expects_all_to_save:
-            if without := sorted(others.keys() - set(same)):
-                text += f". No save was seen on {board.noun}s {without}"
-            if missing := sorted(board.others() - others.keys()):
-                text += f". Machines {missing} have not finished; each compares its own at its end"
+            if without_saves := sorted(saves_by_member.keys() - set(matching)):
+                text += f". No save was seen on {board.noun}s {without_saves}"
+            if missing := sorted(board.others() - saves_by_member.keys()):
+                text += f". Machines {missing} have not finished; each compares saves when it ends"
         if board.expects_all_to_save or board.member == 0:
             self._last_line = partial(LOG.info, "%s", text)
 
     def log_last_line(self) -> None:
-        """Logs what `compare` has found, once."""
+        """Logs the result of `compare`, once."""
         if os.getpid() == self._pid:
             self._last_line()
             self._last_line = lambda: None

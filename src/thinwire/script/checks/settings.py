@@ -86,12 +86,13 @@ class SettingsCheck(PostedCheck):
 
     def _differences(self, text: str) -> list[str]:
         with suppress(ValueError, AttributeError):
-            other = json.loads(text)
+            peer_settings = json.loads(text)
             # Another version of torch may have other settings.
             return [
-                f"{name} is {one_line(own, MAX_VALUE)} and {one_line(str(other[name]), MAX_VALUE)}"
-                for name, own in self._settings.items()
-                if other.get(name, own) != own
+                f"{name} is {one_line(value, MAX_VALUE)} and "
+                f"{one_line(str(peer_settings[name]), MAX_VALUE)}"
+                for name, value in self._settings.items()
+                if peer_settings.get(name, value) != value
             ]
         return []
 
@@ -103,7 +104,7 @@ def post_checks(
     models: Sequence[nn.Module],
     resumes: bool,
 ) -> list[PostedCheck]:
-    """Posts what the machines compare at the first step of the optimizer with this number."""
+    """Posts an optimizer's settings and weight fingerprints, for comparison at its first step."""
     checks: list[PostedCheck] = []
     if not resumes:
         checks.append(SettingsCheck(board, number, settings_of(optimizer)))
@@ -120,7 +121,7 @@ def check_plug_in(rounds: object) -> None:
         return
     number = next(_PLUGGED_IN)
     board = RankBoard(Peers(dist.group.WORLD, "trainer"))
-    given = rounds.worker.given
-    models = [given] if isinstance(given, nn.Module) else []
+    trained = rounds.worker.given
+    models = [trained] if isinstance(trained, nn.Module) else []
     for check in post_checks(board, number, rounds.inner, models, steps_taken(rounds.inner) > 0):
         rounds.runner.on_applied.append(check.compare)

@@ -28,7 +28,7 @@ MAX_ROUNDING = 1e-5
 """The largest distance between two models, relative to their norm, that counts as rounding."""
 CAME_LATE = (
     "Take the file of {noun} {early}: {noun} {late} has joined at step {step:,}, and its script's "
-    "best score or average lacks the steps before"
+    "best score or average lacks the earlier steps"
 )
 
 
@@ -71,7 +71,7 @@ def labels_of(file: str) -> list[str]:
 def read_saves(text: str) -> Saves:
     """Parses the saves that a machine has posted. A damaged text gives an empty mapping."""
     try:
-        return {label: _saved(*each) for label, each in json.loads(text).items()}
+        return {label: _saved(*fields) for label, fields in json.loads(text).items()}
     except (ValueError, TypeError, AttributeError, LookupError, OverflowError):
         return {}
 
@@ -105,18 +105,18 @@ def _distance(first: Saved, second: Saved) -> str:
     return f". They differ by about {percent:g} % of their norm"
 
 
-def common_labels(own: Saves, other: Saves) -> list[str]:
+def common_labels(local: Saves, remote: Saves) -> list[str]:
     """Returns the labels to compare: the file names on both machines, or else their last save."""
-    common = [label for label in own if label in other]
-    named = [label for label in common if label not in (LAST_FILE, LAST_READ)]
-    return named or [label for label in (LAST_FILE, LAST_READ) if label in common][:1]
+    common = [label for label in local if label in remote]
+    file_labels = [label for label in common if label not in (LAST_FILE, LAST_READ)]
+    return file_labels or [label for label in (LAST_FILE, LAST_READ) if label in common][:1]
 
 
-def difference(noun: str, members: tuple[int, int], own: Saves, other: Saves) -> str:
+def difference(noun: str, members: tuple[int, int], local: Saves, remote: Saves) -> str:
     """Returns a warning that says how the saves of two machines differ; "" if they do not."""
-    for label in reversed(common_labels(own, other)):
-        first = own[label]
-        second = other[label]
+    for label in reversed(common_labels(local, remote)):
+        first = local[label]
+        second = remote[label]
         steps_differ = first.step != second.step and UNKNOWN not in (first.step, second.step)
         has_checksums = first.checksum and second.checksum
         if not (first.checksum != second.checksum if has_checksums else steps_differ):

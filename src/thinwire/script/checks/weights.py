@@ -23,7 +23,7 @@ SKETCH_SIZE = 32
 MAX_DEPTH = 6
 MAX_WIDTH = 100_000
 """The limits of the search in an object: the number of nesting levels, and of items in each."""
-_OF_OPTIMIZER = re.compile(r"optim|(^|_)opt($|_)|(^|_)grad", re.IGNORECASE)
+_OPTIMIZER_KEY = re.compile(r"optim|(^|_)opt($|_)|(^|_)grad", re.IGNORECASE)
 
 
 def tensors_in(value: Any, depth: int = 0) -> Iterator[Tensor]:
@@ -37,24 +37,24 @@ def tensors_in(value: Any, depth: int = 0) -> Iterator[Tensor]:
         >>> [tuple(t.shape) for t in tensors_in({"net": model, "more": [adagrad.state_dict()]})]
         [(2, 3), (2,)]
     """
-    inside: Iterable[Any] = ()
+    children: Iterable[Any] = ()
     if isinstance(value, Tensor):
         if value.is_floating_point() and value.layout == torch.strided and not value.is_nested:
             yield value
     elif isinstance(value, nn.Module):
-        inside = (*value.parameters(), *value.buffers())
+        children = (*value.parameters(), *value.buffers())
     elif isinstance(value, dict) and "param_groups" not in value:
-        inside = _outside_optimizers(value)
+        children = _outside_optimizers(value)
     elif isinstance(value, list | tuple):
-        inside = value
+        children = value
     if depth < MAX_DEPTH:
-        for each in islice(inside, MAX_WIDTH):
-            yield from tensors_in(each, depth + 1)
+        for child in islice(children, MAX_WIDTH):
+            yield from tensors_in(child, depth + 1)
 
 
 def _outside_optimizers(entries: Mapping[Any, Any]) -> Iterator[Any]:
     for key, value in entries.items():
-        if isinstance(value, Tensor) or not _OF_OPTIMIZER.search(str(key)):
+        if isinstance(value, Tensor) or not _OPTIMIZER_KEY.search(str(key)):
             yield value
 
 
@@ -65,7 +65,7 @@ def is_plain(tensor: Tensor) -> bool:
 
 def addresses_of(tensors: Iterable[Tensor]) -> set[int]:
     """Returns the memory addresses of this rank's local data of these tensors."""
-    return {own.data_ptr() for own in map(local, tensors) if is_plain(own)}
+    return {shard.data_ptr() for shard in map(local, tensors) if is_plain(shard)}
 
 
 def sample_of(tensor: Tensor) -> Tensor:
@@ -79,8 +79,8 @@ def on_host(samples: Iterable[Tensor]) -> list[Tensor]:
     moved = [sample.float() for sample in samples]
     for device in {sample.device for sample in moved} - {host.CPU}:
         numbers = [n for n, sample in enumerate(moved) if sample.device == device]
-        alike = [moved[n] for n in numbers]
-        pieces = torch.split(host.to_cpu(torch.cat(alike)), [len(each) for each in alike])
+        on_device = [moved[n] for n in numbers]
+        pieces = torch.split(host.to_cpu(torch.cat(on_device)), [len(sample) for sample in on_device])
         for number, piece in zip(numbers, pieces, strict=True):
             moved[number] = piece
     return moved
@@ -99,4 +99,4 @@ def sketch_of(samples: Sequence[Tensor]) -> tuple[float, ...]:
     bits = np.frombuffer(shake_128().digest(len(values)), np.uint8) & 1
     signs = 2.0 * bits - 1
     sums = np.bincount(np.arange(len(values)) % SKETCH_SIZE, signs * values, SKETCH_SIZE)
-    return tuple(float(f"{each:.7g}") for each in sums)
+    return tuple(float(f"{total:.7g}") for total in sums)

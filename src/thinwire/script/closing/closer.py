@@ -49,7 +49,7 @@ MAX_ENDS = 4
 """If training continues after this many presumed last steps, the loops do not show its end."""
 MAX_FAILED_VOTES = 2
 """After this many failed votes, the ranks' epochs evidently differ, so voting only adds waits."""
-PASSING_ON = (
+FORWARDING_MODULES = (
     __name__, "thinwire.script.checks.saves", "thinwire.script.libraries.torch",
     "thinwire.base.private_apis.parameters", *DISABLING_COMPILER,
 )  # fmt: skip
@@ -79,8 +79,8 @@ class Closer:
         self._rounds = rounds
         self._keeper = rounds.state_keeper
         self._backward_at = backward_at
-        self._of_sweep = {each.loop for each in loops_at(made_at)}
-        self._makers = [code for code, _, _ in made_at]
+        self._sweep_loops = {running.loop for running in loops_at(made_at)}
+        self._creating_code = [code for code, _, _ in made_at]
         self._epoch = EpochProgress()
         self._plan = LoopPlan()
         # Where the last step and its backward pass were taken, and the loops around both.
@@ -96,7 +96,7 @@ class Closer:
         worker = rounds.worker
         has_ranks = worker.members.fixed or worker.site.size > 1
         self._vote = Vote(rounds.peers, index, rounds.runner) if has_ranks else None
-        self._watch = ParameterWatch(_holders_of(rounds), self._parameter_is_used)
+        self._watch = ParameterWatch(_modules_with_params(rounds), self._parameter_is_used)
         self._add_hooks()
 
     def _add_hooks(self) -> None:
@@ -142,15 +142,15 @@ class Closer:
             around_step = loops_at(step)
             around_backward = loops_at(backward)
             # A loop over several optimizers has no backward pass in it.
-            self._loops = [each for each in around_step if each in around_backward] or around_step
+            self._loops = [loop for loop in around_step if loop in around_backward] or around_step
             self._outermost = self._loop_of_training()
 
     def _loop_of_training(self) -> RunningLoop | None:
         """Returns the loop whose end is the end of the training."""
-        own = [each for each in self._loops if each.loop not in self._of_sweep]
+        training_loops = [running for running in self._loops if running.loop not in self._sweep_loops]
         # Inside a sweep, a function with a single loop may train just one of several stages.
-        is_whole = len(own) > 1 or any(each.code in self._makers for each in own)
-        loops = own if is_whole else self._loops
+        is_whole = len(training_loops) > 1 or any(running.code in self._creating_code for running in training_loops)
+        loops = training_loops if is_whole else self._loops
         return loops[-1] if loops else None
 
     def _exhausted(self, count: BatchCount) -> None:
@@ -176,7 +176,7 @@ class Closer:
         must_look = must_look or (ends_epoch and self._plan.may_end_with_epoch)
         is_noticed_late = isinstance(rounds.inner, ManualSteps) and not epoch.has_loader
         if must_look and not (is_noticed_late or self._keeper.has_trainer()):
-            loops: set[Loop] = {each.loop for each in self._loops} - self._of_sweep
+            loops: set[Loop] = {running.loop for running in self._loops} - self._sweep_loops
             planned = self._plan.look(loops, rounds.script_steps, epoch.batches)
         ends_epoch = ends_epoch or (planned.epoch and not epoch.has_loader)
         if not (ends_epoch or planned.training):
@@ -309,9 +309,9 @@ class Closer:
         self._has_named_short_epochs = True
         if rounds.worker.members.is_first and rounds.worker.ahead:
             LOG.info(
-                "step %d: the model after this epoch is that of the last round, and lacks %d "
-                "steps. Its epochs of %d steps are too short for a round of their own, or do not "
-                "end together on all workers",
+                "step %d: the model after this epoch is the last round's model, and lacks %d "
+                "steps. The script's epochs of %d steps are too short for a round of their own, or "
+                "do not end together on all workers",
                 rounds.script_steps, rounds.runner.local, self._keeper.steps_of_epoch,
             )  # fmt: skip
 
@@ -326,7 +326,8 @@ class Closer:
             if rounds.worker.members.is_first:
                 LOG.info(
                     "step %d: the script writes to its weights between epochs. So from now on it "
-                    "finds its own there, unless a round has ended the epoch", rounds.script_steps,
+                    "sees this worker's local weights there, unless a round has ended the epoch",
+                    rounds.script_steps,
                 )  # fmt: skip
 
     @contextmanager
@@ -356,7 +357,7 @@ def methods_called_by_script() -> set[str] | None:
         module = str(frame.f_globals.get("__name__"))
         if module == nn.Module.__module__:
             methods.add(frame.f_code.co_name)
-        elif not module.startswith(PASSING_ON) and (
+        elif not module.startswith(FORWARDING_MODULES) and (
             package_of(frame) == "thinwire" or module.startswith(COMPILER)
         ):
             return None
@@ -364,7 +365,7 @@ def methods_called_by_script() -> set[str] | None:
     return methods
 
 
-def _holders_of(rounds: ScriptRounds) -> list[nn.Module]:
+def _modules_with_params(rounds: ScriptRounds) -> list[nn.Module]:
     """Returns the models, and their submodules that hold a parameter of these rounds."""
     params = [p for _, p in rounds.worker.named]
     if any(map(is_sharded, params)):

@@ -60,17 +60,17 @@ class LoopPlan:
         self._last_look = (self._steps, remaining)
         if last_step == self._steps - 1 and 0 < remaining < last_remaining:
             self._iterations_per_step = last_remaining - remaining
-        each = self._iterations_per_step
-        is_epoch = progress.innermost is not None and total // each >= MIN_STEPS_OF_EPOCH
-        self.steps_of_epoch = total // each if is_epoch else 0
+        per_step = self._iterations_per_step
+        is_epoch = progress.innermost is not None and total // per_step >= MIN_STEPS_OF_EPOCH
+        self.steps_of_epoch = total // per_step if is_epoch else 0
 
         # Look again halfway to the end, since a script may skip steps.
         distances = [self._steps, MAX_ESTIMATE_INTERVAL]
         distances += [(limit - step) // 2 for limit in progress.limits]
         if progress.left is not None:
-            distances.append(progress.left // each // 2)
+            distances.append(progress.left // per_step // 2)
         if is_epoch:
-            distances.append((remaining or total) // each)
+            distances.append((remaining or total) // per_step)
         self._next_look = self._steps + max(1, min(distances))
         self._knows_end = progress.left is not None
         return Ends(is_epoch and not remaining, progress.left == 0 or step in progress.limits)

@@ -18,24 +18,24 @@ KNOWN_OPTIONS = (*PLAIN, "group", "site", "on_round", ARGUMENT)
 
 
 def complete_options(
-    given: Mapping[str, Any], process_group: dist.ProcessGroup | None
+    arguments: Mapping[str, Any], process_group: dist.ProcessGroup | None
 ) -> dict[str, Any]:
     """Validates the script's arguments, and returns them with `group` and `ranks_per_worker` set.
 
     Raises:
         ConfigError: an argument is unknown or invalid, or there is no process group.
     """
-    for name in given.keys() - KNOWN_OPTIONS:
+    for name in arguments.keys() - KNOWN_OPTIONS:
         closest = close_to(name, KNOWN_OPTIONS)
         guess = f"; did you mean {closest}?" if closest else ""
         raise ConfigError(f"DistributedDataParallel has no argument {name!r}{guess}")
-    if given.get("site") is not None:
+    if arguments.get("site") is not None:
         raise ConfigError(
-            "DistributedDataParallel takes no site=: the ranks of each machine are one by "
-            f"themselves. For sites of another size give {ARGUMENT}="
+            "DistributedDataParallel takes no site=: the ranks of each machine form one site "
+            f"automatically. For sites of another size, pass {ARGUMENT}="
         )
-    settings = resolve(given, "wrapper")
-    options = {**given, ARGUMENT: resolve_ranks(given.get(ARGUMENT))}
+    settings = resolve(arguments, "wrapper")
+    options = {**arguments, ARGUMENT: resolve_ranks(arguments.get(ARGUMENT))}
     if options.get("group") is None:
         options["group"] = process_group
     if isinstance(options["group"], Group):

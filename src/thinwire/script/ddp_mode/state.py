@@ -38,7 +38,7 @@ CHECKSUM_KEY = "model_checksum"
 SHARD_KEY = "saved_by_shard"
 """The key of the saving rank's index in its site. It is left out for a site's first rank."""
 PARTIAL_OUTER_STATE = (
-    "The file has only one rank's part of the outer step's state, so the rest of that starts anew. "
+    "The file has only one rank's part of the outer step's state, so the other parts are reset. "
     "For an exact resume, save and load the optimizer's state on each rank"
 )
 
@@ -133,18 +133,18 @@ class StateInOptimizer(StateKeeper):
         rounds = self._rounds
         rounds.global_model_state.reads.state_is_read()
         with self._without_inner():
-            own = {
+            rounds_state = {
                 **rounds.saver.state_dict(copies=False),
                 **rounds.global_model_state.loads.learned(copies=False),
             }
-        own = {name: value for name, value in own.items() if name not in INNER_KEYS}
+        rounds_state = {name: value for name, value in rounds_state.items() if name not in INNER_KEYS}
         is_float32 = all(p.dtype == torch.float32 for _, p in rounds.worker.named)
-        model_equals_anchor = is_float32 and "written" not in own and rounds.worker.settings.in_step
+        model_equals_anchor = is_float32 and "written" not in rounds_state and rounds.worker.settings.in_step
         if model_equals_anchor:
-            own[CHECKSUM_KEY] = self._checksum(self._full_anchor(own.pop("anchor")))
+            rounds_state[CHECKSUM_KEY] = self._checksum(self._full_anchor(rounds_state.pop("anchor")))
         if rounds.worker.site.rank:
-            own[SHARD_KEY] = rounds.worker.site.rank
-        return {**marked(state, rounds.runner.begun, rounds.runner.local), ROUNDS_STATE_KEY: own}
+            rounds_state[SHARD_KEY] = rounds.worker.site.rank
+        return {**marked(state, rounds.runner.begun, rounds.runner.local), ROUNDS_STATE_KEY: rounds_state}
 
     @contextmanager
     def _without_inner(self) -> Iterator[None]:
@@ -173,7 +173,7 @@ class StateInOptimizer(StateKeeper):
         self._rounds.runner.announce_wait(FIRST_STEP)
         state = {key: value for key, value in saved.items() if key not in (CHECKSUM_KEY, SHARD_KEY)}
         try:
-            state["anchor"] = self._anchor_of(saved)
+            state["anchor"] = self._saved_anchor(saved)
             state["inner"] = EMPTY_INNER_STATE
             # If another rank of the site saved this state, the rounds take only what a plain
             # optimizer would load.
@@ -184,10 +184,10 @@ class StateInOptimizer(StateKeeper):
             if saved.get("outer") and getattr(self._rounds.resumer.loaded, "kind", "") == "inner":
                 self._rounds.resumer.explain_loss(PARTIAL_OUTER_STATE, saved.get(ORIGIN, ""))
         except ConfigError as error:
-            why = f"The rest of the checkpoint was not used: {error}"
-            self._rounds.resumer.explain_loss(why, saved.get(ORIGIN, ""))
+            reason = f"The rest of the checkpoint was not used: {error}"
+            self._rounds.resumer.explain_loss(reason, saved.get(ORIGIN, ""))
 
-    def _anchor_of(self, saved: dict[str, Any]) -> Tensor:
+    def _saved_anchor(self, saved: dict[str, Any]) -> Tensor:
         """Returns a saved state's anchor, or rebuilds it from the model if it was omitted.
 
         Raises:
@@ -235,10 +235,10 @@ def trainable_as_saved(
     saved_tensors = (saved or {}).get("tensors", ())
     names = {name for name, _, _, kind, *_ in saved_tensors if kind == "parameter"}
     if part is not None and names:
-        named = dict(part.named_parameters())
-        if names <= named.keys():
+        params_by_name = dict(part.named_parameters())
+        if names <= params_by_name.keys():
             return requires_grad_inverted(
-                [p for name, p in named.items() if p.requires_grad != (name in names)]
+                [p for name, p in params_by_name.items() if p.requires_grad != (name in names)]
             )
     return requires_grad_inverted(
         [p for p in params_of(optimizer) if p.grad is not None and not p.requires_grad]

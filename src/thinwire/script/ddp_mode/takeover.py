@@ -25,10 +25,10 @@ NO_PROCESS_GROUP_WARNING = (
 )
 NO_DDP_WARNING = (
     "`thinwire run` has found nothing to take over: the script trains without "
-    "DistributedDataParallel, and sends as much as ever. If it shards the model over all ranks "
-    "(FSDP, DeepSpeed), give each machine the command that works on it alone, after `thinwire run "
-    "--join FOLDER_OR_URL --machine I/N` or `--listen`. If it averages gradients itself, or its "
-    "optimizer does, remove that and wrap the model in DistributedDataParallel"
+    "DistributedDataParallel, so its traffic is not reduced. If it shards the model over all "
+    "ranks (FSDP, DeepSpeed), give each machine the command that works on it alone, after "
+    "`thinwire run --join FOLDER_OR_URL --machine I/N` or `--listen`. If it averages gradients "
+    "itself, or its optimizer does, remove that and wrap the model in DistributedDataParallel"
 )
 NO_RANK_WARNING = (
     "%s has ended, and none of its processes on this machine has trained with thinwire. Ranks that "

@@ -42,7 +42,7 @@ from thinwire.transport.ranks.board import Board
 
 PLAIN_CHECKPOINT_WARNING = (
     "the optimizer has loaded a state without rounds, as DDP and torch.distributed.checkpoint save "
-    "it: they start at round 0. If rounds ran before, what they had not sent yet is lost"
+    "it, so the rounds start at round 0. If rounds ran before, what they had not sent yet is lost"
 )
 JOIN_CHECKPOINT_WARNING = (
     "the optimizer has loaded a checkpoint that was saved under --join, where the run's folder "
@@ -133,7 +133,7 @@ class SharedWorld(World):
         # The optimizers that have had rounds in this process, perhaps under an earlier wrapper.
         self._had_rounds: WeakSet[Optimizer] = WeakSet()
         # Set only on the first rank, once that rank has rounds with other workers.
-        self._fall: LossWatch | None = None
+        self._loss_watch: LossWatch | None = None
         self._losses = LossSum()
         self.before_forward = never_compiled(self._before_forward)
 
@@ -156,8 +156,8 @@ class SharedWorld(World):
         process_group = None
         group = wrapped.options["group"]
         if not isinstance(group, Group):
-            named = [*wrapped.module.named_parameters(), *wrapped.module.named_buffers()]
-            shared = [(name, t) for name, t in named if id(t) not in wrapped.ignored]
+            named_tensors = [*wrapped.module.named_parameters(), *wrapped.module.named_buffers()]
+            shared = [(name, t) for name, t in named_tensors if id(t) not in wrapped.ignored]
             states = [
                 state
                 for optimizer, state in LOADED_STATES.items()
@@ -165,7 +165,7 @@ class SharedWorld(World):
             ]
             positions = ([state.get("round", 0), state.get("local", 0)] for state in states)
             loaded_position = max(positions, default=[])
-            if ranks_per_worker is None and any(is_sharded(t) for _, t in named):
+            if ranks_per_worker is None and any(is_sharded(t) for _, t in named_tensors):
                 ranks_per_worker = 1  # The device mesh already says which ranks hold one replica.
             name, descriptions = share_start(
                 shared if init_sync else [],
@@ -189,7 +189,7 @@ class SharedWorld(World):
 
     def _drop(self, wrapped: WrappedModel, finish: bool) -> None:
         self.follower.wrapped.remove(wrapped)
-        for rounds in [each for each in wrapped.rounds if each in self.follower.rounds]:
+        for rounds in [old for old in wrapped.rounds if old in self.follower.rounds]:
             self.follower.release(rounds, finish)
 
     def _before_forward(self, wrapped: ReplacedModel, inputs: Any) -> None:
@@ -216,12 +216,12 @@ class SharedWorld(World):
     def models_of(self, optimizer: Optimizer) -> list[nn.Module]:
         """Returns the wrapped modules that an optimizer trains."""
         trained = cast(list[ReplacedModel], self.follower.wrapped_of(optimizer))
-        if len({(id(each.peers.group), each.site.size) for each in trained}) > 1:
+        if len({(id(wrapped.peers.group), wrapped.site.size) for wrapped in trained}) > 1:
             raise ConfigError(
                 f"one {type(optimizer).__name__} steps modules that are wrapped over different "
                 f"process groups, or with different {ARGUMENT}: give each an optimizer of its own"
             )
-        return [each.module for each in trained]
+        return [wrapped.module for wrapped in trained]
 
     def attach(self, optimizer: Optimizer, models: list[nn.Module]) -> None:
         """Creates rounds for all of an optimizer's wrappers, with the settings of the first."""
@@ -230,11 +230,11 @@ class SharedWorld(World):
         trained = cast(list[ReplacedModel], follower.wrapped_of(optimizer))
         first = trained[0]
         optimizer_index = len(first.rounds_history)
-        wrappers: list[Any] = [each.wrapper() for each in trained]
+        wrappers: list[Any] = [wrapped.wrapper() for wrapped in trained]
         Join.notify_join_context(wrappers[0])  # A rank without inputs then raises its error.
         # Only one optimizer's rounds synchronize a module's buffers.
-        has_buffers = not any(r in follower.rounds for each in trained for r in each.rounds)
-        ignored = set[int]().union(*(each.ignored for each in trained))
+        has_buffers = not any(r in follower.rounds for wrapped in trained for r in wrapped.rounds)
+        ignored = set[int]().union(*(wrapped.ignored for wrapped in trained))
         part = Part(models, ignored, optimizer, has_buffers)
         # Starting the rounds gives rank 0's weights to all ranks. But rank 0 may have loaded no
         # checkpoint, so a rank that has loaded one backs up its weights and restores them.
@@ -270,27 +270,27 @@ class SharedWorld(World):
             log_warning("partial-resume", PLAIN_CHECKPOINT_WARNING)
         self._had_rounds.add(optimizer)
         replaced = ReplacedWrappers(rounds)
-        for each, wrapper in zip(trained, wrappers, strict=True):
+        for wrapped, wrapper in zip(trained, wrappers, strict=True):
             replaced.add(wrapper)
-            rounds.compare_with(each.hooks)
-            rounds.stats.add_start(each.start)
-            each.start = Stats()
+            rounds.compare_with(wrapped.hooks)
+            rounds.stats.add_start(wrapped.start)
+            wrapped.start = Stats()
         guard = first.peers.guard
         if guard is not None:
             rounds.runner.on_begin.append(guard.round_begins)
             if worker.site.rank == 0:
                 rounds.runner.on_wait.append(functools.partial(guard.post, optimizer_index))
-        if self._fall is not None:
-            self._fall.training_begins()
+        if self._loss_watch is not None:
+            self._loss_watch.training_begins()
         elif worker.members.is_first and worker.has_others:
-            self._fall = LossWatch()
+            self._loss_watch = LossWatch()
         name = f"{first.peers.name}/{optimizer_index}"
         rounds.watch_wrapper(first.wrapper, name, worker.site.formed)
 
     def backward_begins(self, losses: Any) -> None:
         """Records the loss."""
-        if self._fall is not None and not self._fall.is_over:
-            self._fall.look_at(losses)
+        if self._loss_watch is not None and not self._loss_watch.is_over:
+            self._loss_watch.look_at(losses)
             self._losses.add(losses)
 
     def scaler_steps(self, scaler: Any) -> None:
@@ -299,26 +299,26 @@ class SharedWorld(World):
 
     @contextmanager
     def ending(self) -> Iterator[None]:
-        """Compares the ranks' saves after they meet to end their rounds, while the store exists."""
+        """Compares the ranks' saves after their rounds have ended, while the store exists."""
         self.follower.saves.post()
         yield
         self.follower.saves.compare()
 
     def before_step(self, rounds: ScriptRounds) -> bool:
         """Resumes from a loaded state, and ends the rounds of wrappers that were dropped."""
-        if self._fall is not None:
-            self._fall.step_ends(*self._losses.step_ends())
+        if self._loss_watch is not None:
+            self._loss_watch.step_ends(*self._losses.step_ends())
         saved = LOADED_STATES.pop(rounds.inner, None)
         if saved is not None and SCRIPT_STEPS_KEY not in saved:
             self.follower.evaluation.put_back()
             cast(StateInOptimizer, rounds.state_keeper).resume(saved)
         elif saved is not None and rounds.worker.members.is_first:
             log_warning("partial-resume", JOIN_CHECKPOINT_WARNING)
-        trained = [each for each in self.follower.wrapped if rounds in each.rounds]
-        if trained and all(each.wrapper() is None for each in trained):
+        trained = [wrapped for wrapped in self.follower.wrapped if rounds in wrapped.rounds]
+        if trained and all(wrapped.wrapper() is None for wrapped in trained):
             log_warning(
                 "no-rounds", "the script has dropped its wrapper, so each rank trains on alone"
             )
-            for each in trained:
-                self._drop(each, finish=False)
+            for wrapped in trained:
+                self._drop(wrapped, finish=False)
         return False

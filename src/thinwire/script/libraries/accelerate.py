@@ -46,8 +46,8 @@ def _split_windows(cls: Any) -> None:
     if not data.wants_split:
         return
     loaders = import_module("accelerate.data_loader")
-    for each in (loaders.DataLoaderShard, loaders.DataLoaderDispatcher):
-        patch(each, "__iter__")(lambda batches, loader: windows.batches(loader, batches(loader)))
+    for loader_class in (loaders.DataLoaderShard, loaders.DataLoaderDispatcher):
+        patch(loader_class, "__iter__")(lambda batches, loader: windows.batches(loader, batches(loader)))
 
     @patch(cls, "accumulate")
     def accumulate(original: Call, accelerator: Any, *models: Any) -> Any:

@@ -42,24 +42,24 @@ def install(module: Any) -> None:
 @cache
 def _patch_metrics(trainer_class: Any) -> None:
     """Gives callbacks and schedulers the metrics of whole steps, so that all machines agree."""
-    own_metrics = trainer_class.callback_metrics.fget
+    original_getter = trainer_class.callback_metrics.fget
 
     def callback_metrics(trainer: Any) -> Any:
-        metrics = own_metrics(trainer)
+        metrics = original_getter(trainer)
         if machine_data().has_trainer and machine_data().splitter.others.shares_losses:
-            scalars = {name: float(each) for name, each in metrics.items() if _is_scalar(each)}
+            scalars = {name: float(value) for name, value in metrics.items() if _is_scalar(value)}
             for name, mean in machine_data().splitter.whole_metrics(scalars).items():
                 metrics[name] = torch.full_like(metrics[name], mean)
         return metrics
 
-    trainer_class.callback_metrics = property(wraps(own_metrics)(callback_metrics))
+    trainer_class.callback_metrics = property(wraps(original_getter)(callback_metrics))
 
 
 def _note_decisions(trainer: Any) -> None:
     from thinwire.script.join_mode.split.decisions import monitored_training_metric
 
     watchers = (*trainer.callbacks, *trainer.lr_scheduler_configs)
-    if name := monitored_training_metric(getattr(each, "monitor", None) for each in watchers):
+    if name := monitored_training_metric(getattr(watcher, "monitor", None) for watcher in watchers):
         machine_data().splitter.decision = f"it monitors {name}"
 
 
@@ -213,7 +213,7 @@ class JoinedCallback:
         # The fit stops if the run has already ended, at or after the fit's own last step.
         keepers: list[Any] = [rounds.state_keeper for rounds in follower().rounds]
         final_steps = [
-            each.most_advanced.step for each in keepers if each.run_has_ended and each.most_advanced
+            keeper.most_advanced.step for keeper in keepers if keeper.run_has_ended and keeper.most_advanced
         ]
         if final_steps and trainer.estimated_stepping_batches <= min(final_steps):
             trainer.should_stop = True
@@ -252,9 +252,9 @@ class JoinedCallback:
         end = partial(self._fit_ends, trainer.strategy.on_train_end)
         self._undo.enter_context(replaced(trainer.strategy, "on_train_end", end))
 
-    def _fit_ends(self, of_strategy: Call) -> None:
+    def _fit_ends(self, strategy_hook: Call) -> None:
         """Ends training with the same model on all machines, even if a callback has written it."""
-        of_strategy()
+        strategy_hook()
         follower().finish()
         machine_data().has_trainer = False
         machine_data().trainer_state = None

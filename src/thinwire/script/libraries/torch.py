@@ -196,8 +196,8 @@ def watch_saves(
     def save(write: Call, /, *args: Any, **kwargs: Any) -> Any:
         if not follower.cache_info().currsize:
             return write(*args, **kwargs)
-        given = dict(zip((value, file), args, strict=False)) | kwargs
-        with follower().saves.writing(given.get(value), given.get(file), is_distributed):
+        arguments = dict(zip((value, file), args, strict=False)) | kwargs
+        with follower().saves.writing(arguments.get(value), arguments.get(file), is_distributed):
             return write(*args, **kwargs)
 
 
@@ -240,7 +240,7 @@ def take_over_ddp(init: Call) -> None:
     from thinwire.transport.ranks.lines import LINES
 
     LINES.start()  # Start now, since a script may prepare its data for long before it calls DDP.
-    patch(nn.parallel.DistributedDataParallel, "__init__")(lambda _, *a, **named: init(*a, **named))
+    patch(nn.parallel.DistributedDataParallel, "__init__")(lambda _, *a, **kwargs: init(*a, **kwargs))
     takeover.watch()
     _watch_backward()
 

@@ -21,7 +21,7 @@ from thinwire.script.libraries.torch import joined_world
 from thinwire.sync.reducer.checksums import checksum_of_tensors
 from thinwire.trainers.patch import replaced
 
-OF_EVALUATION = ("evaluation_loop", "prediction_step", "compute_loss")
+EVALUATION_METHODS = ("evaluation_loop", "prediction_step", "compute_loss")
 """Methods in which a subclass may collect metrics, as TRL's trainers do. In a distributed
 evaluation, those metrics would miss the batches of other machines."""
 
@@ -45,7 +45,7 @@ def _shared_evaluation(trainer: Any) -> SharedEvaluation | None:
     session = joined_world().synchronous.session
     if session is None or not session.can_share_evaluation:
         return None
-    for name in OF_EVALUATION:
+    for name in EVALUATION_METHODS:
         owner = type(trainer) if name == "evaluation_loop" else trainer
         module = getattr(inspect.unwrap(getattr(owner, name)), "__module__", "")
         if not str(module).startswith("transformers."):

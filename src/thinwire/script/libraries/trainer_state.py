@@ -14,20 +14,20 @@ BEST = ("best_metric", "best_global_step")
 """The attributes of Hugging Face's `TrainerState` that record the best score and its step."""
 
 
-def _named(callbacks: list[Any]) -> Iterator[tuple[str, Any]]:
+def _named_callbacks(callbacks: list[Any]) -> Iterator[tuple[str, Any]]:
     """Yields each callback, except thinwire's, with a name that is the same on all machines."""
-    kinds = [type(each).__name__ for each in callbacks]
-    for place, (kind, callback) in enumerate(zip(kinds, callbacks, strict=True)):
+    kinds = [type(callback).__name__ for callback in callbacks]
+    for index, (kind, callback) in enumerate(zip(kinds, callbacks, strict=True)):
         if not type(callback).__module__.startswith("thinwire"):
-            yield f"{kind}/{kinds[:place].count(kind)}", callback
+            yield f"{kind}/{kinds[:index].count(kind)}", callback
 
 
-def _numbers_of(callback: Any) -> dict[str, Any]:
+def _numeric_attributes(callback: Any) -> dict[str, Any]:
     """Returns the numeric attributes, such as counts and scores, of a user-defined callback."""
     if type(callback).__module__.startswith(("transformers", "lightning", "pytorch_lightning")):
         return {}
-    held = getattr(callback, "__dict__", {})
-    return {name: value for name, value in held.items() if type(value) in (int, float)}
+    attributes = getattr(callback, "__dict__", {})
+    return {name: value for name, value in attributes.items() if type(value) in (int, float)}
 
 
 class HuggingFaceState:
@@ -41,10 +41,10 @@ class HuggingFaceState:
         state = self._trainer.state
         best: dict[str, Any] = {name: getattr(state, name, None) for name in BEST}
         found = {"best": {n: x.item() if hasattr(x, "item") else x for n, x in best.items()}}
-        for name, callback in _named(self._trainer.callback_handler.callbacks):
+        for name, callback in _named_callbacks(self._trainer.callback_handler.callbacks):
             is_exportable = hasattr(callback, "from_state")
             exported = callback.state().get("attributes", {}) if is_exportable else {}
-            attributes = _numbers_of(callback) | exported
+            attributes = _numeric_attributes(callback) | exported
             found[name] = attributes if tensor_file.is_plain(attributes) else {}
         return found
 
@@ -52,7 +52,7 @@ class HuggingFaceState:
         """Restores a state that `read` has returned."""
         for name in BEST:
             setattr(self._trainer.state, name, state["best"].get(name))
-        for name, callback in _named(self._trainer.callback_handler.callbacks):
+        for name, callback in _named_callbacks(self._trainer.callback_handler.callbacks):
             _set_existing(callback, state.get(name, {}))
 
 
@@ -64,12 +64,12 @@ class LightningState:
 
     def _callbacks(self) -> Iterator[tuple[str, Any]]:
         saving = self._trainer.checkpoint_callbacks
-        return _named([each for each in self._trainer.callbacks if each not in saving])
+        return _named_callbacks([callback for callback in self._trainer.callbacks if callback not in saving])
 
     def read(self) -> dict[str, Any]:
         """Returns the state of each callback."""
-        found = {name: [c.state_dict(), _numbers_of(c)] for name, c in self._callbacks()}
-        return {name: each for name, each in found.items() if tensor_file.is_plain(each)}
+        found = {name: [c.state_dict(), _numeric_attributes(c)] for name, c in self._callbacks()}
+        return {name: state for name, state in found.items() if tensor_file.is_plain(state)}
 
     def write(self, state: dict[str, Any]) -> None:
         """Restores a state that `read` has returned."""

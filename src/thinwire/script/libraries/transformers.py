@@ -88,7 +88,7 @@ class JoinedCallback:
             return lambda *_, **__: None
         raise AttributeError(name)
 
-    def on_train_begin(self, args: Any, state: Any, *_: Any, **given: Any) -> None:
+    def on_train_begin(self, args: Any, state: Any, *_: Any, **event_args: Any) -> None:
         """Claims the checkpoint folder, and wraps the trainer's `training_step` and `log`."""
         from thinwire.script.libraries.trainer_state import HuggingFaceState
         from thinwire.trainers.huggingface.callback import logged_figures
@@ -126,7 +126,7 @@ class JoinedCallback:
 
         self._undo.enter_context(replaced(self._trainer, "training_step", patched_step))
         self._undo.enter_context(replaced(self._trainer, "log", patched_log))
-        self._split_steps(given.get("train_dataloader"))
+        self._split_steps(event_args.get("train_dataloader"))
         if not self._trainer.is_deepspeed_enabled:  # DeepSpeed keeps thinwire's state elsewhere.
             joined_world().trainer_resumes(state.global_step)
 

@@ -45,8 +45,8 @@ class AfterImport:
         precedes_torch = name.startswith("thinwire.") and "torch" not in sys.modules
         if not (name in AWAITED or (precedes_torch and not cls._executing)):
             return None
-        others = (f for f in sys.meta_path if f is not cls and hasattr(f, "find_spec"))
-        spec: Any = next(filter(None, (f.find_spec(name, path, target) for f in others)), None)
+        finders = (f for f in sys.meta_path if f is not cls and hasattr(f, "find_spec"))
+        spec: Any = next(filter(None, (f.find_spec(name, path, target) for f in finders)), None)
         if spec is not None and hasattr(spec.loader, "exec_module"):
             original_exec = spec.loader.exec_module
 

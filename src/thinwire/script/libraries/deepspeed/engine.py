@@ -187,7 +187,7 @@ def make_optimizer(_: Any, make: Call) -> Any:
 
 def take_step(engine: Any, model_step: Call) -> Any:
     """Runs an engine's step as a local step, including one that it skips after an overflow."""
-    adapter = _adapter_of(engine)
+    adapter = _find_adapter(engine)
     if adapter is None:
         adapter = _attach(engine)
     if adapter is None:
@@ -198,7 +198,7 @@ def take_step(engine: Any, model_step: Call) -> Any:
 
 def save_checkpoint(engine: Any, save: Call) -> Any:
     """Saves the global model, with this machine's own optimizer state."""
-    adapter = _adapter_of(engine)
+    adapter = _find_adapter(engine)
     if adapter is None:
         return save()
     with adapter.global_model_in_masters():
@@ -208,7 +208,7 @@ def save_checkpoint(engine: Any, save: Call) -> Any:
 def load_checkpoint(engine: Any, load: Call) -> Any:
     """Loads a checkpoint, and lets running rounds see its weights."""
     result = load()
-    adapter = _adapter_of(engine)
+    adapter = _find_adapter(engine)
     if adapter is not None:
         adapter.read_partitions()
     return result
@@ -216,7 +216,7 @@ def load_checkpoint(engine: Any, load: Call) -> Any:
 
 def gather_state(engine: Any, gather: Call) -> Any:
     """Returns the full state dict of the global model under ZeRO-3, on the first rank."""
-    adapter = _adapter_of(engine)
+    adapter = _find_adapter(engine)
     if adapter is None:
         return gather()
     with adapter.rounds.saved_model():
@@ -229,7 +229,7 @@ def gather_state(engine: Any, gather: Call) -> Any:
         return state
 
 
-def _adapter_of(engine: Any) -> EngineAdapter | None:
+def _find_adapter(engine: Any) -> EngineAdapter | None:
     return next((adapter for adapter in _ADAPTERS if adapter.engine is engine), None)
 
 

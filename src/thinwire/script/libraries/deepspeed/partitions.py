@@ -91,8 +91,8 @@ class RowShard:
         if same_layout and source.data_ptr() == target.data_ptr():
             return
         rank = self._mesh.get_local_rank()
-        to_send = [_overlap(source, source_ranges[rank], other) for other in target_ranges]
-        to_fill = [_overlap(target, target_ranges[rank], other) for other in source_ranges]
+        to_send = [_overlap(source, source_ranges[rank], peer_range) for peer_range in target_ranges]
+        to_fill = [_overlap(target, target_ranges[rank], peer_range) for peer_range in source_ranges]
         to_fill[rank].copy_(to_send[rank])
         if same_layout:
             return
@@ -126,7 +126,7 @@ class Zero3ModelView:
         # `offload_param` partitions are on the CPU.
         group = deepspeed.layout_of(self._params[0])[1]
         device_types = {id(p): deepspeed.partition_of(p).device.type for p in self._params}
-        meshes = {each: DeviceMesh.from_group(group, each) for each in set(device_types.values())}
+        meshes = {kind: DeviceMesh.from_group(group, kind) for kind in set(device_types.values())}
         self._shards = {
             id(p): RowShard(p, meshes[device_types[id(p)]], engine.device) for p in self._params
         }
@@ -134,7 +134,7 @@ class Zero3ModelView:
         self.model = Mirror(engine.module, self.counterpart)
 
     def counterpart(self, tensor: Tensor) -> Tensor:
-        """Returns what `model` holds in place of a tensor of the engine's model."""
+        """Returns the tensor of `model` that corresponds to a tensor of the engine's model."""
         shard = self._shards.get(id(tensor))
         return tensor if shard is None else shard.sharded_param
 
@@ -168,13 +168,13 @@ def _split_range(numel: int, per_rank: int, ranks: int) -> list[range]:
     return [range(numel)[rank * per_rank : (rank + 1) * per_rank] for rank in range(ranks)]
 
 
-def _overlap(shard: Tensor, own: range, other: range) -> Tensor:
-    """Returns a view of the elements in range `other`, of a shard that holds range `own`.
+def _overlap(shard: Tensor, shard_range: range, wanted_range: range) -> Tensor:
+    """Returns a view of the elements in `wanted_range`, of a shard that holds `shard_range`.
 
     Example:
         >>> _overlap(torch.arange(4, 8), range(4, 8), range(6, 12)).tolist()
         [6, 7]
     """
-    start = max(0, other.start - own.start)
-    stop = max(0, other.stop - own.start)
-    return shard[: len(own)][start:stop]  # A partition may end with padding.
+    start = max(0, wanted_range.start - shard_range.start)
+    stop = max(0, wanted_range.stop - shard_range.start)
+    return shard[: len(shard_range)][start:stop]  # A partition may end with padding.

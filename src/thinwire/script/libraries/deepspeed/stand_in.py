@@ -56,13 +56,13 @@ class ProxyOptimizer(torch.optim.Optimizer):
 
     def copy_hyperparameters(self) -> None:
         """Copies the learning rates and weight decays that the script or its scheduler has set."""
-        for own, real in zip(self.param_groups, self._real_groups(), strict=True):
-            own.update({name: real[name] for name in HYPERPARAMETERS if name in real})
+        for proxy, real in zip(self.param_groups, self._real_groups(), strict=True):
+            proxy.update({name: real[name] for name in HYPERPARAMETERS if name in real})
 
     def step(self, *, real_step: Callable[[], None]) -> None:  # type: ignore[override]
         """Takes the engine's step at this optimizer's learning rates, which rounds may have set."""
         pairs = zip(self.param_groups, self._real_groups(), strict=True)
-        overrides = [(real, own["lr"], real["lr"]) for own, real in pairs if "lr" in real]
+        overrides = [(real, proxy["lr"], real["lr"]) for proxy, real in pairs if "lr" in real]
         for group, proxy_lr, _ in overrides:
             group["lr"] = proxy_lr
         try:

@@ -3,4 +3,6 @@
 A window is the sequence of micro-batches in one optimizer step. A machine runs only its own
 micro-batches, and scales their losses so that its gradient is the mean over them. One of its own
 micro-batches always comes last in the window, where DDP reduces and the optimizer steps.
+
+A `Cut` describes how a step is split, and to *deal* micro-batches is to assign them to machines.
 """

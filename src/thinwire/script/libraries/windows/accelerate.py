@@ -43,7 +43,7 @@ def loop_in(file: str, window: int) -> Loop | None:
     """Returns how a file's loop around `accumulate` can be split; None if it has no such loop."""
     if not ACCUMULATES.search("".join(linecache.getlines(file))):
         return None
-    loops = [each for each in loops_of_file(file) if ACCUMULATES.search(ast.unparse(each))]
+    loops = [loop for loop in loops_of_file(file) if ACCUMULATES.search(ast.unparse(loop))]
     if not loops:
         return None
     source = ast.unparse(loops[-1])
@@ -57,18 +57,18 @@ def _counts_only_steps(loop: ast.For | ast.While) -> bool:
     """Returns False if a loop uses its iteration counter for anything but display."""
     if isinstance(loop, ast.For) and "range(" in ast.unparse(loop.iter):
         return False
-    blocks = [loop.body, *(each.body for each in loop.body if isinstance(each, ast.With))]
-    statements = (ast.unparse(each) for block in blocks for each in block)
-    counters = {each.removesuffix(" += 1") for each in statements if each.endswith(" += 1")}
+    blocks = [loop.body, *(node.body for node in loop.body if isinstance(node, ast.With))]
+    statements = (ast.unparse(statement) for block in blocks for statement in block)
+    counters = {text.removesuffix(" += 1") for text in statements if text.endswith(" += 1")}
     if isinstance(loop, ast.For) and "enumerate(" in ast.unparse(loop.iter):
         counters.add(ast.unparse(getattr(loop.target, "elts", [loop.target])[0]))
     tests = [loop.test] if isinstance(loop, ast.While) else []
-    tests += (each.test for each in ast.walk(loop) if isinstance(each, ast.If) and _acts(each))
+    tests += (branch.test for branch in ast.walk(loop) if isinstance(branch, ast.If) and _acts(branch))
     if not counters.isdisjoint(ast.unparse(node) for test in tests for node in ast.walk(test)):
         return False
     # The counter may index a cache, or determine a learning rate.
-    simple = (each for each in ast.walk(loop) if isinstance(each, SIMPLE_STATEMENTS))
-    return not any(is_used(counter, each) for each in simple for counter in counters)
+    simple = (statement for statement in ast.walk(loop) if isinstance(statement, SIMPLE_STATEMENTS))
+    return not any(is_used(counter, statement) for statement in simple for counter in counters)
 
 
 def _acts(branch: ast.If) -> bool:
@@ -186,12 +186,12 @@ class LoopWindows:
 
     def _follow_check(self, check: FirstWindow, is_last: bool) -> None:
         """Stops splitting windows if a micro-batch of the first window shows a reason to stop."""
-        why = check.why_not_dealt(has_stepped=is_last)
-        if why or is_last:
+        reason = check.why_not_dealt(has_stepped=is_last)
+        if reason or is_last:
             self._check = None
-        if why:
-            self._why_no_window = why
-            self._data.splitter.keep_windows(why)
+        if reason:
+            self._why_no_window = reason
+            self._data.splitter.keep_windows(reason)
 
     def accumulate_begins(self, accelerator: Any) -> None:
         """Makes this machine's last micro-batch the last of the accelerator's window."""

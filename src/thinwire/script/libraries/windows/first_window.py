@@ -20,8 +20,8 @@ class _Unused(Tensor):
 
     @classmethod
     def __torch_function__(cls, call: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        for each in _FOLLOWED:
-            each.__class__ = Tensor
+        for tensor in _FOLLOWED:
+            tensor.__class__ = Tensor
         _FOLLOWED.clear()
         return call(*args, **kwargs or {})
 
@@ -61,4 +61,4 @@ class FirstWindow:
         return "" if has_stepped or self._counts == self._counts_now() else SCHEDULES_MICRO_BATCHES
 
     def _counts_now(self) -> list[int]:
-        return [getattr(each, "last_epoch", 0) for each in self._schedulers or ()]
+        return [getattr(scheduler, "last_epoch", 0) for scheduler in self._schedulers or ()]

@@ -27,7 +27,7 @@ COUPLED_TRAINERS = re.compile(r"(KTO|BCO)Trainer")
 
 def loop_of(trainer: Any) -> Loop:
     """Returns how a trainer's steps can be split."""
-    names = (each.__name__ for each in type(trainer).__mro__)
+    names = (cls.__name__ for cls in type(trainer).__mro__)
     coupled_by = next(filter(COUPLED_TRAINERS.search, names), "")
     if trainer.is_deepspeed_enabled:
         return Loop(1, coupled_by, why_no_window="DeepSpeed counts the micro-batches itself")
@@ -151,7 +151,7 @@ class TrainerWindows:
         self._data.splitter.lacks_other_parts = False
         if not window.others or window.is_padded:
             return
-        others, other_tokens = self._fetch(iter(window.others), len(window.others))
+        other_batches, other_tokens = self._fetch(iter(window.others), len(window.others))
         share = 1 / window.scale
         if tokens is not None:
             own_tokens = tokens / window.scale
@@ -162,7 +162,7 @@ class TrainerWindows:
             if p.grad is not None:
                 p.grad.mul_(share)
         self._window = None
-        for batch in others:
+        for batch in other_batches:
             self._step(model, batch, tokens)
 
     def _scaled_backward(self, loss: Tensor, **kwargs: Any) -> Any:

@@ -53,9 +53,9 @@ class Window:
         self._passes = 0
         self.is_padded = False
         select, self._plan = data.dealer.deal(cut, Slot(0, step))
-        taken = set(select(len(batches)))
-        self.own = [batch for n, batch in enumerate(batches) if n in taken]
-        self.others = [batch for n, batch in enumerate(batches) if n not in taken]
+        indices = set(select(len(batches)))
+        self.own = [batch for n, batch in enumerate(batches) if n in indices]
+        self.others = [batch for n, batch in enumerate(batches) if n not in indices]
         self.scale = len(batches) / len(self.own)
 
     def pad(self, length: int) -> None:
@@ -69,8 +69,8 @@ class Window:
 
         The last one is run here, since the trainer steps its optimizer after that one.
         """
-        own = [(batch, True) for batch in self.own]
-        return [*own[:-1], *((batch, False) for batch in self.others), *own[-1:]]
+        local_batches = [(batch, True) for batch in self.own]
+        return [*local_batches[:-1], *((batch, False) for batch in self.others), *local_batches[-1:]]
 
     def begin(self, role: LoaderRole, tokens: int | Tensor | None = None) -> None:
         """Records that training on this window begins.
@@ -85,9 +85,9 @@ class Window:
         data.samples_trained += samples * local_ranks()
         weight = len(self.own) if tokens is None else tokens
         latest = data.last_passes[role]() if role in data.last_passes else None
-        place = () if latest is None else latest.place
+        position = () if latest is None else latest.place
         data.splitter.record(
-            StepPart(1 / self.scale, weight, self._plan, passes=len(self.own), place=place)
+            StepPart(1 / self.scale, weight, self._plan, passes=len(self.own), place=position)
         )
         data.splitter.lacks_other_parts = False
         data.splitter.mark_micro_batch()
