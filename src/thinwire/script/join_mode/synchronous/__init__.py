@@ -3,8 +3,8 @@
 Read session.py first.
 
     support.py    whether a script can take synchronous steps, and if not, why
-    gradients.py  when a step's gradient is complete
-    drops.py      all machines drop a batch that one of them has skipped
+    gradients.py  detects when a step's gradient is complete
+    drops.py      makes all machines drop a batch that one of them has skipped
     schedules.py  undoes a scheduler's step after a dropped batch
     saves.py      repairs the weights before the script saves them
     replica.py    the weights and the optimizer state that machines send to each other

@@ -1,12 +1,15 @@
 """Lets all machines drop a batch that the script has skipped on one of them.
 
-Each frame names its batch, and an exchange of different batches is void. The machines at the
-furthest batch repeat the exchange. The others take their steps up to that batch without any effect.
+Each machine sends a frame (the metadata beside its gradient) with the *place* of its batch: the
+epoch and the batch's index. If the places differ, the exchange is void: no machine uses its result.
+The machines at the furthest batch repeat the exchange. The other machines run their steps up to
+that batch without any effect.
 
 When a script skips a batch, its machine reports that at once, in a frame without a gradient. The
 other machines thus do not wait for its next batch, which may never come.
 
-A step that the others have taken cannot be dropped. A machine that has missed it gets their state.
+A step that other machines have already taken cannot be dropped. A machine that has missed such a
+step receives their training state.
 """
 
 from __future__ import annotations
@@ -34,11 +37,12 @@ DROPPED = (
     "counts and sums include that batch. To make the same decision on all machines, test the loss, "
     "as with torch.isnan(loss)"
 )
-APART = (
-    "the machines average gradients of different batches, so the model is not one machine's. The "
-    "script has skipped a batch during gradient accumulation on some machines only, or has "
-    "continued at another place in its data. Skip based on the loss, as with torch.isnan(loss), "
-    "and resume the loader with the model; or take the steps yourself, with thinwire.connect"
+DIFFERENT_BATCHES = (
+    "the machines average gradients of different batches, so the result differs from training on "
+    "one machine. The script has skipped a batch during gradient accumulation on some machines "
+    "only, or has resumed at a different position in its data. Skip based on the loss, as with "
+    "torch.isnan(loss), and restore the loader's position along with the model; or take the steps "
+    "yourself, with thinwire.connect"
 )
 _NO_BATCH = BatchLabel()
 
@@ -61,7 +65,7 @@ class BatchDrops:
         self._drops = 0
         self._notices = 0
         self._has_skipped = False
-        self._logged = 0
+        self._warning_count = 0
         # For each optimizer, the place of the batch and the step count at its last gradient.
         self._last_gradients: dict[int, tuple[tuple[int, ...], int]] = {}
 
@@ -94,7 +98,7 @@ class BatchDrops:
         )
 
     def notice_of_skip(self, trained: Trained, place: tuple[int, ...]) -> BatchLabel | None:
-        """Returns a label that reports a skipped batch; None to leave that to the next gradient."""
+        """Returns a label that reports a skipped batch; None if the next gradient will show it."""
         self._has_skipped = True
         has_gradient = self._splitter.trained_batches > self._trained_batches
         is_known = place < self._furthest.place
@@ -146,20 +150,20 @@ class BatchDrops:
         """Returns the label of the furthest batch, and warns if a machine loses a gradient."""
         headers = [*frames.headers.values()]
         furthest = furthest_batch(headers)
-        if any(_has_missed_step(each.batch, furthest) for each in headers):
+        if any(_has_missed_step(header.batch, furthest) for header in headers):
             return furthest
-        behind = (each for each in headers if each.batch.place < furthest.place)
+        behind = (header for header in headers if header.batch.place < furthest.place)
         # A newcomer has run through the earlier steps without seeing which batches they skip.
-        if not all(each.batch.is_empty or each.is_newcomer for each in behind):
-            self._logged += 1
+        if not all(header.batch.is_empty or header.is_newcomer for header in behind):
+            self._warning_count += 1
             ahead = [m for m, frame in frames.items() if frame.header.batch.place == furthest.place]
-            if math.log10(self._logged).is_integer():
-                log_warning("machines-differ", DROPPED, step, ahead, self._logged)
+            if math.log10(self._warning_count).is_integer():
+                log_warning("machines-differ", DROPPED, step, ahead, self._warning_count)
         return furthest
 
 
 def _has_missed_step(label: BatchLabel, furthest: BatchLabel) -> bool:
-    """Returns whether other machines stepped with a gradient that a later pass has changed here."""
+    """Returns whether other machines have stepped while this one kept adding to its gradient."""
     return label.is_repeat and label.place < furthest.place and label.step < furthest.step
 
 
@@ -167,9 +171,9 @@ def check_same_batch(frames: Frames) -> bool:
     """Returns whether all machines are at the same batch; warns if they averaged different ones."""
     if frames.have_same_label:
         return True
-    named = [header for header in frames.headers.values() if header.batch.place]
-    places = {each.batch.place for each in named}
-    counts = {each.batch.batches for each in named if not each.is_newcomer}
+    headers = [header for header in frames.headers.values() if header.batch.place]
+    places = {header.batch.place for header in headers}
+    counts = {header.batch.batches for header in headers if not header.is_newcomer}
     if len(places) > 1 or len(counts) > 1:
-        warn_once("machines-differ", APART)
+        warn_once("machines-differ", DIFFERENT_BATCHES)
     return len(places) < 2

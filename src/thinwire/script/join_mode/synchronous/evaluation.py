@@ -1,4 +1,8 @@
-"""Distributes an evaluation's batches over the machines, a window at a time, if that is faster."""
+"""Distributes an evaluation's batches over the machines, if that is faster.
+
+The batches are handled in *windows* of `WINDOW` batches. Each machine evaluates its share of a
+window, and then the machines exchange their results.
+"""
 
 from __future__ import annotations
 
@@ -59,45 +63,47 @@ class SharedEvaluation:
         if not self._has_others or self._manager.group is None:
             return {}
         self._windows += 1
-        own: dict[int, Any] = {}
+        local_results: dict[int, Any] = {}
         sent: dict[int, Any] = {}
-        dealt = own_items(self._manager, len(batches), self._windows)
-        for index in dealt:
+        local_indices = own_items(self._manager, len(batches), self._windows)
+        for index in local_indices:
             if self._sends:
                 checksum = _checksum(batches[index])
-                own[index] = self._timed(compute, batches[index])
-                self._sends = self._is_worth_sending(own[index], len(dealt))
+                local_results[index] = self._timed(compute, batches[index])
+                self._sends = self._is_worth_sending(local_results[index], len(local_indices))
                 if self._sends:
-                    sent[index] = checksum, own[index]
-        began = REAL.monotonic()
+                    sent[index] = checksum, local_results[index]
+        start_time = REAL.monotonic()
         received = self._swap(sent, len(batches))
-        # A collator may draw random masks, and a script may give each machine other data.
-        valid = {n: result for n, (of, result) in received.items() if of == _checksum(batches[n])}
-        saved = len(valid.keys() - own.keys()) * self._seconds_of_batch
-        self._times.shared += saved - (REAL.monotonic() - began)
-        return valid | own
+        # A collator may draw random masks, and a script may give each machine different data.
+        valid_results = {
+            n: result for n, (digest, result) in received.items() if digest == _checksum(batches[n])
+        }
+        saved_seconds = len(valid_results.keys() - local_results.keys()) * self._seconds_per_batch
+        self._times.shared += saved_seconds - (REAL.monotonic() - start_time)
+        return valid_results | local_results
 
     @property
-    def _seconds_of_batch(self) -> float:
+    def _seconds_per_batch(self) -> float:
         return self._seconds / max(1, self._batches)
 
     def _timed(self, compute: Callable[[Any], Any], batch: Any) -> Any:
-        began = REAL.monotonic()
+        start_time = REAL.monotonic()
         result = compute(batch)
-        self._seconds += REAL.monotonic() - began
+        self._seconds += REAL.monotonic() - start_time
         self._batches += 1
         return result
 
-    def _is_worth_sending(self, result: Any, results: int) -> bool:
-        size = sum(each.nbytes for each in tensors_of(result))
+    def _is_worth_sending(self, result: Any, result_count: int) -> bool:
+        size = sum(tensor.nbytes for tensor in tensors_of(result))
         link = self._manager.member.costs.link
-        cost = link.latency / results + size * (link.per_byte + SECONDS_PER_BYTE)
-        is_cheap = size <= MAX_RESULT_BYTES and cost <= MAX_COST * self._seconds_of_batch
+        cost = link.latency / result_count + size * (link.per_byte + SECONDS_PER_BYTE)
+        is_cheap = size <= MAX_RESULT_BYTES and cost <= MAX_COST * self._seconds_per_batch
         return is_cheap and tensor_file.is_plain(result)
 
     def _swap(self, sent: dict[int, Any], batches: int) -> dict[int, Any]:
         # Waiting any longer would cost more than computing the whole window here.
-        timeout = max(MIN_TIMEOUT, batches * self._seconds_of_batch) if self._sends else 0.0
+        timeout = max(MIN_TIMEOUT, batches * self._seconds_per_batch) if self._sends else 0.0
         task = Task(f"{self._name}, window {self._windows}", batches)
         self._tracker.wait_begins()
         try:

@@ -7,6 +7,8 @@
 A guess that is too early costs a second exchange, but no accuracy: adding further gradients to a
 mean and averaging again gives the full mean. A guess that is too late is detected from the values
 of the gradients.
+
+The *marks* of the gradients are their norms or version counters, which show a later write.
 """
 
 from __future__ import annotations
@@ -21,7 +23,10 @@ from thinwire.base.private_apis.torch import norm_each, versions_of
 from thinwire.local_steps.worker.held import params_of
 
 MAX_PASSES_OF_BATCH = 32
-"""A script with more backward passes per batch caches batches, so batch ends mark no steps."""
+"""With more backward passes per batch, the script is assumed to cache its batches.
+
+The end of a batch then says nothing about the end of a step.
+"""
 
 
 class PassCounter:
@@ -32,13 +37,13 @@ class PassCounter:
     """
 
     def __init__(self, passes: int) -> None:
-        self._usual = 0
+        self._usual_count = 0
         self._latest = 0
         self._at_step = passes
         self._at_exchange = -1
         # The positions within a batch of the backward passes that have completed a step, and the
         # position of the pass before the last exchange.
-        self._completing: set[int] = set()
+        self._completing_indices: set[int] = set()
         self._in_batch = 0
 
     def step_ends(self) -> None:
@@ -47,23 +52,23 @@ class PassCounter:
         The usual number of passes changes only after two consecutive steps with a new number.
         """
         count = self._at_exchange - self._at_step
-        if not self._usual or count == self._latest:
-            self._usual = count
+        if not self._usual_count or count == self._latest:
+            self._usual_count = count
         self._latest = count
-        self._completing.add(min(self._in_batch, MAX_PASSES_OF_BATCH))
+        self._completing_indices.add(min(self._in_batch, MAX_PASSES_OF_BATCH))
         self._at_step = self._at_exchange
 
     def is_last(self, passes: int) -> bool:
         """Returns whether the pass that has just ended should be a step's last."""
         # A script may have skipped the step after the last exchange.
-        return passes - max(self._at_step, self._at_exchange) == self._usual
+        return passes - max(self._at_step, self._at_exchange) == self._usual_count
 
     def may_complete(self, in_batch: int) -> bool:
         """Returns False if the `in_batch`-th pass of a batch has so far served another optimizer.
 
         A skipped or failed pass shifts the count that `is_last` uses, and on one machine only.
         """
-        return in_batch in self._completing or not 0 < in_batch < MAX_PASSES_OF_BATCH
+        return in_batch in self._completing_indices or not 0 < in_batch < MAX_PASSES_OF_BATCH
 
     def has_new_passes(self, passes: int) -> bool:
         """Returns whether a backward pass has run since the last exchange."""
@@ -85,29 +90,29 @@ class GradientMarks:
 
     def __init__(self, optimizer: Optimizer, reads_values: bool = True) -> None:
         self._reads_values = reads_values
-        self._norms = _norms_of(optimizer) if reads_values else []
-        self._versions = [] if reads_values else _versions_in(optimizer)
+        self._norms = _gradient_norms(optimizer) if reads_values else []
+        self._versions = [] if reads_values else _gradient_versions(optimizer)
 
     def have_changed(self, optimizer: Optimizer) -> bool:
         """Returns whether the script has modified the gradients since the marks were taken."""
         if not self._reads_values:
-            return self._versions != _versions_in(optimizer)
-        pairs = zip(self._norms, _norms_of(optimizer) if self._norms else (), strict=False)
+            return self._versions != _gradient_versions(optimizer)
+        pairs = zip(self._norms, _gradient_norms(optimizer) if self._norms else (), strict=False)
         return any(
             before.shape != now.shape or bool((before.isfinite() & (before != now)).any())
             for before, now in pairs
         )
 
 
-def _versions_in(optimizer: Optimizer) -> list[int]:
+def _gradient_versions(optimizer: Optimizer) -> list[int]:
     grads = [p.grad for p in params_of(optimizer) if p.grad is not None]
     return [*map(id, grads), *versions_of(grads)]
 
 
-def _norms_of(optimizer: Optimizer) -> list[Tensor]:
-    alike = defaultdict(list)
+def _gradient_norms(optimizer: Optimizer) -> list[Tensor]:
+    grads_by_type = defaultdict(list)
     for grad in (p.grad for p in params_of(optimizer)):
         if type(grad) is Tensor and grad.layout == torch.strided and grad.is_floating_point():
-            alike[grad.device, grad.dtype].append(grad)
+            grads_by_type[grad.device, grad.dtype].append(grad)
     with torch.no_grad():
-        return [norm_each(grads) for grads in alike.values()]
+        return [norm_each(grads) for grads in grads_by_type.values()]

@@ -1,14 +1,16 @@
 """The weights and the optimizer state of a script, as machines send them to each other.
 
-The entries of a state, for the optimizer with the number 0:
+A state is a dictionary. These are its entries for optimizer number 0:
 
     model/0/NAME      a tensor that has trained, or a buffer; for an export also a frozen one
     export/0          the additional data that `thinwire export` needs
     state/0/7         the optimizer's state of its eighth tensor
     optimizer/0       the rest of the optimizer's `state_dict`
-    learned/0         its `Learned`: the learning rates, and state that depends on a metric
-    sizes/0           the `sizes` of its `GradientCodec`: each gradient element's recent magnitude
+    learned/0         the learning rates, and state that depends on a metric; see `Learned`
+    sizes/0           each gradient element's recent magnitude; see `GradientCodec.sizes`
     scaler            the state of the script's `GradScaler`
+
+A machine that has received a state catches up by running *idle* steps, which do not train.
 """
 
 from __future__ import annotations
@@ -85,43 +87,43 @@ class Trained:
         self.place: tuple[int, ...] = ()
         self.has_ended = False
         # A script's function may return, and drop its model, before the last state is stored.
-        self._held = [unwrapped_module(model) for model in models]
-        self._models = [ref(model) for model in self._held]
-        self._layers = [layer for model in self._held for layer in layers_of(model)]
+        self._strong_refs = [unwrapped_module(model) for model in models]
+        self._models = [ref(model) for model in self._strong_refs]
+        self._layers = [layer for model in self._strong_refs for layer in layers_of(model)]
 
     @property
     def models(self) -> list[nn.Module]:
         """The optimizer's models that have not been garbage collected."""
-        return [model for each in self._models if (model := each()) is not None]
+        return [model for reference in self._models if (model := reference()) is not None]
 
     @property
     def is_released(self) -> bool:
         """Whether a later optimizer has replaced this optimizer."""
-        return not self._held
+        return not self._strong_refs
 
     def release(self) -> None:
         """Drops the strong references to the models, so that they can be freed."""
-        self._held = []
+        self._strong_refs = []
         self._layers = []
         self.is_skipped = False
 
-    def _named(
-        self, of_model: Callable[[nn.Module], Iterable[tuple[str, Any]]]
+    def _named_tensors(
+        self, list_tensors: Callable[[nn.Module], Iterable[tuple[str, Any]]]
     ) -> dict[str, Tensor]:
-        named: dict[str, Tensor] = {}
+        tensors: dict[str, Tensor] = {}
         for index, model in enumerate(self.models):
             prefix = f"{index}." if len(self._models) > 1 else ""
-            pairs = ((n, t) for n, t in of_model(model) if isinstance(t, Tensor))
-            named |= {prefix + unwrapped_name(name): tensor for name, tensor in pairs}
-        return named
+            pairs = ((n, t) for n, t in list_tensors(model) if isinstance(t, Tensor))
+            tensors |= {prefix + unwrapped_name(name): tensor for name, tensor in pairs}
+        return tensors
 
     def parameters(self) -> dict[str, Tensor]:
         """Returns the models' parameters. A tied parameter appears under each of its names."""
-        return self._named(lambda model: model.named_parameters(remove_duplicate=False))
+        return self._named_tensors(lambda model: model.named_parameters(remove_duplicate=False))
 
     def buffers(self) -> dict[str, Tensor]:
         """Returns the models' persistent buffers."""
-        return self._named(persistent_buffers)
+        return self._named_tensors(persistent_buffers)
 
     @property
     def has_statistics(self) -> bool:
@@ -134,7 +136,7 @@ class Trained:
 
 
 class ScriptReplica:
-    """The `Replica` of this process.
+    """Reads and writes this process's training state, as the `Replica` interface requires.
 
     Args:
         data: the loaders and the plans of this process.
@@ -184,15 +186,16 @@ class ScriptReplica:
         """
         if len(self.trained) == 1 and not trained.has_statistics:
             return []
-        earlier = (each for each in self.trained.values() if each.number < trained.number)
-        of_batch = (each for each in earlier if trained.place and each.place == trained.place)
-        return list({id(t): t for each in (*of_batch, trained) for t in each.statistics()}.values())
+        earlier = (other for other in self.trained.values() if other.number < trained.number)
+        same_batch = (other for other in earlier if trained.place and other.place == trained.place)
+        sources = (*same_batch, trained)
+        return list({id(t): t for source in sources for t in source.statistics()}.values())
 
     # The `Replica` interface, which the manager calls.
 
     @property
     def steps(self) -> Steps:
-        return {number: each.steps() for number, each in self.trained.items()}
+        return {number: trained.steps() for number, trained in self.trained.items()}
 
     @property
     def position(self) -> int:
@@ -205,45 +208,45 @@ class ScriptReplica:
         return self.step_outlook()
 
     def is_finite(self) -> bool:
-        return all(each.is_released or self._is_finite(each) for each in self.trained.values())
+        return all(t.is_released or self._is_finite(t) for t in self.trained.values())
 
     def _is_finite(self, trained: Trained) -> bool:
         return are_finite(self._weights(trained).values())
 
     def digest(self) -> int:
-        optimizers = (each.optimizer() for each in self.trained.values())
+        optimizers = (t.optimizer() for t in self.trained.values())
         states = [o.state.get(p, {}) for o in optimizers if o is not None for p in params_of(o)]
-        weights = [p for each in self.trained.values() for p in self._weights(each).values()]
+        weights = [p for t in self.trained.values() for p in self._weights(t).values()]
         sizes = tensors_in(self.means.entries())
         return checksum_of_tensors([*weights, *tensors_in(states), *sizes])
 
     def mismatch(self, signature: Mapping[str, str], machine: int) -> str:
-        optimizers = (each.optimizer() for each in self.trained.values())
+        optimizers = (trained.optimizer() for trained in self.trained.values())
         if not all(tensor_file.is_plain(state_of(o)) for o in optimizers if o is not None):
             return "the optimizer's state has classes that only a pickle could send"
-        own = self.signature()
-        for name in sorted(own.keys() & signature.keys()):
-            if not may_be_same(own[name], signature[name]):
+        local_signature = self.signature()
+        for name in sorted(local_signature.keys() & signature.keys()):
+            if not may_be_same(local_signature[name], signature[name]):
                 return f"machine {machine} has different values in the frozen tensor {name!r}"
         return ""
 
     def signature(self) -> dict[str, str]:
-        found: dict[str, str] = {}
-        for each in self.trained.values():
-            trained = {id(p) for p in self._weights(each).values()}
-            for model in each.models:
-                found |= fingerprints_of(model, trained)
-        return found
+        fingerprints: dict[str, str] = {}
+        for trained in self.trained.values():
+            trained_ids = {id(p) for p in self._weights(trained).values()}
+            for model in trained.models:
+                fingerprints |= fingerprints_of(model, trained_ids)
+        return fingerprints
 
     def entries(self, content: Content) -> dict[str, Any]:
         entries: dict[str, Any] = {}
         sizes = self.means.entries()
-        for number, each in self.trained.items():
-            if each.is_released and not self._is_finite(each):
+        for number, trained in self.trained.items():
+            if trained.is_released and not self._is_finite(trained):
                 continue  # An earlier trial of a sweep has diverged.
-            entries |= self._entries_of_model(each, with_frozen=content == "export")
-            optimizer = each.optimizer()
-            if content == "weights" or optimizer is None or each.has_ended:
+            entries |= self._entries_of_model(trained, with_frozen=content == "export")
+            optimizer = trained.optimizer()
+            if content == "weights" or optimizer is None or trained.has_ended:
                 continue
             saved = state_of(optimizer)
             if not tensor_file.is_plain(saved):
@@ -287,7 +290,7 @@ class ScriptReplica:
         entries[f"export/{trained.number}"] = [files, tied, len(chosen) == len(parameters)]
         return entries
 
-    # A state from another machine.
+    # Loading a state from another machine.
 
     def catch_up(self, catch_up: CatchUp) -> None:
         """Loads a state's weights at once, since the script may evaluate or save while behind."""
@@ -302,10 +305,10 @@ class ScriptReplica:
         self.lacking = sum(self._targets.values()) - sum(reached.values())
 
     def count_missed(self, targets: Steps, missed: int) -> None:
-        """Counts up to `missed` steps that the script has left out as taken, up to `targets`."""
-        for number, each in self.trained.items():
-            steps = max(0, min(missed, targets.get(number, 0) - each.steps()))
-            each.add_steps(steps)
+        """Adds up to `missed` steps to the optimizers' step counts, without exceeding `targets`."""
+        for number, trained in self.trained.items():
+            steps = max(0, min(missed, targets.get(number, 0) - trained.steps()))
+            trained.add_steps(steps)
             missed -= steps
 
     def steps_behind(self, trained: Trained) -> int:
@@ -324,7 +327,7 @@ class ScriptReplica:
         return is_due and not self.steps_behind(trained)
 
     def idle_step_ends(self, trained: Trained) -> None:
-        """Undoes what a step without training may have changed in the model."""
+        """Restores the received tensors, which an idle step may have changed."""
         optimizer = trained.optimizer()
         assert optimizer is not None
         has_no_rate = any(group.get("lr") is None for group in optimizer.param_groups)
@@ -337,14 +340,14 @@ class ScriptReplica:
             return
         entries = self._state.entries
         self._write_tensors(self.trained.values(), with_weights=False)
-        for number, each in self.trained.items():
-            optimizer = each.optimizer()
+        for number, trained in self.trained.items():
+            optimizer = trained.optimizer()
             if optimizer is not None and f"optimizer/{number}" in entries:
                 prefix = f"state/{number}/"
                 state = {
                     int(n[len(prefix) :]): s for n, s in entries.items() if n.startswith(prefix)
                 }
-                weights = self._weights(each).items()
+                weights = self._weights(trained).items()
                 casts = any(
                     entries.get(f"model/{number}/{n}", p).dtype != p.dtype for n, p in weights
                 )
@@ -352,12 +355,12 @@ class ScriptReplica:
                 load_state(optimizer, deepcopy(state), rest, casts)
                 write_learned(optimizer, self._data, deepcopy(entries.get(f"learned/{number}", {})))
         if (scaler := self.scaler()) is not None and entries.get("scaler"):
-            before = scaler.get_scale()
+            old_scale = scaler.get_scale()
             scaler.load_state_dict(entries["scaler"])
             optimizers = (t.optimizer() for t in self.trained.values() if not t.is_unscaled)
-            for p in (p for each in optimizers if each is not None for p in params_of(each)):
+            for p in (p for o in optimizers if o is not None for p in params_of(o)):
                 if p.grad is not None:
-                    p.grad.mul_(scaler.get_scale() / before)
+                    p.grad.mul_(scaler.get_scale() / old_scale)
 
     def training_continues(self) -> None:
         """Frees the received state, once the script trains again."""
@@ -366,11 +369,11 @@ class ScriptReplica:
 
     @torch.no_grad()
     def _write_tensors(self, optimizers: Iterable[Trained], with_weights: bool) -> None:
-        for each in optimizers if self._state is not None else ():
+        for trained in optimizers if self._state is not None else ():
             assert self._state is not None
-            tensors = each.buffers() | (each.parameters() if with_weights else {})
+            tensors = trained.buffers() | (trained.parameters() if with_weights else {})
             for name, tensor in tensors.items():
-                stored = self._state.entries.get(f"model/{each.number}/{name}")
+                stored = self._state.entries.get(f"model/{trained.number}/{name}")
                 if stored is None:
                     continue
                 if stored.shape != tensor.shape:

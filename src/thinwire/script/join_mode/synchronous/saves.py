@@ -1,5 +1,8 @@
 """Makes the machines' weights equal where the script saves them: at a `state_dict()` or a pickle.
 
+Different hardware may round a step differently, so a *repair* gives all machines the leader's
+weights.
+
 If the machines' weights have always been bit-identical, no repair is needed, and no hook is added.
 """
 
@@ -50,7 +53,7 @@ class SaveRepairs:
 def _place_in_script() -> str:
     """Returns a checksum of the line numbers that the script is executing.
 
-    It tells saves apart, since at another save the model may hold averaged weights.
+    The checksum tells saves apart, since at another save the model may hold averaged weights.
     """
     lines = []
     frame = inspect.currentframe()

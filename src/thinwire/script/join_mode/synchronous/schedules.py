@@ -15,7 +15,7 @@ from thinwire.trainers.hooked import innermost
 
 
 class Schedules:
-    """The schedulers of a replica's optimizers. The search for them waits until a batch is skipped.
+    """Saves and restores the optimizers' schedulers. They are looked up once a batch is skipped.
 
     Args:
         replica: the replica that holds the optimizers.
@@ -25,34 +25,36 @@ class Schedules:
     def __init__(self, replica: ScriptReplica, made_after: object) -> None:
         self._replica = replica
         self._made_after = made_after
-        self._searched_for = 0
-        self._found: WeakSet[LRScheduler] = WeakSet()
+        self._optimizers_at_search = 0
+        self._known_schedulers: WeakSet[LRScheduler] = WeakSet()
         self._saved: list[tuple[LRScheduler, dict[str, Any], list[float]]] = []
 
     def _schedulers(self) -> list[LRScheduler]:
         trained = self._replica.trained.values()
-        if self._searched_for != len(trained):
-            self._searched_for = len(trained)
-            optimizers = [each.optimizer() for each in trained if not each.is_released]
-            made = objects_of(LRScheduler, self._made_after)
-            every = (each for each in made if hasattr(each, "optimizer"))
-            self._found = WeakSet(each for each in every if innermost(each.optimizer) in optimizers)
-        return list(self._found)
+        if self._optimizers_at_search != len(trained):
+            self._optimizers_at_search = len(trained)
+            optimizers = [t.optimizer() for t in trained if not t.is_released]
+            schedulers = objects_of(LRScheduler, self._made_after)
+            attached = (s for s in schedulers if hasattr(s, "optimizer"))
+            self._known_schedulers = WeakSet(
+                s for s in attached if innermost(s.optimizer) in optimizers
+            )
+        return list(self._known_schedulers)
 
     def steps(self) -> int:
         """Returns the sum of the schedulers' step counts."""
-        return sum(int(getattr(each, "last_epoch", 0)) for each in self._schedulers())
+        return sum(int(getattr(scheduler, "last_epoch", 0)) for scheduler in self._schedulers())
 
     def save(self) -> None:
         """Saves the schedulers' state, unless an earlier state is already saved."""
-        for each in () if self._saved else self._schedulers():
-            rates = [float(group["lr"]) for group in each.optimizer.param_groups]
-            self._saved.append((each, copy(vars(each)), rates))
+        for scheduler in () if self._saved else self._schedulers():
+            rates = [float(group["lr"]) for group in scheduler.optimizer.param_groups]
+            self._saved.append((scheduler, copy(vars(scheduler)), rates))
 
     def restore_if_beyond(self, steps: int) -> None:
         """Restores the saved state if the schedulers are past `steps`; always discards it."""
         if self._saved and self.steps() > steps:
-            for each, state, rates in self._saved:
-                vars(each).update(state)
-                set_rates(each.optimizer, rates)
+            for scheduler, state, rates in self._saved:
+                vars(scheduler).update(state)
+                set_rates(scheduler.optimizer, rates)
         self._saved = []

@@ -2,6 +2,11 @@
 
 Only a machine's first rank has a stepper. DDP has averaged the gradients inside the machine by
 then, so the other ranks only receive the result.
+
+A *part* is this machine's portion of a split step. To *meet* is to find the other machines, and to
+agree on the group and on the step from which it continues. A machine that is behind then catches
+up: its script runs through the missed steps without training. An exchange is *void* if the machines
+were at different batches; see drops.py. A *note* is a few numbers exchanged during a step.
 """
 
 from __future__ import annotations
@@ -96,8 +101,8 @@ CHANGED_BEFORE_MEAN = (
     "backward passes than usual. To avoid it, clip with torch.nn.utils.clip_grad_norm_"
 )
 NOT_FINITE = (
-    "the training has ended with weights that are not finite, so its model is of no use. Resume "
-    "an earlier checkpoint with a lower learning rate, or with a wider precision"
+    "the training has ended with weights that are not finite, so the model is unusable. Resume "
+    "from an earlier checkpoint with a lower learning rate, or with higher precision"
 )
 FIRST_LOSS = (
     "the first step's loss covers only this machine's part; later losses cover the whole step"
@@ -115,7 +120,7 @@ class _Broadcast(NamedTuple):
         plans: the run's latest plans, as `stored_plans` gives them; None if they have not changed.
         in_group: whether the next exchange is with other machines.
         is_needed: whether the machine must meet the others in the next step.
-        why_local: see `Manager`.
+        why_local: why the run takes local steps from now on; "" if it does not.
         repaired: the optimizers whose weights the first rank has replaced.
         result: the return value of the call.
     """
@@ -128,7 +133,7 @@ class _Broadcast(NamedTuple):
     result: Any
 
 
-class _Exchanged(NamedTuple):
+class _ExchangeOutcome(NamedTuple):
     """The outcome of an exchange, which all ranks need.
 
     Args:
@@ -208,14 +213,14 @@ class SyncSession:
         self._seen_parts = 0
         self._weight: float | Tensor = 1.0
         # Whether `meet` has run for the step under way, and whether its gradient still counts.
-        self._is_met = False
+        self._has_met = False
         self._has_gradient = True
-        self._is_needed = True
+        self._must_meet = True
         self._missed_steps = 0
 
         # The values that were last passed to the dealer, the splitter and the log.
         self._plans: tuple[Plan, ...] = ()
-        self._plans_of_dealer: list[Plan] = []
+        self._dealer_plans: list[Plan] = []
         self._logged_batch_norm: bool | None = None
         self._whole_steps = 0
         self._whole_since = 0.0
@@ -269,11 +274,11 @@ class SyncSession:
 
     def meet(self, trained: Trained) -> None:
         """Finds the machines that share the current step, or the step to catch up to."""
-        while not (self._is_met or self.replica.steps_behind(trained)):
+        while not (self._has_met or self.replica.steps_behind(trained)):
             self.replica.restore()
-            if not (self._is_needed or self._has_lost_group() or self._is_wanted_by_all_ranks()):
+            if not (self._must_meet or self._has_lost_group() or self._is_wanted_by_all_ranks()):
                 break
-            self._is_met = not self._meet_once()
+            self._has_met = not self._meet_once()
         self._data.dealer.skims = self.replica.steps_behind(trained) > MAX_READ_AHEAD
 
     def _has_lost_group(self) -> bool:
@@ -296,29 +301,29 @@ class SyncSession:
     def _meet_once(self) -> bool:
         """Meets the other machines. Returns whether there is a state or steps to catch up on."""
         self.replica.can_skip = self._data.splitter.can_skip
-        found: list[CatchUp] = []
+        catch_ups: list[CatchUp] = []
 
         def meet(stepper: Stepper) -> Any:
             stepper.manager.member.can_share = not self._data.dealer.cut.why
             catch_up = stepper.meet()
             if catch_up is None:
                 return None
-            found.append(catch_up)
+            catch_ups.append(catch_up)
             return [catch_up.steps, catch_up.state and catch_up.state.steps]
 
         result = self._on_first_rank(meet)
         if result is None:
             return False
-        steps, steps_of_state = result
+        steps, state_steps = result
         # The script has already consumed the missed steps' batches, so it must not consume more.
         self.replica.count_missed(steps_in(steps), self._missed_steps)
         self._missed_steps = 0
         state = None
-        if steps_of_state:
-            entries = found[0].state.entries if found and found[0].state else {}
+        if state_steps:
+            entries = catch_ups[0].state.entries if catch_ups and catch_ups[0].state else {}
             self._means.load(entries if self.in_group else {})  # Sizes fit only one exchange.
-            entries = {n: each for n, each in entries.items() if not n.startswith(SIZES)}
-            state = TrainingState(steps_in(steps_of_state), self._from_first_rank(entries))
+            entries = {n: entry for n, entry in entries.items() if not n.startswith(SIZES)}
+            state = TrainingState(steps_in(state_steps), self._from_first_rank(entries))
             # A member that returns at the same step has had nearly the same weights.
             self._has_gradient = self.has_trained and steps_in(steps) == self.replica.steps
         if steps_in(steps) != self.replica.steps:
@@ -335,22 +340,22 @@ class SyncSession:
     def _on_first_rank(self, call: Callable[..., Any], *arguments: Any) -> Any:
         """Runs `call(stepper, *arguments)` on the first rank; all ranks apply the outcome."""
         if self._size == 1:
-            told = self._call_stepper(call, arguments)
+            message = self._call_stepper(call, arguments)
         else:
-            calling = partial(self._call_stepper, call, arguments)
-            told = _Broadcast(*of_first_rank(calling, self._rank, self._size))
-        self.in_group = told.in_group
-        self._is_needed = told.is_needed
-        self.why_local = told.why_local
-        if told.plans is not None:
+            stepper_call = partial(self._call_stepper, call, arguments)
+            message = _Broadcast(*of_first_rank(stepper_call, self._rank, self._size))
+        self.in_group = message.in_group
+        self._must_meet = message.is_needed
+        self.why_local = message.why_local
+        if message.plans is not None:
             dealer = self._data.dealer
-            dealer.follow(plans_in(told.plans, dealer.plans[-1]))
-            self._plans_of_dealer = dealer.plans
+            dealer.follow(plans_in(message.plans, dealer.plans[-1]))
+            self._dealer_plans = dealer.plans
             self._tracker.status.share = dealer.plans[-1].fractions[dealer.machine]
-        for number in told.repaired if self._size > 1 else ():
+        for number in message.repaired if self._size > 1 else ():
             tensors = self.replica.shared_tensors(self.replica.trained[number])
             broadcast_tensors(tensors.values(), self._device)
-        return told.result
+        return message.result
 
     def _call_stepper(self, call: Callable[..., Any], arguments: Sequence[Any]) -> _Broadcast:
         stepper = self._stepper
@@ -359,7 +364,7 @@ class SyncSession:
         manager = stepper.manager
         member = manager.member
         plans = None
-        is_followed = self._data.dealer.plans is self._plans_of_dealer
+        is_followed = self._data.dealer.plans is self._dealer_plans
         if member.assignment.plans != self._plans or not is_followed:
             self._plans = member.assignment.plans
             plans = stored_plans(self._plans)
@@ -396,12 +401,13 @@ class SyncSession:
         parts = self._new_parts()
         if self._data.dealer.is_idle(parts[0].plan) or self._drops.is_dropping:
             return
-        weight = self._shared_out(self._data.splitter.weight_of(parts), parts)
+        weight = self._weight_in_mean(self._data.splitter.weight_of(parts), parts)
         factor = quotient(weight, self._loss_scale())
         is_whole = all(part.fraction == 1 for part in parts)
         self._stepper.last_pass_begins(trained.number, Contribution(factor, is_whole))
 
-    def _shared_out(self, weight: float | Tensor, parts: Sequence[StepPart]) -> float | Tensor:
+    def _weight_in_mean(self, weight: float | Tensor, parts: Sequence[StepPart]) -> float | Tensor:
+        """Returns the step's weight, divided among the machines if each computes the whole step."""
         if parts[0].fraction < 1:
             return weight
         plan = self._data.dealer.valid_plan(parts[0].plan)
@@ -441,7 +447,7 @@ class SyncSession:
             return
         was_in_group = self.in_group
         self.meet(trained)
-        self._is_met = False
+        self._has_met = False
         if self.replica.steps_behind(trained):
             _clear_gradients(optimizer)
             if stepper is not None:
@@ -456,9 +462,9 @@ class SyncSession:
         self.has_trained = self.has_trained or not self.why_local
         self._has_gradient = True
         self._losses.clear()
-        self._tell_splitter()
+        self._update_splitter()
         self.replica.training_continues()
-        self._tell_launcher(trained)
+        self._report_to_launcher(trained)
         if stepper is not None:
             stepper.script_resumes()
 
@@ -474,8 +480,8 @@ class SyncSession:
             self._warn_of_change(trained)
         if part.fraction < 1 and self._size == 1 and not self.has_trained:
             self._log_first_loss(trained)
-        counts = self._has_gradient and not self._data.dealer.is_idle(part.dealt_by)
-        divisor, scale = read_together([part.weight if counts else 0.0, self._loss_scale()])
+        is_counted = self._has_gradient and not self._data.dealer.is_idle(part.assigning_plan)
+        divisor, scale = read_together([part.weight if is_counted else 0.0, self._loss_scale()])
         step = trained.steps()
         gradient = Gradient(
             optimizer=trained.number,
@@ -485,7 +491,7 @@ class SyncSession:
             divisor=divisor,
             is_whole=part.fraction == 1,
             is_scaled=scale > 1,
-            rates=_rates_of(optimizer),
+            rates=_learning_rates(optimizer),
             losses=(*self._losses.means().items(),),
             loss_scale=1.0 if trained.is_unscaled else scale,
             statistics=self.replica.statistics(trained),
@@ -496,22 +502,22 @@ class SyncSession:
             if self._drops.drops(trained, label):
                 break
 
-    def _batch_ends(self, skipped: tuple[int, ...]) -> None:
-        """Runs when a batch ends. `skipped` is its place if it was not trained on, else empty."""
+    def _batch_ends(self, skipped_place: tuple[int, ...]) -> None:
+        """Reports a skipped batch at once. `skipped_place` is its (epoch, index), or empty."""
         self._drops.batch_ends()
-        # Ranks might not all have skipped it, and a trainer reads batches ahead.
-        if not (skipped and self.in_group) or self._size > 1 or self._data.has_trainer:
+        # Other ranks might not have skipped the batch, and a trainer reads batches ahead.
+        if not (skipped_place and self.in_group) or self._size > 1 or self._data.has_trainer:
             return
         trained = next(reversed(self.replica.trained.values()))
         optimizer = trained.optimizer()
         mean = self._means.by_number.get(trained.number)
         if optimizer is None or mean is None or self.replica.steps_behind(trained):
             return
-        if (notice := self._drops.notice_of_skip(trained, skipped)) is not None:
+        if (notice := self._drops.notice_of_skip(trained, skipped_place)) is not None:
             self._take_part()  # A backward pass may have failed.
             self._data.splitter.take_terms()
             self._losses.clear()
-            empty = Gradient(
+            empty_gradient = Gradient(
                 optimizer=trained.number,
                 mean=trained.number,
                 params=mean.params,
@@ -519,10 +525,10 @@ class SyncSession:
                 statistics=self.replica.statistics(trained),
                 label=notice,
             )
-            self._exchange(trained, optimizer, empty)
-            self._tell_splitter()
+            self._exchange(trained, optimizer, empty_gradient)
+            self._update_splitter()
 
-    def _tell_splitter(self) -> None:
+    def _update_splitter(self) -> None:
         """Tells the splitter which machines take part in the next step."""
         splitter = self._data.splitter
         if self.why_local:
@@ -552,7 +558,7 @@ class SyncSession:
         self._eval_forwards = counts.eval_forwards
         self._seen_parts = splitter.count
         if has_new_passes:
-            self._weight = self._shared_out(splitter.take_weight(parts), parts)
+            self._weight = self._weight_in_mean(splitter.take_weight(parts), parts)
         fraction = math.fsum([part.fraction for part in parts]) / len(parts)
         number = self._data.dealer.valid_plan(parts[0].plan).number
         return _StepTotal(fraction, self._weight, parts[0].plan, number, has_evaluated)
@@ -565,7 +571,7 @@ class SyncSession:
         if trained.steps() % TRAINED_INTERVAL == 0:
             self.replica.note_trained(trained)
 
-    def _tell_launcher(self, trained: Trained) -> None:
+    def _report_to_launcher(self, trained: Trained) -> None:
         folder = self._folders[trained.number]
         is_alone = not self.in_group or bool(self.why_local)
         if is_alone != (folder in self._tracker.status.alone):
@@ -590,25 +596,27 @@ class SyncSession:
         if result is None:
             self._data.splitter.lacks_other_parts = True
             return False
-        exchanged = _Exchanged(*result)
-        if exchanged.furthest:
-            self._drops.follow(BatchLabel(*exchanged.furthest))
+        outcome = _ExchangeOutcome(*result)
+        if outcome.furthest:
+            self._drops.follow(BatchLabel(*outcome.furthest))
             return True
-        self._drops.step_is_averaged(exchanged.is_together)
-        self._missed_steps = exchanged.missed
-        if exchanged.terms_differ:
+        self._drops.step_is_averaged(outcome.is_together)
+        self._missed_steps = outcome.missed
+        if outcome.terms_differ:
             self._data.splitter.terms_have_differed()
-        trained.is_skipped = exchanged.is_skipped
-        set_rates(optimizer, exchanged.rates)
+        trained.is_skipped = outcome.is_skipped
+        set_rates(optimizer, outcome.rates)
         if self._size > 1:
             self.replica.note_trained(trained)
-            prepare_gradients(gradient.params, {*exchanged.missing})
-            statistics = gradient.statistics if exchanged.has_statistics else []
+            prepare_gradients(gradient.params, {*outcome.missing})
+            statistics = gradient.statistics if outcome.has_statistics else []
             grads = [p.grad for p in gradient.params if p.grad is not None]
             broadcast_tensors([*grads, *statistics], self._device)
         return False
 
-    def _reduce(self, stepper: Stepper, trained: Trained, gradient: Gradient) -> _Exchanged | None:
+    def _reduce(
+        self, stepper: Stepper, trained: Trained, gradient: Gradient
+    ) -> _ExchangeOutcome | None:
         """Gives the first rank the mean gradient. Returns None if the other machines are gone."""
         if stepper.has_check(trained.number):
             gradient = gradient._replace(data=self._checksum_of_data())
@@ -620,22 +628,22 @@ class SyncSession:
         frames = reduced.frames
         self._log_differences()
         if frames.is_void:
-            return _Exchanged(furthest=self._drops.furthest_in(frames, gradient.step))
+            return _ExchangeOutcome(furthest=self._drops.furthest_in(frames, gradient.step))
         self._losses.write(frames.mean_of_losses())
         if gradient.is_whole or self._whole_steps:
             self._count_whole_steps(frames)
-        return _Exchanged(
+        return _ExchangeOutcome(
             missing=frames.missing(),
-            rates=_rates_of_step(frames),
+            rates=_step_learning_rates(frames),
             has_statistics=reduced.has_statistics,
             is_skipped=reduced.is_skipped,
             is_together=check_same_batch(frames),
-            terms_differ=not frames.have_same_label and _have_other_terms(frames),
+            terms_differ=not frames.have_same_label and _have_different_terms(frames),
             missed=frames.missed_steps().get(self._data.machine, 0),
         )
 
     def _log_differences(self) -> None:
-        """Logs once why the model differs from one machine's, and again if BatchNorm adds to it."""
+        """Logs why the result differs from single-machine training; again if BatchNorm appears."""
         has_batch_norm = self._data.splitter.cuts_batch_norm
         if self._logged_batch_norm is None:
             warn_of_unused_settings()
@@ -655,12 +663,12 @@ class SyncSession:
             self._whole_since = now
         is_long = now - self._whole_since > MAX_WHOLE_SECONDS
         if self._whole_steps >= (MIN_WHOLE_STEPS if is_long else MAX_WHOLE_STEPS):
-            why = f"the last {self._whole_steps} steps have had no batch that could be cut"
-            self._data.splitter.warn_of_whole_steps(why)
+            reason = f"the last {self._whole_steps} steps have had no batch that could be cut"
+            self._data.splitter.warn_of_whole_steps(reason)
 
     def _checksum_of_data(self) -> int:
-        latest = self._data.latest_training_pass()
-        if latest is None or not (position := latest.position()).head_checksum:
+        latest_pass = self._data.latest_training_pass()
+        if latest_pass is None or not (position := latest_pass.position()).head_checksum:
             return 0
         return crc32(repr((position.size, position.classes, position.head_checksum)).encode())
 
@@ -694,9 +702,9 @@ class SyncSession:
 
     def _trained_tensors(self) -> list[Tensor]:
         """Returns the tensors that a step exchanges; before any exchange, all trained tensors."""
-        every = self.replica.trained
-        for numbers in (self._last_exchanges, every):
-            optimizers = (every[number].optimizer() for number in numbers)
+        all_trained = self.replica.trained
+        for numbers in (self._last_exchanges, all_trained):
+            optimizers = (all_trained[number].optimizer() for number in numbers)
             if tensors := [p for o in optimizers if o is not None for p in training_in(o)]:
                 break
         return tensors
@@ -725,9 +733,9 @@ class SyncSession:
         cut = self._data.dealer.cut
         passes = max(1.0, cut.items / machines) if cut.unit == "micro-batch" else 1.0
         overlap = expected_overlap(seconds / passes if self._size == 1 else 0.0, entries)
-        of_round = round_seconds(entries, self._device)
+        round_time = round_seconds(entries, self._device)
         factoring = factoring_seconds(entries, self._device)
-        return StepCosts(seconds, Wait(), entries, of_round, overlap, factoring)
+        return StepCosts(seconds, Wait(), entries, round_time, overlap, factoring)
 
     # Between two steps.
 
@@ -796,31 +804,31 @@ class _StepTotal(NamedTuple):
 
     Args:
         fraction, weight: see `StepPart`.
-        dealt_by: the plan that assigned the last part; None if no plan did.
+        assigning_plan: the plan that assigned the last part; None if no plan did.
         plan: the number of the run's plan that applies to these parts.
         has_evaluated: whether the script has evaluated since the last exchange.
     """
 
     fraction: float
     weight: float | Tensor
-    dealt_by: Plan | None
+    assigning_plan: Plan | None
     plan: int
     has_evaluated: bool
 
 
-def _have_other_terms(frames: Frames) -> bool:
+def _have_different_terms(frames: Frames) -> bool:
     labels = [frames.headers[machine].batch for machine in frames.counted]
-    has_same_batches = len({each.batches for each in labels}) == 1
-    return has_same_batches and len({each.terms for each in labels} - {0}) > 1
+    has_same_batches = len({label.batches for label in labels}) == 1
+    return has_same_batches and len({label.terms for label in labels} - {0}) > 1
 
 
-def _rates_of(optimizer: Optimizer) -> list[float | None]:
+def _learning_rates(optimizer: Optimizer) -> list[float | None]:
     rates = [group.get("lr") for group in optimizer.param_groups]
     return [None if rate is None else float(rate) for rate in rates]
 
 
-def _rates_of_step(frames: Frames) -> Sequence[float | None]:
-    """Returns the learning rates of the first machine that had a share, and so is no newcomer."""
+def _step_learning_rates(frames: Frames) -> Sequence[float | None]:
+    """Returns the learning rates of the first machine with a share, which cannot be a newcomer."""
     infos = [*frames.infos.values()]
     return ([info for info in infos if info.divisor] or infos)[0].rates
 

@@ -1,4 +1,8 @@
-"""The hooks by which one optimizer takes synchronous steps."""
+"""The hooks by which one optimizer takes synchronous steps.
+
+An *idle* step is one that the run has already taken. The script runs through it with a learning
+rate of zero, in order to catch up.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +59,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
         self._session = session
         self._counter = PassCounter(passes)
         self._marks = marks
-        self._own_rates: list[tuple[dict[str, Any], Any]] = []
+        self._saved_rates: list[tuple[dict[str, Any], Any]] = []
         self._is_idle = False
         self._during_step = ExitStack()
         number = self.phase.optimizer
@@ -96,9 +100,11 @@ class SynchronousSteps(CountedSteps, Synchronous):
     # The gradient.
 
     def _is_last_pass(self) -> bool:
-        left = self._data.splitter.micro_batches_left
-        is_last = self._counter.is_last(self._follower.passes) if left is None else left == 0
-        if left is None and len(self._follower.synchronous) > 1:
+        remaining = self._data.splitter.micro_batches_left
+        is_last = (
+            self._counter.is_last(self._follower.passes) if remaining is None else remaining == 0
+        )
+        if remaining is None and len(self._follower.synchronous) > 1:
             is_last &= self._counter.may_complete(self._data.splitter.passes_of_batch)
         return is_last and not self._data.activity.is_evaluating
 
@@ -130,7 +136,7 @@ class SynchronousSteps(CountedSteps, Synchronous):
             self._average(optimizer)
 
     def _average(self, optimizer: Optimizer) -> None:
-        # A scaler may have skipped the last step, which counts, too.
+        # A scaler may have skipped the previous step, which must still be counted.
         if (
             self._begun_at is not None
             and self._begun_at != self._follower.passes
@@ -160,10 +166,10 @@ class SynchronousSteps(CountedSteps, Synchronous):
             self._prepare_step(optimizer)
             return None
 
-        def with_mean(*given: Any, **named: Any) -> Any:
+        def with_mean(*closure_args: Any, **closure_kwargs: Any) -> Any:
             self._is_in_closure = True
             try:
-                result = closure(*given, **named)
+                result = closure(*closure_args, **closure_kwargs)
                 self._prepare_step(optimizer)
             finally:
                 self._is_in_closure = False
@@ -179,18 +185,18 @@ class SynchronousSteps(CountedSteps, Synchronous):
         if not self._is_skipping and self._must_skip(optimizer):
             self._is_skipping = True
             self._during_step.enter_context(without_effect(optimizer))
-        if self._is_idle and not self._own_rates:
+        if self._is_idle and not self._saved_rates:
             for group in optimizer.param_groups:
                 if (rate := group.get("lr")) is not None:
-                    self._own_rates.append((group, rate))
+                    self._saved_rates.append((group, rate))
                     group["lr"] = torch.zeros_like(rate) if isinstance(rate, Tensor) else 0.0
 
     def _must_skip(self, optimizer: Optimizer) -> bool:
         if self._trained.is_dropped:
             return True
-        if not [each for each in self._session.replica.trained.values() if each.is_skipped]:
+        if not [t for t in self._session.replica.trained.values() if t.is_skipped]:
             return False
-        # Clipping by a common norm carries another optimizer's NaN over to this one.
+        # Clipping by a common norm spreads a NaN from another optimizer's gradients to these.
         grads = (p.grad for p in params_of(optimizer) if p.grad is not None)
         return self._trained.is_skipped or not are_finite(grads)
 
@@ -214,8 +220,8 @@ class SynchronousSteps(CountedSteps, Synchronous):
     def _step_is_counted(self) -> None:
         self._during_step.close()
         self._is_skipping = False
-        while self._own_rates:
-            group, rate = self._own_rates.pop()
+        while self._saved_rates:
+            group, rate = self._saved_rates.pop()
             group["lr"] = rate
         self._counter.step_ends()
         super()._step_is_counted()
@@ -224,9 +230,9 @@ class SynchronousSteps(CountedSteps, Synchronous):
             self._is_idle = False
             self._session.replica.idle_step_ends(self._trained)
 
-    def steps_to_skip(self, most: float) -> int:
-        """Returns how many steps a trainer must skip, up to `most`, and counts them as taken."""
-        skipped = int(min(most, self.steps_behind))
+    def steps_to_skip(self, max_steps: float) -> int:
+        """Returns the steps that a trainer must skip, up to `max_steps`, and counts them."""
+        skipped = int(min(max_steps, self.steps_behind))
         self.steps += skipped
         self._data.dealer.skims = False
         return skipped
@@ -259,8 +265,8 @@ class CatchUpSkipper:
 
     def behind(self, step: int, total: float) -> int:
         """Returns how many steps a trainer must skip, given its current and its final step."""
-        left = -step % self._steps_of_epoch if self._steps_of_epoch < math.inf else math.inf
-        return self.steps.steps_to_skip(max(0, min(left, total - step)))
+        steps_left = -step % self._steps_of_epoch if self._steps_of_epoch < math.inf else math.inf
+        return self.steps.steps_to_skip(max(0, min(steps_left, total - step)))
 
     def end(self, total: float) -> None:
-        """Does nothing, since a further training has an optimizer of its own."""
+        """Does nothing, since a later training has a new optimizer."""

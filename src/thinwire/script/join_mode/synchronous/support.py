@@ -73,7 +73,7 @@ def why_unsupported(optimizer: Optimizer, models: Sequence[nn.Module], has_launc
         return "the model or its optimizer is sharded among a machine's ranks"
     if not all(type(p) in (Tensor, nn.Parameter) and not p.is_complex() for p in _trained(params)):
         return "some weights are complex, or of a tensor subclass"
-    if any(getattr(each, "sparse", False) is True for m in models for each in m.modules()):
+    if any(getattr(layer, "sparse", False) is True for m in models for layer in m.modules()):
         return "an embedding has sparse gradients"
     if OPEN_BLOCKS:
         return "ranks may run out of inputs in a join() block"
@@ -92,15 +92,15 @@ def differences_to_one_machine(has_batch_norm: bool) -> str:
     return f"{causes} make the model differ from one machine's"
 
 
-def log_local_steps(why: str) -> None:
-    """Logs that the run takes local steps, and what that means."""
+def log_local_steps(reason: str) -> None:
+    """Logs that the run takes local steps, and how that affects the trained model."""
     LOG.info(
         "the machines take local steps, since %s. They exchange updates every few steps, so the "
-        "model ends up close to one machine's, but not the same", why,
+        "model ends up close to one machine's, but not the same", reason,
     )  # fmt: skip
 
 
-def refuse_if_asked(why: str) -> None:
+def refuse_if_asked(reason: str) -> None:
     """Raises a ConfigError if the command insists on synchronous steps."""
     if asked_for() == "gradients":
-        raise ConfigError(f"--sync gradients cannot work, since {why}. Leave that option out")
+        raise ConfigError(f"--sync gradients cannot work, since {reason}. Leave that option out")
