@@ -23,7 +23,7 @@ def batch_factor(samples: Sequence[int], ratio: Sequence[int]) -> float:
         >>> batch_factor([8, 8, 8], (1, 1, 1)), batch_factor([8, 8], (4, 1))
         (3.0, 1.25)
     """
-    work = [steps * each for steps, each in zip(ratio, samples, strict=True)]
+    work = [steps * step_size for steps, step_size in zip(ratio, samples, strict=True)]
     return sum(work) / max(work)
 
 
@@ -38,8 +38,8 @@ def advice_for(steps: int, factor: float) -> str:
         return ""
     return (
         f"this run has only {steps:,} steps, where one machine alone would take about "
-        f"{round(steps * factor):,}, and so short a run learns less in fewer steps. To keep them, "
-        "give --batch split on all machines, with one machine's batch size and learning rate"
+        f"{round(steps * factor):,}, and a short run learns less in fewer steps. To keep the step "
+        "count, give --batch split on all machines, with one machine's batch size and learning rate"
     )
 
 
@@ -47,11 +47,12 @@ def note_on_fixed_steps(steps: int, factor: float, can_split: bool) -> str:
     """Returns the log message for a run that counts steps, not epochs; "" if it needs none."""
     if factor < MIN_FACTOR:
         return ""
-    way = "with --batch split, or " if can_split else ""
+    split_option = "with --batch split, or " if can_split else ""
     return (
         "this run has a fixed number of steps, as with max_steps, and each machine takes all "
-        f"{steps:,}. It ends sooner than on one machine only {way}if you have divided the batch "
-        f"size or the steps by {factor:.3g}. A forecast compares the times for the same samples"
+        f"{steps:,}. It ends sooner than on one machine only {split_option}if you have divided "
+        f"the batch size or the steps by {factor:.3g}. A forecast compares the times for the same "
+        "samples"
     )
 
 

@@ -1,4 +1,10 @@
-"""Tracks this process's loaders, and computes this machine's shard and the length of each."""
+"""Tracks this process's loaders, and computes this machine's shard and the length of each.
+
+A training loader is either *sharded*, so that each machine gets different batches, or *split*, so
+that all machines read all batches and each computes a part of every step. A loader's *role* is what
+is known about its use; see watch/roles.py. A machine's *shape* is its ranks, batch size and
+gradient accumulation. Shards are assigned in *groups* of consecutive batches.
+"""
 
 from __future__ import annotations
 
@@ -160,7 +166,7 @@ class MachineData:
 
     Attributes:
         dealer: holds the run's plans, once `shapes` was called.
-        splitter: follows the loaders that are split, and not sharded.
+        splitter: gives this machine its part of each step, if a loader is split.
         splits_steps: whether the most recent training loader is split.
         samples_trained: the samples that this machine has trained on since the count was reset.
         completed_epochs: the number of training passes that have run to their end.
@@ -268,7 +274,7 @@ class MachineData:
         self._dataset_size = role.size if role is not None and shapes[0].batch else 0
         self.first_shapes = shapes
         initial = self._initial_plans(self, shapes, self.dealer.cut)
-        self._take_choice(initial.plans, why_sharded or initial.why_sharded)
+        self._adopt_first_plans(initial.plans, why_sharded or initial.why_sharded)
         # Equal accumulation can be ignored, but only at equal speeds. Machines of unequal speed end
         # an epoch together only if each one's shard consists of whole steps.
         has_equal_accumulation = len({s.accumulates for s in shapes}) == 1
@@ -293,13 +299,13 @@ class MachineData:
             shapes = self._gather_shapes(0, 1, word)
         else:
             shapes = self._gather_shapes(role.batch_size, role.accumulates, word)
-        why = "" if self.is_elastic else why_not_split(dealer.cut, shapes)
-        if why:
-            dealer.cut = Cut("batch", why=why)
-        return shapes, why
+        reason = "" if self.is_elastic else why_not_split(dealer.cut, shapes)
+        if reason:
+            dealer.cut = Cut("batch", why=reason)
+        return shapes, reason
 
-    def _take_choice(self, plans: Sequence[Plan], why_sharded: str) -> None:
-        """Follows the run's first plans, which say whether its steps are split."""
+    def _adopt_first_plans(self, plans: Sequence[Plan], why_sharded: str) -> None:
+        """Adopts the run's first plans, which say whether its steps are split."""
         self.splits_steps = plans[0].splits_steps
         if not self.is_elastic:  # Start from equal shares, so that unequal shares get logged.
             self.dealer.follow([Plan.of_all(plans[0].unit, (1,) * self.machines)])
@@ -315,8 +321,8 @@ class MachineData:
             log_fallback(self.dealer.cut.why, self.machines)
 
     def _cut_anew(self) -> None:
-        for each in self.open_passes():
-            each.cut_anew()
+        for open_pass in self.open_passes():
+            open_pass.cut_anew()
 
     def follow_cut(self, cut: Cut | None) -> None:
         """Adopts a cut of the training loader that differs from the run's initial cut."""
@@ -328,7 +334,7 @@ class MachineData:
             self.splitter.warn_of_whole_steps(cut.why)
 
     def training_begins(self) -> None:
-        """Meets the other machines, and drops a loader that has only been guessed to train."""
+        """Exchanges shapes with the other machines, and ignores a loader wrongly taken to train."""
         guess = self.roles.likeliest_training_loader()
         has_fed = any(role.trains is not False for role in self.last_passes)
         # A script may warm up on made-up data, before it reads a loader that shuffles.
@@ -390,8 +396,8 @@ class MachineData:
 
     def batches_of_epoch(self) -> tuple[int, int] | None:
         """Returns the remaining and the total batches of the epoch that trains, if there is one."""
-        latest = self.latest_training_pass()
-        return latest.remaining_and_total() if latest else None
+        latest_pass = self.latest_training_pass()
+        return latest_pass.remaining_and_total() if latest_pass else None
 
     @property
     def plans(self) -> list[Plan]:
@@ -404,7 +410,7 @@ class MachineData:
         return self.dealer.plan_at(*self.plan_position)
 
     @property
-    def _plans_of_shards(self) -> tuple[Plan, ...]:
+    def _sharding_plans(self) -> tuple[Plan, ...]:
         if self.plans[0].splits_steps:  # A further loader of such a run is sharded equally.
             return (Plan.of_all("batch", (1,) * self.machines),)
         return tuple(self.plans)
@@ -425,7 +431,7 @@ class MachineData:
         if self.is_split(role) or self.is_elastic:
             return {0: ALL_BATCHES}
         shard = self._equal_speed_shard(role, rotation)
-        return shards_by_start(shard, self._plans_of_shards, epoch)
+        return shards_by_start(shard, self._sharding_plans, epoch)
 
     def sharded_length(self, role: LoaderRole, epoch: int, batches: int, drop_last: bool) -> int:
         """Returns this machine's number of batches in an epoch, given the unsharded number."""
@@ -517,11 +523,11 @@ class MachineData:
     def open_passes(self) -> list[OpenPass]:
         """Returns the most recent pass of each loader, if the script still holds its iterator."""
         passes = (reference() for reference in self.last_passes.values())
-        return [each for each in passes if each is not None]
+        return [open_pass for open_pass in passes if open_pass is not None]
 
     def saved_position(self) -> SavedPosition:
         """Returns the position in the data to store in a checkpoint."""
-        positions = filter(None, (each.saved_position() for each in self.open_passes()))
+        positions = filter(None, (open_pass.saved_position() for open_pass in self.open_passes()))
         position = min(positions, default=SavedPosition(self.activity.epochs))
         rng = self.activity.rng
         is_per_machine = rng is not None and rng.is_per_machine
@@ -566,4 +572,4 @@ def reading_ranks(role: LoaderRole) -> int:
 def drops_last(loader: Any) -> bool:
     """Returns whether a loader drops an incomplete last batch."""
     # The innermost sampler is ignored: a `DistributedSampler`'s `drop_last` is about the ranks.
-    return any(getattr(each, "drop_last", False) for each in sampler_chain(loader)[:-1])
+    return any(getattr(sampler, "drop_last", False) for sampler in sampler_chain(loader)[:-1])

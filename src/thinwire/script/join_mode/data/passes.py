@@ -1,4 +1,10 @@
-"""Follows one pass over a loader: guesses whether it trains, confirms that, and divides it."""
+"""Follows one pass over a loader: guesses whether it trains, confirms that, and divides it.
+
+A pass *trains* if the script trains on its batches. At its start, a pass is at most *expected* to
+train, or *certain* to. It is *confirmed* once a step or a backward pass follows one of its batches.
+The *source* is the loader's batch sampler, or the iterator of a *stream* (an `IterableDataset`).
+The *cut* says how split steps are divided among the machines; see split/cuts.py.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +58,10 @@ from thinwire.script.join_mode.watch.roles import (
 from thinwire.script.join_mode.watch.source import SAVED_HEAD_BATCHES, SourceReader
 
 MAX_INTERLEAVED_BATCHES = 4
-"""If other loaders yield more batches between two batches of a loader, the steps are theirs."""
+"""The most batches that other loaders may yield between two batches of a training loader.
+
+Beyond that, the steps in between are attributed to the other loaders.
+"""
 MAX_BATCHES_WITHOUT_STEP = 64
 """After this many batches without training, a pass is no longer expected to train."""
 
@@ -246,9 +255,9 @@ class LoaderPass(Iterator[Any]):
         self._skip_batches(self._skips)
 
     def _new_rng_state(self) -> IsolatedRNGState:
-        other = self._data.drawing_pass()
+        drawing_pass = self._data.drawing_pass()
         # Two sources with copies of one state would draw the same numbers.
-        is_taken = other is not None and other.role is not self.role
+        is_taken = drawing_pass is not None and drawing_pass.role is not self.role
         if is_taken or not self.is_sharded:
             return IsolatedRNGState(self._seeds)
         if self._reader.may_draw_later:
@@ -318,13 +327,13 @@ class LoaderPass(Iterator[Any]):
         try:
             batch = next(self._sampler)
         except StopIteration:
-            if cutter is None or not cutter.rests or not self._is_owed_rests():
+            if cutter is None or not cutter.withheld_batches or not self._owes_withheld_batches():
                 raise
-            return cutter.rests.popleft()
+            return cutter.withheld_batches.popleft()
         self._issued += 1
         return batch if cutter is None else cutter.own_indices(self._issued - 1, batch)
 
-    def _is_owed_rests(self) -> bool:
+    def _owes_withheld_batches(self) -> bool:
         """Returns whether a cut pass has ended without training, and owes the withheld samples."""
         # A trainer fetches a whole window before it trains, and a resuming script skips batches.
         if self.role.declared or self._sampler.trains or not self._fetches:
@@ -347,10 +356,10 @@ class LoaderPass(Iterator[Any]):
             return None
         return self._cutter.selection(self._stream_indices - 1, samples)
 
-    def _check_cut_batches_train(self, least: int) -> None:
+    def _check_cut_batches_train(self, min_batches: int) -> None:
         """Stops cutting if the script skips batches that are smaller than its batch size."""
         cutter = self._cutter
-        if cutter is None or cutter.cut_batches < least or self.role.declared:
+        if cutter is None or cutter.cut_batches < min_batches or self.role.declared:
             return
         now = self._activity.counts
         before = self._counts_at_start
@@ -374,7 +383,7 @@ class LoaderPass(Iterator[Any]):
     def fetch(self, load_next: Callable[[], Any]) -> Any:
         """Returns the script's next batch; `load_next` is the loader's original `__next__`."""
         batch = FETCHES.fetch(self._count, functools.partial(self._fetch, load_next))
-        # Any earlier, computing the length would block until the other machines arrive.
+        # Computing the length any earlier would block until the other machines arrive.
         if self.trains or (self._is_certain and self._is_expected and self._data.plans):
             self._count.total = max(0, self._length - self._skips)
         return batch

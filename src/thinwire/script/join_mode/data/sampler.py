@@ -111,12 +111,12 @@ class ShardingSampler(Iterator[Any]):
             self._ready.append((BatchInfo(first, True, group[0]), group[0]))
             return True
         shard = self._shard_at(first)
-        own = shard.indices_in_last_group(len(group), self._drop_last, is_only=first == 0)
+        shard_indices = shard.indices_in_last_group(len(group), self._drop_last, is_only=first == 0)
         if not self.trains:  # If the pass never trains, it must still yield each batch once.
-            others = sorted(set(range(len(group))) - set(own))
-            self._deferred += ((BatchInfo(first + n, False), group[n]) for n in others)
-        for position, n in enumerate(own):
-            is_padding = n in own[:position]
+            other_indices = sorted(set(range(len(group))) - set(shard_indices))
+            self._deferred += ((BatchInfo(first + n, False), group[n]) for n in other_indices)
+        for position, n in enumerate(shard_indices):
+            is_padding = n in shard_indices[:position]
             info = BatchInfo(-1 if is_padding else first + n, True, group[0])
             self._ready.append((info, group[n]))
         return bool(group)
@@ -164,11 +164,12 @@ class ShardingSampler(Iterator[Any]):
         first = self._batches_read
         rest = self._read_source(-first % shard.batches_per_group)
         self._batches_read += len(rest)
-        own = shard.batch_indices(self._batches_read, self._drop_last)
+        indices = shard.batch_indices(self._batches_read, self._drop_last)
         self._in_flight = deque(
-            BatchInfo(info.number, info.number in own, size=info.size) for info in self._in_flight
+            BatchInfo(info.number, info.number in indices, size=info.size)
+            for info in self._in_flight
         )
         queued = {info.number: batch for info, batch in self._ready} | dict(enumerate(rest, first))
-        self._ready = deque((BatchInfo(n, True), queued[n]) for n in own if n in queued)
+        self._ready = deque((BatchInfo(n, True), queued[n]) for n in indices if n in queued)
         upcoming = len(self._ready) + sum(1 for info in self._in_flight if info.is_own)
-        self._batches_to_drop = max(0, self._batches_delivered + upcoming - len(own))
+        self._batches_to_drop = max(0, self._batches_delivered + upcoming - len(indices))

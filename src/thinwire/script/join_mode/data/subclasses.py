@@ -23,10 +23,10 @@ def yields_shard(cls: Any) -> bool:
 
 def length_of(data: MachineData, own_length: Callable[[Any], int], loader: Any) -> int:
     """Returns the length that the script sees, given the subclass's `__len__`."""
-    answers = data.lengths_given
+    calls = data.lengths_given
     length = own_length(loader)
     # A length that is computed from another loader's or the base class's is already sharded.
-    if data.lengths_given > answers or not data.roles.has(loader) or not yields_shard(type(loader)):
+    if data.lengths_given > calls or not data.roles.has(loader) or not yields_shard(type(loader)):
         return length
     role = data.roles.of(loader)
     if length == role.sharded_length and not role.has_own_length:

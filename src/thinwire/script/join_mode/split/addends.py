@@ -21,7 +21,7 @@ from thinwire.script.join_mode.split.terms import factor_of
 _SIGNS = {"__add__": 1, "__radd__": 1, "__iadd__": 1, "__sub__": -1, "__isub__": -1}
 _OPERANDS = "thinwire.operands"
 Addends = dict[Any, float]
-"""Maps each term's node to its contribution. The key None holds all that no sample affects."""
+"""Maps each term's node to its contribution. The key None holds the sample-independent rest."""
 
 
 def is_watching_sums() -> bool:
@@ -40,14 +40,14 @@ def _add(sign: int, method: Any, scalar: Tensor, other: Any) -> Any:
     is_plain = type(other) in (int, float) or (type(other) is Tensor and other.numel() == 1)
     if torch.compiler.is_compiling() or not (is_plain and torch.is_grad_enabled()):
         return method(scalar, other)
-    operands = [_noted(scalar, 1), _noted(other, sign)]
+    operands = [_operand_record(scalar, 1), _operand_record(other, sign)]
     result = method(scalar, other)
     if result.grad_fn is not None:
         result.grad_fn.metadata[_OPERANDS] = operands
     return result
 
 
-def _noted(operand: Tensor | float, sign: int) -> tuple[bool, Tensor | float, int]:
+def _operand_record(operand: Tensor | float, sign: int) -> tuple[bool, Tensor | float, int]:
     if isinstance(operand, Tensor):
         return operand.requires_grad, operand.data.clone(), sign
     return False, operand, sign
@@ -61,25 +61,29 @@ def addends_of(node: Any, value: float | None, terms: Collection[Any]) -> Addend
         value: the scalar's value; None if it is not known.
         terms: the nodes of the sums and means over samples.
     """
-    earlier = [each.node for each in operands_of(node)]
+    operand_nodes = [operand.node for operand in operands_of(node)]
     if _OPERANDS in node.metadata:
-        return _of_sum(node.metadata[_OPERANDS], earlier, terms)
+        return _addends_of_sum(node.metadata[_OPERANDS], operand_nodes, terms)
     if node not in terms and (factors := factor_of(node)):
-        found = addends_of(earlier[0], None, terms)
-        if found is not None and (number := float(factors[0].value)):
+        addends = addends_of(operand_nodes[0], None, terms)
+        if addends is not None and (number := float(factors[0].value)):
             factor = 1 / number if factors[0].divides else number
-            return {term: factor * each for term, each in found.items()}
-    before = outputs_before([Output(node)], lambda each: each not in terms and not is_layer(each))
-    own = {each.node for each in before if each.node in terms} or {None}
-    return None if value is None or len(own) > 1 else {own.pop(): value}
+            return {term: factor * addend for term, addend in addends.items()}
+    ancestors = outputs_before([Output(node)], lambda n: n not in terms and not is_layer(n))
+    term_nodes = {output.node for output in ancestors if output.node in terms} or {None}
+    return None if value is None or len(term_nodes) > 1 else {term_nodes.pop(): value}
 
 
-def _of_sum(operands: list[Any], nodes: list[Any], terms: Collection[Any]) -> Addends | None:
+def _addends_of_sum(
+    operands: list[Any], nodes: list[Any], terms: Collection[Any]
+) -> Addends | None:
     total: Addends = defaultdict(float)
     for has_node, value, sign in operands:
-        found = addends_of(nodes.pop(0), float(value), terms) if has_node else {None: float(value)}
-        if found is None:
+        addends = (
+            addends_of(nodes.pop(0), float(value), terms) if has_node else {None: float(value)}
+        )
+        if addends is None:
             return None
-        for term, each in found.items():
-            total[term] += sign * each
+        for term, addend in addends.items():
+            total[term] += sign * addend
     return total

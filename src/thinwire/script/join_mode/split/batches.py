@@ -1,4 +1,7 @@
-"""Cuts the batches of one pass over a loader down to this machine's samples."""
+"""Cuts the batches of one pass over a loader down to this machine's samples.
+
+A batch's *slot*, or *place*, is its epoch and its index. It identifies the batch on all machines.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +35,8 @@ class BatchCutter:
 
     Attributes:
         is_cutting: False while batches must stay whole, since the pass may be an evaluation.
-        rests: the indices that were cut off before the pass was seen to train. If the pass never
-            trains, it yields them as extra batches, so an evaluation loses no sample.
+        withheld_batches: the indices that were cut off before the pass was seen to train. If the
+            pass never trains, it yields them as extra batches, so an evaluation loses no sample.
         cut_batches: the number of cut batches that have arrived.
         knows_places: False if another machine may give the same batch another index.
     """
@@ -48,9 +51,9 @@ class BatchCutter:
         self._read_ahead = self._per_slot if role.prefetches_last_batch else 0
         self._readers = local_ranks() if role.read_mode == "split" else 1
         self._may_train = torch.is_grad_enabled()
-        self._is_of_trainer = bool(role.declared)
+        self._is_trainer_loader = bool(role.declared)
         self.is_cutting = False
-        self.rests: deque[Any] = deque()
+        self.withheld_batches: deque[Any] = deque()
         self.cut_batches = 0
         self.knows_places = True
         self._trains = False
@@ -67,13 +70,13 @@ class BatchCutter:
         """Marks the pass as training."""
         self._trains = True
         self.is_cutting = True
-        self.rests.clear()
+        self.withheld_batches.clear()
 
     def selection(self, index: int, samples: int) -> Callable[[int], list[int]] | None:
         """Returns a function that selects this machine's samples of the next batch, or None."""
-        return self._deal(index, samples)[0]
+        return self._assign_samples(index, samples)[0]
 
-    def _deal(
+    def _assign_samples(
         self, index: int, samples: int
     ) -> tuple[Callable[[int], list[int]] | None, list[int]]:
         """Returns `selection`, and the positions that it selects if the batch has its full size."""
@@ -90,9 +93,9 @@ class BatchCutter:
             is_copy = self._splitter.dealer.machine != min(plan.takers)
             self._loading.append(StepPart(1.0, samples, plan, place=place, is_copy=is_copy))
             return None, []
-        own = select(samples)
-        self._loading.append(StepPart(len(own) / samples, len(own), plan, place=place))
-        return select, own
+        positions = select(samples)
+        self._loading.append(StepPart(len(positions) / samples, len(positions), plan, place=place))
+        return select, positions
 
     def _stays_whole(self, plan: Plan) -> bool:
         whole_steps = self._splitter.whole_steps
@@ -104,29 +107,30 @@ class BatchCutter:
         return whole_steps.takes_whole(self._role, len(self._loading) + len(self._arrived))
 
     def own_indices(self, index: int, batch: Any) -> Any:
-        """Returns this machine's part of what a batch sampler has yielded."""
+        """Returns this machine's part of the indices that a batch sampler has yielded."""
         samples = len(batch) if isinstance(batch, list | tuple | Tensor | ndarray) else 0
-        select, own = self._deal(index, samples)
+        select, positions = self._assign_samples(index, samples)
         if select is None:
             return batch
-        if not self._trains and len(own) < samples:
-            self.rests.append(_picked(batch, sorted(set(range(samples)) - set(own))))
-        return _picked(batch, own)
+        if not self._trains and len(positions) < samples:
+            withheld = sorted(set(range(samples)) - set(positions))
+            self.withheld_batches.append(_select_samples(batch, withheld))
+        return _select_samples(batch, positions)
 
     def arrives(self, batch: Any) -> int:
         """Records a loaded batch, or None for a lost batch; returns its number of new samples."""
         part = self._loading.popleft() if self._loading else StepPart(weight=self._cut.items)
         if part.fraction < 1:
             self.cut_batches += 1
-        shape = _shape_of(batch, int(part.weight) // self._readers)
+        shape = _batch_shape(batch, int(part.weight) // self._readers)
         arrived = part._replace(weight=_tokens_in(batch) or part.weight, shape=shape)
         if self.is_cutting:
             self._arrived.append(arrived)
         elif self._may_train:
-            self._splitter.parts.append(arrived)  # So that its loss is probed, if it has one.
+            self._splitter.parts.append(arrived)  # A loss of this batch must still be probed.
         if len(self._arrived) > self._read_ahead:
             self._splitter.record(self._arrived.popleft())
-        if part.fraction < 1 and not self._is_of_trainer:
+        if part.fraction < 1 and not self._is_trainer_loader:
             self._splitter.watch_counts(batch, int(part.weight))
         return 0 if part.is_copy else int(part.weight)
 
@@ -138,13 +142,13 @@ class BatchCutter:
             self._splitter.record(self._arrived.popleft())
 
 
-def _picked(batch: Any, positions: list[int]) -> Any:
+def _select_samples(batch: Any, positions: list[int]) -> Any:
     if isinstance(batch, Tensor | ndarray):
         return batch[positions]
     return [batch[position] for position in positions]
 
 
-def _shape_of(batch: Any, samples: int) -> BatchShape | None:
+def _batch_shape(batch: Any, samples: int) -> BatchShape | None:
     tensors = tensors_of(batch)
     lengths = {prod(shape[:dims]) for shape in [t.shape for t in tensors] for dims in (1, 2)}
     return BatchShape(samples, lengths) if samples else None

@@ -16,46 +16,47 @@ TOO_SLOW = (
 )
 
 
-def why_not_split(own: Cut, shapes: Sequence[tuple[int, int, int, str]]) -> str:
+def why_not_split(local_cut: Cut, shapes: Sequence[tuple[int, int, int, str]]) -> str:
     """Returns why machines with these `MachineShape`s cannot split their steps; "" if they can."""
     for machine, (*_, word) in enumerate(shapes):
         if not word:
             return f"machine {machine} has begun this run without --batch split"
-    if own.why:
-        return own.why
+    if local_cut.why:
+        return local_cut.why
     for machine, shape in enumerate(shapes):
         if shape[:3] != shapes[0][:3]:
-            first, other = (" x ".join(map(str, each[:3])) for each in (shapes[0], shape))
+            first_text, other_text = (" x ".join(map(str, s[:3])) for s in (shapes[0], shape))
             return (
-                f"ranks x batch size x accumulation is {first} on machine 0, and {other} on "
-                f"machine {machine}"
+                f"ranks x batch size x accumulation is {first_text} on machine 0, and "
+                f"{other_text} on machine {machine}"
             )
     for machine, (*_, word) in enumerate(shapes):
-        if word != own.word:
-            return f"machine {machine} has begun this run with another accumulation or model"
+        if word != local_cut.word:
+            return f"machine {machine} has begun this run with a different accumulation or model"
     return ""
 
 
-def log_fallback(why: str, machines: int) -> None:
+def log_fallback(reason: str, machines: int) -> None:
     """Logs that steps are not split, although the command has asked for it."""
     if is_first_rank():
         log_warning(
             "whole-steps",
             "steps are not split, since %s. Each machine takes whole steps on its own data, as "
             "with --batch keep. A script with a fixed number of steps then ends no sooner, unless "
-            "you divide its %s by %d", why, "batch size" if why == NO_LOADER else "steps", machines,
+            "you divide its %s by %d",
+            reason, "batch size" if reason == NO_LOADER else "steps", machines,
         )  # fmt: skip
 
 
-def log_one_machine(why: str) -> None:
-    """Logs what an elastic run whose steps cannot be split needs in order to use two machines."""
+def log_one_machine(reason: str) -> None:
+    """Logs that an elastic run cannot split its steps, and how to use two machines anyway."""
     if is_first_rank():
         log_warning(
             "whole-steps",
             "this script's steps cannot be split, since %s. So one machine trains, and any other "
             "stands by. To train on two, they must shard the data, and begin together: for a new "
-            "run, add --machines 2 to the first one's `thinwire run`. Or divide the work yourself, "
-            "with thinwire.connect", why,
+            "run, add --machines 2 to the first machine's `thinwire run`. Or divide the work "
+            "yourself, with thinwire.connect", reason,
         )  # fmt: skip
 
 

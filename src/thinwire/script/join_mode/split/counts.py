@@ -49,19 +49,19 @@ class CountWatch:
         if self.is_over:
             return ""
         self._batches += 1
-        before = self._values
+        previous_values = self._values
         self._values = dict(_sums_that_matter())
         sizes = set().union(*self._sizes) - {0, 1}
-        self._sizes.append({samples, *_sizes_of(batch)} if self._values else set())
+        self._sizes.append({samples, *_token_counts(batch)} if self._values else set())
         for name, value in self._values.items():
-            if value - before.get(name, value) in sizes:
+            if value - previous_values.get(name, value) in sizes:
                 self._matches[name] = self._matches.get(name, 0) + 1
                 if self._matches[name] == MIN_MATCHES:
                     return name
         return ""
 
 
-def _sizes_of(batch: Any) -> Iterator[int]:
+def _token_counts(batch: Any) -> Iterator[int]:
     """Yields the numbers of tokens that a script might count in a batch."""
     for tensor in tensors_of(batch):
         yield tensor.numel()
@@ -73,11 +73,11 @@ def _sizes_of(batch: Any) -> Iterator[int]:
 def _sums_that_matter() -> Iterator[tuple[str, int]]:
     loops = list(enclosing_loops(inspect.currentframe()))
     for loop, variables in loops[:2]:
-        targets = (each.target for each in ast.walk(loop) if isinstance(each, ast.AugAssign))
+        targets = (node.target for node in ast.walk(loop) if isinstance(node, ast.AugAssign))
         for target in targets:
             name = ast.unparse(target)
             value = _count_in(target, variables)
-            if value is not None and any(is_used(name, each) for each, _ in loops):
+            if value is not None and any(is_used(name, scope) for scope, _ in loops):
                 yield name, value
 
 
@@ -110,7 +110,7 @@ def is_used(name: str, node: ast.AST) -> bool:
             return is_used(name, sides[0])
     if isinstance(node, ast.Compare) and ast.unparse(node.comparators[0]) == "0":
         return not isinstance(node.left, ast.Name) and is_used(name, node.left)
-    return any(is_used(name, each) for each in ast.iter_child_nodes(node))
+    return any(is_used(name, child) for child in ast.iter_child_nodes(node))
 
 
 def _is_only(name: str, divisor: ast.expr) -> bool:
@@ -122,10 +122,10 @@ def _is_only(name: str, divisor: ast.expr) -> bool:
 def line_that_skips_short_batches(samples: int) -> int:
     """Returns the line at which the running loop would skip a partial batch; 0 if there is none."""
     for loop, variables in list(enclosing_loops(inspect.currentframe()))[:1]:
-        for branch in (each for each in ast.walk(loop) if isinstance(each, ast.If)):
-            skips = any(isinstance(each, ast.Continue | ast.Break) for each in branch.body)
-            tests = (each for each in ast.walk(branch.test) if isinstance(each, ast.Compare))
-            if skips and any(_asks_for_size(each, samples, variables) for each in tests):
+        for branch in (node for node in ast.walk(loop) if isinstance(node, ast.If)):
+            skips = any(isinstance(node, ast.Continue | ast.Break) for node in branch.body)
+            tests = (node for node in ast.walk(branch.test) if isinstance(node, ast.Compare))
+            if skips and any(_asks_for_size(node, samples, variables) for node in tests):
                 return branch.lineno
     return 0
 
@@ -133,8 +133,8 @@ def line_that_skips_short_batches(samples: int) -> int:
 def _asks_for_size(test: ast.Compare, samples: int, variables: Any) -> bool:
     """Returns whether `test` compares the batch size with a number that currently equals it."""
     sides = [test.left, *test.comparators]
-    others = [each for each in sides if not _is_size_of_batch(each, samples, variables)]
-    return len(others) == len(sides) - 1 == 1 and evaluate_int(others[0], variables) == samples
+    limits = [side for side in sides if not _is_size_of_batch(side, samples, variables)]
+    return len(limits) == len(sides) - 1 == 1 and evaluate_int(limits[0], variables) == samples
 
 
 def _is_size_of_batch(node: ast.expr, samples: int, variables: Any) -> bool:

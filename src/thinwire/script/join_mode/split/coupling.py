@@ -64,12 +64,12 @@ def couples_samples(loss: Tensor, batch: BatchShape, may_probe: bool = True) -> 
     """
     if loss.grad_fn is None or batch.samples < 2:
         return False
-    every = list(outputs_before([Output(loss.grad_fn)], lambda node: not is_layer(node)))
-    squares = [each for each in every if _is_square(each, batch) and not is_layer(each.node)]
-    if not may_probe or max(prod(each.shape) for each in every) > MAX_ENTRIES:
+    edges = list(outputs_before([Output(loss.grad_fn)], lambda node: not is_layer(node)))
+    squares = [out for out in edges if _is_square(out, batch) and not is_layer(out.node)]
+    if not may_probe or max(prod(out.shape) for out in edges) > MAX_ENTRIES:
         return any(map(_is_product_of_outputs, squares))
-    layers = [each for each in every if is_layer(each.node) and not is_function_of_weights(each)]
-    outputs = [each for each in layers if each.shape and batch.fits(each.shape[0])]
+    layers = [out for out in edges if is_layer(out.node) and not is_function_of_weights(out)]
+    outputs = [out for out in layers if out.shape and batch.fits(out.shape[0])]
     for probe in (_has_diagonal, _has_mixed_rows, _has_cross_terms):
         # Some operations have no second derivative, and a checkpoint may allow no such pass.
         with suppress(RuntimeError, TypeError, AttributeError), torch.enable_grad():
@@ -92,10 +92,10 @@ class _Head(NamedTuple):
     outputs: Sequence[Output]
     squares: Sequence[Output]
 
-    def gradients(self, of: Sequence[Output], **options: Any) -> Sequence[Tensor | None]:
+    def gradients(self, targets: Sequence[Output], **options: Any) -> Sequence[Tensor | None]:
         """Returns the loss's gradients, scaled down since a scaler's factor might overflow them."""
         size = self.loss.detach().abs().nan_to_num(1, 1).clamp(min=1)
-        return _backward(self.loss, 1 / size, of, **options)
+        return _backward(self.loss, 1 / size, targets, **options)
 
     def is_spread(self, gradient: Tensor | None) -> bool:
         """Returns whether a gradient is nonzero in the rows of more than one sample."""
@@ -106,7 +106,7 @@ class _Head(NamedTuple):
         is_second = gradient.dim() > 2 and gradient.shape[1] == self.samples
         rows = (is_set.transpose(0, dim) for dim in range(1 + is_second))
         return all(
-            each.reshape(len(each), -1).any(1).sum() * self.samples > len(each) for each in rows
+            view.reshape(len(view), -1).any(1).sum() * self.samples > len(view) for view in rows
         )
 
 
@@ -115,11 +115,11 @@ def _backward(
 ) -> Sequence[Tensor | None]:
     if not ends:
         return ()
-    edges: Any = [GradientEdge(*each) for each in ends]
-    found: Sequence[Tensor | None] = torch.autograd.grad(
+    edges: Any = [GradientEdge(*end) for end in ends]
+    grads: Sequence[Tensor | None] = torch.autograd.grad(
         [start], edges, [gradient], retain_graph=True, allow_unused=True, **options
     )
-    return found
+    return grads
 
 
 def _is_square(output: Output, batch: BatchShape) -> bool:
@@ -131,7 +131,7 @@ def _is_product_of_outputs(square: Output) -> bool:
 
 
 def _has_diagonal(head: _Head) -> bool:
-    for gradient in head.gradients([each for each in head.squares if len(each.shape) == 2]):
+    for gradient in head.gradients([square for square in head.squares if len(square.shape) == 2]):
         if gradient is not None and len(gradient) >= MIN_ROWS_OF_DIAGONAL:
             strides = set(gradient.argmin(1).diff().tolist())
             if len(strides) == 1 and min(strides) > 0:
@@ -145,17 +145,17 @@ def _has_mixed_rows(head: _Head) -> bool:
             continue
         row = _probe_at(gradient, 0)
         column = _probe_at(gradient.transpose(0, 1), 0).transpose(0, 1)
-        passes = (_backward(GradientEdge(*square), each, head.outputs) for each in (row, column))
-        if all(any(map(head.is_spread, each)) for each in passes):
+        passes = (_backward(GradientEdge(*square), probe, head.outputs) for probe in (row, column))
+        if all(any(map(head.is_spread, grads)) for grads in passes):
             return True
     return False
 
 
 def _has_cross_terms(head: _Head) -> bool:
     # A pass to an earlier layer would cross the later ones, which takes memory and hits BatchNorm.
-    operands = (each for output in head.outputs for each in operands_of(output.node))
-    earlier = {each.node for each in outputs_before(operands, lambda _: True, inf)}
-    last = [each for each in head.outputs if each.node not in earlier]
+    operands = (operand for output in head.outputs for operand in operands_of(output.node))
+    earlier = {edge.node for edge in outputs_before(operands, lambda _: True, inf)}
+    last = [output for output in head.outputs if output.node not in earlier]
     for gradient in head.gradients(last, create_graph=True)[:MAX_PROBES]:
         if gradient is None or not gradient.requires_grad:
             continue
@@ -167,10 +167,10 @@ def _has_cross_terms(head: _Head) -> bool:
     return False
 
 
-def _probe_at(like: Tensor, index: Any) -> Tensor:
+def _probe_at(template: Tensor, index: Any) -> Tensor:
     """Returns zeros, with unequal numbers at an index. Equal values would cancel in a softmax."""
-    probe = torch.zeros_like(like, requires_grad=False)
+    probe = torch.zeros_like(template, requires_grad=False)
     shape = probe[index].shape
-    numbers = torch.arange(1, prod(shape) + 1, device=like.device).sin()
-    probe[index] = numbers.reshape(shape).to(like.dtype)
+    numbers = torch.arange(1, prod(shape) + 1, device=template.device).sin()
+    probe[index] = numbers.reshape(shape).to(template.dtype)
     return probe

@@ -1,4 +1,8 @@
-"""Chooses what the machines split in each step, or says why nothing can be split."""
+"""Chooses the *cut*: whether machines divide a step's micro-batches or a batch's samples.
+
+If neither is possible, the cut has the unit "batch", and holds the reason. A *window* is the
+micro-batches that one step accumulates.
+"""
 
 from __future__ import annotations
 
@@ -51,10 +55,10 @@ def choose_cut(recipe: Recipe, machines: int) -> Cut:
     """
     if recipe.has_groups:
         return Cut("batch", why="the trainer generates groups of answers for several batches")
-    of_batch = _cut_of_batch(recipe, machines)
-    if recipe.window >= machines and not (recipe.prefers_batch and of_batch.unit == "sample"):
+    batch_cut = _cut_of_batch(recipe, machines)
+    if recipe.window >= machines and not (recipe.prefers_batch and batch_cut.unit == "sample"):
         return Cut("micro-batch", recipe.window)
-    return of_batch
+    return batch_cut
 
 
 def for_one_machine(why: str) -> Cut:
@@ -63,22 +67,22 @@ def for_one_machine(why: str) -> Cut:
 
 
 def _cut_of_batch(recipe: Recipe, machines: int) -> Cut:
-    least = MIN_SAMPLES_FOR_BATCH_NORM if recipe.has_batch_norm else MIN_SAMPLES
+    min_size = MIN_SAMPLES_FOR_BATCH_NORM if recipe.has_batch_norm else MIN_SAMPLES
     # Until a batch sampler has yielded a batch, its batches are assumed to be large enough.
-    batch = recipe.batch or (least * machines if recipe.has_lists else 0)
+    batch = recipe.batch or (min_size * machines if recipe.has_lists else 0)
     multiple = 1 if batch % recipe.multiple else recipe.multiple
-    least += -least % multiple
+    min_size += -min_size % multiple
     no_window = recipe.why_no_window or (
         f"no Trainer, Lightning or `accelerator.accumulate` accumulates {machines} batches or more"
     )
     if batch <= 1:
-        why = f"its loader takes one item of the dataset at a time, and {no_window}"
+        reason = f"its loader takes one item of the dataset at a time, and {no_window}"
     elif batch < multiple * machines:
-        why = f"a batch of {batch} is too small for {machines} machines, and {no_window}"
+        reason = f"a batch of {batch} is too small for {machines} machines, and {no_window}"
     elif recipe.coupled_by:
-        why = f"{recipe.coupled_by} compares the samples of a batch with each other"
-    elif recipe.has_batch_norm and batch < least * machines:
-        why = f"BatchNorm would see fewer than {least} of a batch's {batch} samples"
+        reason = f"{recipe.coupled_by} compares the samples of a batch with each other"
+    elif recipe.has_batch_norm and batch < min_size * machines:
+        reason = f"BatchNorm would see fewer than {min_size} of a batch's {batch} samples"
     else:
-        return Cut("sample", batch, least, multiple)
-    return Cut("batch", why=why)
+        return Cut("sample", batch, min_size, multiple)
+    return Cut("batch", why=reason)

@@ -22,7 +22,7 @@ from thinwire.script.join_mode.split.script_frames import TRAINERS, frames_outsi
 from thinwire.script.loops import COMPREHENSIONS
 
 COLLECTS = ("append", "extend", "update", "add")
-"""Methods after which an object holds what it was given."""
+"""Methods that store their argument in their object."""
 DECIDES = re.compile(r"step|stop|plateau|schedul|adjust|best", re.IGNORECASE)
 """Matches the names of functions that act on a score."""
 IGNORES_VALUE = re.compile(r"len|isinstance|is_?(nan|inf|finite|tensor)")
@@ -34,32 +34,32 @@ OF_EVALUATION = re.compile(r"val|test|dev")
 
 def place_of_decision(nodes: Collection[Any]) -> str:
     """Returns the line where the script acts on the loss with these autograd nodes; "" if none."""
-    held: set[str] = set()
+    holders: set[str] = set()
     is_returned = False
     for frame in frames_outside(TRAINERS):
         if frame.f_code.co_name in (*COMPREHENSIONS, "<lambda>"):
             continue
-        losses = {name for name, each in scalars_in(frame).items() if each.grad_fn in nodes}
-        flow = LossFlow(held, losses, frame.f_lineno, is_returned)
-        flow.follow(_body_of(frame))
+        losses = {name for name, t in scalars_in(frame).items() if t.grad_fn in nodes}
+        flow = LossFlow(holders, losses, frame.f_lineno, is_returned)
+        flow.follow(_frame_statements(frame))
         if flow.decides_at:
             return f"line {flow.decides_at} of {frame.f_code.co_filename}"
         is_returned = flow.returns
-        held = {each for each in flow.held if not _is_local(each, frame.f_code)}
+        holders = {name for name in flow.held if not _is_local(name, frame.f_code)}
     return ""
 
 
 def monitored_training_metric(names: Iterable[object]) -> str:
     """Returns a trainer's first monitored metric that looks like a training metric, or ""."""
-    texts = (each for each in names if isinstance(each, str))
-    return next((each for each in texts if not OF_EVALUATION.search(each.lower())), "")
+    texts = (name for name in names if isinstance(name, str))
+    return next((text for text in texts if not OF_EVALUATION.search(text.lower())), "")
 
 
 def _is_local(name: str, code: CodeType) -> bool:
     return name in code.co_varnames[code.co_argcount :]
 
 
-def _body_of(frame: FrameType) -> list[ast.stmt]:
+def _frame_statements(frame: FrameType) -> list[ast.stmt]:
     with suppress(OSError, TypeError, SyntaxError, ValueError, RecursionError, Warning):
         lines, first = inspect.getsourcelines(frame)
         tree = ast.increment_lineno(ast.parse(textwrap.dedent("".join(lines))), max(0, first - 1))
@@ -106,10 +106,10 @@ class LossFlow:
                 continue
             # A loop is traced twice, since an iteration sees what the previous one assigned.
             for _ in range(2 if isinstance(statement, ast.For | ast.While) else 1):
-                self._take(statement, is_certain)
+                self._trace_statement(statement, is_certain)
 
-    def _take(self, statement: ast.stmt, is_certain: bool) -> None:
-        parts = list(_expressions_of(statement))
+    def _trace_statement(self, statement: ast.stmt, is_certain: bool) -> None:
+        parts = list(_direct_expressions(statement))
         is_running = any(part.lineno <= self._line <= (part.end_lineno or 0) for part in parts)
         if is_running:
             self.held |= self._losses
@@ -133,8 +133,8 @@ class LossFlow:
             if has_loss and isinstance(value.func, ast.Attribute) and value.func.attr in COLLECTS:
                 self.held.add(ast.unparse(value.func.value))
             return
-        names = set(_targets_of(statement))
-        # What the script reads before its backward pass is the same loss.
+        names = set(_assigned_names(statement))
+        # A loss variable that is assigned before the backward pass holds the same loss.
         losses = names & self._losses if statement.lineno < self._line else set()
         self.held |= names if has_loss else losses
         if is_certain and not (has_loss or isinstance(statement, ast.AugAssign)):
@@ -146,12 +146,12 @@ class LossFlow:
                 return False
             if ast.unparse(node) in self.held:
                 return True
-        if isinstance(node, ast.JoinedStr) or IGNORES_VALUE.fullmatch(_function_of(node)):
+        if isinstance(node, ast.JoinedStr) or IGNORES_VALUE.fullmatch(_called_name(node)):
             return False
         return any(map(self._has_loss, ast.iter_child_nodes(node)))
 
     def _look_for_decision(self, node: ast.AST, is_test: bool, is_source: bool) -> None:
-        name = _function_of(node)
+        name = _called_name(node)
         if self.decides_at or isinstance(node, ast.JoinedStr) or SHOWS.search(name):
             return
         operands: list[ast.expr] = []
@@ -160,19 +160,19 @@ class LossFlow:
             operands = [] if is_identity else [node.left, *node.comparators]
         elif isinstance(node, ast.Call) and not IGNORES_VALUE.fullmatch(name):
             acts = is_test or DECIDES.search(name)
-            operands = [*node.args, *(each.value for each in node.keywords)] if acts else []
-        has_result = is_source and any(isinstance(each, ast.Call) for each in operands)
+            operands = [*node.args, *(keyword.value for keyword in node.keywords)] if acts else []
+        has_result = is_source and any(isinstance(operand, ast.Call) for operand in operands)
         if has_result or any(map(self._has_loss, operands)):
             self.decides_at = getattr(node, "lineno", self._line)
         for child in ast.iter_child_nodes(node):
             self._look_for_decision(child, is_test, is_source)
 
 
-def _function_of(node: ast.AST) -> str:
+def _called_name(node: ast.AST) -> str:
     return ast.unparse(node.func).rpartition(".")[2] if isinstance(node, ast.Call) else ""
 
 
-def _expressions_of(statement: ast.stmt) -> Iterator[ast.expr]:
+def _direct_expressions(statement: ast.stmt) -> Iterator[ast.expr]:
     """Yields a statement's own expressions, without those of its nested statements."""
     for child in ast.iter_child_nodes(statement):
         if isinstance(child, ast.withitem):
@@ -181,7 +181,7 @@ def _expressions_of(statement: ast.stmt) -> Iterator[ast.expr]:
             yield child
 
 
-def _targets_of(statement: ast.stmt) -> Iterator[str]:
+def _assigned_names(statement: ast.stmt) -> Iterator[str]:
     targets = [*getattr(statement, "targets", []), getattr(statement, "target", None)]
     for target in filter(None, targets):
         is_several = isinstance(target, ast.Tuple | ast.List)

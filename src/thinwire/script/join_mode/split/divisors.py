@@ -33,7 +33,7 @@ from thinwire.script.join_mode.split.terms import LossGraph, Term, has_normalize
 CHECKED_PASSES = 32
 """The number of passes whose divisors are checked. Each check synchronizes with the GPU."""
 MIN_EQUAL_PASSES = 8
-"""A loss that keeps the whole batch's shapes for this many parts is not computed from the parts."""
+"""If a loss keeps the whole batch's shapes for this many parts, it does not use the cut batches."""
 Divisor = float | Tensor
 
 
@@ -48,18 +48,18 @@ class Weighing(NamedTuple):
     divisor: Divisor | None = None
     scales: Mapping[Any, float] = MappingProxyType({})
 
-    def estimate(self, node: Any, own: Tensor) -> Tensor | float:
+    def estimate(self, node: Any, local_value: Tensor) -> Tensor | float:
         """Estimates the whole-batch value of a loss scalar. A term without labels adds nothing."""
         if set(self.scales.values()) <= {1}:
-            return own
+            return local_value
         if len(self.scales) == 1 and not is_watching_sums() and all(self.scales.values()):
-            return next(iter(self.scales.values())) * own  # This avoids a GPU sync.
-        value = float(own)
+            return next(iter(self.scales.values())) * local_value  # This avoids a GPU sync.
+        value = float(local_value)
         addends = addends_of(node, value, self.scales)
         if addends is None:
-            return _common(list(self.scales.values()), 1.0) * value
-        pairs = ((self.scales.get(term, 1.0), each) for term, each in addends.items())
-        return sum(scale * each for scale, each in pairs if scale)
+            return _common_value(list(self.scales.values()), 1.0) * value
+        pairs = ((self.scales.get(term, 1.0), addend) for term, addend in addends.items())
+        return sum(scale * addend for scale, addend in pairs if scale)
 
 
 @dataclass
@@ -84,7 +84,7 @@ class _History:
         return self.powers[0] if len(self.powers) == 1 else 0
 
     def is_count(self, whole: int) -> bool:
-        """Returns whether the number seems to count within the part; `whole` is the batch size."""
+        """Returns whether the number seems to count the part's items; `whole` is the batch size."""
         if self.has_varied or self.has_had_other_samples:
             return self.has_varied
         return self.value % self.samples == 0 and (self.value != whole or self.samples == whole)
@@ -101,14 +101,14 @@ class LossDivisors:
         shares: exchanges divisors with the other machines.
         has_sum: whether the last loss grows with the samples of its part.
         why_inexact: why no single weight reproduces a single machine's step; "" if a weight does.
-        ignores_parts: whether the loss has stayed as large as that of a whole batch.
+        ignores_parts: whether the loss's tensors have kept their shapes although batches are cut.
         has_ranks: whether DDP averages the gradients with those of other ranks. A machine's weight
             is then its sample count, and each rank corrects for its own divisors.
     """
 
     def __init__(self, others: OtherParts | None = None, names: TermNames | None = None) -> None:
-        self._others = others or OtherParts()
-        self.shares = DivisorShares(self._others)
+        self._other_parts = others or OtherParts()
+        self.shares = DivisorShares(self._other_parts)
         self._names = names or TermNames()
         self.has_sum = False
         self.has_ranks = False
@@ -118,11 +118,11 @@ class LossDivisors:
         self._is_mean: dict[tuple[int, str], bool] = {}
         self._has_one_divisor: bool | None = None
         self._passes = 0
-        self._first: list[float] = []
+        self._first_divisors: list[float] = []
         self._first_shapes: list[tuple[int, ...]] = []
         self._first_samples = 0
         self._equal_passes = 0
-        self._last_of_step: list[float] = []
+        self._previous_divisors: list[float] = []
 
     def weigh(
         self, graph: LossGraph, samples: int, whole: int, is_first: bool, counts: bool = True
@@ -143,8 +143,8 @@ class LossDivisors:
         divisors, scales = self._read_all(terms, samples, whole)
         if self._passes < (CHECKED_PASSES if samples < whole else 1):
             self._passes += 1
-            self._check([float(each) for each in divisors], samples, is_first)
-            self._check_shapes([operands_of(each.node)[0].shape for each in terms], samples)
+            self._check([float(divisor) for divisor in divisors], samples, is_first)
+            self._check_shapes([operands_of(term.node)[0].shape for term in terms], samples)
         by_divisor = bool(self._has_one_divisor) and not self.has_ranks
         divisor = divisors[0] if by_divisor else samples
         self.has_sum = max(scales) > 1
@@ -156,7 +156,7 @@ class LossDivisors:
         for term, scale in zip(terms, scales, strict=True):
             if samples < whole:
                 _correct(term, scale)
-        if len(graph.terms) > 1 and self._others.group and set(scales) != {1}:
+        if len(graph.terms) > 1 and self._other_parts.group and set(scales) != {1}:
             watch_sums()
         nodes = [term.node for term in terms]
         return Weighing(divisor, dict(zip(nodes, scales, strict=True)))
@@ -165,13 +165,13 @@ class LossDivisors:
         """Describes a scalar with this value, so that the machines can combine their parts."""
         terms = graph.of_samples
         divisors, scales = self._read_all(terms, samples, whole)
-        weights = [float(each) for each in divisors]
+        weights = [float(divisor) for divisor in divisors]
         identities = map(partial(self._names.identify, samples=samples), terms, divisors)
         nodes = [term.node for term in terms]
         addends = addends_of(graph.scalars[0], value, nodes)
         if addends is None:
             values = [0.0] * len(terms)
-            rest = _common(scales, 1.0) * value
+            rest = _common_value(scales, 1.0) * value
         else:
             pairs = zip(nodes, scales, strict=True)
             values = [scale * addends.get(node, 0.0) for node, scale in pairs]
@@ -181,7 +181,7 @@ class LossDivisors:
             loss=LossPart(samples, list(identities), weights),
             values=values,
             rest=rest,
-            weight=_common(weights, float(samples)),
+            weight=_common_value(weights, float(samples)),
             has_values=addends is not None,
         )
 
@@ -189,8 +189,9 @@ class LossDivisors:
         self, terms: Sequence[Term], samples: int, whole: int
     ) -> tuple[list[Divisor], list[float]]:
         """Returns each term's divisor, and the factor that scales the term to the whole batch."""
-        found = [self._read(index, term, samples, whole) for index, term in enumerate(terms)]
-        return [each for each, _ in found], [(whole / samples) ** degree for _, degree in found]
+        pairs = [self._read(index, term, samples, whole) for index, term in enumerate(terms)]
+        divisors = [divisor for divisor, _ in pairs]
+        return divisors, [(whole / samples) ** degree for _, degree in pairs]
 
     def _read(self, index: int, term: Term, samples: int, whole: int) -> tuple[Divisor, int]:
         """Returns a term's divisor, and the power of the sample count with which the term grows."""
@@ -218,15 +219,19 @@ class LossDivisors:
         if self._has_one_divisor is None:
             # All machines must use the same unit for their weights, so this choice is final.
             self._has_one_divisor = are_close(divisors, divisors[:1] * len(divisors))
-            self._first = divisors
+            self._first_divisors = divisors
             self._first_samples = samples
-        further = divisors[len(self._first) :]  # The first loss may have lacked some terms.
-        self._first = [*self._first, *(each * self._first_samples / samples for each in further)]
-        by_samples = [each * samples / self._first_samples for each in self._first]
+        # The first loss may have lacked some terms.
+        new_divisors = divisors[len(self._first_divisors) :]
+        self._first_divisors = [
+            *self._first_divisors,
+            *(d * self._first_samples / samples for d in new_divisors),
+        ]
+        by_samples = [d * samples / self._first_samples for d in self._first_divisors]
         is_regular = are_close(divisors, by_samples)
         is_one = self._has_one_divisor and are_close(divisors, divisors[:1] * len(divisors))
-        is_same_in_step = is_first or are_close(divisors, self._last_of_step)
-        self._last_of_step = divisors
+        is_same_in_step = is_first or are_close(divisors, self._previous_divisors)
+        self._previous_divisors = divisors
         if not (is_regular or is_one):
             self.why_inexact = "the loss adds means with different divisors"
         elif not (is_regular or is_same_in_step):
@@ -239,8 +244,8 @@ class LossDivisors:
             self.ignores_parts = self._equal_passes >= MIN_EQUAL_PASSES
 
 
-def _common(numbers: list[float], otherwise: float) -> float:
-    return numbers[0] if numbers and are_close(numbers, numbers[:1] * len(numbers)) else otherwise
+def _common_value(numbers: list[float], default: float) -> float:
+    return numbers[0] if numbers and are_close(numbers, numbers[:1] * len(numbers)) else default
 
 
 def _correct(term: Term, scale: float) -> None:

@@ -51,8 +51,9 @@ SCALARS = (*READS, "__int__", "__radd__", "__iadd__")
 PARTIAL_FIGURE = (
     "%s, of which this machine has only a part. So len(x), a count of hits and a sum over samples "
     "are too small, and a metric is wrong if it compares one of them with the size of the dataset "
-    "or of a whole batch%s. You can trust any evaluation%s. A count over the samples that the loop "
-    "has counted itself is this machine's estimate. For exact metrics, use thinwire.connect"
+    "or of a whole batch%s. You can trust any evaluation%s. A metric that is divided by the loop's "
+    "own sample count is an estimate from this machine's samples. For exact metrics, use "
+    "thinwire.connect"
 )
 WITH_WHOLE_LOSS = (
     ", or with a summed loss",
@@ -71,15 +72,15 @@ class _Watched:
         self._ignored = ignored
         self.name = name
         self._report = report
-        self._was_own = False
-        self._before: Any = None
+        self._was_on_tensor = False
+        self._original: Any = None
 
     def install(self) -> None:
         name = self.name
         if _ATTRIBUTES.get(name) is self:
             return
-        self._was_own = name in _ATTRIBUTES
-        self._before = next(vars(each)[name] for each in Tensor.__mro__ if name in vars(each))
+        self._was_on_tensor = name in _ATTRIBUTES
+        self._original = next(vars(cls)[name] for cls in Tensor.__mro__ if name in vars(cls))
         setattr(Tensor, name, self)
 
     def __get__(self, tensor: Tensor | None, owner: type | None = None) -> Any:
@@ -87,13 +88,13 @@ class _Watched:
             frame = sys._getframe(1)
             if frame.f_code not in self._ignored:
                 self._report(self.name, tensor, frame)
-        return self._before.__get__(tensor, owner)
+        return self._original.__get__(tensor, owner)
 
     def remove(self) -> None:
         if _ATTRIBUTES.get(self.name) is not self:
             return
-        if self._was_own:
-            setattr(Tensor, self.name, self._before)
+        if self._was_on_tensor:
+            setattr(Tensor, self.name, self._original)
         else:
             delattr(Tensor, self.name)
 
@@ -102,13 +103,13 @@ class FigureWatch:
     """Watches the script's own loop for metrics of partial batches, and warns at most once.
 
     Attributes:
-        has_read_loss: whether the loop has taken the value of a scalar with a graph.
+        has_read_loss: whether the loop has read the value of a scalar that has an autograd graph.
     """
 
     def __init__(self, activity: Activity, others: OtherParts) -> None:
         self.has_read_loss = False
         self._activity = activity
-        self._others = others
+        self._other_parts = others
         self._watched: list[_Watched] = []
         # The functions whose uses of a tensor are not metrics of the script's loop.
         self._ignored: set[CodeType] = set()
@@ -137,14 +138,14 @@ class FigureWatch:
             names = (*SIZES, *PREDICTIONS, *REDUCTIONS, *COMPARISONS, *SCALARS)
             self._watched = [_Watched(name, self._is_used, self._ignored) for name in names]
         watches_sizes = self._parts_left > WATCHED_PARTS - FULLY_WATCHED_PARTS
-        for each in self._watched:
-            if each.name in SIZES and not watches_sizes:
-                each.remove()
-            elif _ATTRIBUTES.get(each.name) is not each:
-                each.install()  # The patches in reads.py replace some when other machines join.
+        for watched in self._watched:
+            if watched.name in SIZES and not watches_sizes:
+                watched.remove()
+            elif _ATTRIBUTES.get(watched.name) is not watched:
+                watched.install()  # reads.py overwrites some patches when other machines join.
         self._parts_left -= 1
-        tokens = (each for each in tensors_of(batch) if not each.is_floating_point())
-        self._lengths |= {samples, *(prod(each.shape[:2]) for each in tokens)}
+        tokens = (tensor for tensor in tensors_of(batch) if not tensor.is_floating_point())
+        self._lengths |= {samples, *(prod(t.shape[:2]) for t in tokens)}
         self._is_open = True
         self._has_loss = False
         self._has_had_pass = False
@@ -154,10 +155,10 @@ class FigureWatch:
     def part_ends(self) -> None:
         """Ends the part when the script fetches from any loader, and warns about a finding."""
         self._is_open = False
-        # Only a step shows which loss the script gets.
+        # Only the first step shows whether the script gets the whole step's loss.
         if self._finding and self._watched and not self._activity.has_new_optimizer:
-            of_loss = WITH_WHOLE_LOSS if self._others.losses != "none" else ("", "")
-            log_warning("inexact-split", PARTIAL_FIGURE, self._finding, *of_loss)
+            loss_phrases = WITH_WHOLE_LOSS if self._other_parts.losses != "none" else ("", "")
+            log_warning("inexact-split", PARTIAL_FIGURE, self._finding, *loss_phrases)
             self._parts_left = 0
         while self._watched and not self._parts_left:
             self._watched.pop().remove()
@@ -176,15 +177,15 @@ class FigureWatch:
         for frame in islice(frames_outside(()), SEARCHED_FRAMES):
             if frame.f_code in self._sizes_read:
                 size, finding = self._sizes_read[frame.f_code]
-                counts = {n: each for n, each in names_of(frame).items() if type(each) is int}
-                own = (name for name in counts if name in _variables_of(frame.f_code))
-                if any(counts[n] - self._counts.get(n, 0) == size for n in own):
+                counts = {n: value for n, value in names_of(frame).items() if type(value) is int}
+                variables = (name for name in counts if name in _variable_names(frame.f_code))
+                if any(counts[n] - self._counts.get(n, 0) == size for n in variables):
                     self._finding = self._finding or finding
                 self._counts |= counts
 
     def _watch_sizes(self) -> None:
-        for each in self._watched[: len(SIZES)]:
-            each.install()
+        for watched in self._watched[: len(SIZES)]:
+            watched.install()
 
     def _is_used(self, name: str, tensor: Tensor, frame: FrameType) -> None:
         if frame.f_code.co_name == "forward" or is_of_library(frame, COUNT_THEIR_SAMPLES):
@@ -260,5 +261,5 @@ def _is_inside_torch(frame: FrameType | None) -> bool:
     return False
 
 
-def _variables_of(code: CodeType) -> tuple[str, ...]:
+def _variable_names(code: CodeType) -> tuple[str, ...]:
     return code.co_names if code.co_name == "<module>" else (*code.co_varnames, *code.co_cellvars)

@@ -33,11 +33,11 @@ class Output(NamedTuple):
 
 def operands_of(node: Any) -> list[Output]:
     """Returns the operands of an operation that require a gradient."""
-    return [Output(*each) for each in node.next_functions if each[0] is not None]
+    return [Output(*edge) for edge in node.next_functions if edge[0] is not None]
 
 
 def outputs_before(
-    last: Iterable[Output], passes: Callable[[Any], bool], most: float = MAX_NODES
+    last: Iterable[Output], passes: Callable[[Any], bool], max_nodes: float = MAX_NODES
 ) -> Iterator[Output]:
     """Yields `last` and earlier outputs breadth-first, through the nodes that `passes` accepts."""
     queue = deque(last)
@@ -45,8 +45,8 @@ def outputs_before(
     while queue:
         output = queue.popleft()
         yield output
-        if len(seen) < most and passes(output.node):
-            new = [each for each in dict.fromkeys(operands_of(output.node)) if each not in seen]
+        if len(seen) < max_nodes and passes(output.node):
+            new = [edge for edge in dict.fromkeys(operands_of(output.node)) if edge not in seen]
             seen.update(new)
             queue.extend(new)
 
@@ -78,7 +78,7 @@ def is_layer(node: Any) -> bool:
 
 
 def is_function_of_weights(output: Output) -> bool:
-    """Returns whether a layer's result is only its weight in another form, as when normalized."""
+    """Returns whether an output is only a transformed weight, such as a normalized weight."""
     if "mm" in output.node.name().lower():
         return False  # With as many samples as features, a product has its weight's size.
     return prod(output.shape) in sizes_of_weights(output.node)
@@ -86,5 +86,5 @@ def is_function_of_weights(output: Output) -> bool:
 
 def depends_on_samples(node: Any) -> bool:
     """Returns whether a loss term depends on the samples, unlike a penalty on the weights."""
-    operands = outputs_before(operands_of(node), lambda each: not is_layer(each))
-    return any(is_layer(each.node) and not is_function_of_weights(each) for each in operands)
+    operands = outputs_before(operands_of(node), lambda n: not is_layer(n))
+    return any(is_layer(output.node) and not is_function_of_weights(output) for output in operands)

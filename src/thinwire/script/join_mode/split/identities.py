@@ -38,8 +38,8 @@ class TermNames:
         """Returns the identity of a term in a part that has `samples` samples."""
         operands = operands_of(term.node)
         marks = {term.node.name()}
-        for node, _ in outputs_before(operands, lambda each: not is_layer(each)):
-            marks.update(map(self._layer_of, weights_of(node)))
+        for node, _ in outputs_before(operands, lambda n: not is_layer(n)):
+            marks.update(map(self._layer_name, weights_of(node)))
             name = node.name()
             if name.startswith(SELECTIONS):
                 marks.add("selected")
@@ -53,7 +53,7 @@ class TermNames:
             counts_all = "selected" not in marks and operands[0].shape[0] % samples == 0
         return TermId(zlib.crc32(repr(sorted(marks)).encode()) | 1, counts_all)
 
-    def _layer_of(self, weight: Tensor) -> str:
+    def _layer_name(self, weight: Tensor) -> str:
         if id(weight) not in self._names:
             self._names[id(weight)] = ""
             for model in self._models:

@@ -56,10 +56,10 @@ class Modules(NamedTuple):
 def inspect_modules(made_after: object) -> Modules:
     """Inspects all live modules, since it is unknown which ones will train; see `objects_of`."""
     modules = objects_of(nn.Module, made_after)
-    coupled = (type(each).__name__ for each in modules if _couples_samples(each))
-    has_batch_norm = any(isinstance(each, BATCH_NORMS) and _may_train(each) for each in modules)
+    coupled = (type(m).__name__ for m in modules if _couples_samples(m))
+    has_batch_norm = any(isinstance(m, BATCH_NORMS) and _may_train(m) for m in modules)
     has_hooks = any(SHARDED_CLASSES.match(name) for name in {type(m).__name__ for m in modules})
-    is_recurrent = any(isinstance(each, RECURRENT_LAYERS) for each in modules)
+    is_recurrent = any(isinstance(m, RECURRENT_LAYERS) for m in modules)
     return Modules(min(coupled, default=""), has_batch_norm, has_hooks, is_recurrent)
 
 

@@ -1,4 +1,8 @@
-"""Exchanges a few numbers with the machines that compute the other parts of the current step."""
+"""Exchanges a few numbers with the machines that compute the other parts of the current step.
+
+Such a list of numbers is a *note*. Losses travel either "in frames", as metadata of the gradient
+exchange, or "by notes", which costs a separate round trip.
+"""
 
 from __future__ import annotations
 
@@ -62,11 +66,11 @@ class OtherParts:
         """
         if not self.group:
             return []
-        began = REAL.monotonic()
+        start_time = REAL.monotonic()
         rows = self._swap(topic, [fraction, *numbers])
         for call in self.on_wait:
-            call(REAL.monotonic() - began)
-        # A machine that has read whole batches ahead has the others' parts, too.
+            call(REAL.monotonic() - start_time)
+        # A machine that has read whole batches ahead has computed the other parts, too.
         counted = [row for row in rows if row[0] == 1] or [row for row in rows if row[0]]
         return [row[1:] for row in counted]
 

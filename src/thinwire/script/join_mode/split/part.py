@@ -1,4 +1,4 @@
-"""The part of a step that one machine computes."""
+"""The part of a step that one machine computes, and its weight in the mean over machines."""
 
 from __future__ import annotations
 

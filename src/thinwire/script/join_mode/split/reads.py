@@ -66,15 +66,15 @@ class LossReads:
         present_part: Callable[[], tuple[StepPart, bool] | None],
         names: TermNames | None = None,
     ) -> None:
-        self._others = others
+        self._other_parts = others
         self._present_part = present_part
         self._is_watching = False
         self._passes = 0
-        self._compared = 0
+        self._compared_passes = 0
         self._factors: list[float] = []
         self._may_feed_loss = False
         self._reads = 0
-        self._earlier: defaultdict[int, list[float]] = defaultdict(list)
+        self._earlier_values: defaultdict[int, list[float]] = defaultdict(list)
         self._divisors: defaultdict[int, LossDivisors] = defaultdict(
             partial(LossDivisors, names=names)
         )
@@ -83,8 +83,8 @@ class LossReads:
         """Resets the state before the script gets a part, and patches `Tensor` if needed."""
         self._passes = 0
         self._reads = 0
-        self._earlier.clear()
-        if self._others.shares_losses and not self._is_watching:
+        self._earlier_values.clear()
+        if self._other_parts.shares_losses and not self._is_watching:
             self._is_watching = True
             for name in ("item", "__float__", "detach"):
                 patch_scalars(name, self._read)
@@ -103,42 +103,42 @@ class LossReads:
 
     def _compare_factors(self, graph: LossGraph) -> None:
         """Detects a loss that is scaled by a value the script may have read, like `loss.item()`."""
-        if self._compared >= COMPARED_PASSES:
+        if self._compared_passes >= COMPARED_PASSES:
             return
-        self._compared += 1
-        values = (float(each.value) for term in graph.terms for each in term.factors)
-        factors = [each for each in values if not each.is_integer()]  # Integers are counts.
+        self._compared_passes += 1
+        values = (float(factor.value) for term in graph.terms for factor in term.factors)
+        factors = [value for value in values if not value.is_integer()]  # Integers are counts.
         self._may_feed_loss |= self._passes > 0 and factors != self._factors
         self._factors = factors
 
     def _read(self, method: Any, scalar: Tensor) -> Any:
-        own = method(scalar)
+        local_value = method(scalar)
         if torch.compiler.is_compiling() or scalar.grad_fn is None or _is_called_by_library():
-            return own
-        whole = self._whole(scalar)
+            return local_value
+        whole = self._whole_step_value(scalar)
         if whole is None:
-            return own
-        return torch.full_like(own, whole) if isinstance(own, Tensor) else whole
+            return local_value
+        return torch.full_like(local_value, whole) if isinstance(local_value, Tensor) else whole
 
-    def _test(self, method: Any, scalar: Tensor, *others: Any) -> Any:
+    def _test(self, method: Any, scalar: Tensor, *operands: Any) -> Any:
         if torch.compiler.is_compiling() or scalar.grad_fn is None or _is_called_by_library():
-            return method(scalar, *others)
+            return method(scalar, *operands)
         present = self._present_part()
         # Micro-batches keep their own loss, which is what a single machine would test.
-        whole = self._whole(scalar) if present and present[0].shape else None
-        return method(scalar if whole is None else torch.full_like(scalar, whole), *others)
+        whole = self._whole_step_value(scalar) if present and present[0].shape else None
+        return method(scalar if whole is None else torch.full_like(scalar, whole), *operands)
 
-    def _whole(self, scalar: Tensor) -> float | None:
+    def _whole_step_value(self, scalar: Tensor) -> float | None:
         """Returns the whole step's value of a scalar; None if the local value should be used."""
         node: Any = scalar.grad_fn
-        if not self._others.shares_losses or has_had_pass(node):
+        if not self._other_parts.shares_losses or has_had_pass(node):
             return None
         if _WHOLE not in node.metadata:
-            node.metadata[_WHOLE] = self._ask(scalar)
+            node.metadata[_WHOLE] = self._query_whole_value(scalar)
         whole: float | None = node.metadata[_WHOLE]
         return whole
 
-    def _ask(self, scalar: Tensor) -> float | None:
+    def _query_whole_value(self, scalar: Tensor) -> float | None:
         may_ask = current_thread() is main_thread() and not (in_backward() or is_capturing())
         present = self._present_part() if may_ask and scalar.is_floating_point() else None
         if present is None or self._reads >= MAX_READS:
@@ -147,44 +147,44 @@ class LossReads:
         if not graph.is_of_samples or any(map(has_had_pass, graph.scalars)):
             return None
         part, counts = present
-        ask = self._of_micro_batch if part.shape is None else self._of_batch
+        query = self._value_for_micro_batch if part.shape is None else self._value_for_batch
         self._reads += 1
-        return ask(graph, scalar.data.item(), part, part.fraction * counts)
+        return query(graph, scalar.data.item(), part, part.fraction * counts)
 
-    def _of_batch(
-        self, graph: LossGraph, own: float, part: StepPart, fraction: float
+    def _value_for_batch(
+        self, graph: LossGraph, value: float, part: StepPart, fraction: float
     ) -> float | None:
         assert part.shape is not None
         samples = part.shape.samples
         whole = round(samples / part.fraction)
         divisors = self._divisors[self._reads]
         watch_sums()  # If a later loss has a term that another part lacks, its value is needed.
-        told = divisors.of_value(graph, own, samples, whole)
-        if self._passes and abs(told.rest + sum(told.values) - own) > 0.01 * abs(own):
+        report = divisors.of_value(graph, value, samples, whole)
+        if self._passes and abs(report.rest + sum(report.values) - value) > 0.01 * abs(value):
             return None  # The scalar has a sum, which may be over other samples, as in validation.
-        parts = [*map(ScalarPart.of, self._others.rows("loss", told.numbers(), fraction))]
+        parts = [*map(ScalarPart.of, self._other_parts.rows("loss", report.numbers(), fraction))]
         return whole_scalar(parts) if parts else None
 
-    def _of_micro_batch(
-        self, graph: LossGraph, own: float, part: StepPart, fraction: float
+    def _value_for_micro_batch(
+        self, graph: LossGraph, value: float, part: StepPart, fraction: float
     ) -> float | None:
         """Returns a value for the last micro-batch's scalar, or None to use the local value.
 
         The value compensates for the earlier micro-batches, so that their mean is the whole step's.
         """
-        values = self._earlier[self._reads]
-        before = sum(values)
-        values.append(own)
+        values = self._earlier_values[self._reads]
+        earlier_sum = sum(values)
+        values.append(value)
         # A single machine would scale a micro-batch's loss by that micro-batch's own value.
         if self._passes + 1 != part.passes or self._may_feed_loss:
             return None
-        numbers = [float(part.weight), (before + own) / len(values)]
-        rows = self._others.rows(f"loss {graph.kind}", numbers, fraction)
+        numbers = [float(part.weight), (earlier_sum + value) / len(values)]
+        rows = self._other_parts.rows(f"loss {graph.kind}", numbers, fraction)
         if not rows:
             return None
         weights, means = zip(*rows, strict=True)
         mean = weighted_mean(means, weights)
-        return len(values) * mean - before if math.isfinite(before) else mean
+        return len(values) * mean - earlier_sum if math.isfinite(earlier_sum) else mean
 
 
 def has_had_pass(node: Any) -> bool:

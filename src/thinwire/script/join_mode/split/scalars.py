@@ -41,10 +41,11 @@ class ScalarPart(NamedTuple):
     @staticmethod
     def of(numbers: Sequence[float]) -> ScalarPart:
         """Decodes a note that `numbers` has produced."""
-        kind, has_values, weight, samples, *of_terms, rest = numbers
-        first_value = len(of_terms) * 3 // 4  # A term has three numbers in `LossPart`, and a value.
-        loss = LossPart.of([samples, *of_terms[:first_value]])
-        values = of_terms[first_value : first_value + len(loss.terms)]
+        kind, has_values, weight, samples, *term_data, rest = numbers
+        # A term has three numbers in `LossPart`, and a value.
+        first_value = len(term_data) * 3 // 4
+        loss = LossPart.of([samples, *term_data[:first_value]])
+        values = term_data[first_value : first_value + len(loss.terms)]
         return ScalarPart(int(kind), loss, values, rest, weight, bool(has_values))
 
 
@@ -58,12 +59,12 @@ def whole_scalar(parts: Sequence[ScalarPart]) -> float | None:
     losses = [part.loss for part in parts]
     if not _have_same_terms(parts) and are_ambiguous(losses):
         return None
-    rests = [part.rest for part in parts]
+    remainders = [part.rest for part in parts]
     samples = [loss.samples for loss in losses]
     if all(part.has_values for part in parts):
-        return weighted_mean(rests, samples) + _sum_of_terms(parts)
+        return weighted_mean(remainders, samples) + _sum_of_terms(parts)
     if _have_same_terms(parts) and not any(part.has_values for part in parts):
-        return weighted_mean(rests, [part.weight for part in parts])
+        return weighted_mean(remainders, [part.weight for part in parts])
     return weighted_mean([part.rest + sum(part.values) for part in parts], samples)
 
 

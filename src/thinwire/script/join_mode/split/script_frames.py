@@ -32,5 +32,5 @@ def frames_outside(packages: tuple[str, ...]) -> Iterator[FrameType]:
 
 def scalars_in(frame: FrameType) -> dict[str, Tensor]:
     """Returns the variables of a frame that are scalars with a graph."""
-    tensors = ((name, each) for name, each in names_of(frame).items() if type(each) is Tensor)
+    tensors = ((name, value) for name, value in names_of(frame).items() if type(value) is Tensor)
     return {name: t for name, t in tensors if t.grad_fn is not None and t.numel() == 1}

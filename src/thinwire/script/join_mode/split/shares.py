@@ -1,4 +1,8 @@
-"""Weights a part by the other parts' divisors, if its terms or passes have different divisors."""
+"""Weights a part by the other parts' divisors, if its terms or passes have different divisors.
+
+A term's *divisor* is the count by which its sum is divided, such as the number of labelled tokens.
+Each term is scaled by this machine's share of that count over all machines.
+"""
 
 from __future__ import annotations
 
@@ -47,7 +51,7 @@ class LossPart(NamedTuple):
 
 
 class DivisorShares:
-    """Learns this machine's share of each divisor from the others, unless one weight suffices.
+    """Exchanges divisors to find this machine's share of each, unless one weight suffices.
 
     All machines see the same numbers, so they start and stop exchanging divisors in the same step.
 
@@ -56,7 +60,7 @@ class DivisorShares:
     """
 
     def __init__(self, others: OtherParts) -> None:
-        self._others = others
+        self._other_parts = others
         self._group: object = ()
         self._regular_passes = 0
         self._needs_shares = False
@@ -65,7 +69,7 @@ class DivisorShares:
         self._has_other_terms = False
         self._unshared_terms = 0
         self._accumulates = False
-        self._asks = False
+        self._must_query = False
         # The weight of each pass of the current step, and its share of all machines' weights.
         self._weight: tuple[float, float] | None = None
 
@@ -74,12 +78,12 @@ class DivisorShares:
         self._accumulates |= not is_first
         if not is_first:
             return
-        if self._group != self._others.group:
-            self._group = self._others.group
+        if self._group != self._other_parts.group:
+            self._group = self._other_parts.group
             self._regular_passes = 0
             self._needs_shares = False
             self._has_other_terms = False
-        self._asks = bool(self._group) and (
+        self._must_query = bool(self._group) and (
             self._needs_shares or self._regular_passes < REGULAR_PASSES
         )
         self._weight = None
@@ -115,9 +119,10 @@ class DivisorShares:
         """
         self._has_several_terms |= len(divisors) > 1
         parts = []
-        if self._asks and (self._accumulates or self._has_several_terms or not by_divisor):
-            own = LossPart(samples, list(identities), [*map(float, divisors)])
-            parts = [*map(LossPart.of, self._others.rows("divisors", own.numbers(), fraction))]
+        if self._must_query and (self._accumulates or self._has_several_terms or not by_divisor):
+            local_part = LossPart(samples, list(identities), [*map(float, divisors)])
+            rows = self._other_parts.rows("divisors", local_part.numbers(), fraction)
+            parts = [*map(LossPart.of, rows)]
         if not parts:
             if not _has_term_per_sample(len(divisors), samples):
                 self._unshared_terms += len(divisors)
@@ -130,7 +135,7 @@ class DivisorShares:
         if self._has_other_terms:
             by_divisor = False  # The first divisor may belong to another term in each part.
             self.is_ambiguous |= are_ambiguous(parts)
-            totals = [total_of(name, parts) for name in own.by_name()]
+            totals = [total_of(name, parts) for name in local_part.by_name()]
         else:
             totals = self._totals_of_same_terms(parts, by_divisor)
         if len(parts) < 2 or not 0 < fraction < 1:
@@ -142,8 +147,8 @@ class DivisorShares:
         weight, share = self._weight
         if self._has_other_terms and are_ambiguous(parts):
             return weight, [1.0] * len(divisors)
-        pairs = zip(own.divisors, totals, strict=True)
-        return weight, [each / total / share if total else 0.0 for each, total in pairs]
+        pairs = zip(local_part.divisors, totals, strict=True)
+        return weight, [divisor / total / share if total else 0.0 for divisor, total in pairs]
 
     def _totals_of_same_terms(self, parts: Sequence[LossPart], by_divisor: bool) -> list[float]:
         rows = [[part.samples, *part.divisors] for part in parts]
@@ -169,10 +174,10 @@ def _has_term_per_sample(terms: int, samples: float) -> bool:
 
 def total_of(name: tuple[int, int], parts: Sequence[LossPart]) -> float:
     """Returns the divisor that a term has in the whole batch."""
-    having = [(part, part.by_name()[name]) for part in parts if name in part.by_name()]
-    total = sum(part.divisors[index] for part, index in having)
-    if having and all(part.terms[index].counts_all for part, index in having):
-        total *= sum(part.samples for part in parts) / sum(part.samples for part, _ in having)
+    matches = [(part, part.by_name()[name]) for part in parts if name in part.by_name()]
+    total = sum(part.divisors[index] for part, index in matches)
+    if matches and all(part.terms[index].counts_all for part, index in matches):
+        total *= sum(part.samples for part in parts) / sum(part.samples for part, _ in matches)
     return total
 
 
@@ -181,13 +186,13 @@ def are_ambiguous(parts: Sequence[LossPart]) -> bool:
     counts = [Counter(term.key for term in part.terms) for part in parts]
     if not set.intersection(*map(set, counts)):
         return True
-    return any(len({each[key] for each in counts} - {0}) > 1 for key in set().union(*counts))
+    return any(len({count[key] for count in counts} - {0}) > 1 for key in set().union(*counts))
 
 
 def _is_in_proportion(row: Sequence[float], totals: Sequence[float], usual: int) -> bool:
     """Returns whether a machine has the same share of each divisor as of the usual weight."""
-    own = [each * totals[usual] for each in row[1:]]
-    return are_close(own, [total * row[usual] for total in totals[1:]])
+    scaled = [divisor * totals[usual] for divisor in row[1:]]
+    return are_close(scaled, [total * row[usual] for total in totals[1:]])
 
 
 def are_close(first: Sequence[float], second: Sequence[float]) -> bool:

@@ -1,4 +1,10 @@
-"""Gives this machine its part of each step, under the run's plans."""
+"""Gives this machine its part of each step, and weights the loss of that part.
+
+The *cut* says whether a batch's samples or a step's micro-batches are divided. A *plan* gives each
+machine's share of them, and the *dealer* assigns the items accordingly. A batch's *place* is its
+epoch and its index. A machine is *idle* if it has no share: its script still computes a small part,
+but that part does not count.
+"""
 
 from __future__ import annotations
 
@@ -51,8 +57,9 @@ NOT_SPLIT = (
 
 
 INEXACT = (
-    "%s, and local steps can weight a part of a batch only as a whole. So the parts are averaged "
-    "as under DDP. The average is exact if a trainer or Accelerate accumulates micro-batches"
+    "%s, and local steps give each machine's part of a batch a single weight. So the parts are "
+    "averaged as under DDP. The average is exact if a trainer or Accelerate accumulates "
+    "micro-batches"
 )
 COUNTS_PARTS = (
     "the script's `%s` counts only this machine's part of each step, so a schedule or a limit "
@@ -158,7 +165,7 @@ class StepSplitter:
         self._counts = CountWatch()
         self._carried = CarriedStateWatch()
         # The operations of each kind of loss that has been probed.
-        self._probed: set[tuple[str, ...]] = set()
+        self._probed_kinds: set[tuple[str, ...]] = set()
         self._known_terms: defaultdict[int, KnownTerms] = defaultdict(dict)
         # The weights of the backward passes since the last `take_weight`.
         self._weights: list[Divisor | None] = []
@@ -166,7 +173,7 @@ class StepSplitter:
         self._searched_passes = 0
         self._has_warned = False
         self._is_watching_model = False
-        self._logged: set[Cut] = set()
+        self._logged_cuts: set[Cut] = set()
 
     # What is split.
 
@@ -218,20 +225,20 @@ class StepSplitter:
             self.warn_of_whole_steps(cut.why)
         elif cut.why:
             self._leave_to_one_machine(cut.why)
-        elif cut not in self._logged and self.applies(cut) and is_first_rank():
-            self._logged.add(cut)
+        elif cut not in self._logged_cuts and self.applies(cut) and is_first_rank():
+            self._logged_cuts.add(cut)
             LOG.info("the machines split %s", cut.in_words)
 
-    def _leave_to_one_machine(self, why: str) -> None:
+    def _leave_to_one_machine(self, reason: str) -> None:
         if self.one_machine is None:
-            self.one_machine = for_one_machine(why)
+            self.one_machine = for_one_machine(reason)
             self._has_warned = True
-            log_one_machine(why)
+            log_one_machine(reason)
         self.dealer.cut = self.one_machine
         self._keeps_batches = True
 
     def applies(self, cut: Cut) -> bool:
-        """Returns False if the script has turned out to need what this cut would divide."""
+        """Returns False if the cut divides nothing, or the script needs whole batches after all."""
         if cut.unit == "sample":
             return not (self._keeps_batches or cut.why)
         return cut.unit == "micro-batch"
@@ -247,28 +254,28 @@ class StepSplitter:
         """Whether the model may carry a state that a whole batch between cut ones would not fit."""
         return self._modules is not None and self._modules.is_recurrent
 
-    def keep_batches(self, why: str) -> None:
+    def keep_batches(self, reason: str) -> None:
         """Falls back to sharded data, or stops cutting batches if it is too late for that."""
         if self.fall_back is not None:
-            self.fall_back(why)
+            self.fall_back(reason)
         self._keeps_batches = True
-        self.warn_of_whole_steps(why)
+        self.warn_of_whole_steps(reason)
 
     def trains_alone(self) -> None:
         """Stops cutting batches, since no other machine could compute the remaining samples."""
         self._keeps_batches = True
         self._has_warned = True
 
-    def keep_windows(self, why: str) -> None:
+    def keep_windows(self, reason: str) -> None:
         """Splits batches instead of micro-batches if possible; `accelerated` reports the reason."""
         if self.fall_back is not None:
-            self.fall_back(why)
+            self.fall_back(reason)
         self.on_new_cut()
 
-    def warn_of_whole_steps(self, why: str) -> None:
+    def warn_of_whole_steps(self, reason: str) -> None:
         """Warns once that all machines do the same work."""
         if not self._has_warned and is_first_rank():
-            log_warning("whole-steps", NOT_SPLIT, why, option_for_shards())
+            log_warning("whole-steps", NOT_SPLIT, reason, option_for_shards())
         self._has_warned = True
 
     # Losses.
@@ -278,8 +285,8 @@ class StepSplitter:
         self._count_pass()
         if self._is_watching_model:
             self._stop_watching_model()
-        given = losses if isinstance(losses, list | tuple) else (losses,)
-        loss = given[0] if len(given) == 1 else None
+        loss_list = losses if isinstance(losses, list | tuple) else (losses,)
+        loss = loss_list[0] if len(loss_list) == 1 else None
         if not isinstance(loss, Tensor) or loss.numel() != 1 or is_capturing():
             self._weights.append(None)
             return
@@ -337,7 +344,7 @@ class StepSplitter:
             warn_once("inexact-split", OTHER_TERMS)
 
     def _add_loss(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
-        # Machines that start together cut their first step, but meet only in its exchange.
+        # Machines that start together cut their first step, but form a group only in its exchange.
         will_meet = self.fall_back is not None and local_ranks() == 1
         if self.others.group or will_meet:
             self.losses.add(loss, graph, weighing)
@@ -352,37 +359,37 @@ class StepSplitter:
         rows = self.others.rows(f"losses {[*means]}", [weight, *means.values()], fraction)
         if rows:
             weights, *columns = zip(*rows, strict=True)
-            wholes = (weighted_mean(each, weights) for each in columns)
-            self.losses.write(dict(zip(means, wholes, strict=True)))
+            step_means = (weighted_mean(column, weights) for column in columns)
+            self.losses.write(dict(zip(means, step_means, strict=True)))
         self.losses.clear()
 
     def _probe(self, loss: Tensor, graph: LossGraph, shape: BatchShape) -> None:
         """Looks for a reason not to cut batches, once for each kind of loss."""
         kind = graph.kind
-        if kind in self._probed or len(self._probed) >= MAX_PROBED_LOSSES:
+        if kind in self._probed_kinds or len(self._probed_kinds) >= MAX_PROBED_LOSSES:
             return
-        is_first = not self._probed
-        self._probed.add(kind)
+        is_first = not self._probed_kinds
+        self._probed_kinds.add(kind)
         items = self.dealer.cut.items
-        why = ""
+        reason = ""
         if couples_samples(loss, shape, not (self._modules and self._modules.has_backward_hooks)):
-            why = "the loss compares the samples of a batch with each other"
+            reason = "the loss compares the samples of a batch with each other"
         elif is_first and (line := line_that_skips_short_batches(shape.samples)):
-            why = f"line {line} of the script leaves out a batch that has fewer samples"
-        if why and is_first and self._is_elastic:
-            self._leave_to_one_machine(why)
-        if not why and items < MIN_SAMPLES * self.machines:
-            why = f"a batch of {items} would leave a machine with a single sample"
-        if why:
-            self.keep_batches(why)
+            reason = f"line {line} of the script leaves out a batch that has fewer samples"
+        if reason and is_first and self._is_elastic:
+            self._leave_to_one_machine(reason)
+        if not reason and items < MIN_SAMPLES * self.machines:
+            reason = f"a batch of {items} would leave a machine with a single sample"
+        if reason:
+            self.keep_batches(reason)
 
     def weight_of(self, parts: Sequence[StepPart]) -> Divisor:
         """Returns the weight of the backward passes on `parts` since the last `take_weight`."""
-        known = [each for each in self._weights if each is not None]
+        weights = [weight for weight in self._weights if weight is not None]
         # DDP gives all ranks the same weight, so the ranks must have corrected for their divisors.
         is_valid = self.others.is_open or local_ranks() == 1
-        if known and len(known) == len(self._weights) and is_valid:
-            return sum(known)
+        if weights and len(weights) == len(self._weights) and is_valid:
+            return sum(weights)
         return sum(part.weight for part in parts)
 
     def take_weight(self, parts: Sequence[StepPart]) -> Divisor:
@@ -403,7 +410,7 @@ class StepSplitter:
         if not rows:
             return {}
         fractions, *columns = zip(*rows, strict=True)
-        return {n: weighted_mean(each, fractions) for n, each in zip(names, columns, strict=True)}
+        return {n: weighted_mean(col, fractions) for n, col in zip(names, columns, strict=True)}
 
     @property
     def has_read_loss(self) -> bool:
@@ -497,7 +504,7 @@ class StepSplitter:
         self._counts = CountWatch()
         self._carried.passes_end()
         self._carried = CarriedStateWatch()
-        self._probed = set()
+        self._probed_kinds = set()
         self._known_terms.clear()
         self._searched_passes = 0
         self._keeps_batches = False

@@ -78,14 +78,14 @@ class LossGraph:
     """
 
     def __init__(self, loss: Tensor, known: KnownTerms | None = None) -> None:
-        self._known = {} if known is None else known
+        self._cache = {} if known is None else known
         self.scalars: list[Any] = []
         self.terms = [] if loss.grad_fn is None else list(self._terms(loss.grad_fn, ()))
 
     @cached_property
     def kind(self) -> tuple[str, ...]:
         """The operation names of `scalars`, except those that depend on the machine's precision."""
-        return tuple(_name_of(node) for node in self.scalars if not _is_of_precision(node))
+        return tuple(_op_name(node) for node in self.scalars if not _depends_on_precision(node))
 
     def places(self, nodes: Container[Any]) -> dict[Any, int]:
         """Numbers the given nodes of `scalars`, consistently across machines of any precision."""
@@ -93,33 +93,34 @@ class LossGraph:
         place = 0
         for index, node in enumerate(self.scalars):
             if node in nodes:
-                # A cast stands for its operand. Nodes that other machines may lack are negative.
+                # A cast gets its operand's number. Nodes that other machines may lack get negative
+                # numbers.
                 is_apart = IS_LOSS_SCALE in node.metadata or place in places.values()
                 places[node] = -1 - index if is_apart else place
-            place += not _is_of_precision(node)
+            place += not _depends_on_precision(node)
         return places
 
     @cached_property
     def of_samples(self) -> list[Term]:
         """The terms that depend on samples, which excludes penalties on the weights."""
-        key = self.kind, tuple(operands_of(each.node)[0].shape for each in self.terms)
-        found = self._known.get(key) or [depends_on_samples(each.node) for each in self.terms]
-        if len(self._known) < MAX_KNOWN:
-            self._known[key] = found
-        return list(compress(self.terms, found))
+        key = self.kind, tuple(operands_of(term.node)[0].shape for term in self.terms)
+        flags = self._cache.get(key) or [depends_on_samples(term.node) for term in self.terms]
+        if len(self._cache) < MAX_KNOWN:
+            self._cache[key] = flags
+        return list(compress(self.terms, flags))
 
     @property
     def is_of_samples(self) -> bool:
         """Whether the loss has a sum or mean over samples, or an opaque scalar that may be one."""
-        opaque = (each for each in self.scalars if isinstance(each, BackwardCFunction))
-        return bool(self.of_samples) or any(Output(each).shape == () for each in opaque)
+        opaque = (node for node in self.scalars if isinstance(node, BackwardCFunction))
+        return bool(self.of_samples) or any(Output(node).shape == () for node in opaque)
 
     def _terms(self, node: Any, factors: tuple[Factor, ...]) -> Iterator[Term]:
         if node in self.scalars or len(self.scalars) > 4 * MAX_TERMS:
             return
         self.scalars.append(node)
         operands = operands_of(node)
-        name = _name_of(node)
+        name = _op_name(node)
         reduction = saved_in(node, "reduction")
         if name in LINEAR:
             factors = (*factors, *factor_of(node))
@@ -127,13 +128,13 @@ class LossGraph:
                 yield from self._terms(operand.node, factors)
         elif operands and (name in ("Sum", "Mean") or reduction in (MEAN, SUM)):
             may_hold_terms = reduction is None and prod(operands[0].shape) <= MAX_TERMS
-            known = len(self.scalars)
+            scalar_count = len(self.scalars)
             if may_hold_terms and (inner := list(self._terms(operands[0].node, factors))):
                 yield from inner
                 return
-            del self.scalars[known:]
+            del self.scalars[scalar_count:]
             if _reduces_first_dimension(node, operands[0]):
-                yield _term_of(node, operands[0], factors)
+                yield _new_term(node, operands[0], factors)
 
 
 def mark_loss_scale(scaled: Any) -> None:
@@ -143,11 +144,11 @@ def mark_loss_scale(scaled: Any) -> None:
         node.metadata[IS_LOSS_SCALE] = True
 
 
-def _is_of_precision(node: Any) -> bool:
-    return _name_of(node) == "ToCopy" or IS_LOSS_SCALE in node.metadata
+def _depends_on_precision(node: Any) -> bool:
+    return _op_name(node) == "ToCopy" or IS_LOSS_SCALE in node.metadata
 
 
-def _name_of(node: Any) -> str:
+def _op_name(node: Any) -> str:
     return _operation_in(node.name())
 
 
@@ -163,9 +164,9 @@ def _reduces_first_dimension(node: Any, operand: Output) -> bool:
     return rank > 0 and any(dim % rank == 0 for dim in dims)
 
 
-def _term_of(node: Any, operand: Output, factors: tuple[Factor, ...]) -> Term:
-    if _name_of(node) == "Sum":
-        inner = [each for scaling in _scalings(operand) for each in factor_of(scaling)]
+def _new_term(node: Any, operand: Output, factors: tuple[Factor, ...]) -> Term:
+    if _op_name(node) == "Sum":
+        inner = [factor for scaling in _scalings(operand) for factor in factor_of(scaling)]
         return Term(node, None, (*factors, *inner))
     if saved_in(node, "reduction") == SUM:
         return Term(node, None, factors)
@@ -176,14 +177,14 @@ def _term_of(node: Any, operand: Output, factors: tuple[Factor, ...]) -> Term:
 
 def _scalings(output: Output) -> Iterator[Any]:
     """Yields the operations that have multiplied a tensor by constants, the last one first."""
-    while _name_of(output.node) in ("Mul", "Div", "Neg") and len(operands_of(output.node)) == 1:
+    while _op_name(output.node) in ("Mul", "Div", "Neg") and len(operands_of(output.node)) == 1:
         yield output.node
         output = operands_of(output.node)[0]
 
 
-def _constant_of(node: Any) -> Any:
+def _constant_operand(node: Any) -> Any:
     """Returns the constant operand of a product or a quotient; None if there is none."""
-    name = _name_of(node)
+    name = _op_name(node)
     if name not in ("Mul", "Div") or len(operands_of(node)) != 1:
         return None
     if node.next_functions[0][0] is not None:
@@ -193,14 +194,14 @@ def _constant_of(node: Any) -> Any:
 
 def factor_of(node: Any) -> Sequence[Factor]:
     """Returns the scalar by which an operation multiplies or divides, if it has one."""
-    value = _constant_of(node)
+    value = _constant_operand(node)
     if isinstance(value, Tensor):
         if value.numel() != 1:
             return ()
         value = float(value) if _was_number(value) else value.detach().reshape(())
     if value is None:
         return ()
-    return [Factor(node, value, divides=_name_of(node) == "Div")]
+    return [Factor(node, value, divides=_op_name(node) == "Div")]
 
 
 def _was_number(value: Tensor) -> bool:
@@ -211,6 +212,6 @@ def _was_number(value: Tensor) -> bool:
 
 def has_normalized_weights(term: Term) -> bool:
     """Returns whether a sum is a weighted mean, since its weights add up to one."""
-    constants = map(_constant_of, _scalings(operands_of(term.node)[0]))
-    weights = (each for each in constants if isinstance(each, Tensor) and each.numel() > 1)
-    return any(abs(float(each.sum()) - 1) < 0.01 for each in weights)
+    constants = map(_constant_operand, _scalings(operands_of(term.node)[0]))
+    weights = (value for value in constants if isinstance(value, Tensor) and value.numel() > 1)
+    return any(abs(float(weight.sum()) - 1) < 0.01 for weight in weights)

@@ -24,53 +24,55 @@ SEARCHED_FRAMES = 3
 
 
 class LossValues:
-    """The scalars of one step's losses, keyed by their places in the `LossGraph`."""
+    """The scalars of one step's losses, keyed by their numbers from `LossGraph.places`."""
 
     def __init__(self) -> None:
         self._passes = 0
         # The scalars of all passes: as the script computed them, and as whole-batch estimates.
-        self._own: defaultdict[int, list[SupportsFloat]] = defaultdict(list)
+        self._local_values: defaultdict[int, list[SupportsFloat]] = defaultdict(list)
         self._estimates: defaultdict[int, list[SupportsFloat]] = defaultdict(list)
-        self._last: dict[int, Tensor] = {}
+        self._last_scalars: dict[int, Tensor] = {}
 
     def add(self, loss: Tensor, graph: LossGraph, weighing: Weighing) -> None:
-        """Records the loss of a backward pass, and the parts of that loss that the script holds."""
-        # Only a loss of several operations can have parts that the script holds, too.
-        others = _scalars_of_script() if len(graph.scalars) > 1 else ()
-        tensors = {each.grad_fn: each for each in (loss, *others)}
-        held = {place: tensors[node] for node, place in graph.places(tensors).items()}
-        self._last = {}
-        for place, tensor in held.items():
+        """Records the loss of a backward pass, and its terms that the script has in variables."""
+        # Only a loss of several operations can have terms that the script keeps in variables.
+        script_scalars = _scalars_of_script() if len(graph.scalars) > 1 else ()
+        tensors = {scalar.grad_fn: scalar for scalar in (loss, *script_scalars)}
+        by_place = {place: tensors[node] for node, place in graph.places(tensors).items()}
+        self._last_scalars = {}
+        for place, tensor in by_place.items():
             # `data` shares memory with the script's tensor, but not its graph or version counter.
-            own = self._last[place] = tensor.data
-            estimate = weighing.estimate(tensor.grad_fn, own)
-            if not all(weighing.scales.values()) and own.isnan():
-                own.fill_(estimate)  # The NaN only means that this part has no labels.
-            value = begin_read(own)
-            self._own[place].append(value)
-            self._estimates[place].append(value if estimate is own else begin_read(estimate))
+            local = self._last_scalars[place] = tensor.data
+            estimate = weighing.estimate(tensor.grad_fn, local)
+            if not all(weighing.scales.values()) and local.isnan():
+                local.fill_(estimate)  # The NaN only means that this part has no labels.
+            value = begin_read(local)
+            self._local_values[place].append(value)
+            self._estimates[place].append(value if estimate is local else begin_read(estimate))
         self._passes += 1
 
     def means(self) -> dict[int, float]:
         """Returns the mean of each scalar over this machine's passes."""
-        return {n: sum(map(float, self._estimates[n])) / self._passes for n in self._last}
+        return {n: sum(map(float, self._estimates[n])) / self._passes for n in self._last_scalars}
 
     def write(self, means: Mapping[int, float]) -> None:
         """Overwrites the last pass's scalars, so that the means over all passes equal `means`."""
-        for place in means.keys() & self._last.keys():
-            before = sum(map(float, self._own[place][:-1]))
-            rest = self._passes * means[place] - before
-            self._last[place].fill_(rest if math.isfinite(before) else means[place])
+        for place in means.keys() & self._last_scalars.keys():
+            earlier_sum = sum(map(float, self._local_values[place][:-1]))
+            last_value = self._passes * means[place] - earlier_sum
+            self._last_scalars[place].fill_(
+                last_value if math.isfinite(earlier_sum) else means[place]
+            )
 
     def clear(self) -> None:
         """Discards the recorded scalars, to begin a new step."""
         self._passes = 0
-        self._own.clear()
+        self._local_values.clear()
         self._estimates.clear()
-        self._last = {}
+        self._last_scalars = {}
 
 
 def _scalars_of_script() -> list[Tensor]:
     """Returns the variables of the calling functions that are scalars with a graph."""
     frames = islice(frames_outside(()), SEARCHED_FRAMES)
-    return [each for frame in frames for each in scalars_in(frame).values()]
+    return [scalar for frame in frames for scalar in scalars_in(frame).values()]
