@@ -3,5 +3,5 @@
 kind.py         the interface
 local.py        local steps, with rounds
 synchronous.py  synchronous steps, which fall back to local steps where they are not supported
-questions.py    the values that ranks exchange during a step, apart from any gradient exchange
+questions.py    exchanges losses and divisors during a step, where no gradient exchange carries them
 """

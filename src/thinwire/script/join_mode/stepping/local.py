@@ -1,4 +1,10 @@
-"""Gives each optimizer local steps, with a run of its own in the folder of `--join`."""
+"""Starts local steps for each optimizer, as a separate run in the folder of `--join`.
+
+A run consists of *phases*. A new phase restarts the rounds, when more tensors begin to train or the
+script replaces the weights. An optimizer is *deferred* while its machine trains alone, without
+rounds. The *site* is the process group of this machine's ranks, and the *keeper* is the
+`StateInStore` of an optimizer's rounds.
+"""
 
 from __future__ import annotations
 
@@ -62,19 +68,19 @@ from thinwire.trainers.follow import Skipper, StepSkipper
 from thinwire.trainers.site_join import OPEN_BLOCKS
 
 CHECKPOINT_OF_DDP_MODE = (
-    "the optimizer has loaded a checkpoint that was saved without --join. Its state is kept, "
-    "and its weights only if this is a new run. Its round, its outer step and what it had not sent "
-    "yet are lost"
+    "the optimizer has loaded a checkpoint that was saved without --join. The optimizer state is "
+    "kept, and the weights are kept only if this is a new run. The checkpoint's round number, its "
+    "outer optimizer state and the updates that it had not sent yet are lost"
 )
 
 
 class LocalStepping(Stepping):
-    """Starts and ends the rounds of this process. A machine that is alone has none.
+    """Starts and ends the rounds of this process. A machine that trains alone has no rounds.
 
     Args:
-        roster: this process's.
-        wrappers: follows the script's DDP wrappers.
-        train_mode: notices the end of an evaluation.
+        roster: the optimizers of this process.
+        wrappers: tracks the script's DDP wrappers.
+        train_mode: detects the end of an evaluation.
     """
 
     def __init__(
@@ -105,25 +111,25 @@ class LocalStepping(Stepping):
         is_same = isinstance(last, StepSkipper) and last.rounds is rounds[-1]
         return last if is_same else StepSkipper(rounds[-1], 0, resumed=False, anew=False)
 
-    def explain(self, why: str) -> None:
-        """Notes why this machine cannot take synchronous steps, and tells the others."""
-        refuse_if_asked(why)
+    def explain(self, reason: str) -> None:
+        """Records why this machine cannot take synchronous steps, and tells the other machines."""
+        refuse_if_asked(reason)
         if not self._why_local and has_listener() and own_ranks()[0] == 0:
-            self.refuse_if_others_insist(why)
-            training_driver().drive(unless_stopped(declare_local(why)))
-        self._why_local = self._why_local or why
+            self.refuse_if_others_insist(reason)
+            training_driver().drive(unless_stopped(declare_local(reason)))
+        self._why_local = self._why_local or reason
 
-    def refuse_if_others_insist(self, why: str) -> None:
-        """Raises a ConfigError if this newcomer's local steps would end a running machine."""
+    def refuse_if_others_insist(self, reason: str) -> None:
+        """Raises a ConfigError if this new machine needs local steps, but a running one refuses."""
         channel = launcher_channel()
         if channel is None or own_ranks()[0] or self._roster.numbers:
             return
-        asking = unless_stopped(why_not_local(why, channel.view().peers))
-        if refusal := training_driver().drive(asking):
+        query = unless_stopped(why_not_local(reason, channel.view().peers))
+        if refusal := training_driver().drive(query):
             raise ConfigError(f"this machine cannot join the run, since {refusal}")
 
     def take_over(self, plain: CountedSteps, optimizer: Optimizer, models: list[Any]) -> None:
-        """Gives rounds to an optimizer that has stepped without any."""
+        """Starts rounds for an optimizer that has so far stepped alone or synchronously."""
         plain.remove_hooks()
         number = plain.phase.optimizer
         LOADED_STATES[optimizer] = {SCRIPT_STEPS_KEY: plain.steps, RUN: plain.origin}
@@ -136,11 +142,11 @@ class LocalStepping(Stepping):
             self._attach_newcomer(plain, optimizer, models)
             return
         newest = newest_phase(number, len(params), rank, size)
-        now = {*indices_of(training_in(optimizer), params)}
-        # A script that comes later trains the first tensors, unless a phase names others.
-        first = {*(newest.trained or plain.phase.trained)}
-        if rank == 0 and not (plain.trained == first == now):
-            trained = sorted(plain.trained | first)
+        current_indices = {*indices_of(training_in(optimizer), params)}
+        # A machine that joins later trains the initial tensors, unless a phase lists other tensors.
+        first_indices = {*(newest.trained or plain.phase.trained)}
+        if rank == 0 and not (plain.trained == first_indices == current_indices):
+            trained = sorted(plain.trained | first_indices)
             _announce(Phase(number, newest.number + 1, plain.steps, self._data.machine, trained))
         try:
             self._attach_newest(optimizer, number, models, was_alone=True)
@@ -152,12 +158,12 @@ class LocalStepping(Stepping):
     def _attach_newcomer(
         self, plain: CountedSteps, optimizer: Optimizer, models: list[Any]
     ) -> None:
-        """Gives rounds to an optimizer that has found a run with local steps at its first ones."""
+        """Starts rounds for an optimizer that found, before it trained, a run with local steps."""
         number = plain.phase.optimizer
         if not plain.steps:
             del LOADED_STATES[optimizer]
-        awaiting = arrival_of(optimizer, number).await_models
-        of_first_rank(lambda: training_driver().drive(awaiting()), *own_ranks())
+        await_models = arrival_of(optimizer, number).await_models
+        of_first_rank(lambda: training_driver().drive(await_models()), *own_ranks())
         self._roster.numbers.remove(number)
         self._attach_newest(optimizer, number, models)
 
@@ -167,14 +173,15 @@ class LocalStepping(Stepping):
         params = params_of(optimizer)
         rank, size = own_ranks()
         phase = newest_phase(number, len(params), rank, size)
-        own = indices_of(training_in(optimizer), params)
+        trained_indices = indices_of(training_in(optimizer), params)
         if not (
             phase.trained
             and (phase.number or optimizer in LOADED_STATES or self._roster.loaded_steps(optimizer))
         ):
-            phase = phase._replace(trained=own)  # So another choice of tensors is refused.
-        with _trained_as_in(phase, params):
-            if not models or phase.trained != own:
+            # A machine that trains different tensors is then refused.
+            phase = phase._replace(trained=trained_indices)
+        with _only_phase_tensors_train(phase, params):
+            if not models or phase.trained != trained_indices:
                 models = models_of(optimizer)
             rounds = self.start_phase(models, optimizer, phase, was_alone)
         if not (rank or phase.number):
@@ -189,28 +196,29 @@ class LocalStepping(Stepping):
         was_alone: bool = False,
         may_pause: bool = True,
     ) -> ScriptRounds:
-        """Starts rounds with the other machines, for what an optimizer trains of these models.
+        """Starts rounds with the other machines, for the tensors that an optimizer trains.
 
         Args:
-            models: hold the tensors.
-            optimizer: is about to step.
-            phase: whose run it joins.
-            was_alone: whether it has just taken steps without rounds.
+            models: the modules that hold the trained tensors.
+            optimizer: the optimizer, which is about to step.
+            phase: the phase of the run that the optimizer joins.
+            was_alone: whether the optimizer has just taken steps without rounds.
             may_pause: False if the rounds cannot end before the training does.
         """
         follower = self._follower
-        shapes = self._data.shapes()  # It waits for all, or a quick machine would train alone.
+        # This call waits for all machines. Otherwise a quick machine would train alone.
+        shapes = self._data.shapes()
         protocol = protocol_for(phase, self._data.plans)
         protocol.may_pause = may_pause and _can_pause(optimizer) and self._reporter is not None
         protocol.may_drop = self._may_drop_machines
         rank, size = own_ranks()
-        counted = shapes[protocol.rank].ranks
-        if counted != size and rank == 0:
+        planned_ranks = shapes[protocol.rank].ranks
+        if planned_ranks != size and rank == 0:
             log_warning(
                 "machines-differ",
                 "%s has %d ranks, but the data was sharded for %d. Its epochs may differ in length "
                 "from the other machines': start a new run to fix that",
-                protocol.name, size, counted,
+                protocol.name, size, planned_ranks,
             )  # fmt: skip
         script_steps = self._roster.steps_of(optimizer)
         loaded = LOADED_STATES.pop(optimizer, {})
@@ -238,7 +246,7 @@ class LocalStepping(Stepping):
                 resumes = bool(script_steps or phase.number)
                 checks = post_checks(board, phase.optimizer, optimizer, models, resumes)
         rounds = follower.start_rounds(
-            _part_of(models, optimizer, has_buffers),
+            _trained_part(models, optimizer, has_buffers),
             Peers(site, store_key(len(self._roster.numbers)), guard),
             partial(StateInStore, protocol, script_steps, self._data, self._roster.sample_counts),
             group=protocol,
@@ -264,7 +272,8 @@ class LocalStepping(Stepping):
         return rounds
 
     def _may_drop_machines(self) -> bool:
-        # A machine stands by in one optimizer's round, so another one's rounds would wait for it.
+        # A dropped machine stands by inside one optimizer's round, so the rounds of a second
+        # optimizer would wait for that machine.
         optimizers = len(self._follower.rounds) + len(self._follower.plain)
         return optimizers < 2 and not why_command_is_local()
 
@@ -293,7 +302,7 @@ class LocalStepping(Stepping):
             self._roster.optimizer_ended()
 
     def before_step(self, rounds: ScriptRounds) -> bool:
-        """Ends an optimizer's rounds if it is alone, or a later phase is due; returns if it has."""
+        """Ends the rounds if the machine is alone or a new phase is due; returns True if so."""
         optimizer = rounds.inner
         old = _keeper(rounds)
         # A state that is loaded during training is ignored: the run's folder has the position.
@@ -308,9 +317,9 @@ class LocalStepping(Stepping):
         replaced = old.were_replaced()
         grown = False
         if old.began_to_train():
-            now = _part_of(models_of(optimizer), optimizer, False).parameters()
-            moved = {id(p) for _, p in rounds.worker.named}
-            grown = bool({*map(id, now)} & {*map(id, training_in(optimizer))} - moved)
+            model_params = _trained_part(models_of(optimizer), optimizer, False).parameters()
+            synced_ids = {id(p) for _, p in rounds.worker.named}
+            grown = bool({*map(id, model_params)} & {*map(id, training_in(optimizer))} - synced_ids)
         if not (replaced or grown or (old.next_phase and old.next_phase.fits(len(params)))):
             return False
         if rounds.worker.site.rank == 0:
@@ -321,10 +330,10 @@ class LocalStepping(Stepping):
             _announce(
                 Phase(phase.optimizer, phase.number + 1, rounds.script_steps, seed_machine, trained)
             )
-            why = "more tensors train" if grown else "the model has changed on other machines"
+            reason = "more tensors train" if grown else "the model has changed on other machines"
             LOG.info(
                 "step %d: %s, so the rounds restart, and the tensors that differ are sent once",
-                rounds.script_steps, "the script has replaced the weights" if replaced else why,
+                rounds.script_steps, "the script has replaced the weights" if replaced else reason,
             )  # fmt: skip
         self._interrupt(
             rounds, finish=(replaced or grown) and not old.run_has_ended, written=replaced
@@ -336,17 +345,17 @@ class LocalStepping(Stepping):
     def _continue_alone(self, rounds: ScriptRounds) -> bool:
         keeper = _keeper(rounds)
         if not keeper.may_pause:
-            return False  # Its rounds go on, and only keep its own steps.
+            return False  # The rounds continue, with only this machine's updates.
         self._interrupt(rounds, finish=True, written=False)
         phase = keeper.phase
         self._roster.defer(rounds.inner, phase.optimizer, list(phase.trained), keeper.was_cut_off)
         return True
 
     def _interrupt(self, rounds: ScriptRounds, finish: bool, written: bool) -> None:
-        """Ends an optimizer's rounds amid its training."""
+        """Ends an optimizer's rounds while its training continues."""
         if rounds.worker.summary is not None:
             rounds.worker.summary.what = "a phase"
-            rounds.worker.summary.forget_start()  # A short phase is no run that was too short.
+            rounds.worker.summary.forget_start()  # Avoids the warning about a short run.
         keeper = _keeper(rounds)
         keeper.changes_phase = True
         self._follower.release(rounds, finish, written=written)
@@ -354,7 +363,7 @@ class LocalStepping(Stepping):
 
 
 def _can_pause(optimizer: Optimizer) -> bool:
-    """Returns False for what only stands for the script's steps, and keeps its first rounds."""
+    """Returns False for a stand-in for an optimizer, whose rounds cannot be restarted."""
     return not isinstance(optimizer, ManualSteps | BackwardSteps)
 
 
@@ -363,15 +372,15 @@ def _announce(phase: Phase) -> None:
 
 
 @contextmanager
-def _trained_as_in(phase: Phase, params: Sequence[Tensor]) -> Iterator[None]:
-    """Lets the tensors of a phase train during a block, and no others of the optimizer."""
+def _only_phase_tensors_train(phase: Phase, params: Sequence[Tensor]) -> Iterator[None]:
+    """Temporarily sets `requires_grad` on exactly those `params` that the phase trains."""
     trained = set(phase.trained)
-    other = [p for n, p in enumerate(params) if trained and p.requires_grad != (n in trained)]
-    grads = [(p, p.grad) for p in other if p.requires_grad]
+    mismatched = [p for n, p in enumerate(params) if trained and p.requires_grad != (n in trained)]
+    grads = [(p, p.grad) for p in mismatched if p.requires_grad]
     for p, _ in grads:
         p.grad = None  # A tensor with a gradient counts as training.
     try:
-        with requires_grad_inverted(other):
+        with requires_grad_inverted(mismatched):
             yield
     finally:
         for p, grad in grads:
@@ -382,6 +391,6 @@ def _keeper(rounds: ScriptRounds) -> StateInStore:
     return cast(StateInStore, rounds.state_keeper)
 
 
-def _part_of(models: list[Any], optimizer: Optimizer, has_buffers: bool) -> Part:
+def _trained_part(models: list[Any], optimizer: Optimizer, has_buffers: bool) -> Part:
     ignored = set[int]().union(*(ignored_by(m) for m in models if isinstance(m, Wrapper)))
     return Part(models, ignored, optimizer, has_buffers)

@@ -3,6 +3,9 @@
 With local steps, each query adds a round trip to the step, so it is made only for a script that
 makes decisions based on its training loss. With synchronous steps, a machine with several ranks
 also queries the divisors of the loss.
+
+A *part* is one machine's portion of a split step. Each query is an all-gather of *notes*, which are
+short lists of numbers, through the run's store.
 """
 
 from __future__ import annotations
@@ -27,18 +30,18 @@ from thinwire.transport.listener.messages import Follow
 
 MIN_TIMEOUT = 30.0
 """A rank waits this many seconds for a note, plus twice the time since its previous part began."""
-DECIDES = (
+DECIDES_BY_LOSS = (
     "the script decides by its training loss (%s), so the machines exchange their losses in every "
     "step. That costs a round trip; using a validation score instead avoids it"
 )
-MISSED = (
+LOSS_NOT_RECEIVED = (
     "machine %d has not sent its part of the loss in time, so the others go on without it until it "
     "has caught up. Decisions based on the training loss may then differ between machines"
 )
 
 
 class RankQuestions:
-    """Opens and closes the splitter's `OtherParts`, unless a single-rank `SyncSession` does so.
+    """Enables and disables the splitter's queries, unless a single-rank `SyncSession` does so.
 
     Args:
         roster: the optimizers of this process.
@@ -53,14 +56,14 @@ class RankQuestions:
         self._data = roster.data
         self._channel = channel
         self._script_steps = script_steps
-        self._takers: list[int] = []
+        self._active_machines: list[int] = []
         self._notes = Notes(roster.data.machine)
-        self._parts_at = deque([REAL.monotonic()], maxlen=2)
+        self._part_start_times = deque([REAL.monotonic()], maxlen=2)
         self._has_logged = False
 
     def part_begins(self) -> None:
         """Runs before the script gets its part of a step."""
-        self._parts_at.append(REAL.monotonic())
+        self._part_start_times.append(REAL.monotonic())
         follower = self._roster.follower
         splitter = self._data.splitter
         is_synchronous = bool(follower.synchronous)
@@ -71,12 +74,12 @@ class RankQuestions:
             return
         plan = self._data.dealer.valid_plan(splitter.parts[-1].plan)
         has_others = len(plan.members) > 1 and not self._data.dealer.skims
-        self._takers = plan.takers
+        self._active_machines = plan.takers
         group = (*plan.takers, plan.members) if has_others else ()
         splitter.others.follow(group, self._swap, "by notes" if splitter.decision else "none")
         if splitter.others.shares_losses and not (self._has_logged or own_ranks()[0]):
             self._has_logged = True
-            LOG.info(DECIDES, splitter.decision)
+            LOG.info(DECIDES_BY_LOSS, splitter.decision)
 
     @cached_property
     def _ranks(self) -> int:
@@ -98,13 +101,13 @@ class RankQuestions:
     def _swap(self, topic: str, numbers: Sequence[float]) -> list[list[float]]:
         step = Turn(max(self._roster.numbers, default=0), self._script_steps())
         # A slower machine also evaluates and saves for longer.
-        timeout = MIN_TIMEOUT + 2 * (REAL.monotonic() - self._parts_at[0])
+        timeout = MIN_TIMEOUT + 2 * (REAL.monotonic() - self._part_start_times[0])
 
         def carrier(note: bytes) -> dict[int, bytes]:
-            gathering = self._folder.all_gather(step, self._takers, note, timeout)
+            gathering = self._folder.all_gather(step, self._active_machines, note, timeout)
             return self._driver.drive(unless_stopped(gathering)) or {}
 
         rows = self._notes.swap(step, topic, numbers, carrier)
         if self._folder.missed and own_ranks()[0] == 0:
-            warn_once("machines-differ", MISSED % min(self._folder.missed))
+            warn_once("machines-differ", LOSS_NOT_RECEIVED % min(self._folder.missed))
         return rows

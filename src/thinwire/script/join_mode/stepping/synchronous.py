@@ -63,7 +63,7 @@ class SynchronousStepping(Stepping):
         self._session: SyncSession | None = None
         self._has_listener = has_listener()
         self._scaler: Callable[[], Any] = lambda: None
-        # The marks of each new optimizer's gradients, taken after the last backward pass.
+        # The norms of each new optimizer's gradients after the last backward pass.
         self._marks: WeakKeyDictionary[Optimizer, GradientMarks] = WeakKeyDictionary()
         # The count of backward passes after which all optimizers last had their mean gradient.
         self._averaged_at = -1
@@ -85,20 +85,20 @@ class SynchronousStepping(Stepping):
         if not data.splits_steps:
             refuse_if_asked("its steps are not split")
             return False
-        why = why_unsupported(optimizer, models, self._roster.reporter is not None)
-        if why:
-            self._local.explain(why)
+        reason = why_unsupported(optimizer, models, self._roster.reporter is not None)
+        if reason:
+            self._local.explain(reason)
             return False
         session = self._session
         if session is None:
-            why, has_state = of_first_rank(
+            reason, has_state = of_first_rank(
                 partial(_why_run_is_local, optimizer, number), *own_ranks()
             )
-            if why and not has_state:
-                self._local.explain(why)
+            if reason and not has_state:
+                self._local.explain(reason)
                 return False
-            if why:
-                self._local.refuse_if_others_insist(why)
+            if reason:
+                self._local.refuse_if_others_insist(reason)
         elif session.why_local or self._follower.rounds:
             return False
         if session is None:  # Otherwise the machines have met for an earlier optimizer.
@@ -109,8 +109,8 @@ class SynchronousStepping(Stepping):
             channel = launcher_channel()
             assert channel is not None
             tracker = self._roster.reporter.tracker
-            session = self._session = SyncSession(data, channel, tracker, optimizer, why)
-            session.replica.scaler = self._own_scaler
+            session = self._session = SyncSession(data, channel, tracker, optimizer, reason)
+            session.replica.scaler = self._current_scaler
         passes = self._roster.new.get(optimizer, self._follower.passes - 1)
         data.activity.models.update(map(unwrapped_module, models))
         trained = indices_of(training_in(optimizer), params_of(optimizer))
@@ -166,13 +166,13 @@ class SynchronousStepping(Stepping):
     def _may_begin_early(self, optimizer: Optimizer) -> bool:
         """Returns whether a new optimizer is certain to take the step that is under way."""
         params = set(map(id, params_of(optimizer)))
-        others = (each for each in self._roster.new if each is not optimizer)
-        is_only_one = all(params.isdisjoint(map(id, params_of(each))) for each in others)
+        other_optimizers = (other for other in self._roster.new if other is not optimizer)
+        is_only_one = all(params.isdisjoint(map(id, params_of(o))) for o in other_optimizers)
         is_new = optimizer not in self._follower.plain and not self._follower.rounds
         is_plain = not (why_command_is_local() or why_unsupported(optimizer, [], True))
         return is_new and is_only_one and is_plain and innermost(optimizer) is optimizer
 
-    def _own_scaler(self) -> Any:
+    def _current_scaler(self) -> Any:
         return self._scaler()
 
     def scaler_scales(self, scaler: Any) -> None:
@@ -217,5 +217,5 @@ def _why_run_is_local(optimizer: Optimizer, number: int) -> tuple[str, bool]:
     drive = training_driver().drive
     if drive(has_rounds(number, len(params_of(optimizer)))):
         return why_command_is_local() or drive(read_why_local()) or HAS_ROUNDS, False
-    why = why_command_is_local()
-    return why, bool(why and drive(stored_states()))
+    reason = why_command_is_local()
+    return reason, bool(reason and drive(stored_states()))
