@@ -24,7 +24,7 @@ class CountedSteps:
     Args:
         optimizer: the optimizer, which is about to step.
         phase: holds the optimizer's number, its step count, and the tensors that it trains.
-        origin: the name of the run, which is stored in the optimizer's checkpoints.
+        origin: the run's unique name, which is stored in the optimizer's checkpoints.
         data: the loaders and plans of this process.
         follower: the `ScriptFollower` of this process.
 

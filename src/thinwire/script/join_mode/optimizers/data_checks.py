@@ -3,6 +3,9 @@
 Sharding an unchanged script's data relies on heuristics. So each machine's round metadata carries a
 few numbers about its data. A mismatch is reported once, with both values and how to fix it.
 A mismatch that proves that machines train on the same samples ends the run; see overlap.py.
+
+A *sketch* is a short bit string that summarizes a round's inputs, and a *probe* summarizes a few
+samples of the dataset. Here `rank` is another machine's number.
 """
 
 from __future__ import annotations
@@ -49,7 +52,7 @@ SAME_BATCHES = (
     "DataLoader, or let the script choose its part, or its seed, by the variables "
     "THINWIRE_MACHINE and, with --machines, THINWIRE_MACHINES"
 )
-TAKEN_LATER = ". The other machines take those samples in later epochs, in place of their own"
+TRAINED_LATER = ". In later epochs the shards rotate, so the other machines train on those samples"
 TOTAL_STEPS_ATTRIBUTES = ("T_max", "total_steps", "total_iters")
 """The attributes in which torch's schedulers keep their total number of steps."""
 
@@ -68,7 +71,7 @@ class DataChecks:
 
     def __init__(self, data: MachineData, tally: SampleCounts, rounds: ScriptRounds) -> None:
         self._data = data
-        self._tally = tally
+        self._sample_counts = tally
         self._rounds = rounds
         self._warned: set[str] = set()
         self._sample_means: list[Tensor] = []
@@ -133,12 +136,13 @@ class DataChecks:
             and self._rounds.script_steps > 2
         ):
             self._watches_schedulers = True
-            for each in objects_of(LRScheduler, self._rounds.inner):
-                if innermost(getattr(each, "optimizer", None)) is self._rounds.inner:  # type: ignore[arg-type]
+            for scheduler in objects_of(LRScheduler, self._rounds.inner):
+                if innermost(getattr(scheduler, "optimizer", None)) is self._rounds.inner:  # type: ignore[arg-type]
                     # A LambdaLR's attributes are not kept: its function may keep a model alive.
-                    attributes = vars(each) if vars(each).keys() & TOTAL_STEPS_ATTRIBUTES else {}
+                    has_total = vars(scheduler).keys() & TOTAL_STEPS_ATTRIBUTES
+                    attributes = vars(scheduler) if has_total else {}
                     # The scheduler is freed when the training function returns, so it has ended.
-                    weakref.finalize(each, _on_scheduler_freed, weakref.ref(self), attributes)
+                    weakref.finalize(scheduler, _on_scheduler_freed, weakref.ref(self), attributes)
 
     def take_evidence(self, rates: Sequence[float | None]) -> DataEvidence:
         """Returns and resets this machine's evidence about its data, and records `rates`."""
@@ -215,28 +219,28 @@ class DataChecks:
             )  # fmt: skip
 
     def _count_samples(self, own: RoundMetadata, metadata: Mapping[int, RoundMetadata]) -> None:
-        """Adds a round's samples to the tally."""
+        """Adds a round's samples to the sample counts."""
         if self._data.splits_steps:
-            trained = sum(each.data.trained for each in metadata.values())
+            trained = sum(entry.data.trained for entry in metadata.values())
             covered = sum(self._data.fractions[machine] for machine in metadata)
-            self._tally.trained += trained
-            self._tally.expected += trained / (covered or 1)
+            self._sample_counts.trained += trained
+            self._sample_counts.expected += trained / (covered or 1)
             return
-        for rank, each in metadata.items():
-            self._tally.trained += each.data.trained
-            if each.script.lead:  # A slower machine may have a round without a step.
-                is_repeat = each.script.step < self._highest_step[rank]
+        for rank, entry in metadata.items():
+            self._sample_counts.trained += entry.data.trained
+            if entry.script.lead:  # A slower machine may have a round without a step.
+                is_repeat = entry.script.step < self._highest_step[rank]
             else:
-                is_repeat = each.script.step <= self._highest_step[rank]
+                is_repeat = entry.script.step <= self._highest_step[rank]
             if is_repeat:
-                self._tally.repeated += each.data.trained
-            self._highest_step[rank] = max(self._highest_step[rank], each.script.step)
+                self._sample_counts.repeated += entry.data.trained
+            self._highest_step[rank] = max(self._highest_step[rank], entry.script.step)
         all_present = len(metadata) == self._data.machines
-        if all_present and all(each.data.trained or each.script.lead for each in metadata.values()):
+        if all_present and all(m.data.trained or m.script.lead for m in metadata.values()):
             # This machine's fraction is not used here, since it may have changed within the round.
-            self._tally.expected += sum(each.data.trained for each in metadata.values())
+            self._sample_counts.expected += sum(entry.data.trained for entry in metadata.values())
         elif self._data.sharded_loaders and (fraction := self._data.fractions[self._data.machine]):
-            self._tally.expected += own.data.trained / fraction
+            self._sample_counts.expected += own.data.trained / fraction
 
     def _update_streak(self, kind: str, rank: int, holds: bool) -> bool:
         """Records whether a condition holds, and returns whether it has held twice in a row."""
@@ -254,7 +258,7 @@ class DataChecks:
         same_epoch_step = own.steps >= 0 and own.steps == other.steps
         if own.epoch != other.epoch and not (same_epoch_step and same_global_step):
             return  # One machine has resumed, and is in another epoch.
-        planned = [shapes[each].batch or 1 for each in (machine, rank)]
+        planned = [shapes[index].batch or 1 for index in (machine, rank)]
         has_drifted = same_epoch_step and abs(own.group - other.group) > 1
         heads_are_known = own.head_checksum != 0 and other.head_checksum != 0
         heads_differ = heads_are_known and own.head_checksum != other.head_checksum
@@ -386,7 +390,7 @@ class DataChecks:
         newly_absent = set(absent) - set(data.absent_machines)
         data.absent_machines = absent
         if newly_absent and data.sharded_loaders and is_first_rank():
-            self._tally.had_absence = True
+            self._sample_counts.had_absence = True
             fractions = data.fractions
             is_plural = len(absent) > 1
             log_warning(
@@ -397,7 +401,7 @@ class DataChecks:
                 ", ".join(map(str, absent)),
                 "are" if is_plural else "is",
                 100 * sum(fractions[machine] for machine in absent),
-                TAKEN_LATER,
+                TRAINED_LATER,
             )
 
     # Checks that need no other machine.
@@ -450,7 +454,7 @@ class DataChecks:
         fraction = shard.fraction
         attributes = scheduler or {}
         totals = (attributes.get(name) for name in TOTAL_STEPS_ATTRIBUTES)
-        total = next((each for each in totals if each), 0)
+        total = next((value for value in totals if value), 0)
         if total:
             steps = attributes["last_epoch"]
             counts_steps = 2 * steps > self._rounds.script_steps
@@ -480,12 +484,12 @@ class DataChecks:
     def training_ends(self, is_last: bool) -> None:
         """Runs the final checks, and logs the sample count if no other optimizer has rounds."""
         self.check_schedule(None)
-        if self.error and not has_failed():  # No step has raised it, or the script has caught it.
+        if self.error and not has_failed():  # The error was never raised, or the script caught it.
             log_warning("same-batches", "%s", self.error)
         for rank, overlap in self._overlaps.items():
             if overlap.was_likely_throughout and not self.error:
                 self._warn_of_same_batches(rank)
-        tally = self._tally
+        tally = self._sample_counts
         roles = list(self._data.sharded_loaders.values())
         if not (is_last and tally.trained and is_first_rank()):
             return

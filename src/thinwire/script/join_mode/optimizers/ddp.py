@@ -65,8 +65,8 @@ class DDPTracker:
         self.follower.add_wrapped(wrapped, key, dist.group.WORLD if is_multi_rank else None)
         finalize(wrapper, self._remove, ref(wrapped))
 
-    def _remove(self, weak: ref[WrappedModel]) -> None:
-        self.follower.wrapped = [each for each in self.follower.wrapped if each is not weak()]
+    def _remove(self, reference: ref[WrappedModel]) -> None:
+        self.follower.wrapped = [m for m in self.follower.wrapped if m is not reference()]
 
     def attach(self, rounds: ScriptRounds) -> None:
         """Connects an optimizer's new rounds to the wrappers of its models."""
@@ -81,7 +81,7 @@ class DDPTracker:
         for wrapped in trained:
             # The rounds reference the wrapper, so without this every trial of a hyperparameter
             # search would stay in memory.
-            rounds.on_detach.callback(lambda own=wrapped: own.rounds.remove(rounds))  # type: ignore[misc]
+            rounds.on_detach.callback(lambda model=wrapped: model.rounds.remove(rounds))  # type: ignore[misc]
 
     def _after_step(self, rounds: ScriptRounds, wrappers: list[Wrapper]) -> None:
         if block := block_of(rounds):
@@ -168,7 +168,7 @@ class MachineJoinHook(BlockHook):
             return  # The hook of ZeroRedundancyOptimizer steps on a rank without inputs, too.
         group = ddp.process_group
         if len(hooks) == 1 and group.size() == dist.get_world_size() and not OPEN_BLOCKS:
-            # This is made here, not in `__init__`, since a script may enter the same `Join` again.
+            # Created here, not in `__init__`, since a script may enter the same `Join` again.
             SiteJoin(ddp, group, self._options, lambda: follower.rounds).reducer_is_new()
         else:
             self._is_unsupported = ddp.training

@@ -58,77 +58,77 @@ class Handover:
         self._data = data
         self._protocol = protocol
         self._is_late = is_late
-        self._seen = protocol.state.assignment.newest
+        self._last_plan = protocol.state.assignment.newest
 
     def step_ends(self, optimizer: Optimizer) -> None:
         """Runs on all ranks, after each step at which the script is not behind the run."""
-        before = self._seen
-        plan = self._seen = self._data.plans[-1]
+        old_plan = self._last_plan
+        plan = self._last_plan = self._data.plans[-1]
         machine = self._data.machine
-        givers = sorted({*before.takers} & {*plan.members})
-        if plan == before or not givers or not {*plan.members} - {*before.members}:
+        senders = sorted({*old_plan.takers} & {*plan.members})
+        if plan == old_plan or not senders or not {*plan.members} - {*old_plan.members}:
             return
-        if machine == givers[0] and own_ranks()[0] == 0:
+        if machine == senders[0] and own_ranks()[0] == 0:
             with suppress(ThinwireError):  # The newcomer has warmed up, so the state is optional.
-                self._give(optimizer, plan)
-        elif self._is_late and machine not in before.members and not OPEN_BLOCKS:
+                self._send_state(optimizer, plan)
+        elif self._is_late and machine not in old_plan.members and not OPEN_BLOCKS:
             self._is_late = False
-            self._take(optimizer, plan)
+            self._receive_state(optimizer, plan)
 
-    def _name_of(self, plan: Plan) -> str:
+    def _object_name(self, plan: Plan) -> str:
         return f"{own_training().number}.{self._protocol.phase.optimizer}.{plan.number}"
 
-    def _give(self, optimizer: Optimizer, plan: Plan) -> None:
-        given: dict[str, Any] = {"learned": read_learned(optimizer, self._data)}
-        given["scalers"] = [each.state_dict() for each in _scalers(optimizer)]
+    def _send_state(self, optimizer: Optimizer, plan: Plan) -> None:
+        payload: dict[str, Any] = {"learned": read_learned(optimizer, self._data)}
+        payload["scalers"] = [scaler.state_dict() for scaler in _scalers(optimizer)]
         # Reading a sharded optimizer's state is a collective, and the state differs between ranks.
         if own_ranks()[1] == 1 and self._protocol.may_pause and self._is_affordable(optimizer):
             state = state_of(optimizer)
-            given |= {"optimizer": state} if tensor_file.is_plain(state) else {}
+            payload |= {"optimizer": state} if tensor_file.is_plain(state) else {}
         file = io.BytesIO()
-        tensor_file.save(given, file)
-        open_driver(timeout=0.0).drive(_store(self._name_of(plan), file.getvalue()))
+        tensor_file.save(payload, file)
+        open_driver(timeout=0.0).drive(_store(self._object_name(plan), file.getvalue()))
 
     def _is_affordable(self, optimizer: Optimizer) -> bool:
-        size = sum(each.nbytes for each in tensors_in([*optimizer.state.values()]))
+        size = sum(tensor.nbytes for tensor in tensors_in([*optimizer.state.values()]))
         probed = self._protocol.state.probed
         seconds = size / ASSUMED_LINK if probed is None else probed.of(size)
         return size <= MAX_BYTES and seconds <= MAX_SECONDS
 
-    def _take(self, optimizer: Optimizer, plan: Plan) -> None:
+    def _receive_state(self, optimizer: Optimizer, plan: Plan) -> None:
         rank, size = own_ranks()
-        given: dict[str, Any] = {}
+        payload: dict[str, Any] = {}
         if rank == 0:
             with suppress(ThinwireError, ValueError):
-                data = open_driver(timeout=0.0).drive(_await(self._name_of(plan)))
-                given = tensor_file.load(io.BytesIO(data)) if data else {}
+                data = open_driver(timeout=0.0).drive(_await(self._object_name(plan)))
+                payload = tensor_file.load(io.BytesIO(data)) if data else {}
         if size > 1:
-            given.pop("optimizer", None)
-            given = broadcast_value(given, params_of(optimizer)[0].device)
-        if (state := given.get("optimizer")) is not None:
+            payload.pop("optimizer", None)
+            payload = broadcast_value(payload, params_of(optimizer)[0].device)
+        if (state := payload.get("optimizer")) is not None:
             load_state(optimizer, state.pop("state"), state)
-        write_learned(optimizer, self._data, given.get("learned", {}))
-        for scaler, state in zip(_scalers(optimizer), given.get("scalers", ()), strict=False):
+        write_learned(optimizer, self._data, payload.get("learned", {}))
+        for scaler, state in zip(_scalers(optimizer), payload.get("scalers", ()), strict=False):
             scaler.load_state_dict(state)
-        if rank == 0 and "optimizer" in given:
+        if rank == 0 and "optimizer" in payload:
             LOG.info("this machine has taken over the optimizer's state of the run")
 
 
 def _scalers(optimizer: Optimizer) -> list[Any]:
     scalers = objects_of(torch.amp.GradScaler, optimizer)  # type: ignore[attr-defined, unused-ignore]
-    return [each for each in scalers if each.is_enabled()]
+    return [scaler for scaler in scalers if scaler.is_enabled()]
 
 
 def _store(name: str, data: bytes) -> StoreCoroutine[None]:
-    of_optimizer = name.rpartition(".")[0] + "."
-    older = [each for each in (yield Names(FOLDER)) if each.startswith(of_optimizer)]
-    yield Remove(tuple(f"{FOLDER}/{each}" for each in older))
+    prefix = name.rpartition(".")[0] + "."
+    older = [stored for stored in (yield Names(FOLDER)) if stored.startswith(prefix)]
+    yield Remove(tuple(f"{FOLDER}/{stored}" for stored in older))
     yield Create(f"{FOLDER}/{name}", data)
 
 
 def _await(name: str) -> StoreCoroutine[bytes | None]:
-    began = yield from now()
+    start_time = yield from now()
     while (data := (yield from get(f"{FOLDER}/{name}"))) is None:
-        if (yield Pause(POLL_INTERVAL)) - began > TIMEOUT:
+        if (yield Pause(POLL_INTERVAL)) - start_time > TIMEOUT:
             break
     return data

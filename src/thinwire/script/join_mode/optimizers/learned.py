@@ -1,6 +1,8 @@
 """Reads and writes the training state other than weights, for a machine that joins late.
 
 A schedule that follows the step needs no transfer, since the newcomer runs through the steps.
+
+*Learned* state is state that depends on past metrics, such as a plateau scheduler's patience.
 """
 
 from __future__ import annotations
@@ -31,19 +33,19 @@ Learned = dict[str, Any]
 
 def read_learned(optimizer: Optimizer, data: MachineData) -> Learned:
     """Returns the learning rates, and the state of the schedulers and the trainer's callbacks."""
-    by_metric, by_step = _schedulers_of(optimizer)
-    learned: Learned = {"schedulers": [each.state_dict() for each in by_metric]}
+    by_metric, by_step = _find_schedulers(optimizer)
+    learned: Learned = {"schedulers": [scheduler.state_dict() for scheduler in by_metric]}
     if by_metric or not by_step:
         rates = (group.get("lr") for group in optimizer.param_groups)
         learned["rates"] = [None if rate is None else float(rate) for rate in rates]
     if data.trainer_state is not None:
         learned["trainer"] = data.trainer_state.read()
-    return {name: each for name, each in learned.items() if tensor_file.is_plain(each)}
+    return {name: value for name, value in learned.items() if tensor_file.is_plain(value)}
 
 
 def write_learned(optimizer: Optimizer, data: MachineData, learned: Learned) -> None:
     """Loads the state that `read_learned` has returned on another machine."""
-    by_metric, _ = _schedulers_of(optimizer)
+    by_metric, _ = _find_schedulers(optimizer)
     for scheduler, state in zip(by_metric, learned.get("schedulers", ()), strict=False):
         scheduler.load_state_dict(state)
     set_rates(optimizer, learned.get("rates", ()))
@@ -51,29 +53,29 @@ def write_learned(optimizer: Optimizer, data: MachineData, learned: Learned) -> 
         data.trainer_state.write(learned["trainer"])
 
 
-def _schedulers_of(optimizer: Optimizer) -> tuple[list[Any], list[Any]]:
+def _find_schedulers(optimizer: Optimizer) -> tuple[list[Any], list[Any]]:
     """Returns an optimizer's schedulers in two lists: those that follow a metric, and the rest."""
-    every = objects_of(LRScheduler, optimizer)
-    own = [s for s in every if innermost(getattr(s, "optimizer", None)) is optimizer]  # type: ignore[arg-type]
-    by_metric = [each for each in own if hasattr(each, "patience")]
-    return by_metric, [each for each in own if each not in by_metric]
+    candidates = objects_of(LRScheduler, optimizer)
+    schedulers = [s for s in candidates if innermost(getattr(s, "optimizer", None)) is optimizer]  # type: ignore[arg-type]
+    by_metric = [scheduler for scheduler in schedulers if hasattr(scheduler, "patience")]
+    return by_metric, [scheduler for scheduler in schedulers if scheduler not in by_metric]
 
 
 def set_rates(optimizer: Optimizer, rates: Sequence[float | None]) -> None:
     """Sets the learning rate of each parameter group that has one."""
     for group, rate in zip(optimizer.param_groups, rates, strict=False):
-        own = group.get("lr")
-        if rate is None or own is None or float(own) == rate:
+        current_rate = group.get("lr")
+        if rate is None or current_rate is None or float(current_rate) == rate:
             continue
-        if isinstance(own, Tensor):
-            own.fill_(rate)
+        if isinstance(current_rate, Tensor):
+            current_rate.fill_(rate)
         else:
             group["lr"] = rate
 
 
 def state_of(optimizer: Optimizer) -> dict[str, Any]:
     """Returns an optimizer's `state_dict`, without the script's position."""
-    return {key: each for key, each in optimizer.state_dict().items() if key != ROUNDS_STATE_KEY}
+    return {key: value for key, value in optimizer.state_dict().items() if key != ROUNDS_STATE_KEY}
 
 
 def load_state(
@@ -96,10 +98,10 @@ def load_state(
     optimizer.param_groups = groups
     # torch casts all state to its parameter's dtype, but some optimizers keep a wider one.
     for index, p in enumerate(params_of(optimizer)):
-        own = optimizer.state.get(p, {})
+        param_state = optimizer.state.get(p, {})
         for key, sent in state.get(index, {}).items():
-            held = own.get(key)
-            if not (isinstance(sent, Tensor) and isinstance(held, Tensor)):
+            current = param_state.get(key)
+            if not (isinstance(sent, Tensor) and isinstance(current, Tensor)):
                 continue
-            if held.dtype != sent.dtype and not (casts and sent.is_floating_point()):
-                own[key] = sent.to(held.device)
+            if current.dtype != sent.dtype and not (casts and sent.is_floating_point()):
+                param_state[key] = sent.to(current.device)

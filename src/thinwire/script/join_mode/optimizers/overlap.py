@@ -56,18 +56,18 @@ class Overlap:
         self._other_digests += other.digests
         self._add_sketches(own.sketch, other.sketch)
 
-    def _add_sketches(self, own: int, other: int) -> None:
-        if own.bit_length() != other.bit_length():
+    def _add_sketches(self, own_sketch: int, other_sketch: int) -> None:
+        if own_sketch.bit_length() != other_sketch.bit_length():
             return
         # Neither count includes the leading 1 bit.
-        bits = own.bit_length() - 1
-        ones = own.bit_count() - 1
+        bits = own_sketch.bit_length() - 1
+        one_bits = own_sketch.bit_count() - 1
         # Inputs that are constant, or only grow, give equal sketches even for different data.
-        if not bits / 8 < ones < 7 * bits / 8:
+        if not bits / 8 < one_bits < 7 * bits / 8:
             return
         for count in (self._total, self._pending):
             count.compared += bits
-            count.equal += bits - (own ^ other).bit_count()
+            count.equal += bits - (own_sketch ^ other_sketch).bit_count()
         # Short rounds give few bits, so they are collected until they make a complete sketch.
         pending = self._pending
         if pending.compared >= MAX_SKETCH_BITS - SKETCH_SAMPLES_PER_STEP:

@@ -1,4 +1,9 @@
-"""Tracks a script's optimizers: their numbers, their loaded steps, and how they join the run."""
+"""Tracks a script's optimizers: their numbers, their loaded steps, and how they join the run.
+
+Optimizers are numbered in the order of their first steps. The *origin* is the run's unique name,
+which checkpoints store so that a checkpoint of another run is recognized. To *defer* an optimizer
+is to let it train alone, without rounds, until another machine arrives.
+"""
 
 from __future__ import annotations
 
@@ -95,7 +100,7 @@ class OptimizerRoster:
         self._on_step()
 
     def loaded_steps(self, optimizer: Optimizer) -> int:
-        """Returns the step count in an optimizer's state; 0 if its hooks have taken those steps."""
+        """Returns the step count in an optimizer's state; 0 if backward hooks took those steps."""
         # Plain SGD keeps no step count.
         steps = steps_taken(optimizer) or self.step_of_trainer
         passes = self.follower.passes - self.new.get(optimizer, self.follower.passes)
@@ -109,8 +114,8 @@ class OptimizerRoster:
     def loaded_position(self) -> SavedPosition | None:
         """Returns the data position of a checkpoint loaded since the last step, if there is one."""
         states = [
-            {SCRIPT_STEPS_KEY: self.loaded_steps(each), **LOADED_STATES.get(each, {})}
-            for each in self.new
+            {SCRIPT_STEPS_KEY: self.loaded_steps(optimizer), **LOADED_STATES.get(optimizer, {})}
+            for optimizer in self.new
         ]
         return max(
             (SavedPosition(*s.get(IN_DATA, ())) for s in states if s[SCRIPT_STEPS_KEY]),
@@ -120,9 +125,9 @@ class OptimizerRoster:
     def number_of(self, optimizer: Optimizer) -> int:
         """Returns an optimizer's number in the script. A resumed script may skip earlier ones."""
         saved = LOADED_STATES[optimizer].get(OPTIMIZER, 0) if optimizer in LOADED_STATES else None
-        held = len(params_of(optimizer))
+        param_count = len(params_of(optimizer))
         used = self.numbers
-        if saved and not used and not newest_phase(saved, held, *own_ranks()).trained:
+        if saved and not used and not newest_phase(saved, param_count, *own_ranks()).trained:
             saved = None  # The checkpoint is from another run. In this run, the optimizer is first.
         return max(used, default=-1) + 1 if saved is None or saved in used else saved
 
@@ -149,8 +154,8 @@ class OptimizerRoster:
         find = partial(self._find_first_members, optimizer, number, is_synchronous)
         members = of_first_rank(find, *own_ranks())
         if members and data.is_elastic and not self.follower.rounds:
-            takers = members[: data.dealer.cut.capacity or None]
-            data.dealer.plans = [Plan.equal(data.plans[-1].unit, takers, data.machines)]
+            active_machines = members[: data.dealer.cut.capacity or None]
+            data.dealer.plans = [Plan.equal(data.plans[-1].unit, active_machines, data.machines)]
         return bool(members)
 
     def origin_of(self, number: int) -> str:
@@ -163,7 +168,7 @@ class OptimizerRoster:
             return ""
         loaded = LOADED_STATES.get(optimizer, {})
         has_steps = optimizer in WAS_LOADED and self.steps_of(optimizer) > 0
-        # Only with synchronous steps would a checkpoint without any name replace the run's model.
+        # Only with synchronous steps would a checkpoint without an origin replace the run's model.
         is_plain = is_synchronous and has_steps and not loaded.get(RUN)
         in_rounds = partial(_name_in_rounds, number, len(params_of(optimizer)))
         seed = command_options()["join"]["seed"]
@@ -226,7 +231,7 @@ class OptimizerRoster:
         kind: Callable[[Optimizer, Phase, str, MachineData, ScriptFollower], Counted],
         is_alone: bool,
     ) -> Counted:
-        """Returns a `kind` that counts and reports the steps of an optimizer without rounds."""
+        """Creates a step counter by calling `kind`, for an optimizer that has no rounds."""
         data = self.data
         assert self.reporter is not None
         steps = self.steps_of(optimizer)
@@ -291,18 +296,18 @@ def arrival_of(optimizer: Optimizer, number: int) -> Arrival:
     return Arrival(own_identity(), channel, folder, is_stored)
 
 
-def _name_in_rounds(number: int, held: int) -> str | None:
+def _name_in_rounds(number: int, param_count: int) -> str | None:
     """Returns the origin in the settings of an optimizer's rounds; None if it has had none."""
     drive = training_driver().drive
-    if not drive(has_rounds(number, held)):
+    if not drive(has_rounds(number, param_count)):
         return None
-    phase = drive(read_newest_phase(number, held))._replace(training=own_training().number)
+    phase = drive(read_newest_phase(number, param_count))._replace(training=own_training().number)
     driver = open_driver(phase.folder)
     run = driver.drive(find_run(str(driver.store)))
     return None if run is None else str(run.get("origin", ""))
 
 
-def indices_of(some: list[Tensor], params: list[Tensor]) -> list[int]:
-    """Returns the indices in `params` of the tensors in `some`."""
-    chosen = set(map(id, some))
-    return [index for index, p in enumerate(params) if id(p) in chosen]
+def indices_of(subset: list[Tensor], params: list[Tensor]) -> list[int]:
+    """Returns the indices in `params` of the tensors in `subset`."""
+    subset_ids = set(map(id, subset))
+    return [index for index, p in enumerate(params) if id(p) in subset_ids]

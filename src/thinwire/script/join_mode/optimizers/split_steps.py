@@ -1,4 +1,8 @@
-"""Tracks the split steps of one optimizer: their weights, their times, and their speedup."""
+"""Tracks the split steps of one optimizer with rounds: their weights, times and speedup.
+
+A step is *idle* if other machines cover its samples. It is *passed* if the script only runs through
+it to catch up with the run. The *baseline* is the time that a single machine would take.
+"""
 
 from __future__ import annotations
 
@@ -71,10 +75,10 @@ class SplitSteps:
         self._weight: float | Tensor = 0
         self._base = protocol.state.base
         self._idle_steps = 0
-        self._trained = 0
+        self._trained_samples = 0
         self._steps = splitter.plain_steps
         self._whole_steps = 0
-        self._has_judged_gain = False
+        self._has_checked_time_saved = False
         self._has_begun = False
         rounds.after_step.append(self._step_begins)
         splitter.on_micro_batch.append(self._timer.mark_micro_batch)
@@ -125,7 +129,7 @@ class SplitSteps:
         self._counts = self._data.activity.counts
         self._seen_parts = self._splitter.count
         self._splitter.take_weight(())
-        self._data.samples_trained = self._trained
+        self._data.samples_trained = self._trained_samples
         self._timer.step_begins()
         self._speed_up.is_alone()
 
@@ -139,16 +143,16 @@ class SplitSteps:
         weight = splitter.take_weight(parts)
         if self.is_idle:
             self._idle_steps += 1
-            self._data.samples_trained = self._trained
+            self._data.samples_trained = self._trained_samples
         else:
             self._weight = self._weight + weight
-        self._trained = self._data.samples_trained
+        self._trained_samples = self._data.samples_trained
         return parts
 
     def _check(self, step: TimedStep, plan: Plan) -> None:
         splitter = self._splitter
-        takers = len(plan.takers)
-        is_whole = step.fraction > 0.999 and takers > 1
+        active_machines = len(plan.takers)
+        is_whole = step.fraction > 0.999 and active_machines > 1
         # Lightning's tuner runs its trials without callbacks, so their windows stay whole.
         is_trial = self._data.roles.newest_declared is not None and not self._data.has_trainer
         self._whole_steps = self._whole_steps + 1 if is_whole and not is_trial else 0
@@ -164,7 +168,7 @@ class SplitSteps:
         is_idle = not weight and (self._idle_steps > 0 or lacks_share)
         self._weight = 0
         self._idle_steps = 0
-        self._trained = 0
+        self._trained_samples = 0
         # Without any weight, all updates of the round would count equally.
         return UpdateInfo(max(1, weight), is_idle)
 
@@ -188,15 +192,15 @@ class SplitSteps:
         seconds, fraction = self._times.quick()
         whole, is_measured = self._times.whole()
         if is_measured and len(steps) == KEPT_STEPS and not self.is_idle:
-            self._judge_gain(fraction, self._times.usual_seconds() / whole)
+            self._check_time_saved(fraction, self._times.usual_seconds() / whole)
         whole *= steps_alone
-        seconds, fraction, whole = (float(f"{each:.3g}") for each in (seconds, fraction, whole))
+        seconds, fraction, whole = (float(f"{value:.3g}") for value in (seconds, fraction, whole))
         return StepReport(steps[-1].plan, seconds, fraction, whole, is_measured, span=span)
 
-    def _judge_gain(self, fraction: float, share_of_time: float) -> None:
-        if self._has_judged_gain or fraction >= MAX_JUDGED_FRACTION:
+    def _check_time_saved(self, fraction: float, share_of_time: float) -> None:
+        if self._has_checked_time_saved or fraction >= MAX_JUDGED_FRACTION:
             return
-        self._has_judged_gain = True
+        self._has_checked_time_saved = True
         if share_of_time > MAX_TIME_OF_PART and self._rounds.worker.site.rank == 0:
             percentages = 100 * fraction, 100 * min(1, share_of_time)
             log_warning("whole-steps", SAVES_NO_TIME, *percentages, option_for_shards())
@@ -205,7 +209,7 @@ class SplitSteps:
         """Records the step times that the machines have reported in a round."""
         fractions = self._data.fractions
         covered = sum(fractions[machine] for machine in metadata)
-        self._speed_up.take_reports({m: each.report for m, each in metadata.items()}, covered)
+        self._speed_up.take_reports({m: entry.report for m, entry in metadata.items()}, covered)
 
     def round_is_applied(self) -> None:
         """Applies the last round's run state. All ranks of the machine do so at the same step."""
@@ -218,9 +222,9 @@ class SplitSteps:
             with self._rounds.worker.moving():
                 self._rounds.worker.write_agreed()
         self._base = state.base
-        self._tell_time_alone(state.assignment)
+        self._update_baseline(state.assignment)
 
-    def _tell_time_alone(self, assignment: Assignment) -> None:
+    def _update_baseline(self, assignment: Assignment) -> None:
         """Updates the single-machine baseline for the forecast and for the run's last log line."""
         data = self._data
         plan = assignment.newest

@@ -5,6 +5,9 @@ that was restarted, or runs on a slower machine, is behind the run. With split s
 the steps that it has missed, without training. Otherwise it trains on its own batches, at the
 learning rates of the most advanced machine. When that machine has finished, the script keeps the
 final model unchanged.
+
+The *most advanced* machine is the one with the highest step count in a round. A *block* is a
+`with model.join():` block of DDP, in which ranks may have uneven inputs.
 """
 
 from __future__ import annotations
@@ -74,23 +77,27 @@ def with_position(
     state: dict[str, Any], data: MachineData, optimizer: int, steps: int, origin: str
 ) -> dict[str, Any]:
     """Returns `state` with the script's position added. `optimizer` is the optimizer's number."""
-    own: dict[str, Any] = {SCRIPT_STEPS_KEY: steps, RUN: origin, IN_DATA: [*data.saved_position()]}
+    fields: dict[str, Any] = {
+        SCRIPT_STEPS_KEY: steps,
+        RUN: origin,
+        IN_DATA: [*data.saved_position()],
+    }
     # `torch.distributed.checkpoint` would ask older files for every key of a new optimizer.
     if optimizer:
-        own[OPTIMIZER] = optimizer
+        fields[OPTIMIZER] = optimizer
     ratio = data.plan.steps
     if len(set(ratio)) > 1:
-        own[SPEED] = [*Fraction(ratio[data.machine], max(ratio)).as_integer_ratio()]
-    return {**state, ROUNDS_STATE_KEY: own} if steps else state
+        fields[SPEED] = [*Fraction(ratio[data.machine], max(ratio)).as_integer_ratio()]
+    return {**state, ROUNDS_STATE_KEY: fields} if steps else state
 
 
 class StateInStore(StateKeeper):
-    """Publishes this script's progress in the round metadata, and follows the most advanced one.
+    """Publishes this script's progress in round metadata, and follows the most advanced machine.
 
     Args:
         protocol: the group that runs the rounds.
         script_steps: the script's step count, including the steps before a loaded checkpoint.
-        data: this process's data sharding.
+        data: the loaders and plans of this process.
         sample_counts: this process's counts of samples.
         rounds: the optimizer's rounds, which have just received the global model.
 
@@ -139,13 +146,13 @@ class StateInStore(StateKeeper):
         self._position = protocol.position_of(rounds.runner, script_steps)
         self.earlier_steps = self._position.earlier_steps
         self.replaced_at = -inf
-        self._known = set(map(id, training_in(rounds.inner)))
+        self._trained_ids = set(map(id, training_in(rounds.inner)))
         self.most_advanced: MostAdvanced | None = None
         self.next_phase: Phase | None = None
         self._was_behind = False
         self.in_block = False
         self._waits_in_block = False
-        self._own_rates: list[tuple[dict[str, Any], Any]] = []
+        self._saved_rates: list[tuple[dict[str, Any], Any]] = []
         rounds.on_training_pass.append(self._on_training_pass)
         rounds.runner.on_begin.append(self._write_metadata)
         rounds.cycle.on_abandoned.append(self._restore_rates)
@@ -214,7 +221,7 @@ class StateInStore(StateKeeper):
         """Whether the most advanced machine has taken at least as many steps as this one."""
         if self.most_advanced is None:
             return False
-        return self._follows or self._rounds.script_steps <= self.most_advanced.step
+        return self._is_trailing or self._rounds.script_steps <= self.most_advanced.step
 
     @property
     def steps_behind(self) -> int:
@@ -224,7 +231,7 @@ class StateInStore(StateKeeper):
         return max(0, ahead) if self._protocol.membership.takes_over else 0
 
     @property
-    def _follows(self) -> bool:
+    def _is_trailing(self) -> bool:
         """Whether this machine is a slower one, and another machine is the most advanced."""
         if self.most_advanced is None or self.most_advanced.rank == self._data.machine:
             return False
@@ -321,12 +328,12 @@ class StateInStore(StateKeeper):
 
     def began_to_train(self) -> bool:
         """Returns whether the optimizer has begun to train a new tensor since the last call."""
-        before = len(self._known)
-        self._known.update(map(id, training_in(self._rounds.inner)))
-        return len(self._known) > before
+        known_count = len(self._trained_ids)
+        self._trained_ids.update(map(id, training_in(self._rounds.inner)))
+        return len(self._trained_ids) > known_count
 
     def were_replaced(self) -> bool:
-        """Returns whether all ranks of this machine continue from weights that the script put in.
+        """Returns whether the script has replaced the weights on all ranks of this machine.
 
         As compressed updates, such weights would take dozens of rounds to reach the other machines.
         """
@@ -337,7 +344,8 @@ class StateInStore(StateKeeper):
         if step <= self._initial_steps + 1 and not model.was_loaded:
             # The script may write after every step, for example to clip. Only later steps show it.
             return False
-        # A write through `.data` raises no version, but on a GPU each comparison synchronizes.
+        # A write through `.data` does not bump the version counter, so only comparing values would
+        # show it. But on a GPU each comparison synchronizes.
         is_suspected = model.versions_at_step != model.versions() or rounds.evaluation.has_scored(
             rounds
         )
@@ -482,21 +490,21 @@ class StateInStore(StateKeeper):
             raise ConfigError(self._data_error)
         data = self._data
         self.passes_step = data.splits_steps and not data.has_trainer and self.steps_behind > 0
-        if self.passes_step and not self._own_rates:
+        if self.passes_step and not self._saved_rates:
             self._shrink_gradients()
-        if (self.passes_step or self.step_counter.is_idle) and not self._own_rates:
-            # The weights stay, and a new optimizer's state warms up before its steps count.
+        if (self.passes_step or self.step_counter.is_idle) and not self._saved_rates:
+            # The weights do not change, and a new optimizer's state warms up for later steps.
             self._set_rates([0.0] * len(self._rounds.inner.param_groups))
         most_advanced = self.most_advanced
         # The run's rate is as of the last round, so a schedule that keeps up with it is better.
-        keeps_own = self._has_own_schedule if self._follows else not self.is_behind
-        if most_advanced is None or keeps_own or self._own_rates:
+        keeps_own = self._has_own_schedule if self._is_trailing else not self.is_behind
+        if most_advanced is None or keeps_own or self._saved_rates:
             return
-        if most_advanced.step == self._rounds.script_steps and not self._follows:
+        if most_advanced.step == self._rounds.script_steps and not self._is_trailing:
             return
         is_newly_behind = not (self._was_behind or self.run_has_ended)
         self._was_behind = True
-        if is_newly_behind and self._rounds.worker.members.is_first and not self._follows:
+        if is_newly_behind and self._rounds.worker.members.is_first and not self._is_trailing:
             self._log_behind(most_advanced.step)
         self._set_rates(most_advanced.rates)
 
@@ -511,9 +519,10 @@ class StateInStore(StateKeeper):
             if p.grad is not None:
                 p.grad.detach().mul_(sqrt(ratio))
 
-    def _log_behind(self, ahead: int) -> None:
+    def _log_behind(self, run_step: int) -> None:
         step = self._rounds.script_steps
-        text = f"{self._protocol.name}: this script is at step {step}, and the run at step {ahead}"
+        name = self._protocol.name
+        text = f"{name}: this script is at step {step}, and the run at step {run_step}"
         if not self._data.splits_steps:
             LOG.info("%s. While it is behind, its steps take the run's learning rate", text)
 
@@ -524,19 +533,21 @@ class StateInStore(StateKeeper):
             self.step_begins()
             return result
 
-        return run if self._own_rates else closure
+        return run if self._saved_rates else closure
 
     def _set_rates(self, rates: Rates) -> None:
         for group, rate in zip(self._rounds.inner.param_groups, rates, strict=False):
-            if rate is not None and (own := group.get("lr")) is not None:
-                self._own_rates.append((group, own))
-                group["lr"] = torch.full_like(own, rate) if isinstance(own, Tensor) else rate
+            if rate is not None and (old_rate := group.get("lr")) is not None:
+                self._saved_rates.append((group, old_rate))
+                group["lr"] = (
+                    torch.full_like(old_rate, rate) if isinstance(old_rate, Tensor) else rate
+                )
 
     def _restore_rates(self) -> None:
         """Restores the optimizer's own rates, from which a scheduler may compute the next ones."""
-        while self._own_rates:
-            group, own = self._own_rates.pop()
-            group["lr"] = own
+        while self._saved_rates:
+            group, rate = self._saved_rates.pop()
+            group["lr"] = rate
 
     def step_ends(self) -> None:
         self._restore_rates()
@@ -559,7 +570,7 @@ class StateInStore(StateKeeper):
         is_further = (
             self.most_advanced is not None
             and goes_further(self._data.machine, rounds.script_steps, self.most_advanced, H)
-            and not self._follows
+            and not self._is_trailing
         )
         if self.run_has_ended and is_further:
             # This script trains for longer than the one that has finished.
@@ -567,15 +578,15 @@ class StateInStore(StateKeeper):
             self._protocol.state.has_ended = False
 
 
-def _lie_between(own: Rates, earlier: Rates, later: Rates) -> bool:
-    """Returns whether each of `own` lies between the earlier and the later rate, within 1 %.
+def _lie_between(current: Rates, earlier: Rates, later: Rates) -> bool:
+    """Returns whether each current rate lies between the earlier and the later rate, within 1 %.
 
     Example:
         >>> _lie_between([0.5], [0.6], [0.4]), _lie_between([0.9], [0.6], [0.4])
         (True, False)
     """
-    each = (rates for rates in zip(own, earlier, later, strict=False) if None not in rates)
-    return all(0.99 * min(a, b) <= rate <= 1.01 * max(a, b) for rate, a, b in each)
+    triples = (rates for rates in zip(current, earlier, later, strict=False) if None not in rates)
+    return all(0.99 * min(a, b) <= rate <= 1.01 * max(a, b) for rate, a, b in triples)
 
 
 def _lacked_unless_behind(

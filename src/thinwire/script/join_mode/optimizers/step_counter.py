@@ -1,4 +1,10 @@
-"""Counts one optimizer's steps according to the run's step ratio."""
+"""Counts one optimizer's steps according to the run's step ratio.
+
+With sharded data, a slower machine takes fewer steps per round. The *step ratio* is the number of
+steps that each machine takes in the same time, and the run's *plan* sets it. The *leader* here is
+the optimizer whose rounds choose the plans. The *review* is the planner's comparison of a plan with
+the measured speeds.
+"""
 
 from __future__ import annotations
 
@@ -52,12 +58,12 @@ def _store(plans: Sequence[Plan]) -> None:
 class StepCounter:
     """Computes the weight of this machine's steps, in steps of the fastest machine.
 
-    A script that counts epochs ends together with the others, so its step count is scaled to
-    theirs. Any other script falls behind them, like one that has rejoined the run. A trainer then
+    A script that counts epochs ends together with the faster machines, so its step count is scaled
+    up to match. Any other script falls behind, as it would after rejoining the run. A trainer then
     skips to the run's step.
 
     Args:
-        data: this process's data sharding, which holds the plans.
+        data: the loaders and plans of this process.
         protocol: the group that runs the rounds.
         rounds: the optimizer's rounds.
 
@@ -111,7 +117,7 @@ class StepCounter:
         if self.speed in (0, 1):
             return Fraction(1)
         if self.last_step:
-            # The speed does not tell: the last step may be fixed, or depend on a loader's length.
+            # The speed is not enough: the last step may be fixed, or depend on a loader's length.
             return Fraction(self._last_of_fastest, self.last_step) or None
         return 1 / self.speed if data.counts_epochs and data.shards_all_loaders else Fraction(1)
 
@@ -141,7 +147,7 @@ class StepCounter:
             is_shortened = data.counts_epochs and latest.is_sharded and not data.splits_steps
             if is_shortened != self._is_shortened:
                 self._is_shortened = is_shortened
-                self._tell_missing_steps()
+                self._update_step_ratio()
         runner = self._rounds.runner
         if self._may_advise and runner.pacer.last_step:
             steps = self.last_step or runner.pacer.last_step
@@ -178,13 +184,13 @@ class StepCounter:
         if self._split is not None:
             self._split.step_is_passed()
 
-    def _tell_missing_steps(self) -> None:
+    def _update_step_ratio(self) -> None:
         """Tells the worker the ratio of a single machine's step count to this run's step count."""
         factor = batch_factor(self._data.work().samples, self._steps)
         self._rounds.worker.set_step_ratio(factor if self._is_shortened else 1.0)
 
     def _advise_on_batch_size(self, latest: OpenPass | None, steps: int) -> None:
-        """Logs what sharding means for this run, once its length is known."""
+        """Logs how sharding changes the number of steps, once the run's length is known."""
         self._may_advise = False
         data = self._data
         # Without a loader, each machine draws its own batches.
@@ -214,17 +220,17 @@ class StepCounter:
             return
         self._steps = steps
         self._weights = StepWeights(steps, data.machine)
-        self._tell_ratio()
+        self._update_pacer()
         if self._is_shortened:
-            self._tell_missing_steps()
+            self._update_step_ratio()
 
-    def _tell_ratio(self) -> None:
+    def _update_pacer(self) -> None:
         data = self._data
         members = {*data.plans[-1].members, data.machine}
         samples = [n if m in members else 0 for m, n in enumerate(data.work().samples)]
         self._rounds.runner.pacer.follow_ratio(self._steps, samples, data.machine)
 
-    def _epoch_ends(self, ended: OpenPass) -> None:
+    def _epoch_ends(self, ended_pass: OpenPass) -> None:
         """Corrects for machines that round an epoch's steps differently, with accumulation."""
         rounds = self._rounds
         batches = self._batches_per_step
@@ -233,13 +239,14 @@ class StepCounter:
         if not is_uneven or current_thread() is not main_thread():
             self._counted_in_epoch = 0
             return
-        coming = int(ended.role.prefetches_last_batch / self.speed)
-        ahead = self._counted_in_epoch + coming - math.ceil(ended.batches_of_fastest() / batches)
+        pending = int(ended_pass.role.prefetches_last_batch / self.speed)
+        fastest_steps = math.ceil(ended_pass.batches_of_fastest() / batches)
+        ahead = self._counted_in_epoch + pending - fastest_steps
         # A gap of over two steps means that the epoch was resumed, or that this optimizer has
         # trained on only a part of it.
         if abs(ahead) > 2 / self.speed:
             ahead = 0
-        self._counted_in_epoch = max(0, ahead) - coming
+        self._counted_in_epoch = max(0, ahead) - pending
         self._weights.take_back(max(0, ahead))
         if ahead < 0 and not (rounds.state_keeper.run_has_ended or rounds.is_stepping):
             rounds.count_steps_of_faster_machine(-ahead)
@@ -261,8 +268,8 @@ class StepCounter:
             return "With a fixed H all machines take equally many steps, unless --speed is given"
         if self.in_block or (data.counts_epochs and not data.shards_all_loaders):
             return "Each machine reads all its data, unless --speed is given"
-        if data.has_promised_length or sum(each.trains for each in data.open_passes()) > 1:
-            return "The script's epochs cannot change their length; its next run remembers this"
+        if data.has_promised_length or sum(p.trains for p in data.open_passes()) > 1:
+            return "The script's epochs cannot change their length; the next run uses these speeds"
         return ""
 
     def _first_unread(self, latest: OpenPass | None) -> list[int]:
@@ -270,9 +277,9 @@ class StepCounter:
         if latest is None or not latest.is_sharded:
             return [] if self._data.sharded_loaders else [0, 0]
         rounds = self._rounds
-        begun = rounds.runner.begun
+        rounds_begun = rounds.runner.begun
         # The machine continues to read until it has the round's result.
-        steps = H_at(rounds.H, begun) / 4 + 1.5 * rounds.runner.pacer.late_at(begun)
+        steps = H_at(rounds.H, rounds_begun) / 4 + 1.5 * rounds.runner.pacer.late_at(rounds_begun)
         return latest.first_unread_position(steps * float(self.speed) * self._batches_per_step)
 
     def _weight(self, samples: int) -> int:
@@ -287,9 +294,9 @@ class StepCounter:
         if not speed or worker.monitor.skew is Skew.NONE:
             return samples
         power = 1 if data.sharded_loaders else -1
-        speeds = [Fraction(own, max(self._steps)) for own in self._steps]
-        each = [(n * s**power, s) for n, s in zip(data.work().samples, speeds, strict=True) if s]
-        mean = sum(weight * s for weight, s in each) / sum(weight for weight, _ in each)
+        speeds = [Fraction(steps, max(self._steps)) for steps in self._steps]
+        pairs = [(n * s**power, s) for n, s in zip(data.work().samples, speeds, strict=True) if s]
+        mean = sum(weight * s for weight, s in pairs) / sum(weight for weight, _ in pairs)
         worker.drift.stretch = float(mean / speed)
         return round(samples * speed ** (power - 1))
 
@@ -328,23 +335,23 @@ class StepCounter:
         """Applies the last round's run state. All ranks of the machine do so at the same step."""
         data = self._data
         state = self._protocol.state
-        before = data.plans[-1]
+        old_plan = data.plans[-1]
         self._planning.round_is_applied()
         self._last_of_fastest = state.last_step
         self._run_step = state.most_advanced.step if state.most_advanced else 0
-        if not before.splits_steps:
-            self._tell_ratio()
+        if not old_plan.splits_steps:
+            self._update_pacer()
             if self._rounds.worker.site.rank == 0:
-                self._review_ratio(before, state.assignment)
+                self._check_step_ratio(old_plan, state.assignment)
         if self._split is not None:
             self._split.round_is_applied()
 
-    def _review_ratio(self, before: Plan, assignment: Assignment) -> None:
+    def _check_step_ratio(self, old_plan: Plan, assignment: Assignment) -> None:
         """Caches this machine's speed if a plan has proved wrong; warns if it cannot change."""
         review = assignment.review
         plan = assignment.newest
         self._rounds_seen += 1
-        has_changed = plan.number > before.number and plan.how == "measured"
+        has_changed = plan.number > old_plan.number and plan.how == "measured"
         if review.speeds or has_changed:
             self._next_cache_round = min(self._next_cache_round, self._rounds_seen)
         seconds = self._protocol.metadata.report.seconds
@@ -355,8 +362,8 @@ class StepCounter:
         is_new = not self._data.has_suggested_speeds
         if is_lasting and is_new and review.speedup >= MIN_SPEEDUP_TO_WARN:
             self._data.has_suggested_speeds = True
-            why = self._why_plan_is_fixed() or "Another machine's script holds the plan"
-            log_wrong_ratio(plan, review.speeds, review.speedup, why)
+            reason = self._why_plan_is_fixed() or "Another machine's script prevents a new plan"
+            log_wrong_ratio(plan, review.speeds, review.speedup, reason)
 
     def check_checkpoint(self, saved: list[int]) -> None:
         """Warns if a checkpoint counted its steps at another speed, `Fraction(*saved)`."""
@@ -384,14 +391,14 @@ class StepCounter:
                 f" If the script skips the {saved.fetches:,} batches that it has had in this "
                 f"epoch, up to {batches:,} batches {verb}."
             )
-        way_out = ""
+        advice = ""
         if saved.machines == 1 or self._data.splits_steps:
             batch = "split" if saved.machines == 1 else "keep"
-            way_out = f". Split steps count as one machine's: start a new run with --batch {batch}"
+            advice = f". Split steps count as one machine's: start a new run with --batch {batch}"
         log_warning(
             "partial-resume",
             "%s has loaded a checkpoint from %d machines, and the run now has %d, so an epoch has "
             "%.2g times as many steps.%s A script that derives its epoch and its schedule from its "
             "step is off by that factor, too%s",
-            self._protocol.name, saved.machines, N, saved.machines / N, effect, way_out,
+            self._protocol.name, saved.machines, N, saved.machines / N, effect, advice,
         )  # fmt: skip
