@@ -8,6 +8,7 @@
     source.py      reads a loader's sampler or stream in the same order on all machines
     content.py     digests of a dataset and of its batches
     caches.py      detects a loop that indexes cached data by its batch counter
+    advice.py      phrases hints on command-line options for warnings
     lineage.py     a name for each process that is the same on all machines
 
 Read activity.py first.

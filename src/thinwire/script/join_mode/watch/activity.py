@@ -127,7 +127,7 @@ class Activity:
         model = self._training_model()
         if model is not None and model.training and model in self.models:
             return True
-        model = next((each for each in self.models if each.training), None)
+        model = next((module for module in self.models if module.training), None)
         if model is not None:
             self._training_model = ref(model)
         return model is not None

@@ -28,15 +28,15 @@ def cache_in_loop(batches: int) -> str:
 
 
 def _read_by_position(loop: ast.For) -> Iterator[ast.expr]:
-    calls = (each for each in ast.walk(loop.iter) if isinstance(each, ast.Call))
+    calls = (node for node in ast.walk(loop.iter) if isinstance(node, ast.Call))
     counter = ast.unparse(getattr(loop.target, "elts", [loop.target])[0])
-    items = [each for each in ast.walk(loop) if isinstance(each, ast.Subscript)]
-    reads = [each for each in items if isinstance(each.ctx, ast.Load)]
+    items = [node for node in ast.walk(loop) if isinstance(node, ast.Subscript)]
+    reads = [item for item in items if isinstance(item.ctx, ast.Load)]
     for call in calls:
         if ast.unparse(call.func) == "zip":
             yield from call.args
         if ast.unparse(call.func) == "enumerate":
-            yield from (each.value for each in reads if ast.unparse(each.slice) == counter)
+            yield from (read.value for read in reads if ast.unparse(read.slice) == counter)
 
 
 def _is_cache(node: ast.expr, variables: Mapping[str, Any], batches: int) -> bool:

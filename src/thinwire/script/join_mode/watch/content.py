@@ -43,11 +43,11 @@ Probe = list[list[float] | None]
 def _fields(value: Any, depth: int = 0) -> Iterator[Any]:
     """Yields the arrays, texts and other objects in a sample or a batch."""
     is_sequence = isinstance(value, list | tuple)
-    if is_sequence and value and all(type(each) is int for each in value):
+    if is_sequence and value and all(type(item) is int for item in value):
         yield repr(value)  # Tokens are one field, however many there are.
     elif (is_sequence or isinstance(value, Mapping)) and depth < MAX_DEPTH:
-        for each in value if is_sequence else value.values():
-            yield from _fields(each, depth + 1)
+        for item in value if is_sequence else value.values():
+            yield from _fields(item, depth + 1)
     else:
         yield value
 
@@ -57,8 +57,8 @@ def tensors_of(batch: Any) -> list[Tensor]:
     values = batch.values() if type(batch) is dict else batch
     # Most batches are a few tensors in a list or a dict, and this runs in every step.
     is_flat = type(batch) in (list, tuple, dict) and {*map(type, values)} == {Tensor}
-    every = islice(values if is_flat else _fields(batch), MAX_FIELDS)
-    fields = [each for each in every if type(each) is Tensor]
+    candidates = islice(values if is_flat else _fields(batch), MAX_FIELDS)
+    fields = [field for field in candidates if type(field) is Tensor]
     return [t for t in fields if t.layout == torch.strided and not t.is_nested and t.dim()]
 
 
@@ -67,8 +67,8 @@ def _entries(field: Any) -> np.ndarray[Any, Any] | None:
     if isinstance(field, Tensor):
         if field.layout != torch.strided or field.is_nested or field.is_quantized or field.is_meta:
             return None
-        some = field.detach().reshape(-1)[:: field.numel() // DIGEST_ENTRIES | 1].to(host.CPU)
-        return (some.float() if some.is_floating_point() else some).numpy(force=True)
+        sample = field.detach().reshape(-1)[:: field.numel() // DIGEST_ENTRIES | 1].to(host.CPU)
+        return (sample.float() if sample.is_floating_point() else sample).numpy(force=True)
     if field is None or isinstance(field, str | bytes | int):
         return np.array([zlib.crc32(ascii(field).encode())], np.int64)
     if isinstance(field, float) or hasattr(type(field), "__array_interface__"):
@@ -98,13 +98,13 @@ def digest_of(batch: Any) -> int:
 def samples_in(batch: Any, batch_size: int) -> int:
     """Returns a collated batch's sample count, which is `batch_size` unless clearly smaller."""
     fields = islice(_fields(batch), PROBED_FIELDS)
-    lengths = [each.size(0) for each in fields if isinstance(each, Tensor) and each.dim()]
+    lengths = [field.size(0) for field in fields if isinstance(field, Tensor) and field.dim()]
     # A collator may pack all samples into one row.
     longest = max(lengths, default=0)
     return longest if 1 < longest < batch_size else batch_size
 
 
-def _number_of(field: Any) -> float:
+def _field_summary(field: Any) -> float:
     """Returns an int checksum for a discrete field, or the L1 norm as a float for any other."""
     if isinstance(field, str):
         field = _file_name(field)  # Each machine may keep its files in another folder.
@@ -138,19 +138,19 @@ def order_of_files(dataset: Any) -> list[int]:
     """
     while isinstance(dataset, Subset):
         dataset = dataset.dataset
-    for listed in getattr(dataset, "__dict__", {}).values():
-        if type(listed) not in (list, tuple) or not listed:
+    for items in getattr(dataset, "__dict__", {}).values():
+        if type(items) not in (list, tuple) or not items:
             continue
-        paths = (each[0] if type(each) in (list, tuple) and each else each for each in listed)
+        paths = (item[0] if type(item) in (list, tuple) and item else item for item in items)
         first = next(paths)
         if isinstance(first, str | PurePath) and _EXTENSION.search(str(first)[-8:]):
-            names = (_file_name(str(each)) for each in chain([first], paths))
+            names = (_file_name(str(path)) for path in chain([first], paths))
             checksums = np.array([zlib.crc32(ascii(name).encode()) for name in names], np.int64)
             return [int(checksums.sum()), zlib.crc32(checksums.tobytes())]
     return []
 
 
-class _Probed:
+class _ProbedDataset:
     """Wraps a dataset to load each sample under a fixed RNG state, as one number per field."""
 
     def __init__(self, dataset: Any) -> None:
@@ -158,7 +158,7 @@ class _Probed:
 
     def __getitem__(self, index: int) -> list[float]:
         with IsolatedRNGState([index] * len(HOST_RNGS)).active():
-            return list(map(_number_of, islice(_fields(self._dataset[index]), PROBED_FIELDS)))
+            return list(map(_field_summary, islice(_fields(self._dataset[index]), PROBED_FIELDS)))
 
 
 def probe_dataset(dataset: Any, workers: int, context: Any) -> Probe:
@@ -170,8 +170,8 @@ def probe_dataset(dataset: Any, workers: int, context: Any) -> Probe:
         last = len(dataset) - 1
         indices = sorted({last * n // (PROBED_SAMPLES - 1) for n in range(PROBED_SAMPLES)})
         # A dataset may open its files on first access. If it has workers, a worker must do that.
-        probing: Any = DataLoader(
-            _Probed(dataset),  # type: ignore[arg-type]
+        loader: Any = DataLoader(
+            _ProbedDataset(dataset),  # type: ignore[arg-type]
             batch_size=None,
             sampler=2 * indices,
             num_workers=min(1, workers),
@@ -180,13 +180,13 @@ def probe_dataset(dataset: Any, workers: int, context: Any) -> Probe:
         )
         with warnings.catch_warnings():
             warnings.simplefilter("ignore")
-            rows = list(probing)
+            rows = list(loader)
     except Exception as error:  # The dataset may need non-integer keys, or a worker's setup.
         detail("the content of the training data is not compared: %r", error)
         return []
     half = len(indices)
     columns = (list(column) for column in zip(*rows, strict=False))
-    return [each[:half] if each[:half] == each[half:] else None for each in columns]
+    return [values[:half] if values[:half] == values[half:] else None for values in columns]
 
 
 def differing_samples(own: Probe, other: Probe) -> tuple[int, int]:
@@ -198,7 +198,7 @@ def differing_samples(own: Probe, other: Probe) -> tuple[int, int]:
     """
     fields = [(a, b) for a, b in zip(own, other, strict=False) if a and b and len(a) == len(b)]
     differs = [[not _is_same(x, y) for x, y in zip(a, b, strict=True)] for a, b in fields]
-    samples = [any(each) for each in zip(*differs, strict=False)]
+    samples = [any(flags) for flags in zip(*differs, strict=False)]
     return sum(samples), len(samples)
 
 
@@ -208,14 +208,14 @@ def _is_same(first: float, second: float) -> bool:
     return math.isclose(first, second, rel_tol=TOLERANCE)
 
 
-def are_same_batches(own: Sequence[int], other: Sequence[int], least: int) -> bool:
+def are_same_batches(own: Sequence[int], other: Sequence[int], min_batches: int) -> bool:
     """Returns whether two machines' digests are nearly all equal, step by step.
 
     Args:
         own: the digests of this machine's first batches.
         other: the digests of the other machine's first batches.
-        least: how many distinct batches must be equal. A constant batch may be a placeholder.
+        min_batches: how many distinct batches must be equal. A constant batch may be a placeholder.
     """
     pairs = list(zip(own, other, strict=False))
     equal = [first for first, second in pairs if first and first == second]
-    return len(set(equal)) >= least and len(equal) >= 0.9 * len(pairs)
+    return len(set(equal)) >= min_batches and len(equal) >= 0.9 * len(pairs)

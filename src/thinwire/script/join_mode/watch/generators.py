@@ -44,14 +44,14 @@ class GlobalRNG(NamedTuple):
 
     def state_bytes(self) -> bytes:
         """Returns the state as bytes that are equal with every version of Python and NumPy."""
-        return _values_of(self.get_state())
+        return _state_as_bytes(self.get_state())
 
 
-def _values_of(state: Any) -> bytes:
+def _state_as_bytes(state: Any) -> bytes:
     if isinstance(state, (torch.Tensor, np.ndarray)):
         return (state.numpy() if isinstance(state, torch.Tensor) else state).tobytes()
     if isinstance(state, dict):
-        return b" ".join(_values_of(state[key]) for key in sorted(state))
+        return b" ".join(_state_as_bytes(state[key]) for key in sorted(state))
     return str(state).encode()
 
 
@@ -111,7 +111,7 @@ def is_same_state(first: Any, second: Any) -> bool:
     """Returns whether two states of the same RNG are equal."""
     if isinstance(first, tuple):  # Python's RNG state is slow to convert to a string.
         return bool(first == second)
-    return _values_of(first) == _values_of(second)
+    return _state_as_bytes(first) == _state_as_bytes(second)
 
 
 def states_as_text(states: States) -> str:
@@ -122,17 +122,17 @@ def states_as_text(states: States) -> str:
 
 def states_in(text: str | bytes) -> States | None:
     """Deserializes RNG states; None if they are corrupt or do not fit this process's RNGs."""
-    before = host_states()
+    saved_states = host_states()
     try:
         unpacked = zlib.decompressobj().decompress(base64.b64decode(text), MAX_STATES_BYTES)
-        of_torch, of_numpy, (version, words, gauss) = json.loads(unpacked)
-        of_torch = torch.tensor(of_torch, dtype=torch.uint8, device="cpu")
-        set_host_states([of_torch, of_numpy, (version, tuple(words), gauss)])
+        torch_state, numpy_state, (version, words, gauss) = json.loads(unpacked)
+        torch_state = torch.tensor(torch_state, dtype=torch.uint8, device="cpu")
+        set_host_states([torch_state, numpy_state, (version, tuple(words), gauss)])
         return host_states()
     except (ValueError, TypeError, LookupError, OverflowError, RuntimeError, zlib.error):
         return None
     finally:
-        set_host_states(before)
+        set_host_states(saved_states)
 
 
 def _gpu_generators() -> tuple[torch.Generator, ...]:
@@ -141,11 +141,11 @@ def _gpu_generators() -> tuple[torch.Generator, ...]:
 
 
 def _seeds_of_torch() -> list[int]:
-    return [each.initial_seed() for each in (torch.default_generator, *_gpu_generators())]
+    return [rng.initial_seed() for rng in (torch.default_generator, *_gpu_generators())]
 
 
 def _gpu_rngs() -> list[GlobalRNG]:
-    rngs = [_torch_rng(f"gpu {index}", each) for index, each in enumerate(_gpu_generators())]
+    rngs = [_torch_rng(f"gpu {index}", rng) for index, rng in enumerate(_gpu_generators())]
     if torch.backends.mps.is_available():
         functions = torch.mps.get_rng_state, torch.mps.set_rng_state, torch.mps.manual_seed
         # MPS does not expose its seed, but a `torch.manual_seed` call shows in the CPU's seed.
@@ -173,7 +173,7 @@ def seed_all(seed: int) -> None:
 
 
 class _StashedState(NamedTuple):
-    """What is kept of one RNG while the shared state is active.
+    """The per-machine state of one RNG, saved while the shared state is active.
 
     Args:
         per_machine: the state that was replaced.

@@ -24,20 +24,20 @@ LAUNCHERS = ("accelerate", "accelerate-launch", "accelerate.commands.launch", "t
 
 def name_of_process() -> str:
     """Returns this process's name, and exports it to child processes through the environment."""
-    variables = [os.environ.get(each) for each in ("RANK", "LOCAL_RANK")]
+    variables = [os.environ.get(variable) for variable in ("RANK", "LOCAL_RANK")]
     name = os.environ.get("RANK") or "0"
     pid, inherited, parent = json.loads(os.environ.get(PARENT, "[0, null, null]"))
     spawned = multiprocessing.current_process().name
     if spawned != "MainProcess":
         name = f"{name}/{spawned}" if os.environ.get("RANK") else spawned
     elif inherited == variables:
-        name = parent if pid == os.getpid() else f"{parent}/{_count_helper_of(pid)}"
+        name = parent if pid == os.getpid() else f"{parent}/{_helper_index(pid)}"
     if not any(Path(word).name in LAUNCHERS for word in sys.orig_argv[:3]):
         os.environ[PARENT] = json.dumps([os.getpid(), variables, name])
     return name
 
 
-def _count_helper_of(parent: int) -> int:
+def _helper_index(parent: int) -> int:
     """Returns how many helpers a process has started, including the current process."""
     channel = launcher_channel()
     if channel is not None:

@@ -53,7 +53,7 @@ PRINT_STATEMENT = re.compile(r"""\s*(f["']|([\w.]+\.)?(print|info|debug|write)\(
 
 @dataclass(eq=False)
 class LoaderRole:
-    """What is known about a loader, and about how the script uses it.
+    """The properties of a loader, and the observations of how the script uses it.
 
     Args:
         source_line: the script's file and line that created the loader.
@@ -146,7 +146,7 @@ class LoaderRoles:
         self._warned: set[tuple[str, str]] = set()
 
     def of(self, loader: Any) -> LoaderRole:
-        """Returns a loader's role. A new loader inherits what is known about a similar one."""
+        """Returns a loader's role. A new loader inherits the observations of a similar one."""
         role = self._roles.get(loader)
         if role is None:
             role = self._new_role(loader)
@@ -162,7 +162,7 @@ class LoaderRoles:
         is_stream = isinstance(loader.dataset, IterableDataset)
         samplers = sampler_chain(loader)
         innermost = samplers[-1]
-        batch_sizes = (getattr(each, "batch_size", None) for each in samplers)
+        batch_sizes = (getattr(sampler, "batch_size", None) for sampler in samplers)
         is_sequential = isinstance(innermost, SequentialSampler | range | list)
         role = LoaderRole(
             source_line=format_source_line(stack),
@@ -175,12 +175,13 @@ class LoaderRoles:
             has_lists=loader.batch_sampler is not None and not is_stream,
         )
         recent = self._recent_roles.setdefault((stack, role.shuffles), [])
-        already_read = [each for each in recent if each.trains is not None]
+        already_read = [r for r in recent if r.trains is not None]
         same_dataset = [r for other, r in self._roles.items() if other.dataset is loader.dataset]
         equivalent = [
-            each
-            for each in same_dataset
-            if _signature(each) == _signature(role) and (each in recent or not already_read)
+            candidate
+            for candidate in same_dataset
+            if _signature(candidate) == _signature(role)
+            and (candidate in recent or not already_read)
         ]
         if equivalent:
             # Accelerate creates a new loader of the same dataset, to prepare it or to skip batches.
@@ -196,7 +197,7 @@ class LoaderRoles:
             )
         elif already_read:
             # Of the loaders from this call stack, take the closest in size; in a tie, the newest.
-            closest = min(reversed(already_read), key=lambda each: abs(each.size - role.size))
+            closest = min(reversed(already_read), key=lambda r: abs(r.size - role.size))
             role.trains = closest.trains
             role.pass_trained = dict(closest.pass_trained)
         recent[:] = [*recent[-3:], role]
@@ -296,7 +297,7 @@ class LoaderRoles:
             return False
         if not role.training_functions:
             return False
-        frames = (each for each in _script_frames() if each.f_code not in role.training_functions)
+        frames = (f for f in _script_frames() if f.f_code not in role.training_functions)
         return any(map(has_loop_ahead, frames))
 
     def _warn_of_sharded_length(self, role: LoaderRole, stack: CallStack) -> None:
@@ -310,16 +311,16 @@ class LoaderRoles:
 
     def check_length(self, role: LoaderRole, batches: int) -> None:
         """Warns if the batch count of a complete training pass differs from the reported length."""
-        told = role.told_length
+        reported_length = role.told_length
         role.told_length = 0  # A sampler may have another length in the next epoch.
-        if told not in (0, batches):
+        if reported_length not in (0, batches):
             self.warn(
                 role,
                 "has yielded %d batches in an epoch, but its length was %d. What the script does "
                 "at its last batch, such as validating or saving, may be left out. Let `__len__` "
                 f"count the batches of a whole pass. {own_data_hint()}",
                 batches,
-                told,
+                reported_length,
             )
 
     # Passes.
@@ -329,11 +330,11 @@ class LoaderRoles:
         if self.declared_accumulation:
             self.declare(role, self.declared_accumulation)
         grad_enabled = torch.is_grad_enabled()
-        known = role.pass_trained.get(stack)
-        if known is None and role.declared is not None:
-            known = role.declared and grad_enabled
-        if known is not None:
-            return known, known
+        known_to_train = role.pass_trained.get(stack)
+        if known_to_train is None and role.declared is not None:
+            known_to_train = role.declared and grad_enabled
+        if known_to_train is not None:
+            return known_to_train, known_to_train
         is_likely = self._is_likely_to_train(role)
         calls_backward = loop_calls(sys._getframe(1), "backward")
         may_train = grad_enabled and not self._activity.is_evaluating
@@ -376,7 +377,7 @@ class LoaderRoles:
         role.pass_trained[stack] = False
         # A generator or a progress bar may lie between the loader and the function that reads it.
         readers = [frame for frame in _script_frames() if not _is_iterator_wrapper(frame)]
-        role.last_eval_pass = steps, _stack_of(readers)[1:]
+        role.last_eval_pass = steps, _call_stack(readers)[1:]
         for length_stack, (was_sharded, asked_at_step) in list(role.unverified_lengths.items()):
             was_for_this_pass = _is_next_to_eval_pass(role, asked_at_step, length_stack)
             may_train = role.trains or self._is_likely_to_train(role)
@@ -441,12 +442,12 @@ def is_read_by_trainer() -> bool:
 def _script_frames() -> list[FrameType]:
     """Returns the calling frames outside the packages in `LIBRARY_PACKAGES`, innermost first."""
     frame: FrameType | None = sys._getframe(1)
-    found = []
+    frames = []
     while frame is not None:
         if package_of(frame) not in LIBRARY_PACKAGES:
-            found.append(frame)
+            frames.append(frame)
         frame = frame.f_back
-    return found
+    return frames
 
 
 def frame_of_script() -> FrameType | None:
@@ -456,10 +457,10 @@ def frame_of_script() -> FrameType | None:
 
 def stack_of_script() -> CallStack:
     """Returns the script's source lines on the current call stack."""
-    return _stack_of(_script_frames())
+    return _call_stack(_script_frames())
 
 
-def _stack_of(frames: list[FrameType]) -> CallStack:
+def _call_stack(frames: list[FrameType]) -> CallStack:
     return tuple((frame.f_code.co_filename, frame.f_lineno) for frame in frames)
 
 
@@ -495,7 +496,7 @@ def only_shows_length() -> bool:
 
 
 def purpose_of_length(role: LoaderRole) -> Literal["bar", "mean", "count"]:
-    """Returns what a length is for: a progress bar, a mean over the last epoch, or other use."""
+    """Returns the use of a length: a progress bar, a mean over the last epoch, or a count."""
     frame = frame_of_script()
     if frame is None:
         return "count"

@@ -59,8 +59,8 @@ class ScriptRNG:
         self._agree = agree
         # While the per-machine states are active: the script's saved states, and the initial values
         # of the per-machine states.
-        self._kept: States = []
-        self._undrawn: States = []
+        self._script_states: States = []
+        self._initial_states: States = []
 
     def is_current(self) -> bool:
         """Returns whether `to_per_machine` would change nothing."""
@@ -74,20 +74,21 @@ class ScriptRNG:
         if self._switcher.is_per_machine:
             self._switcher.to_per_machine()
         elif not self._is_alone():
-            self._kept = host_states()
+            self._script_states = host_states()
             self._switcher.to_per_machine()
-            self._undrawn = host_states()
+            self._initial_states = host_states()
 
     def to_shared(self, seeds: Seeds) -> None:
         """Continues the script's state of each RNG that no step has used, and seeds the others."""
         self.is_per_machine = False
         if not self._switcher.is_per_machine:
             return
-        kept = {}
-        for rng, state, undrawn in zip(HOST_RNGS, self._kept, self._undrawn, strict=True):
-            if self._splits_steps() and is_same_state(rng.get_state(), undrawn):
-                kept[rng.name] = state
-        self._switcher.to_shared(seeds, kept)
+        kept_states = {}
+        rows = zip(HOST_RNGS, self._script_states, self._initial_states, strict=True)
+        for rng, state, initial in rows:
+            if self._splits_steps() and is_same_state(rng.get_state(), initial):
+                kept_states[rng.name] = state
+        self._switcher.to_shared(seeds, kept_states)
 
     def reseed_shared(self, seeds: Seeds) -> None:
         """Reseeds after an evaluation, except with split steps, whose RNGs stay in sync in it."""
@@ -121,10 +122,10 @@ class ScriptRNG:
             self._set_states(states)
 
     def _states(self) -> States:
-        return list(self._kept) if self._switcher.is_per_machine else host_states()
+        return list(self._script_states) if self._switcher.is_per_machine else host_states()
 
     def _set_states(self, states: States) -> None:
         if self._switcher.is_per_machine:
-            self._kept = states
+            self._script_states = states
         else:
             set_host_states(states)

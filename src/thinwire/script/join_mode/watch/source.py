@@ -99,7 +99,7 @@ class SourceReader:
                 return
             head = list(islice(batches, SAVED_HEAD_BATCHES))
         # Read the states only now: until its first batch, a sampler may hold last epoch's state.
-        states = [getattr(each, "state_dict", lambda: None)() for each in (self._source, batches)]
+        states = [getattr(obj, "state_dict", lambda: None)() for obj in (self._source, batches)]
         self.start_state = {"seed": seeds, "head": head, "states": deepcopy(states)}
         self._batches = chain(head, batches)
 
