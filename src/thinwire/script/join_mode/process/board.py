@@ -1,4 +1,4 @@
-"""The noticeboard of join mode, in the run's store.
+"""The *noticeboard* of join mode: short texts that machines post in the run's store, to compare.
 
 machines/checks/saved/2    the incarnation of machine 2, and its text on the topic "saved"
 """
@@ -45,12 +45,12 @@ class MachineBoard(Noticeboard):
             self._driver.drive(replace_object(_name(topic, self.member), data))
 
     def read(self, topic: str) -> dict[int, str]:
-        others = sorted(self.others())
+        machines = sorted(self.others())
         peers = {} if self._channel is None else self._channel.view().peers
         texts = {}
         with suppress(ThinwireError):
-            objects = self._driver.drive(_get_all([_name(topic, machine) for machine in others]))
-            for machine, data in zip(others, objects, strict=True):
+            objects = self._driver.drive(_get_all([_name(topic, machine) for machine in machines]))
+            for machine, data in zip(machines, objects, strict=True):
                 incarnation, _, text = (data or b"").decode(errors="replace").partition(" ")
                 is_current = machine not in peers or incarnation == str(peers[machine].incarnation)
                 if text and is_current:

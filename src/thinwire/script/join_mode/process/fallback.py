@@ -32,11 +32,11 @@ def _can_restart() -> bool:
     return launcher_channel() is not None and not own_training().number
 
 
-def fall_back(data: MachineData, why: str) -> None:
+def fall_back(data: MachineData, reason: str) -> None:
     """Restarts the command with sharded data; returns only if it is too late for that."""
     if not _can_restart():
         return
-    choice = initial_plans(data, data.first_shapes, Cut("batch", why=why))
+    choice = initial_plans(data, data.first_shapes, Cut("batch", why=reason))
     if not choice.plans[0].splits_steps:
         _restart()
 
@@ -47,7 +47,7 @@ def confirm_split(data: MachineData) -> None:
     if splitter.fall_back is None or not data.plans[0].splits_steps:
         return
     # The model may have been built after the machines chose what to split.
-    cuts = [each.cut for each in data.open_passes() if each.cut is not None]
+    cuts = [open_pass.cut for open_pass in data.open_passes() if open_pass.cut is not None]
     if cuts and all(cut.unit == "batch" for cut in cuts):
         splitter.fall_back(cuts[0].why)
     splitter.fall_back = None

@@ -103,9 +103,9 @@ def plans_at_start(
         has_loader: whether a loader may be sharded, which needs the speeds before the first step.
         cut: how all machines can split a step.
     """
-    known = yield from _read_all("speeds", len(shapes))
+    speed_infos = yield from _read_all("speeds", len(shapes))
     options = command_options()["join"]
-    speed_has_changed = options.get("speed") not in (None, known[machine].user_speed)
+    speed_has_changed = options.get("speed") not in (None, speed_infos[machine].user_speed)
     if speed_has_changed and is_first_rank():
         log_warning(
             "slow-machine",
@@ -114,15 +114,15 @@ def plans_at_start(
         )  # fmt: skip
     plans = yield from read_plans(work)
     if plans:
-        why = yield from get(WHY_SHARDED)
-        return InitialPlans(plans, (why or b"").decode(errors="replace"))
+        reason = yield from get(WHY_SHARDED)
+        return InitialPlans(plans, (reason or b"").decode(errors="replace"))
 
     if cut.unit != "batch":
         # Shares can change in any round, so no estimate of the speeds is needed.
-        shares = shares_for([each.user_speed or 1.0 for each in known], cut)
-        how = "typed" if any(each.user_speed for each in known) else ""
+        shares = shares_for([info.user_speed or 1.0 for info in speed_infos], cut)
+        source = "typed" if any(info.user_speed for info in speed_infos) else ""
         if max(shares) < sum(shares):
-            return InitialPlans([Plan.of_all(cut.unit, shares, how)])
+            return InitialPlans([Plan.of_all(cut.unit, shares, source)])
     elif options.get("batch") == "split":
         yield Create(WHY_SHARDED, cut.why.encode())
 
@@ -130,7 +130,7 @@ def plans_at_start(
         # An earlier release started this run without a plan, and already sharded its data.
         plan = Plan.of_all("batch", (1,) * len(shapes))
     else:
-        plan = yield from _sharded_plan(machine, shapes, known, work, has_loader)
+        plan = yield from _sharded_plan(machine, shapes, speed_infos, work, has_loader)
     yield from store_plans([plan])
     return InitialPlans((yield from read_plans(work)), cut.why)
 
@@ -138,7 +138,7 @@ def plans_at_start(
 def _sharded_plan(
     machine: int,
     shapes: Sequence[MachineShape],
-    known: Sequence[SpeedInfo],
+    infos: Sequence[SpeedInfo],
     work: Workload,
     has_loader: bool,
 ) -> StoreCoroutine[Plan]:
@@ -146,19 +146,19 @@ def _sharded_plan(
     options = command_options()["join"]
     step_times = [1.0] * len(shapes)
     source = ""
-    if any(each.user_speed for each in known):
-        step_times = [1 / (each.user_speed or 1.0) for each in known]
+    if any(info.user_speed for info in infos):
+        step_times = [1 / (info.user_speed or 1.0) for info in infos]
         source = "typed"
     elif work.H or (options["own_data"] and has_loader):
         # With a fixed H, every machine takes H steps. With --own-data, it is not known yet whether
         # a slower machine may read only a part of its data.
         pass
-    elif all(each.step_seconds for each in known):
-        step_times = [each.step_seconds for each in known]
+    elif all(info.step_seconds for info in infos):
+        step_times = [info.step_seconds for info in infos]
         source = "remembered"
-    elif has_loader and not _have_same_hardware(known):
+    elif has_loader and not _have_same_hardware(infos):
         probed = yield from _benchmark_all(machine, len(shapes))
-        if all(each.flops for each in probed) and not _have_same_hardware(probed):
+        if all(result.flops for result in probed) and not _have_same_hardware(probed):
             # The number of ranks does not matter, since each has its own GPU and its own batch.
             step_times = [
                 (shape.batch or 1) * shape.accumulates / result.flops
@@ -167,16 +167,16 @@ def _sharded_plan(
             source = "estimated"
     if source != "remembered":
         # These times are only relative, and `speeds_of` must not take them for a few milliseconds.
-        step_times = [each / min(step_times) for each in step_times]
+        step_times = [seconds / min(step_times) for seconds in step_times]
     speeds = speeds_of(step_times, 1.0 if source == "typed" else EQUAL_IF_ESTIMATED)
     steps = step_ratio_for(speeds, work, exclude_slow=source == "typed")
     return Plan.of_all("batch", steps, source)
 
 
-def _have_same_hardware(known: Sequence[SpeedInfo]) -> bool:
+def _have_same_hardware(infos: Sequence[SpeedInfo]) -> bool:
     """Returns whether the hardware of all machines is known, and the same."""
-    first = known[0].hardware
-    return first != "" and all(each.hardware == first for each in known)
+    first = infos[0].hardware
+    return first != "" and all(info.hardware == first for info in infos)
 
 
 def _read_all(folder: str, N: int) -> StoreCoroutine[list[SpeedInfo]]:

@@ -90,8 +90,8 @@ def bytes_on_link() -> tuple[int, int]:
     """Returns the number of bytes that this process and its launcher have sent and received."""
     sent, received = TRAFFIC.on_link()
     channel = launcher_channel()
-    of_launcher = (0, 0) if channel is None else channel.traffic()
-    return sent + of_launcher[0], received + of_launcher[1]
+    launcher_bytes = (0, 0) if channel is None else channel.traffic()
+    return sent + launcher_bytes[0], received + launcher_bytes[1]
 
 
 _LINK = LinkMeter(bytes_on_link)
@@ -123,8 +123,8 @@ def own_ranks() -> tuple[int, int]:
 def shapes_of_machines(batch: int, accumulates: int, cut: str) -> list[MachineShape]:
     """Publishes this machine's shape, waits for all machines, and returns their initial shapes."""
     rank, size = own_ranks()
-    own = MachineShape(size, batch, accumulates, cut)
-    shapes = exchange_shapes(own_identity(), own, own_speed(), launcher_channel(), logs=rank == 0)
+    shape = MachineShape(size, batch, accumulates, cut)
+    shapes = exchange_shapes(own_identity(), shape, own_speed(), launcher_channel(), logs=rank == 0)
     return open_driver().drive(shapes)
 
 

@@ -51,7 +51,7 @@ BETWEEN_SYSTEMS = (
 
 
 class TrainingRecipe(NamedTuple):
-    """What a script trains.
+    """A summary of a script's code, data and optimizer, which must be equal on all machines.
 
     Args:
         facts: the values to compare, keyed by their names in error messages. A value that the
@@ -76,10 +76,10 @@ class TrainingRecipe(NamedTuple):
             SYSTEM: native.NAME,
         }
         probe: Probe = []
-        for each in [each for each in data.open_passes() if each.is_training_pass()][:1]:
-            batch, probe = each.first_samples()
-            facts[SIZE] = str(each.role.size)
-            facts[FILES] = " ".join(map(str, each.order_of_files()))
+        for open_pass in [p for p in data.open_passes() if p.is_training_pass()][:1]:
+            batch, probe = open_pass.first_samples()
+            facts[SIZE] = str(open_pass.role.size)
+            facts[FILES] = " ".join(map(str, open_pass.order_of_files()))
             if batch:
                 facts[f"the checksum of batch {batch[0]} of the data"] = f"{batch[1]:x}"
         if data.has_trainer:
@@ -91,11 +91,13 @@ class TrainingRecipe(NamedTuple):
 
     def difference(self, other: TrainingRecipe) -> str:
         """Describes the first difference from another machine's recipe; "" if there is none."""
-        for name, own in self.facts.items():
-            theirs = other.facts.get(name, own)
-            if name not in (SYSTEM, FILES) and theirs != own:
-                values = f"{one_line(own, MAX_VALUE)} here, and {one_line(theirs, MAX_VALUE)} there"
-                return f"{name} is {values}"
+        for name, value in self.facts.items():
+            other_value = other.facts.get(name, value)
+            if name not in (SYSTEM, FILES) and other_value != value:
+                return (
+                    f"{name} is {one_line(value, MAX_VALUE)} here, and "
+                    f"{one_line(other_value, MAX_VALUE)} there"
+                )
         has_other_system = self._other_system(other) is not None
         if has_other_system and self._has_other_order(other):
             return "the training data lists the same files in another order"
@@ -133,9 +135,9 @@ class TrainingRecipe(NamedTuple):
         return None if system == self.facts.get(SYSTEM, system) else system
 
     def _has_other_order(self, other: TrainingRecipe) -> bool:
-        own = self.facts.get(FILES, "").split()
-        theirs = other.facts.get(FILES, "").split()
-        return own[:1] == theirs[:1] and own != theirs
+        own_checksums = self.facts.get(FILES, "").split()
+        other_checksums = other.facts.get(FILES, "").split()
+        return own_checksums[:1] == other_checksums[:1] and own_checksums != other_checksums
 
 
 def _checksum_of_script() -> str:
@@ -151,22 +153,22 @@ def _checksum_of_script() -> str:
 
 
 def check_recipe(
-    own: TrainingRecipe, machine: int, optimizer: int, peers: Peers
+    recipe: TrainingRecipe, machine: int, optimizer: int, peers: Peers
 ) -> StoreCoroutine[None]:
     """Stores this machine's recipe; raises a ConfigError if the run's recipe differs."""
     folder = f"{RECIPES}/{optimizer}"
     stored = numbers((yield Names(folder)))
-    others = [m for m in stored if m in peers and peers[m].state == "training"]
-    # While no machine trains, the user may correct the script of one that has been in the run.
-    if not others and machine not in stored:
-        others = stored
-    for other in others[:1]:
-        yield from _compare(own, other, f"{folder}/{other}", own.difference)
-    yield from replace_object(f"{folder}/{machine}", json.dumps(own).encode())
+    references = [m for m in stored if m in peers and peers[m].state == "training"]
+    # While no machine trains, the user may correct the script on a machine that was in the run.
+    if not references and machine not in stored:
+        references = stored
+    for reference in references[:1]:
+        yield from _compare(recipe, reference, f"{folder}/{reference}", recipe.difference)
+    yield from replace_object(f"{folder}/{machine}", json.dumps(recipe).encode())
 
 
 def check_data_between_systems(
-    own: TrainingRecipe, identity: MachineId, optimizer: int, peers: Callable[[], Peers]
+    recipe: TrainingRecipe, identity: MachineId, optimizer: int, peers: Callable[[], Peers]
 ) -> StoreCoroutine[None]:
     """Raises a ConfigError if a running machine with another operating system has different data.
 
@@ -176,11 +178,11 @@ def check_data_between_systems(
     """
     folder = f"machines/data/{optimizer}"
     name = f"{folder}/{identity.machine}.{identity.incarnation}"
-    yield from replace_object(name, json.dumps(own).encode())
-    for other, peer in peers().items():
+    yield from replace_object(name, json.dumps(recipe).encode())
+    for machine, peer in peers().items():
         if peer.state in RUNNING:
-            theirs = f"{folder}/{other}.{peer.incarnation}"
-            yield from _compare(own, other, theirs, own.difference_between_systems)
+            other_name = f"{folder}/{machine}.{peer.incarnation}"
+            yield from _compare(recipe, machine, other_name, recipe.difference_between_systems)
 
 
 def _read_recipe(name: str) -> StoreCoroutine[TrainingRecipe | None]:
@@ -193,17 +195,17 @@ def _read_recipe(name: str) -> StoreCoroutine[TrainingRecipe | None]:
 
 
 def _compare(
-    own: TrainingRecipe, other: int, name: str, difference_of: Callable[[TrainingRecipe], str]
+    recipe: TrainingRecipe, machine: int, name: str, describe: Callable[[TrainingRecipe], str]
 ) -> StoreCoroutine[None]:
     """Raises a ConfigError if another machine's stored recipe differs; ignores a damaged one."""
-    theirs = yield from _read_recipe(name)
-    if theirs is None:
+    other_recipe = yield from _read_recipe(name)
+    if other_recipe is None:
         return
     difference = ""
     with suppress(ValueError, TypeError, AttributeError):
-        difference = difference_of(theirs)
+        difference = describe(other_recipe)
     if difference:
         raise ConfigError(
-            f"this machine is refused, since it differs from machine {other}: {difference}. "
-            f"{own.advice(theirs, difference)}"
+            f"this machine is refused, since it differs from machine {machine}: {difference}. "
+            f"{recipe.advice(other_recipe, difference)}"
         )

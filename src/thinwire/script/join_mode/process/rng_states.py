@@ -20,22 +20,22 @@ TIMEOUT = 10.0
 """Seconds until a machine falls back to its own RNG states. The data checks detect a mismatch."""
 
 
-def agreed_states(point: int, own: States) -> States:
-    """Returns the run's RNG states at a point; stores `own` if this machine reaches it first."""
+def agreed_states(point: int, local_states: States) -> States:
+    """Returns the run's RNG states at a point; stores `local_states` if this machine is first."""
     channel = launcher_channel()
     if channel is not None and not channel.view().is_connected:
-        return own
+        return local_states
     name = f"rng/{own_ranks()[0]}/{point:08x}"
     stored = None
     with suppress(ThinwireError, OSError):
-        stored = _driver().drive(unless_stopped(_earlier(name, own)))
+        stored = _driver().drive(unless_stopped(_store_or_read(name, local_states)))
     if stored is None:
-        return own
-    return states_in(stored) or own
+        return local_states
+    return states_in(stored) or local_states
 
 
-def _earlier(name: str, own: States) -> StoreCoroutine[bytes | None]:
-    if (yield Create(name, states_as_text(own).encode())):
+def _store_or_read(name: str, states: States) -> StoreCoroutine[bytes | None]:
+    if (yield Create(name, states_as_text(states).encode())):
         return None
     return (yield from get(name))
 

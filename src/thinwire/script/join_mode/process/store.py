@@ -1,4 +1,8 @@
-"""Opens the run's store for this process, and the folder of its training."""
+"""Opens the run's store for this process, and the folder of its training.
+
+A command may run several scripts in turn. Each is a *training*, with a separate folder. A *driver*
+runs store coroutines, and retries their requests.
+"""
 
 from __future__ import annotations
 
@@ -30,37 +34,37 @@ from thinwire.script.join_mode.launcher import launcher_channel
 from thinwire.transport.listener import open_place
 from thinwire.transport.listener.messages import Follow
 
-_ASKED = count()
+_CALL_COUNTER = count()
 
 
 TRAFFIC = Traffic(bandwidth_limit())
 """Counts the bytes that this process has exchanged with the run's store."""
 
 
-def newest_phase(optimizer: int, held: int, rank: int, size: int) -> Phase:
-    """Returns the newest phase that `fits`. All ranks of a machine call this and get one result."""
+def newest_phase(optimizer: int, param_count: int, rank: int, size: int) -> Phase:
+    """Returns the newest phase that fits `param_count` tensors. All ranks must call it together."""
     return Phase(
         *of_first_rank(
-            lambda: training_driver().drive(read_newest_phase(optimizer, held)), rank, size
+            lambda: training_driver().drive(read_newest_phase(optimizer, param_count)), rank, size
         )
     )
 
 
 def of_first_rank(find: Callable[[], Any], rank: int, size: int) -> Any:
     """Calls `find` on a machine's first rank, and sends the result to all ranks through JSON."""
-    key = f"thinwire/first-rank/{next(_ASKED)}"
+    key = f"thinwire/first-rank/{next(_CALL_COUNTER)}"
     if rank:
         # The first rank may wait for another machine for longer than the store's timeout.
-        began = REAL.monotonic()
+        start_time = REAL.monotonic()
         while not default_store().check([f"{key}/{rank}"]):
-            REAL.sleep(min(0.2, 0.0005 + (REAL.monotonic() - began) / 50))
-        told = default_store().get(f"{key}/{rank}")
+            REAL.sleep(min(0.2, 0.0005 + (REAL.monotonic() - start_time) / 50))
+        encoded = default_store().get(f"{key}/{rank}")
         default_store().delete_key(f"{key}/{rank}")  # torchrun keeps its store over a restart.
-        return json.loads(told)
-    found = find()
-    for other in range(1, size):
-        default_store().set(f"{key}/{other}", json.dumps(found))
-    return found
+        return json.loads(encoded)
+    result = find()
+    for other_rank in range(1, size):
+        default_store().set(f"{key}/{other_rank}", json.dumps(result))
+    return result
 
 
 @cache
