@@ -32,7 +32,7 @@ class ForwardWatch:
         self._steps = steps
         self._last_steps = steps()
         self._on_progress = on_progress
-        self._last: Stack = []
+        self._last_stack: Stack = []
 
     def start(self) -> None:
         """Starts a background thread that calls `look` until the main thread ends."""
@@ -48,16 +48,16 @@ class ForwardWatch:
         if self._steps() != self._last_steps:
             self._last_steps = self._steps()
             return
-        stack = _stack_of(_frame_of(self._thread))
+        stack = _call_stack(_current_frame(self._thread))
         is_in_module = any(
             code.co_filename == _FILE_OF_MODULE and "call" in code.co_name for code, _ in stack
         )
-        if is_in_module and stack != self._last:
+        if is_in_module and stack != self._last_stack:
             self._on_progress()
-        self._last = stack
+        self._last_stack = stack
 
 
-def _frame_of(thread: int) -> FrameType | None:
+def _current_frame(thread: int) -> FrameType | None:
     # Python locks its list of threads during this call, and a finalizer might need that lock.
     was_enabled = gc.isenabled()
     gc.disable()
@@ -68,7 +68,7 @@ def _frame_of(thread: int) -> FrameType | None:
             gc.enable()
 
 
-def _stack_of(frame: FrameType | None) -> Stack:
+def _call_stack(frame: FrameType | None) -> Stack:
     stack = []
     while frame is not None:
         stack.append((frame.f_code, frame.f_lasti))

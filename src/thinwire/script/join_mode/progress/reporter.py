@@ -40,7 +40,7 @@ class Reporter:
 
     Args:
         channel: the channel to this machine's launcher.
-        data: this process's data sharding.
+        data: the loaders and plans of this process.
         counts: the sample counts of all machines.
     """
 
@@ -51,8 +51,8 @@ class Reporter:
         self._status = self.tracker.status
         self._losses = LossSum()
         self._watch: ForwardWatch | None = None
-        self._fall = LossWatch() if data.machines > 1 else None
-        self._end = TotalStepsEstimator(data.batches_of_epoch)
+        self._loss_watch = LossWatch() if data.machines > 1 else None
+        self._total_estimator = TotalStepsEstimator(data.batches_of_epoch)
         # The step of each optimizer that has rounds, and the steps of all trainings before them.
         self._steps: dict[int, int] = {}
         self._earlier_steps = 0
@@ -61,12 +61,12 @@ class Reporter:
         self._wrapped_at = -math.inf
         self._stopping_since = math.inf
 
-    def joins(self, protocol: JoinProtocol, taken: int, is_first: bool) -> None:
-        """Records that an optimizer with `taken` steps is about to join its run."""
-        self.begins(protocol.phase.optimizer, taken, is_first)
-        self.tracker.joins(protocol, taken)
+    def joins(self, protocol: JoinProtocol, steps: int, is_first: bool) -> None:
+        """Records that an optimizer with this step count is about to join its run."""
+        self.begins(protocol.phase.optimizer, steps, is_first)
+        self.tracker.joins(protocol, steps)
 
-    def begins(self, optimizer: int, taken: int, is_first: bool) -> None:
+    def begins(self, optimizer: int, steps: int, is_first: bool) -> None:
         """Records that the optimizer with this number is about to train, with or without rounds."""
         self.tracker.reports = is_first
         if is_first and self._watch is None:
@@ -78,10 +78,10 @@ class Reporter:
         self._channel.mark(f"trains.{os.getpid()}")
         self._channel.start()
         self._wrap_signal_handlers()
-        self._count(optimizer, taken)
-        if self._fall is not None:
-            self._fall.training_begins()
-        self.tracker.begins(taken)
+        self._count(optimizer, steps)
+        if self._loss_watch is not None:
+            self._loss_watch.training_begins()
+        self.tracker.begins(steps)
 
     def has_joined(self, protocol: JoinProtocol, rounds: ScriptRounds) -> None:
         """Follows the rounds of an optimizer that now has the run's model."""
@@ -93,8 +93,8 @@ class Reporter:
         """Records the losses that the script passes to `backward()`."""
         if self.tracker.reports:
             self._losses.add(losses)
-            if self._fall is not None:
-                self._fall.look_at(losses)
+            if self._loss_watch is not None:
+                self._loss_watch.look_at(losses)
 
     def scaler_steps(self, scaler: Any) -> None:
         """Removes the scale of a `GradScaler` from this step's loss."""
@@ -106,13 +106,13 @@ class Reporter:
         if not trains:
             self._losses.drop_step()
 
-    def stepped(self, optimizer: int, taken: int, last: int, weight: float) -> None:
+    def stepped(self, optimizer: int, step_count: int, last_step: int, weight: float) -> None:
         """Reports a step.
 
         Args:
-            optimizer: the number of its optimizer.
-            taken: that optimizer's step count.
-            last: the step count at which a trainer has said that it ends, or 0.
+            optimizer: the number of the optimizer that has stepped.
+            step_count: that optimizer's step count.
+            last_step: the step count at which a trainer has said that it ends, or 0.
             weight: how much one step adds to the step count.
         """
         self._calls += 1
@@ -125,25 +125,26 @@ class Reporter:
         status.taken += 1
         status.step_weight = weight
         status.left_out = self._counts.missed
-        self._count(optimizer, taken)
+        self._count(optimizer, step_count)
         status.loss_sum, status.losses = self._losses.step_ends()
-        if self._fall is not None and status.holds and not status.alone:  # Only rounds diverge.
-            self._fall.step_ends(status.loss_sum, status.losses)
+        # Only training with rounds is watched for divergence.
+        if self._loss_watch is not None and status.holds and not status.alone:
+            self._loss_watch.step_ends(status.loss_sum, status.losses)
         step = max(self._steps.values())
-        last = last or self._end.after_step(step)
-        status.steps = self._earlier_steps + max(last, step) if last else 0
+        last_step = last_step or self._total_estimator.after_step(step)
+        status.steps = self._earlier_steps + max(last_step, step) if last_step else 0
         self._forget_signals(now)
         self.tracker.step_ends()
 
-    def _count(self, optimizer: int, taken: int) -> None:
-        self._steps[optimizer] = taken
+    def _count(self, optimizer: int, steps: int) -> None:
+        self._steps[optimizer] = steps
         self._status.step = self._earlier_steps + max(self._steps.values())
 
     def training_ends(self) -> None:
         """Records that no optimizer has rounds. A later optimizer counts its steps from here."""
         self._earlier_steps = self._status.step
         self._steps = {}
-        self._end.forget()
+        self._total_estimator.forget()
 
     def script_has_finished(self) -> None:
         """Makes the command's next process start a new training, unless a signal ended this one."""
