@@ -14,4 +14,15 @@ Each module or subpackage imports only those listed above it:
     world.py      passes the script's events on to both kinds of steps
 
 Every process of a command imports the first four, so they import nothing heavy.
+
+Terms that these modules share:
+
+    rank        one process of a machine; in round metadata, a machine's number
+    pass        one iteration over a loader, or a backward pass
+    sharded     each machine trains on different batches, and takes whole steps on them
+    split       all machines read the same batches, and each computes a *part* of every step
+    cut         what a split step divides: the samples of a batch, or the micro-batches
+    plan        each machine's share of the work; the `Dealer` assigns items according to it
+    trainer     Hugging Face's `Trainer` or Lightning, as opposed to the script's own loop
+    follower    the `ScriptFollower`, which receives the events of the patched torch functions
 """

@@ -1,4 +1,9 @@
-"""Connects what a machine's script does to the kinds of steps in stepping/."""
+"""Passes the events of a machine's script on to local or synchronous steps; see stepping/.
+
+The *follower* (`ScriptFollower`) observes the script through patches of torch, and calls a `World`.
+`JoinedWorld` is the `World` of join mode. An optimizer is *plain* while it has no rounds: either
+*deferred*, since its machine trains alone, or synchronous.
+"""
 
 from __future__ import annotations
 
@@ -73,7 +78,7 @@ OWN_GROUP = (
     "this script reaches its other workers by its own group=, so --join and --listen add nothing. "
     "Run it without them"
 )
-TRAINS_ALONE = "this machine trains alone, and no other one can take a part of its steps: %s"
+TRAINS_ALONE = "this machine trains alone, since no other machine can share its steps: %s"
 MAX_WATCHED_OPTIMIZERS = 8
 """The maximum number of optimizers whose models are watched before the first step.
 
@@ -97,7 +102,7 @@ class JoinedWorld(World):
     has_run_for_each_optimizer = True
 
     def __init__(self, data: MachineData) -> None:
-        atexit.register(stop_threads)  # First, so that it runs after the last round.
+        atexit.register(stop_threads)  # Registered first, so it runs after the last round.
         super().__init__()
         self._data = data
         self._activity = data.activity
@@ -139,27 +144,27 @@ class JoinedWorld(World):
             self._activity.capture_script_seeds()
             self._activity.has_new_optimizer = True
             self.roster.new[optimizer] = follower.passes
-            if has_begun:  # The models of an earlier fold say nothing of what the script does now.
+            if has_begun:  # Models of an earlier training no longer show if the script evaluates.
                 self._activity.models.clear()
 
     def trainer_resumes(self, step: int) -> None:
         """Warns if a trainer's count of steps comes from a checkpoint of unsharded data."""
         self.roster.step_of_trainer = step if self._data.splits_steps else 0
-        loaded = [each for each in self.roster.new if each in WAS_LOADED]
-        is_ours = any(SCRIPT_STEPS_KEY in state for state in LOADED_STATES.values())
+        loaded = [optimizer for optimizer in self.roster.new if optimizer in WAS_LOADED]
+        has_step_count = any(SCRIPT_STEPS_KEY in state for state in LOADED_STATES.values())
         has_shards = self._data.sharding_enabled and not self._data.splits_steps
-        if step and loaded and not is_ours and has_shards and is_first_rank():
+        if step and loaded and not has_step_count and has_shards and is_first_rank():
             log_warning("partial-resume", CHECKPOINT_OF_ONE, step, self._data.machines)
 
     def script_steps(self) -> int:
         """Returns the step count of the newest optimizer that trains, or 0 if there is none."""
         steps = [rounds.script_steps for rounds in self.follower.rounds]
         plain = (*self.follower.deferred.values(), *self.follower.synchronous.values())
-        steps += [cast(CountedSteps, each).steps for each in plain]
+        steps += [cast(CountedSteps, counter).steps for counter in plain]
         return steps[-1] if steps else 0
 
     def scaler_steps(self, scaler: Any) -> None:
-        """Keeps the scaler's factor out of the loss that is reported."""
+        """Removes the scaler's factor from the reported loss."""
         if self.reporter is not None:
             self.reporter.scaler_steps(scaler)
 
@@ -170,7 +175,7 @@ class JoinedWorld(World):
             if any(rounds.is_stepping for rounds in self.follower.rounds):
                 return  # A closure updates its metrics in eval mode.
             self._train_mode.start()
-            # A function that only evaluates, and restores train mode before it returns.
+            # Detect a function that only evaluates, and restores train mode before it returns.
             names = caller.f_code.co_names
             is_apart = "backward" not in names and caller.f_code.co_name != "<module>"
             self._activity.on_evaluation_begin(ends_visibly=is_apart and "train" in names)
@@ -180,8 +185,8 @@ class JoinedWorld(World):
     def _mode_is_train(self, module: nn.Module) -> None:
         """Ends an evaluation during training, if the script calls `train()` on a whole model."""
         if module in self._activity.models:
-            amid = any(each.saved_position() for each in self._data.open_passes())
-            if amid or not (self._activity.has_loader or self._activity.has_new_optimizer):
+            is_mid_epoch = any(open_pass.saved_position() for open_pass in self._data.open_passes())
+            if is_mid_epoch or not (self._activity.has_loader or self._activity.has_new_optimizer):
                 self._activity.resume_per_machine_rng()
 
     def backward_begins(self, losses: Any) -> None:
@@ -218,7 +223,7 @@ class JoinedWorld(World):
     def skipper(self, last: Skipper | None, steps_of_epoch: float) -> Skipper | None:
         """Returns the `Skipper` for a trainer to catch up with, reusing `last` if still valid."""
         skippers = (kind.skipper(last, steps_of_epoch) for kind in self._kinds)
-        return next((each for each in skippers if each is not None), None)
+        return next((skipper for skipper in skippers if skipper is not None), None)
 
     def _explain_early_failure(self) -> None:
         splitter = self._data.splitter
@@ -228,12 +233,12 @@ class JoinedWorld(World):
         if is_of_script and cut.unit == "sample" and 0 < cut_parts <= 2:
             LOG.info(FAILED_ON_CUT_BATCH, cut.items, option_for_shards())
 
-    def _warn_if_untrained(self, least: int) -> None:
+    def _warn_if_untrained(self, min_attempts: int) -> None:
         # Gradients may also come from `torch.func`, without a backward pass.
         attempts = self.follower.passes
         if self._without_model:
             attempts += 1
-        has_tried = least <= attempts <= MAX_PASSES_WITHOUT_STEP + 1
+        has_tried = min_attempts <= attempts <= MAX_PASSES_WITHOUT_STEP + 1
         if has_tried and not (self.roster.numbers or self._is_unshared or has_failed()):
             log_warning("no-rounds", NO_STEP)
 
@@ -241,8 +246,8 @@ class JoinedWorld(World):
         """Returns the modules that an optimizer trains; only wrapped ones if the script has any."""
         follower = self.follower
         params = params_of(optimizer)
-        known = {id(p) for rounds in follower.rounds for _, p in rounds.worker.named}
-        is_shared = any(id(p) in known for p in params)
+        synced_ids = {id(p) for rounds in follower.rounds for _, p in rounds.worker.named}
+        is_shared = any(id(p) in synced_ids for p in params)
         call_site = (*(p.shape for p in params), *callers(inspect.currentframe()))
         if call_site in self._without_model and not is_shared:
             return []
@@ -254,7 +259,7 @@ class JoinedWorld(World):
         if is_shared or any(isinstance(m, Wrapper) for m in models) or any(map(is_sharded, params)):
             return models
         # As under DDP, an unwrapped model is not shared: it may be a probe that one rank trains.
-        wraps = any(each.wrapper() is not None for each in follower.wrapped)
+        wraps = any(wrapped.wrapper() is not None for wrapped in follower.wrapped)
         is_further = follower.has_trained and optimizer not in follower.plain
         if wraps or (is_further and own_ranks()[1] > 1):
             warn(
@@ -284,19 +289,19 @@ class JoinedWorld(World):
                 "To share them, put them into an nn.Module, as nn.Parameter",
             )
 
-    def cannot_share(self, why: str) -> None:
+    def cannot_share(self, reason: str) -> None:
         """Lets the first machine train alone, or raises if the machines must start together."""
         data = self._data
         channel = launcher_channel()
         if not data.is_elastic or (data.machine and channel is None):
-            raise ConfigError(why)
+            raise ConfigError(reason)
         if data.machine and channel is not None and not self._is_unshared:
-            waiting = partial(await_earlier_machines, data.machine, channel, why)
+            waiting = partial(await_earlier_machines, data.machine, channel, reason)
             of_first_rank(lambda: training_driver().drive(waiting()), *own_ranks())
         self._is_unshared = True
         data.splitter.trains_alone()
         if is_first_rank():
-            warn_once("whole-steps", TRAINS_ALONE % why)
+            warn_once("whole-steps", TRAINS_ALONE % reason)
 
     def _rounds_begin(self, rounds: LocalSGD) -> None:
         if not isinstance(rounds, ScriptRounds):
