@@ -20,7 +20,9 @@ class WaitLog:
         self._start_time = math.nan
         self._next_line = LONG_WAIT
 
-    def remind(self, start_time: float, now: float, machines: Collection[int], purpose: str) -> None:
+    def remind(
+        self, start_time: float, now: float, machines: Collection[int], purpose: str
+    ) -> None:
         """Logs a line if one is due.
 
         Args:

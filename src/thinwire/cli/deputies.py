@@ -47,5 +47,7 @@ def known_deputies(key: SharedKey, listener: Address) -> list[Address]:
         with suppress(OSError, ValueError, ConfigError):
             listeners, deputies = file.read_text().split("\n")
             if listener.target in listeners.split():
-                addresses += [Address.of(f"{target}/{listener.folder}") for target in deputies.split()]
+                addresses += [
+                    Address.of(f"{target}/{listener.folder}") for target in deputies.split()
+                ]
     return list(dict.fromkeys(addresses))

@@ -66,7 +66,11 @@ def invite(
     if new_key:
         _renew_key(folder)
     invitation = invitation_in(folder)
-    typer.echo(invitation.text if public_address is None else Invitation(public_address, invitation.secret).text)
+    typer.echo(
+        invitation.text
+        if public_address is None
+        else Invitation(public_address, invitation.secret).text
+    )
 
 
 def _run_folder_here() -> Path:

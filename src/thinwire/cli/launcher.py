@@ -62,7 +62,9 @@ class Launcher:
 
     def poll(self) -> dict[int, int]:
         """Returns the exit codes of the processes that have ended since the last call."""
-        exit_codes = {pid: code for pid, p in self._running.items() if (code := p.poll()) is not None}
+        exit_codes = {
+            pid: code for pid, p in self._running.items() if (code := p.poll()) is not None
+        }
         self._running = {pid: p for pid, p in self._running.items() if pid not in exit_codes}
         return exit_codes
 

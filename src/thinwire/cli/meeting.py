@@ -108,7 +108,9 @@ class Meeting:
         is_dual_stack = self.address not in master_ips and socket.has_dualstack_ipv6()
         family = socket.AF_INET6 if is_dual_stack else family_of(local_ip)
         try:
-            server = socket.create_server(("", self.port), family=family, dualstack_ipv6=is_dual_stack)
+            server = socket.create_server(
+                ("", self.port), family=family, dualstack_ipv6=is_dual_stack
+            )
         except OSError as error:
             raise ConfigError(
                 f"port {self.port} of {socket.gethostname()} cannot be used: {reason(error)}. End "

@@ -294,7 +294,9 @@ def run(
             restarts=restart,
             sync=sync,
             min_bits=min_bits,
-            peer_port=parse_peer_port(_peer_port(peer_port, no_peer_port), "--peer-port", join_options),
+            peer_port=parse_peer_port(
+                _peer_port(peer_port, no_peer_port), "--peer-port", join_options
+            ),
         )
         if batch is not None:
             join_options = replace(join_options, batch=batch)
@@ -330,7 +332,9 @@ def run(
         ("--H", H),
         *(("--set", value) for value in values or ()),
     ]
-    shared_options = [str(word) for option in user_options if option[1] is not None for word in option]
+    shared_options = [
+        str(word) for option in user_options if option[1] is not None for word in option
+    ]
 
     def variables(join: dict[str, Any]) -> dict[str, str]:
         return _variables(options | {"join": join})
@@ -341,14 +345,18 @@ def run(
         elif key is None and invitation is not None and join_options.by_port:
             key = stack.enter_context(invitation.key_file())
         options["key"] = key and str(key.resolve())
-        code = run_machine(join_options, command, key, shared_options, variables, bandwidth_limit, alternatives)
+        code = run_machine(
+            join_options, command, key, shared_options, variables, bandwidth_limit, alternatives
+        )
     native.exit_like(code)
 
 
 def _peer_port(address: str | None, is_forbidden: bool) -> bool | str:
     """Combines `--peer-port` and `--no-peer-port` into one value."""
     if address is not None and is_forbidden:
-        raise ConfigError(f"--peer-port {address} contradicts --no-peer-port; give only one of them")
+        raise ConfigError(
+            f"--peer-port {address} contradicts --no-peer-port; give only one of them"
+        )
     return not is_forbidden if address is None else address
 
 
@@ -453,7 +461,9 @@ def _check_settings(options: dict[str, Any]) -> None:
     Settings.of(resolved := resolve({}, "wrapper", options)).check()
     if (preset := preset_of(options)) != options["preset"]:
         name = min(options["arguments"].keys() - {"H"})
-        sparsity_note = ", one bit per element, no sparsity warm-up" * ("density" in options["arguments"])
+        sparsity_note = ", one bit per element, no sparsity warm-up" * (
+            "density" in options["arguments"]
+        )
         _warn(
             "preset-changed",
             f"--set {name} selects the preset {preset} in place of the default: "

@@ -41,7 +41,9 @@ def interruptible() -> Iterator[None]:
     def raise_again(unraisable: sys.UnraisableHookArgs) -> None:
         # Python discards an exception that is raised in a compiler's callback or a finalizer.
         if isinstance(unraisable.exc_value, Interrupted):
-            threading.Timer(RETRY_DELAY, native.signal_main_thread, unraisable.exc_value.args).start()
+            threading.Timer(
+                RETRY_DELAY, native.signal_main_thread, unraisable.exc_value.args
+            ).start()
         else:
             old_hook(unraisable)
 

@@ -64,7 +64,8 @@ def status(
         except ConfigError:
             # A listener exits with the last machine.
             if any(
-                heartbeat.state in ("finished", "stopping") for heartbeat in summary.heartbeats.values()
+                heartbeat.state in ("finished", "stopping")
+                for heartbeat in summary.heartbeats.values()
             ):
                 return
             registry.call(registry.poll)
@@ -104,7 +105,9 @@ def stop(place: Place, key: Key = None) -> None:
             registry.call(registry.poll, 0)
         except ConfigError:
             # A machine that was switched off still has its last heartbeat in the store.
-            live_heartbeats = (hb for m, hb in heartbeats.items() if registry.seen[m].at is not None)
+            live_heartbeats = (
+                hb for m, hb in heartbeats.items() if registry.seen[m].at is not None
+            )
             if any(hb.state in ("starting", "training") for hb in live_heartbeats):
                 registry.call(registry.poll, 2 * TAKEOVER_TIMEOUT)
             else:

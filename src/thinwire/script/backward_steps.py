@@ -34,7 +34,11 @@ def stepping_with(first: Optimizer, models: Sequence[nn.Module]) -> list[Optimiz
         if isinstance(candidate, LocalSGD | BackwardSteps) or "param_groups" not in vars(candidate):
             return False
         tensors = params_of(candidate)
-        if rounds_of(candidate) is not None or not tensors or not all(id(p) in order for p in tensors):
+        if (
+            rounds_of(candidate) is not None
+            or not tensors
+            or not all(id(p) in order for p in tensors)
+        ):
             return False
         # A hook on the graph's node leaves no mark on its parameter.
         is_twin = type(candidate) is type(first) and len(tensors) == len(params_of(first)) == 1
@@ -136,11 +140,20 @@ def _combined_behaviour(members: Sequence[Optimizer]) -> Behaviour:
         groups += len(member.param_groups)
     behaviours = list(probed.values())
     return replace(
-        max(behaviours, key=lambda behaviour: (behaviour.undoes is not False, bool(behaviour.doubt), behaviour.persists)),
+        max(
+            behaviours,
+            key=lambda behaviour: (
+                behaviour.undoes is not False,
+                bool(behaviour.doubt),
+                behaviour.persists,
+            ),
+        ),
         adaptive=all(behaviour.adaptive for behaviour in behaviours),
         takes_signs=any(behaviour.takes_signs for behaviour in behaviours),
         decays=frozenset(decays),
         rounds_decay=frozenset(rounds_decay),
-        moves={place: moves for behaviour in behaviours for place, moves in behaviour.moves.items()},
+        moves={
+            place: moves for behaviour in behaviours for place, moves in behaviour.moves.items()
+        },
         names=frozenset().union(*(behaviour.names for behaviour in behaviours)),
     )

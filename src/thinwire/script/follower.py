@@ -399,7 +399,11 @@ class ScriptFollower:
     def _plain_on(self, params: set[int] | None) -> list[Optimizer]:
         if params is None:
             return self.plain
-        return [optimizer for optimizer in self.plain if not params.isdisjoint(map(id, params_of(optimizer)))]
+        return [
+            optimizer
+            for optimizer in self.plain
+            if not params.isdisjoint(map(id, params_of(optimizer)))
+        ]
 
     def end_plain(self, params: set[int] | None = None) -> None:
         """Ends all optimizers without rounds, or only those with a parameter id in `params`."""
@@ -459,7 +463,10 @@ class ScriptFollower:
             self.world.backward_begins(losses)
         if has_plain and not self._manual:
             return  # The script's optimizer steps, so there is nothing to search for.
-        if not all(isinstance(optimizer, ManualSteps) and optimizer.is_in_plain_step for optimizer in self.plain):
+        if not all(
+            isinstance(optimizer, ManualSteps) and optimizer.is_in_plain_step
+            for optimizer in self.plain
+        ):
             return
         # Once rounds are running, search only if no step has followed the previous backward pass,
         # as happens when another model trains.
@@ -477,7 +484,9 @@ class ScriptFollower:
             return
         # Take the parameters in the model's order, including those that this pass has not used.
         all_params = dict.fromkeys(p for m in models for p in m.parameters())
-        followed = trained_with_rounds() | {id(p) for optimizer in self.plain for p in params_of(optimizer)}
+        followed = trained_with_rounds() | {
+            id(p) for optimizer in self.plain for p in params_of(optimizer)
+        }
         self._manual.append(
             ManualSteps([p for p in all_params if p.requires_grad and id(p) not in followed])
         )
@@ -550,7 +559,11 @@ class ScriptFollower:
     def optimizers_of(self, wrapped: WrappedModel) -> list[Optimizer]:
         """Searches the heap for all optimizers that hold parameters of a wrapped module."""
         found = dict.fromkeys(map(innermost, objects_of(Optimizer, wrapped.module)))
-        return [optimizer for optimizer in found if wrapped.params() & set(map(id, params_of(optimizer)))]
+        return [
+            optimizer
+            for optimizer in found
+            if wrapped.params() & set(map(id, params_of(optimizer)))
+        ]
 
     def forward_begins(self, wrapped: WrappedModel) -> None:
         """Checks, at a wrapper's forward pass, that rounds synchronize the weights that change."""
@@ -596,7 +609,9 @@ class ScriptFollower:
             rounds = wrapped.rounds_history[optimizer_index]()
             return rounds is not None and rounds in self.rounds and rounds.take_part_in(round)
         # This rank has skipped the optimizer's very first step, which creates the rounds.
-        new = [optimizer for optimizer in self.optimizers_of(wrapped) if rounds_of(optimizer) is None]
+        new = [
+            optimizer for optimizer in self.optimizers_of(wrapped) if rounds_of(optimizer) is None
+        ]
         if len(new) != 1 or round != FIRST_STEP or new[0] in self.plain:
             return False
         self.follow(new[0])

@@ -161,7 +161,11 @@ class FirstCollectives:
 
     def arrive(self, group: Any, method: str, arguments: Sequence[Any]) -> StoreBarrier | None:
         """Enters a barrier if this is the first call of `method` on this type of device."""
-        values = (t for argument in arguments for t in (argument if isinstance(argument, list) else [argument]))
+        values = (
+            t
+            for argument in arguments
+            for t in (argument if isinstance(argument, list) else [argument])
+        )
         device = next((t.device.type for t in values if isinstance(t, Tensor)), "")
         kind = f"{method}/{device}"
         if kind in self._seen:

@@ -45,7 +45,11 @@ class LossSum:
                 # A copy, since a CUDA graph overwrites its outputs.
                 value = value.reshape(()).to(torch.float32, copy=True)
                 previous = self._step_loss
-                self._step_loss = value if previous is None or previous.device != value.device else value + previous
+                self._step_loss = (
+                    value
+                    if previous is None or previous.device != value.device
+                    else value + previous
+                )
 
     def unscale(self, scale: Callable[[Tensor], Tensor]) -> None:
         """Divides this step's loss by the factor that `scale` multiplies with."""

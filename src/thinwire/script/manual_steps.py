@@ -68,7 +68,9 @@ class ManualStepFinder:
         if not is_power_of_two:
             return []
         # Also leave out the parameters of a trainer's plug-in, or of the script's own rounds.
-        stepped = {id(p) for optimizer in optimizers for p in params_of(optimizer)} | trained_with_rounds()
+        stepped = {
+            id(p) for optimizer in optimizers for p in params_of(optimizer)
+        } | trained_with_rounds()
         roots = [losses] if torch.is_tensor(losses) else losses
         nodes = [getattr(t, "grad_fn", None) for t in roots]
         seen: set[Any] = set()
@@ -136,7 +138,9 @@ class ManualSteps(torch.optim.Optimizer):
 
     def end_step_if_changed(self) -> None:
         """Ends the local step if the weights have changed since it began."""
-        if (on_end := self._end_plain_step) is not None and self._writes.found(self._named_params()):
+        if (on_end := self._end_plain_step) is not None and self._writes.found(
+            self._named_params()
+        ):
             self._end_plain_step = None
             on_end(self)
         rounds = self.rounds

@@ -52,7 +52,9 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
 
     def trained_indices(module: nn.Module) -> set[int]:
         """Returns the indices in `params` of the module's parameters that train."""
-        module_params = (p for m in module.modules() for p in own_parameters(m).values() if p is not None)
+        module_params = (
+            p for m in module.modules() for p in own_parameters(m).values() if p is not None
+        )
         return {
             indices[id(p)]
             for p in module_params
@@ -70,7 +72,9 @@ def models_of(optimizer: torch.optim.Optimizer) -> list[nn.Module]:
     # Cover the parameters greedily, starting with the module that holds the most.
     by_first_index: dict[int, nn.Module] = {}
     covered: set[int] = set()
-    for root_indices, root in sorted(roots, key=lambda pair: (-len(pair[0]), type(pair[1]).__name__)):
+    for root_indices, root in sorted(
+        roots, key=lambda pair: (-len(pair[0]), type(pair[1]).__name__)
+    ):
         uncovered = root_indices - covered
         if uncovered:
             by_first_index[min(uncovered)] = root

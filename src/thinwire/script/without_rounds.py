@@ -66,7 +66,9 @@ class WithoutRounds:
 
     def add(self, optimizer: Optimizer, reason: Reason, running: Sequence[ScriptRounds]) -> None:
         """Records why an optimizer has no rounds. This holds until it gains a parameter group."""
-        counted = _step_counts(rounds_on(optimizer, running) if reason is Reason.DELEGATED else running)
+        counted = _step_counts(
+            rounds_on(optimizer, running) if reason is Reason.DELEGATED else running
+        )
         self._entries[optimizer] = _Entry(reason, len(optimizer.param_groups), counted)
 
     def discard(self, optimizer: Optimizer) -> None:

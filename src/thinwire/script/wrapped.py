@@ -55,12 +55,16 @@ class WrappedModel:
         if self._has_warned or not is_power_of_two:
             return
         unsynced = self.params() - trained_with_rounds()
-        named_params = [(name, p) for name, p in self.module.named_parameters() if id(p) in unsynced]
+        named_params = [
+            (name, p) for name, p in self.module.named_parameters() if id(p) in unsynced
+        ]
         written_before = self._written
         self._written = self._writes.found(named_params)
         self._writes.note(named_params)
         # A single change may be weights that were loaded, or initialized from the first batch.
-        changing = [(name, p) for name, p in named_params if id(p) in written_before & self._written]
+        changing = [
+            (name, p) for name, p in named_params if id(p) in written_before & self._written
+        ]
         changing_trainable = [name for name, p in changing if p.requires_grad]
         trainable = [name for name, p in named_params if p.requires_grad]
         trains_without_rounds = 2 * len(changing_trainable) > len(trainable) and not self.rounds

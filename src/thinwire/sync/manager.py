@@ -327,7 +327,11 @@ class Manager:
             return None
 
     def _exchange(
-        self, mean: GradientMean, frame: StepFrame, contribution: Contribution, measurements: Measurements
+        self,
+        mean: GradientMean,
+        frame: StepFrame,
+        contribution: Contribution,
+        measurements: Measurements,
     ) -> StoreCoroutine[Exchanged | None]:
         member = self.member
         group = member.group
@@ -366,7 +370,9 @@ class Manager:
         self._note_end_of_exchange(is_typical=bits == self.chosen_bits)
         if exchanged.frames.reports or self._reviewer.is_near(group):
             connections = group.mailbox.connections
-            member.link.exchange_ends(exchanged.received, connections, start_time, len(mean.flat), bits)
+            member.link.exchange_ends(
+                exchanged.received, connections, start_time, len(mean.flat), bits
+            )
             self._log_routes(group)
             # Each change of the members leads to a review, so no branch is missed here.
             branch = f"{group.view.group}.{exchanged.view}.{len(exchanged.frames)}"
@@ -412,7 +418,11 @@ class Manager:
     def _log_routes(self, group: StepGroup) -> None:
         routes = group.routes
         machines = len(group.members)
-        if routes is None or routes.load <= gradients_on_link(machines) or routes == self._logged_routes:
+        if (
+            routes is None
+            or routes.load <= gradients_on_link(machines)
+            or routes == self._logged_routes
+        ):
             return
         self._logged_routes = routes
         log_warning(

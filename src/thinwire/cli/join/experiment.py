@@ -112,7 +112,9 @@ class ExperimentChoice:
         if is_awaiting or (should_replace and maybe_training):
             if now - self._wait_start < DECISION_TIMEOUT:
                 awaited = self._deciders() if is_awaiting else maybe_training
-                self._wait_log.remind(self._wait_start, now, awaited, "to keep or leave the old run")
+                self._wait_log.remind(
+                    self._wait_start, now, awaited, "to keep or leave the old run"
+                )
                 return
             should_replace = False
         if should_replace:
@@ -129,7 +131,9 @@ class ExperimentChoice:
     def _fresh_heartbeats(self) -> dict[int, Heartbeat]:
         """Returns the other machines' recent heartbeats that were sent during this start."""
         seen = self._registry.seen
-        return {m: hb for m, hb in self._recent().items() if seen[m].version != self._versions.get(m)}
+        return {
+            m: hb for m, hb in self._recent().items() if seen[m].version != self._versions.get(m)
+        }
 
     def _deciders(self) -> list[int]:
         """Returns the other machines whose decision this machine must wait for."""

@@ -246,7 +246,9 @@ class Failover:
         is_alone = self.is_serving and not self._has_been_joined()
         is_searching = is_alone or is_suspect or self._lost_at < math.inf
         self._probe({target: r for target, r in ranks.items() if is_searching or r <= rank})
-        serving_ports = sorted((ranks[t], t) for t, probe in self._probes.items() if probe.is_serving)
+        serving_ports = sorted(
+            (ranks[t], t) for t, probe in self._probes.items() if probe.is_serving
+        )
 
         is_lost = not self.is_serving and self._is_lost(self._probes[current])
         self._lost_at = min(self._lost_at, now) if is_lost else math.inf
@@ -257,7 +259,9 @@ class Failover:
                 return
         if is_lost and self.may_serve:
             lower_ports = [target for target, r in ranks.items() if 0 <= r < self._machine]
-            may_get_deputy = any(t not in self._probes or not self._probes[t].is_lost for t in lower_ports)
+            may_get_deputy = any(
+                t not in self._probes or not self._probes[t].is_lost for t in lower_ports
+            )
             if not may_get_deputy or now - self._lost_at > HEAD_START:
                 self._serve()
 
@@ -320,9 +324,15 @@ class Failover:
         registry = self._run_registry
         old_deputy = self._deputy
         lost_machines = []
-        if self._lost_at < math.inf and (old_deputy is None or self._probes[old_deputy.target].is_lost):
+        if self._lost_at < math.inf and (
+            old_deputy is None or self._probes[old_deputy.target].is_lost
+        ):
             heartbeats = ((m, seen.heartbeat) for m, seen in list(registry.seen.items()))
-            lost_machines = [m for m, hb in heartbeats if (hb.peer_port == old_deputy.target if old_deputy else hb.listens)]
+            lost_machines = [
+                m
+                for m, hb in heartbeats
+                if (hb.peer_port == old_deputy.target if old_deputy else hb.listens)
+            ]
         if self.is_serving:
             with suppress(OSError):
                 self._port.store().remove([DEPUTY, RUN])
@@ -345,5 +355,7 @@ class Failover:
         if self._deputy is None:
             return []
         ranks = self._ranks()
-        fallbacks = sorted(ranks.keys() - {self._listener, self._deputy.target}, key=ranks.__getitem__)
+        fallbacks = sorted(
+            ranks.keys() - {self._listener, self._deputy.target}, key=ranks.__getitem__
+        )
         return [self._deputy.target, *fallbacks]

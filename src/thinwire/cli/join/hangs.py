@@ -56,7 +56,9 @@ class HangWatch:
         # Waiting for a round is not a hang, unless that round ended long ago.
         is_waiting = status.waits_since and all(peer.round <= status.round + 2 for peer in peers)
         # Before its first step and after its last, a command may do anything.
-        is_training = status.taken and (status.holds or status.trains) and status.step != status.steps
+        is_training = (
+            status.taken and (status.holds or status.trains) and status.step != status.steps
+        )
         is_left_behind = any(peer.state == "finished" and peer.step > status.step for peer in peers)
         # Once the run has finished, a script that has not taken a step can hang, too.
         must_progress = is_training or (is_left_behind and not status.taken)

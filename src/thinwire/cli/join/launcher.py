@@ -101,7 +101,9 @@ class Launcher:
         except OtherSize:
             old_run = self._stored_run()
             is_other_kind = (old_run.numbering, old_run.data) != (registry.numbering, registry.data)
-            if self._own_heartbeats(old_run) and (is_other_kind or old_run.call(old_run.finisher) is not None):
+            if self._own_heartbeats(old_run) and (
+                is_other_kind or old_run.call(old_run.finisher) is not None
+            ):
                 self._replace_if_unused(old_run)
             raise
         old_run = self._stored_run()
@@ -251,7 +253,9 @@ class Launcher:
                 raise ConfigError(f"{text}. {registry.new_run}")
             log_warning("old-run", "%s. %s", text, registry.new_run)
             if last.state != "finished" and registry.seen:
-                self._send_only_heartbeat(last, start, "finished", f"machine {finisher} has finished the run")
+                self._send_only_heartbeat(
+                    last, start, "finished", f"machine {finisher} has finished the run"
+                )
             return 0
         if registry.stop and not self._continues_stopped_run(last):
             log_warning(
@@ -307,7 +311,9 @@ class Launcher:
 
         def is_expected() -> bool:
             peers = recent_heartbeats(registry, self._machine).values()
-            return has_changed or any(is_deciding(peer) or peer.reason == REPLACES for peer in peers)
+            return has_changed or any(
+                is_deciding(peer) or peer.reason == REPLACES for peer in peers
+            )
 
         if registry.numbering == "user" or not is_expected():
             return False
@@ -421,7 +427,9 @@ class Launcher:
             timeout = timing.TAKEOVER_TIMEOUT
         if not supervisor.end(state, reason, timeout):
             store = self._registry.store
-            log_warning("unreachable", "this machine has %s, but could not record that in %s", state, store)
+            log_warning(
+                "unreachable", "this machine has %s, but could not record that in %s", state, store
+            )
         if state == "stopped":
             LOG.info("this machine was stopped %s. The same command continues the run", reason)
         return code
@@ -430,7 +438,9 @@ class Launcher:
         """Leaves the run after `ExperimentChoice` killed the command; returns when it may rerun."""
         registry = self._registry
         if replaces and self._options.is_bucket:
-            supervisor.end("failed", "its command defines a new experiment", timing.TAKEOVER_TIMEOUT)
+            supervisor.end(
+                "failed", "its command defines a new experiment", timing.TAKEOVER_TIMEOUT
+            )
             raise cannot_move(str(registry.store), CANNOT_RENAME)
         supervisor.end("stopped", REPLACES if replaces else FOLLOWS, timing.TAKEOVER_TIMEOUT)
         if replaces:
@@ -438,7 +448,8 @@ class Launcher:
             return
         LOG.info("another machine is starting a new experiment; the command restarts to join it")
         await_new_run(
-            registry, lambda: any(seen.heartbeat.reason == REPLACES for seen in registry.seen.values())
+            registry,
+            lambda: any(seen.heartbeat.reason == REPLACES for seen in registry.seen.values()),
         )
 
 

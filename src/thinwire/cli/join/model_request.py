@@ -93,7 +93,11 @@ def request_base(registry: Registry, store: Store) -> None:
 
 
 def _request(
-    registry: Registry, store: Store, description: str, round: int | None, is_stored: Callable[[], bool]
+    registry: Registry,
+    store: Store,
+    description: str,
+    round: int | None,
+    is_stored: Callable[[], bool],
 ) -> None:
     system = registry.system
     if not _training(registry):

@@ -234,7 +234,9 @@ def check(join_options: JoinOptions, command: list[str], options: Mapping[str, A
             "machine, and the others adopt it. Or number each machine, as in --machine 0/2"
         )
     if join_options.batch not in ("split", "keep"):
-        raise ConfigError(f"--batch {brief(join_options.batch)}: give --batch split, or --batch keep")
+        raise ConfigError(
+            f"--batch {brief(join_options.batch)}: give --batch split, or --batch keep"
+        )
     if join_options.batch == "split" and join_options.own_data:
         raise ConfigError(
             "--batch split needs the same data on all machines, so it does not go with --own-data; "
@@ -273,7 +275,9 @@ def check_min_bits(bits: float) -> None:
 
 
 def _require_synchronous_steps(join_options: JoinOptions, options: Mapping[str, Any]) -> None:
-    asks_for_local_steps = join_options.sync == "updates" or options["preset"] or options["arguments"]
+    asks_for_local_steps = (
+        join_options.sync == "updates" or options["preset"] or options["arguments"]
+    )
     if asks_for_local_steps or join_options.batch == "keep" or not join_options.by_port:
         raise ConfigError(
             "--min-bits is for synchronous steps, but the other options select local steps. Leave "
@@ -283,7 +287,9 @@ def _require_synchronous_steps(join_options: JoinOptions, options: Mapping[str, 
 
 def _check_sync(join_options: JoinOptions, options: Mapping[str, Any]) -> None:
     if join_options.sync not in (None, "gradients", "updates"):
-        raise ConfigError(f"--sync {brief(join_options.sync)}: give --sync gradients, or --sync updates")
+        raise ConfigError(
+            f"--sync {brief(join_options.sync)}: give --sync gradients, or --sync updates"
+        )
     if join_options.min_bits is not None:
         check_min_bits(join_options.min_bits)
         _require_synchronous_steps(join_options, options)

@@ -70,7 +70,11 @@ class PortKeeper:
         if stopped_by:
             # Ctrl-C must leave no process behind. A preempted machine serves for as long as it can.
             return self._running_machines(RUNNING) if stopped_by == signal.SIGTERM else []
-        return self._running_machines() or self._uninformed_machines() or (self._unstarted_machines() if has_failed else [])
+        return (
+            self._running_machines()
+            or self._uninformed_machines()
+            or (self._unstarted_machines() if has_failed else [])
+        )
 
     def serve_as_successor(self) -> None:
         """Serves the port until no machine needs it any more, or a new launcher wants it."""
@@ -125,7 +129,9 @@ class PortKeeper:
             return []
         # Machines with fixed numbers are the jobs of a scheduler, which starts them again.
         is_elastic = self._registry.is_elastic
-        return [m for m, hb in heartbeats.items() if _may_return(hb) and (hb.restarts or not is_elastic)]
+        return [
+            m for m, hb in heartbeats.items() if _may_return(hb) and (hb.restarts or not is_elastic)
+        ]
 
     def _serve_while(self, is_needed: Callable[[], object], timeout: float = math.inf) -> None:
         """Waits until `is_needed()` is false, the folder is gone, or the timeout expires."""

@@ -476,7 +476,9 @@ class Registry:
         for _ in range(2):  # A history may be replaced between the listing and the read.
             newest = _newest(self.store.names(HISTORY), self.N)
             for machine in histories.keys() & newest.keys():
-                histories[machine] = histories[machine] or self._get(f"{HISTORY}/{newest[machine].name}")
+                histories[machine] = histories[machine] or self._get(
+                    f"{HISTORY}/{newest[machine].name}"
+                )
             if all(histories[machine] for machine in histories.keys() & newest.keys()):
                 break
         return histories
@@ -530,7 +532,9 @@ class Registry:
         name = ".".join(map(str, (machine, *version)))
         self.store.create(f"{folder}/{name}", data)
         names = self.names if folder == HEARTBEATS else self.store.names(folder)
-        older = sorted(stored for stored in _names_for_machine(names, machine) if stored.version < version)
+        older = sorted(
+            stored for stored in _names_for_machine(names, machine) if stored.version < version
+        )
         # Keep one older object: a listing may miss both a new name and a name being removed.
         with suppress(Exception):
             self.store.remove(f"{folder}/{old.name}" for old in older[:-1])
@@ -587,12 +591,18 @@ class Registry:
     def could_continue_in(self, store: Store) -> bool:
         """Returns whether a listener's store holds this run, or no other run that has trained."""
         registry = Registry(store, None, self.system)
-        return registry.stored_seed() == self.seed or not registry._has_trained_other_than(self.seed)
+        return registry.stored_seed() == self.seed or not registry._has_trained_other_than(
+            self.seed
+        )
 
     def _has_trained_other_than(self, seed: int) -> bool:
         for _, name in _newest(self.store.names(HEARTBEATS), MAX_MACHINES).values():
             heartbeat = Heartbeat.read(self._get(f"{HEARTBEATS}/{name}"))
-            if heartbeat is not None and heartbeat.run != seed and (heartbeat.reached or heartbeat.holds):
+            if (
+                heartbeat is not None
+                and heartbeat.run != seed
+                and (heartbeat.reached or heartbeat.holds)
+            ):
                 return True
         return False
 

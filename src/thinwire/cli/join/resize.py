@@ -72,7 +72,11 @@ def _resize(old: Registry, new: Registry) -> None:
 
 def _size_dependent_objects(store: Store) -> Iterator[str]:
     trainings = [f"{name}/" for name in store.names("") if name.startswith("training-")]
-    for folder in (training + subfolder for training in ("", *trainings) for subfolder in SIZE_DEPENDENT_FOLDERS):
+    for folder in (
+        training + subfolder
+        for training in ("", *trainings)
+        for subfolder in SIZE_DEPENDENT_FOLDERS
+    ):
         yield from (f"{folder}/{name}" for name in store.names(folder))
 
 

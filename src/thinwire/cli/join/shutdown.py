@@ -99,7 +99,9 @@ class Shutdown:
         if not has_round or self._run_is_done or now - self._requested_at > LAST_ROUND_TIMEOUT:
             self._end_command(BY_REQUEST)
 
-    def end_if_done(self, heartbeat: Heartbeat, status: Status, has_read_all: bool, now: float) -> None:
+    def end_if_done(
+        self, heartbeat: Heartbeat, status: Status, has_read_all: bool, now: float
+    ) -> None:
         """Ends a command that can add nothing to a finished run, and would take long to end."""
         registry = self._registry
         if self.reason or not registry.some_machine_has_finished():
@@ -112,7 +114,9 @@ class Shutdown:
         if finisher is None:
             return
         self._run_is_done = True
-        reason = self._reason_to_end_early(heartbeat, status, registry.seen[finisher].heartbeat.step, now)
+        reason = self._reason_to_end_early(
+            heartbeat, status, registry.seen[finisher].heartbeat.step, now
+        )
         if reason:
             log_warning(
                 "uneven-end",
@@ -121,13 +125,21 @@ class Shutdown:
             )  # fmt: skip
             self._end_command(f"machine {finisher} has finished the run")
 
-    def _reason_to_end_early(self, heartbeat: Heartbeat, status: Status, final_step: int, now: float) -> str:
+    def _reason_to_end_early(
+        self, heartbeat: Heartbeat, status: Status, final_step: int, now: float
+    ) -> str:
         """Returns why the script should be ended early; "" if it should run to its end."""
         if self._last_round is None or self._last_round.rounds != status.rounds:
             self._last_round = _LastRound(now, status.taken, status.rounds)
         has_stepped = status.taken > self._last_round.steps_taken + MAX_STEPS_AFTER_END
-        keeps_stepping = bool(heartbeat.holds or heartbeat.trains) and not heartbeat.idle_at and has_stepped
-        if heartbeat.speed and (heartbeat.holds or heartbeat.trains) and (heartbeat.steps or keeps_stepping):
+        keeps_stepping = (
+            bool(heartbeat.holds or heartbeat.trains) and not heartbeat.idle_at and has_stepped
+        )
+        if (
+            heartbeat.speed
+            and (heartbeat.holds or heartbeat.trains)
+            and (heartbeat.steps or keeps_stepping)
+        ):
             # With a part of the data, a slower machine's script may end at an earlier step.
             last_step = min(heartbeat.steps or math.inf, final_step)
             seconds_left = (last_step - heartbeat.step) * (1 - heartbeat.waiting) / heartbeat.speed

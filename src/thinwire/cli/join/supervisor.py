@@ -174,7 +174,9 @@ class Supervisor:
                 self.shutdown.obey_stop(self._heartbeat, self._status, now)
             # The progress of a transfer can wait for the next poll.
             is_urgent = self._has_urgent_change and not (has_failed or self._heartbeat.transfer)
-            interval = self._intervals.idle if self._minimizes_requests(now) else self._intervals.store
+            interval = (
+                self._intervals.idle if self._minimizes_requests(now) else self._intervals.store
+            )
             if not is_urgent and now - self._polled_at < interval:
                 continue
             try:
@@ -443,7 +445,9 @@ class Supervisor:
             return False
         if not self._deputy:  # A deputy's store always begins without the run.
             log_warning(
-                "unreachable", "%s has lost the run, and this machine has restored it", registry.store
+                "unreachable",
+                "%s has lost the run, and this machine has restored it",
+                registry.store,
             )
         self._last_sent = None
         self._store_was_lost = True

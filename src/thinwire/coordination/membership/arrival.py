@@ -52,7 +52,11 @@ class Arrival:
             yield from self._wait(earlier, START_TIMEOUT, "was started first")
 
     def first_members(
-        self, step: int, model_bytes: int, earlier_members: Collection[int] = (), awaits_models: bool = True
+        self,
+        step: int,
+        model_bytes: int,
+        earlier_members: Collection[int] = (),
+        awaits_models: bool = True,
     ) -> StoreCoroutine[list[int]]:
         """Returns the machines that would begin a new run together; empty if this one is alone.
 
@@ -83,7 +87,9 @@ class Arrival:
             if awaits_models and not self.folder:
                 refuse_after_end(peers)
             return []
-        at_same_step = (m for m in partner_machines if peers[m].first_step == step or m in earlier_members)
+        at_same_step = (
+            m for m in partner_machines if peers[m].first_step == step or m in earlier_members
+        )
         return sorted([self.identity.machine, *at_same_step])
 
     def await_models(self) -> StoreCoroutine[None]:
@@ -91,7 +97,9 @@ class Arrival:
 
         def without_stored_model(peers: Peers) -> StoreCoroutine[set[int]]:
             alone = training_alone(peers, self.folder)
-            held_folders = {optimizer_folder(folder) for machine in alone for folder in peers[machine].holds}
+            held_folders = {
+                optimizer_folder(folder) for machine in alone for folder in peers[machine].holds
+            }
             # A machine that has just created the run waits for this machine's probe of the link.
             if alone and (yield from self.has_run()) and self.folder not in held_folders:
                 return set()
@@ -110,7 +118,9 @@ class Arrival:
                 return
             if waited > reminder:
                 reminder = math.inf
-                LOG.info("waiting up to %.0f s for machine %d, which %s", timeout, machines[0], reason)
+                LOG.info(
+                    "waiting up to %.0f s for machine %d, which %s", timeout, machines[0], reason
+                )
 
 
 def await_earlier_machines(machine: int, channel: Channel, reason: str) -> StoreCoroutine[None]:

@@ -129,7 +129,9 @@ class Cut(NamedTuple):
 
 
 @lru_cache(64)
-def _interleaved(items: int, shares: tuple[int, ...], machine: int, min_items: int) -> tuple[int, ...]:
+def _interleaved(
+    items: int, shares: tuple[int, ...], machine: int, min_items: int
+) -> tuple[int, ...]:
     """Returns as many indices as `dealt` gives a machine, at even distances."""
     active_machines = [m for m, share in enumerate(shares) if share]
     if machine not in active_machines or items < min_items * len(active_machines):

@@ -29,7 +29,9 @@ def log_plan(before: Plan, plan: Plan, cut: Cut, machine: int) -> None:
         LOG.info("%s, so %s", " and ".join(events), result)
     elif plan.shares != before.shares:
         source = "given" if plan.how == "typed" else plan.how or "assumed"
-        LOG.info("based on their %s speeds, the machines %s in the ratio %s", source, division, ratio)
+        LOG.info(
+            "based on their %s speeds, the machines %s in the ratio %s", source, division, ratio
+        )
     for member in sorted({*joined, *before.takers} & {*plan.members} - {*active_machines}):
         log_warning(
             "slow-machine", "machine %d %s. You may stop it", member, _why_no_share(plan, cut)

@@ -113,5 +113,7 @@ def stored_plans(plans: Sequence[Plan]) -> list[Any]:
 
 def plans_in(stored: Sequence[Any] | None, template: Plan) -> list[Plan]:
     """Parses the result of `stored_plans`; skips plans for a different number of machines."""
-    plans = [Plan(template.unit, tuple(s), tuple(members), *rest) for s, members, *rest in stored or ()]
+    plans = [
+        Plan(template.unit, tuple(s), tuple(members), *rest) for s, members, *rest in stored or ()
+    ]
     return [plan for plan in plans if len(plan.shares) == len(template.shares)]

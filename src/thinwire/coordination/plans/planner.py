@@ -279,9 +279,13 @@ def _speeds_of_members(plan: Plan, reports: Reports) -> list[float]:
     for machine, report in reports.items():
         if machine in plan.members and report.seconds:
             measured[machine] = report.seconds / report.fraction
-    default_seconds = fmean(measured.values()) if measured else max(1.0, *(r.seconds for r in reports.values()))
+    default_seconds = (
+        fmean(measured.values()) if measured else max(1.0, *(r.seconds for r in reports.values()))
+    )
     # A newcomer's first steps say little of its speed.
-    estimates = {m: measured.get(m, max(default_seconds, report.seconds)) for m, report in reports.items()}
+    estimates = {
+        m: measured.get(m, max(default_seconds, report.seconds)) for m, report in reports.items()
+    }
     return speeds_of([estimates.get(machine, math.inf) for machine in machines], EQUAL_IF_ESTIMATED)
 
 
@@ -313,6 +317,10 @@ def _awaited(
     finishing = {
         machine
         for machine in reports.keys() & {*plan.members}
-        if any(recent_plan.shares[machine] for recent_plan in plans if recent_plan.number >= reports[machine].plan)
+        if any(
+            recent_plan.shares[machine]
+            for recent_plan in plans
+            if recent_plan.number >= reports[machine].plan
+        )
     }
     return tuple(sorted(({*plan.takers} | finishing) - stragglers))

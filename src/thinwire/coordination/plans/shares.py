@@ -28,7 +28,9 @@ def shares_for(speeds: Sequence[float], cut: Cut) -> tuple[int, ...]:
         for slowest in sorted(set(speeds) - {0})
     ]
     shortest = min(step_time(shares, speeds) for shares in candidates)
-    best = next(shares for shares in candidates if step_time(shares, speeds) <= TOLERANCE * shortest)
+    best = next(
+        shares for shares in candidates if step_time(shares, speeds) <= TOLERANCE * shortest
+    )
     return tuple(share // math.gcd(*best) for share in best)
 
 
@@ -38,7 +40,9 @@ def _filled(speeds: Sequence[float], items: int, min_items: int) -> list[int]:
     spare = (items - min_items * len(active_machines)) / sum(speeds)
     counts = [max(min_items, int(spare * speed)) if speed else 0 for speed in speeds]
     for _ in range(items - sum(counts)):
-        counts[min(active_machines, key=lambda machine: (counts[machine] + 1) / speeds[machine])] += 1
+        counts[
+            min(active_machines, key=lambda machine: (counts[machine] + 1) / speeds[machine])
+        ] += 1
     return counts
 
 

@@ -99,7 +99,9 @@ class SpeedUp:
             covered: the fraction of the samples that the reporting machines have trained on.
             weight: the weight of these reports in the mean single-machine step time.
         """
-        measured = {m: report.whole for m, report in reports.items() if report.is_measured and report.whole}
+        measured = {
+            m: report.whole for m, report in reports.items() if report.is_measured and report.whole
+        }
         if measured:
             machine = min(measured, key=measured.__getitem__)
             self.whole = measured[machine]
@@ -129,7 +131,9 @@ class SpeedUp:
 def _is_outpaced(machine: int, reports: Mapping[int, StepReport]) -> bool:
     """Returns whether a machine without a measured whole step seems faster than `machine`."""
     baseline = reports[machine]
-    unmeasured = (report for report in reports.values() if report.seconds and not report.is_measured)
+    unmeasured = (
+        report for report in reports.values() if report.seconds and not report.is_measured
+    )
     rates = (report.seconds / report.fraction for report in unmeasured)
     return any(MIN_SPEEDUP * rate < baseline.seconds / baseline.fraction for rate in rates)
 

@@ -119,7 +119,9 @@ class StepTimes:
         is_solo = step.is_exclusive and step.fraction < 1 and not is_pause
         if is_solo and count >= MIN_STEPS_OF_MEAN and not self.steps[-1].is_exclusive:
             rate = _scaled_seconds(step)
-            quickest = min(_scaled_seconds(earlier) for earlier in self.steps if not earlier.is_exclusive)
+            quickest = min(
+                _scaled_seconds(earlier) for earlier in self.steps if not earlier.is_exclusive
+            )
             self._solo_steps.append(_SoloTime(rate / self._rate(), rate < quickest))
         self.steps.append(step)
         self._summary = None
@@ -315,7 +317,9 @@ class StepTimer:
     def _overhead_seconds(self, own_seconds: float, seconds: float) -> float:
         """Returns how much of `seconds` is due to `own_seconds` of thinwire's work on the host."""
         # A GPU keeps computing during that work, so there the work may have cost no time.
-        return max(0.0, min(own_seconds, seconds / 2 if self._has_events else seconds - MIN_SECONDS))
+        return max(
+            0.0, min(own_seconds, seconds / 2 if self._has_events else seconds - MIN_SECONDS)
+        )
 
     def _now(self) -> Any:
         return mark(self._device, timed=True) if self._has_events else REAL.monotonic()

@@ -53,8 +53,12 @@ def bases_beside(optimizer: Optimizer, models: Sequence[nn.Module], resumes: boo
     shapes = frozenset(map(shape_of, trained))
     if resumes:
         _TRAINED_SHAPES.add(shapes)
-    optimizers = (candidate for candidate in (optimizer, *MADE_AT) if "param_groups" in vars(candidate))
-    skipped_ids = {id(p) for candidate in optimizers for p in params_of(candidate) if p.requires_grad}
+    optimizers = (
+        candidate for candidate in (optimizer, *MADE_AT) if "param_groups" in vars(candidate)
+    )
+    skipped_ids = {
+        id(p) for candidate in optimizers for p in params_of(candidate) if p.requires_grad
+    }
     skipped_ids |= {id(p) for model in models for p in model.parameters() if not p.requires_grad}
     bases: Bases = {}
     for module in outermost(modules_of_script(params_of(optimizer)[0])):

@@ -223,8 +223,12 @@ class SaveCheck:
         board.post(topic, json.dumps(local_saves))
         for member, text in board.read(topic).items():
             peer_saves = verdict.read_saves(text)
-            is_same_moment = label in peer_saves and peer_saves[label].written_at == saved.written_at
-            warning = verdict.difference(board.noun, (board.member, member), local_saves, peer_saves)
+            is_same_moment = (
+                label in peer_saves and peer_saves[label].written_at == saved.written_at
+            )
+            warning = verdict.difference(
+                board.noun, (board.member, member), local_saves, peer_saves
+            )
             if is_same_moment and warning:
                 log_warning("different-saves", "%s", warning)
                 return
@@ -253,10 +257,16 @@ class SaveCheck:
             return
         saves_by_member = {m: verdict.read_saves(text) for m, text in _texts_at_end(board).items()}
         for member, peer_saves in saves_by_member.items():
-            if text := verdict.difference(board.noun, (board.member, member), self._saves, peer_saves):
+            if text := verdict.difference(
+                board.noun, (board.member, member), self._saves, peer_saves
+            ):
                 self._last_line = partial(log_warning, "different-saves", "%s", text)
                 return
-        matching = [m for m, peer_saves in saves_by_member.items() if verdict.common_labels(self._saves, peer_saves)]
+        matching = [
+            m
+            for m, peer_saves in saves_by_member.items()
+            if verdict.common_labels(self._saves, peer_saves)
+        ]
         text = f"{board.noun} {board.member} has saved a model"
         if matching and board.others() <= {*matching}:
             text = f"all {1 + len(matching)} {board.noun}s have saved the same model"

@@ -80,7 +80,9 @@ def on_host(samples: Iterable[Tensor]) -> list[Tensor]:
     for device in {sample.device for sample in moved} - {host.CPU}:
         numbers = [n for n, sample in enumerate(moved) if sample.device == device]
         on_device = [moved[n] for n in numbers]
-        pieces = torch.split(host.to_cpu(torch.cat(on_device)), [len(sample) for sample in on_device])
+        pieces = torch.split(
+            host.to_cpu(torch.cat(on_device)), [len(sample) for sample in on_device]
+        )
         for number, piece in zip(numbers, pieces, strict=True):
             moved[number] = piece
     return moved

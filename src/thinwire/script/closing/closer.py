@@ -147,9 +147,13 @@ class Closer:
 
     def _loop_of_training(self) -> RunningLoop | None:
         """Returns the loop whose end is the end of the training."""
-        training_loops = [running for running in self._loops if running.loop not in self._sweep_loops]
+        training_loops = [
+            running for running in self._loops if running.loop not in self._sweep_loops
+        ]
         # Inside a sweep, a function with a single loop may train just one of several stages.
-        is_whole = len(training_loops) > 1 or any(running.code in self._creating_code for running in training_loops)
+        is_whole = len(training_loops) > 1 or any(
+            running.code in self._creating_code for running in training_loops
+        )
         loops = training_loops if is_whole else self._loops
         return loops[-1] if loops else None
 

@@ -89,7 +89,9 @@ class Vote:
             if waited > POLL_INTERVAL:
                 if store.check([f"{key}/veto"]):
                     return
-                peer_keeps_training = guard is not None and guard.is_awaited(self._optimizer, runner.begun)
+                peer_keeps_training = guard is not None and guard.is_awaited(
+                    self._optimizer, runner.begun
+                )
                 if waited > timeout or peer_keeps_training or store.check([f"thinwire/end/{name}"]):
                     return
             time.sleep(min(1.0, waited / 8))

@@ -137,14 +137,23 @@ class StateInOptimizer(StateKeeper):
                 **rounds.saver.state_dict(copies=False),
                 **rounds.global_model_state.loads.learned(copies=False),
             }
-        rounds_state = {name: value for name, value in rounds_state.items() if name not in INNER_KEYS}
+        rounds_state = {
+            name: value for name, value in rounds_state.items() if name not in INNER_KEYS
+        }
         is_float32 = all(p.dtype == torch.float32 for _, p in rounds.worker.named)
-        model_equals_anchor = is_float32 and "written" not in rounds_state and rounds.worker.settings.in_step
+        model_equals_anchor = (
+            is_float32 and "written" not in rounds_state and rounds.worker.settings.in_step
+        )
         if model_equals_anchor:
-            rounds_state[CHECKSUM_KEY] = self._checksum(self._full_anchor(rounds_state.pop("anchor")))
+            rounds_state[CHECKSUM_KEY] = self._checksum(
+                self._full_anchor(rounds_state.pop("anchor"))
+            )
         if rounds.worker.site.rank:
             rounds_state[SHARD_KEY] = rounds.worker.site.rank
-        return {**marked(state, rounds.runner.begun, rounds.runner.local), ROUNDS_STATE_KEY: rounds_state}
+        return {
+            **marked(state, rounds.runner.begun, rounds.runner.local),
+            ROUNDS_STATE_KEY: rounds_state,
+        }
 
     @contextmanager
     def _without_inner(self) -> Iterator[None]:

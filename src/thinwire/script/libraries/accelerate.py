@@ -47,7 +47,9 @@ def _split_windows(cls: Any) -> None:
         return
     loaders = import_module("accelerate.data_loader")
     for loader_class in (loaders.DataLoaderShard, loaders.DataLoaderDispatcher):
-        patch(loader_class, "__iter__")(lambda batches, loader: windows.batches(loader, batches(loader)))
+        patch(loader_class, "__iter__")(
+            lambda batches, loader: windows.batches(loader, batches(loader))
+        )
 
     @patch(cls, "accumulate")
     def accumulate(original: Call, accelerator: Any, *models: Any) -> Any:

@@ -213,7 +213,9 @@ class JoinedCallback:
         # The fit stops if the run has already ended, at or after the fit's own last step.
         keepers: list[Any] = [rounds.state_keeper for rounds in follower().rounds]
         final_steps = [
-            keeper.most_advanced.step for keeper in keepers if keeper.run_has_ended and keeper.most_advanced
+            keeper.most_advanced.step
+            for keeper in keepers
+            if keeper.run_has_ended and keeper.most_advanced
         ]
         if final_steps and trainer.estimated_stepping_batches <= min(final_steps):
             trainer.should_stop = True

@@ -240,7 +240,9 @@ def take_over_ddp(init: Call) -> None:
     from thinwire.transport.ranks.lines import LINES
 
     LINES.start()  # Start now, since a script may prepare its data for long before it calls DDP.
-    patch(nn.parallel.DistributedDataParallel, "__init__")(lambda _, *a, **kwargs: init(*a, **kwargs))
+    patch(nn.parallel.DistributedDataParallel, "__init__")(
+        lambda _, *a, **kwargs: init(*a, **kwargs)
+    )
     takeover.watch()
     _watch_backward()
 

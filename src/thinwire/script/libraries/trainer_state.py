@@ -64,7 +64,9 @@ class LightningState:
 
     def _callbacks(self) -> Iterator[tuple[str, Any]]:
         saving = self._trainer.checkpoint_callbacks
-        return _named_callbacks([callback for callback in self._trainer.callbacks if callback not in saving])
+        return _named_callbacks(
+            [callback for callback in self._trainer.callbacks if callback not in saving]
+        )
 
     def read(self) -> dict[str, Any]:
         """Returns the state of each callback."""

@@ -76,12 +76,16 @@ class Objects:
         self._check()
         self.device = self.trained()[0].device
         optimized_ids = {id(p) for optimizer in self.optimizers for p in params_of(optimizer)}
-        trains = {n: any(id(p) in optimized_ids for p in m.parameters()) for n, m in self._modules.items()}
+        trains = {
+            n: any(id(p) in optimized_ids for p in m.parameters()) for n, m in self._modules.items()
+        }
         self._main_index = next(number for number in trains if trains[number])
         self._trains = trains
         self._layers = [e for n, m in self._modules.items() if trains[n] for e in layers_of(m)]
         # A module that no optimizer trains, such as an EMA, may change as well.
-        untrained_modules = (module for number, module in self._modules.items() if not trains[number])
+        untrained_modules = (
+            module for number, module in self._modules.items() if not trains[number]
+        )
         self._changing_ids |= {id(p) for module in untrained_modules for p in module.parameters()}
 
     def modules(self) -> list[nn.Module]:
@@ -151,7 +155,9 @@ class Objects:
 
     def buffers(self) -> list[Tensor]:
         """Returns all persistent buffers of the modules."""
-        named_buffers = (pair for module in self._modules.values() for pair in persistent_buffers(module))
+        named_buffers = (
+            pair for module in self._modules.values() for pair in persistent_buffers(module)
+        )
         return [buffer for _, buffer in named_buffers if isinstance(buffer, Tensor)]
 
     def weights(self) -> dict[str, Tensor]:
@@ -184,7 +190,10 @@ class Objects:
         signature = self.outline()
         for number, module in self._modules.items():
             frozen = fingerprints_of(module, self._changing_ids).items()
-            signature |= {_FROZEN + self._describe_parameter(number, name): fingerprint for name, fingerprint in frozen}
+            signature |= {
+                _FROZEN + self._describe_parameter(number, name): fingerprint
+                for name, fingerprint in frozen
+            }
         return signature
 
     def mismatch(self, signature: Mapping[str, str], local_phrase: str, other_phrase: str) -> str:
@@ -201,7 +210,11 @@ class Objects:
                     return (
                         f"{name} is {other_value} {other_phrase}, and {local_value} {local_phrase}"
                     )
-            elif name in local_signature and name in signature and not may_be_same(local_value, other_value):
+            elif (
+                name in local_signature
+                and name in signature
+                and not may_be_same(local_value, other_value)
+            ):
                 return (
                     f"the {name} has other values {other_phrase}. If the loop changes it, give its "
                     "module to connect() as an argument of its own"
@@ -218,14 +231,18 @@ class Objects:
                 continue
             state = _get_state(obj)
             if isinstance(obj, Optimizer):
-                entries |= {f"object/{number}/{n}": param_state for n, param_state in state["state"].items()}
+                entries |= {
+                    f"object/{number}/{n}": param_state for n, param_state in state["state"].items()
+                }
                 state = {**state, "state": {}}
             entries[f"object/{number}"] = state
         return entries
 
     def load(self, entries: Mapping[str, Any], with_optimizers: bool = True) -> None:
         """Loads the result of `entries`; raises a ConfigError if it is from different objects."""
-        if reason := self.mismatch(entries.get("signature", {}), "here", "in the run's stored state"):
+        if reason := self.mismatch(
+            entries.get("signature", {}), "here", "in the run's stored state"
+        ):
             raise ConfigError(f"{reason}. For a new run, name another folder")
         for p, trains in zip(self._parameters(), entries["trains"], strict=False):
             p.requires_grad_(trains)
@@ -246,14 +263,20 @@ class Objects:
                 prefix = f"object/{number}/"
                 keys = (name for name in entries if name.startswith(prefix))
                 state["state"] = {int(k.removeprefix(prefix)): deepcopy(entries[k]) for k in keys}
-                for local_group, loaded_group in zip(obj.param_groups, state["param_groups"], strict=False):
-                    loaded_group.update({key: local_group[key] for key in OF_MACHINE if key in local_group})
+                for local_group, loaded_group in zip(
+                    obj.param_groups, state["param_groups"], strict=False
+                ):
+                    loaded_group.update(
+                        {key: local_group[key] for key in OF_MACHINE if key in local_group}
+                    )
                 obj.state.clear()  # A GPU may have no room for the old state beside the new one.
             if obj not in self._scalers or state:  # The sender's scaler may be disabled.
                 _load_state(obj, state)
 
     def _parameters(self) -> list[nn.Parameter]:
-        return list(dict.fromkeys(p for module in self._modules.values() for p in module.parameters()))
+        return list(
+            dict.fromkeys(p for module in self._modules.values() for p in module.parameters())
+        )
 
     def _describe_parameter(self, number: int, name: str) -> str:
         suffix = f" of argument {number + 1}" if len(self._modules) > 1 else ""
@@ -275,7 +298,9 @@ class Objects:
             key = self._key(number, name, value)
             if not isinstance(value, nn.Parameter):
                 entries[key] = value
-            elif not (id(value) in self._changing_ids or (with_frozen and type(value) is nn.Parameter)):
+            elif not (
+                id(value) in self._changing_ids or (with_frozen and type(value) is nn.Parameter)
+            ):
                 is_whole = False
             elif (first := first_names.setdefault(id(value), name)) != name:
                 tied[unwrapped_name(name)] = unwrapped_name(first)
@@ -294,7 +319,9 @@ class Objects:
                 del state[name]
                 continue
             state[name] = entries[key]
-            is_frozen = isinstance(local_value, nn.Parameter) and id(local_value) not in self._changing_ids
+            is_frozen = (
+                isinstance(local_value, nn.Parameter) and id(local_value) not in self._changing_ids
+            )
             if is_frozen and not local_value.equal(entries[key].to(local_value)):
                 # The run trained this tensor before this machine joined.
                 self._changing_ids.add(id(local_value))

@@ -27,7 +27,9 @@ def unwrapped_objects(objects: Sequence[Any]) -> list[Any]:
     wrappers = [obj for obj, inner in zip(objects, inner_objects, strict=True) if obj is not inner]
     if wrappers and not any(isinstance(obj, torch.amp.GradScaler) for obj in inner_objects):
         # Machines may differ in their precision, but must have the same objects.
-        inner_objects.append(_wrapper_scaler(wrappers[0]) or torch.amp.GradScaler("cpu", enabled=False))
+        inner_objects.append(
+            _wrapper_scaler(wrappers[0]) or torch.amp.GradScaler("cpu", enabled=False)
+        )
     return inner_objects
 
 

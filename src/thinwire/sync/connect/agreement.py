@@ -90,7 +90,9 @@ class LoopAgreement:
             current_rates = _learning_rates(optimizer)
             last_rates = self._used_rates.get(optimizer, ())
             present += current_rates
-            used += last_rates if len(last_rates) == len(current_rates) else [None] * len(current_rates)
+            used += (
+                last_rates if len(last_rates) == len(current_rates) else [None] * len(current_rates)
+            )
         return present + used
 
     def after_exchange(self, frames: Frames, optimizers: Sequence[Optimizer], step: int) -> Outcome:

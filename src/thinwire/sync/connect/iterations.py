@@ -305,7 +305,9 @@ class Iterations:
             if self.current is not None and self.current.stepped:
                 return
         if not self.is_interrupted:  # The script itself has raised KeyboardInterrupt.
-            self._was_left_by_signal = self.current is not None and self.current is self._abandoned_pass
+            self._was_left_by_signal = (
+                self.current is not None and self.current is self._abandoned_pass
+            )
         self._is_store_due = True
         self._store_if_due()
 

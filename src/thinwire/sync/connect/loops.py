@@ -214,7 +214,9 @@ class Loops:
         """Marks all loops as complete, even after an early stop, so a resume takes no step."""
         self._replica.epochs |= self._ended_epochs
         position = self._replica.loop_position
-        self._replica.loop_position = LoopPosition(position.steps, max(position.loop, self._loop_count + 1))
+        self._replica.loop_position = LoopPosition(
+            position.steps, max(position.loop, self._loop_count + 1)
+        )
 
     def _script_continues(self, key: int) -> None:
         """Gives the script's own code the RNG state that it had in the run, as for a shuffle."""
@@ -223,7 +225,9 @@ class Loops:
             return
         if not self.is_behind:
             replica.starts[key] = replica.rng()
-        elif key in replica.starts and (key != AFTER_LOOP or replica.loop_position.loop == self._loop_count + 1):
+        elif key in replica.starts and (
+            key != AFTER_LOOP or replica.loop_position.loop == self._loop_count + 1
+        ):
             replica.set_rng(replica.starts[key])
 
     def _loop_begins(self, start: int) -> None:
@@ -247,7 +251,9 @@ class Loops:
             return
         if self._state is None:
             steps = max(self._replica.loop_position.steps, start)
-            self._replica.loop_position = self._yielded_at = LoopPosition(steps, self._loop_count, index=start)
+            self._replica.loop_position = self._yielded_at = LoopPosition(
+                steps, self._loop_count, index=start
+            )
         else:
             self._load(self._state)  # A scheduler may have stepped since.
             self._state = None
@@ -305,7 +311,10 @@ class Loops:
         current_rng = replica.rng()
         if not position.epoch_rng:
             generator_states = [generator.get_state() for generator in self._generators]
-            position.epoch_rng = current_rng | {"loader": generator_states, "has workers": has_workers}
+            position.epoch_rng = current_rng | {
+                "loader": generator_states,
+                "has workers": has_workers,
+            }
             return iter(loader), _END
         if position.epoch_rng["has workers"] and not has_workers:
             iter(inner)
@@ -317,7 +326,11 @@ class Loops:
         if not (position.index or position.is_over):
             return batches, _END
         first_batch = next(batches, _END)
-        if position.first_data and first_batch is not _END and checksum_of_data(first_batch) != position.first_data[0]:
+        if (
+            position.first_data
+            and first_batch is not _END
+            and checksum_of_data(first_batch) != position.first_data[0]
+        ):
             log_warning("partial-resume", OTHER_ORDER)
         if position.is_over:
             self._set_generators(position.loader_rng)

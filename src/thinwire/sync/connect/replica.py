@@ -120,7 +120,8 @@ class LoopReplica:
         loop_and_index = self.loop_position.loop, self.loop_position.index
         checksum = _Checksum()
         tensor_file.save(
-            [self.objects.entries(), self.means.entries(), loop_and_index, torch.get_rng_state()], checksum
+            [self.objects.entries(), self.means.entries(), loop_and_index, torch.get_rng_state()],
+            checksum,
         )
         return int.from_bytes(checksum.hasher.digest()[:6], "little")
 

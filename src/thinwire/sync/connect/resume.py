@@ -108,7 +108,9 @@ class ResumePoints:
         assert self._end_of_loop is not None
         if boundary is not None:
             saved_entries = self._end_of_loop.entries.items()
-            entries = {name: value for name, value in saved_entries if not name.startswith(GRADIENTS)}
+            entries = {
+                name: value for name, value in saved_entries if not name.startswith(GRADIENTS)
+            }
             position = dict(vars(self._position_at(boundary)))
             self._within_loop = entries | {"position": position, "rng": boundary.rng}
 

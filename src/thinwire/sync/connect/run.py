@@ -133,9 +133,13 @@ def connect(
         options = sidecar.options
     try:
         machine_options = MachineOptions.of(options)
-        machine_options = replace(machine_options, min_bits=max(machine_options.min_bits, asked_bits))
+        machine_options = replace(
+            machine_options, min_bits=max(machine_options.min_bits, asked_bits)
+        )
         replica = LoopReplica(user_objects, machine_options.settings.get("outer_on"))
-        session = Session(machine_options, replica, machines, sidecar.check if sidecar else lambda: None)
+        session = Session(
+            machine_options, replica, machines, sidecar.check if sidecar else lambda: None
+        )
         return Run(replica, session, sidecar)
     except BaseException as error:
         if sidecar is not None:
@@ -274,7 +278,9 @@ class Run:
         if session is not None and step.share is None:
             self._loops.check_data(items)
         share = self._assign_share(step, Cut("micro-batch", len(items)), items)
-        step.uncleared = {o for o, old in self._versions.items() if old and old == _grad_versions(o)}
+        step.uncleared = {
+            o for o, old in self._versions.items() if old and old == _grad_versions(o)
+        }
         step.is_splitting = True
         if session is None:
             yield from items
@@ -386,7 +392,9 @@ class Run:
         if session is None or self._loops.is_behind or is_without_effect:
             results = [compute(index) for index in range(len(all_items))]
         else:
-            results = session.map(getattr(function, "__name__", "a function"), len(all_items), compute)
+            results = session.map(
+                getattr(function, "__name__", "a function"), len(all_items), compute
+            )
         return [unpacked(packed_result) for packed_result in results]
 
     def close(self) -> None:
@@ -415,7 +423,9 @@ class Run:
             if self._checked_batches < CHECKED_BATCHES:
                 self._checked_batches += 1
                 models = self._objects.trained_modules()
-                step.until_reduced.enter_context(layout.checking(models, fields, len(share.indices)))
+                step.until_reduced.enter_context(
+                    layout.checking(models, fields, len(share.indices))
+                )
             if (session := self._active_session(step)) is not None:
                 session.last_pass_begins(share)
             yield batch if share.fraction == 1 else select(batch, fields, share.indices)
@@ -439,7 +449,11 @@ class Run:
         return step.share
 
     def _reduce(
-        self, step: Iteration, optimizer: Optimizer | None, weight: float | None, local_metrics: Metrics
+        self,
+        step: Iteration,
+        optimizer: Optimizer | None,
+        weight: float | None,
+        local_metrics: Metrics,
     ) -> dict[str, float]:
         assert step.share is not None
         values: dict[str, float] | None = local_metrics.means | local_metrics.sums
@@ -474,7 +488,7 @@ class Run:
             if error is None and not self._is_interrupted(None):
                 self._iterations.end_left_loop()
                 self._iterations.equalize()
-        except BaseException as later:
+        except BaseException as later_error:
             error = later_error
             raise
         finally:

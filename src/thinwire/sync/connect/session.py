@@ -308,7 +308,12 @@ class Session:
                 log_warning("partial-resume", NO_EXACT_STATE)
             return
         loop_position = LoopPosition(**entries["position"])
-        position = loop_position.steps, loop_position.loop, loop_position.index, loop_position.is_over
+        position = (
+            loop_position.steps,
+            loop_position.loop,
+            loop_position.index,
+            loop_position.is_over,
+        )
         if loop_position.steps == self._replica.joined_at or position == self._stored_position:
             return
         if not self.accumulation.is_whole and any(name.startswith(GRADIENTS) for name in entries):
@@ -355,7 +360,9 @@ class Session:
         compile_kernels(trained, self._options.settings.get("outer_on"))
         # A launcher assumes that a store without any `MachineShape` has lost the run.
         elastic_identity = replace(self._options.identity, is_elastic=True)
-        shapes = exchange_shapes(elastic_identity, MachineShape(1, 0, 1), SpeedInfo(), channel, logs=False)
+        shapes = exchange_shapes(
+            elastic_identity, MachineShape(1, 0, 1), SpeedInfo(), channel, logs=False
+        )
         self._driver.drive(unless_stopped(shapes))
         channel.mark(f"trains.{os.getpid()}")
         channel.mark(FIRST_STEP, str(steps))
@@ -366,8 +373,12 @@ class Session:
         channel.start()
         self.tracker.begins(steps)
         self.tracker.trains("", is_alone=False)
-        first_members = arrival.first_members(steps, sum(p.nbytes for p in trained), awaits_models=False)
-        expected = running if self._machines > 1 else self._driver.drive(unless_stopped(first_members))
+        first_members = arrival.first_members(
+            steps, sum(p.nbytes for p in trained), awaits_models=False
+        )
+        expected = (
+            running if self._machines > 1 else self._driver.drive(unless_stopped(first_members))
+        )
         self.manager.member.expected = {*(expected or ())} - {self._machine}
 
     def _await_machines(self) -> None:
@@ -398,7 +409,9 @@ class Session:
         return self._objects.trained(), buffers
 
     def shared_tensors(self, optimizer: int) -> Mapping[str, Tensor]:
-        return self._objects.weights() | {f"b{n}": buffer for n, buffer in enumerate(self._buffers())}
+        return self._objects.weights() | {
+            f"b{n}": buffer for n, buffer in enumerate(self._buffers())
+        }
 
     def bytes_on_link(self) -> Sequence[int]:
         byte_counts = zip(self._traffic.on_link(), self._channel.traffic(), strict=True)
@@ -414,7 +427,9 @@ class Session:
         if self.manager.group is None:
             return nullcontext()
         self._reseed_count += 1
-        return own_rng(self._objects.device, self._machine, self._replica.position, self._reseed_count)
+        return own_rng(
+            self._objects.device, self._machine, self._replica.position, self._reseed_count
+        )
 
     def deal(self, cut: Cut, data: Any) -> Share:
         """Returns this machine's share of a step's data."""
@@ -461,7 +476,10 @@ class Session:
         local_note = json.dumps([share.items, share.indices]).encode()
         period = 2 * self._replica.position + 1
         with self._stepper.untimed(), self._stepper.waiting():
-            notes = {self._machine: local_note, **self.manager.all_gather(local_note, self._plan.takers, period)}
+            notes = {
+                self._machine: local_note,
+                **self.manager.all_gather(local_note, self._plan.takers, period),
+            }
         missing = set(range(share.items))
         for machine, note in notes.items():
             items, done_indices = json.loads(bytes(note))
@@ -555,7 +573,9 @@ class Session:
             loss_scale=scale,
             statistics=self._objects.statistics(),
             label=BatchLabel(
-                (replica.loop_position.loop, replica.loop_position.index), accumulation.batches, may_drop=True
+                (replica.loop_position.loop, replica.loop_position.index),
+                accumulation.batches,
+                may_drop=True,
             ),
             data=self._checksum_of_data,
             has_stepped=len(replica.times.steps) > 1,
@@ -575,7 +595,10 @@ class Session:
 
     def _whole_metrics(self, frames: Frames, metrics: Metrics, share: Share) -> dict[str, float]:
         means = frames.mean_of_losses()
-        values = {name: means.get(_metric_key(name), local_value) for name, local_value in metrics.means.items()}
+        values = {
+            name: means.get(_metric_key(name), local_value)
+            for name, local_value in metrics.means.items()
+        }
         if not metrics.sums:
             return values
         # A machine without a share repeats a sample, and a batch too small to split is copied.
@@ -590,7 +613,9 @@ class Session:
             )
         losses_by_author = [dict(frames.infos[machine].losses) for machine in authors]
         for name in metrics.sums:
-            values[name] = math.fsum(losses.get(_metric_key(name), 0.0) for losses in losses_by_author)
+            values[name] = math.fsum(
+                losses.get(_metric_key(name), 0.0) for losses in losses_by_author
+            )
         return values
 
     def map(self, name: str, items: int, compute: Callable[[int], Any]) -> list[Any]:

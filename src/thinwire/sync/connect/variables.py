@@ -94,7 +94,11 @@ class VariableWatch:
         read before the loop's body has assigned them.
         """
         local_values = _script_numbers()
-        names = [name for name in run_values if name in local_values and repr(local_values[name]) != repr(run_values[name])]
+        names = [
+            name
+            for name in run_values
+            if name in local_values and repr(local_values[name]) != repr(run_values[name])
+        ]
         differences = [
             f"{name} is {_format_value(local_values[name])} "
             f"instead of {_format_value(run_values[name])}"

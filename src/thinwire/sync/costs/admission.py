@@ -71,7 +71,9 @@ def relative_speed(first_step: float, leader: Outlook) -> float:
     return min(1.0, FIRST_STEP_ERROR * leader.first_step / first_step)
 
 
-def local_steps_gain(costs: StepCosts, costs_without: StepCosts, steps_left: int | None = None) -> bool:
+def local_steps_gain(
+    costs: StepCosts, costs_without: StepCosts, steps_left: int | None = None
+) -> bool:
     """Returns whether local steps with a machine clearly beat synchronous ones without it.
 
     Args:
@@ -133,7 +135,9 @@ def costs_in(reports: Reports) -> StepCosts:
 
 def on_slowest_link(reports: Reports) -> int | None:
     """Returns the member whose link most others find slowest; None if none is named."""
-    votes = Counter(report.link.slowest for report in reports.values() if report.link.slowest in reports)
+    votes = Counter(
+        report.link.slowest for report in reports.values() if report.link.slowest in reports
+    )
     return max(votes, key=lambda machine: (votes[machine], machine), default=None)
 
 

@@ -58,7 +58,8 @@ def solo_step_of(machine: int, reports: Reports, period: float) -> SoloStep | No
     neighbours = [
         number
         for number, report in reports.items()
-        if _on_one_kernel(local_report, report) or (local_report.may_be_virtual and report.may_be_virtual)
+        if _on_one_kernel(local_report, report)
+        or (local_report.may_be_virtual and report.may_be_virtual)
     ]
     if len(neighbours) < 2:
         return None
@@ -91,7 +92,10 @@ def whole_steps_alone(reports: Reports, min_solo_steps: int = 1) -> dict[int, fl
             return report.contention
         return max((e.contention for e in measured if _on_one_kernel(report, e)), default=1.0)
 
-    return {machine: report.step.whole * contention_factor(report) for machine, report in reports.items()}
+    return {
+        machine: report.step.whole * contention_factor(report)
+        for machine, report in reports.items()
+    }
 
 
 def _on_one_kernel(first: Report, second: Report) -> bool:

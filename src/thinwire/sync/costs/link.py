@@ -96,14 +96,18 @@ class LinkTimer:
         quickest = self._quickest[0][1] if self._quickest else TimedTransfer(self.probed.up)
         if self._wider is not None and self._wider.per_byte > quickest.per_byte:
             quickest = self._wider
-        other_connections = [connection for machine, connection in connections.items() if machine != quickest.slowest]
+        other_connections = [
+            connection for machine, connection in connections.items() if machine != quickest.slowest
+        ]
         return LinkReport(
-            latency=trips * max((connection.trip for connection in connections.values()), default=0.0),
+            latency=trips
+            * max((connection.trip for connection in connections.values()), default=0.0),
             per_byte=quickest.per_byte,
             overlap_seconds=quickest.overlap.seconds,
             overlap_share=quickest.overlap.share,
             slowest=quickest.slowest,
-            latency_without=trips * max((connection.trip for connection in other_connections), default=0.0),
+            latency_without=trips
+            * max((connection.trip for connection in other_connections), default=0.0),
             per_byte_without=quickest.per_byte_without,
             is_host_busy=quickest.is_host_busy,
         )
@@ -137,10 +141,14 @@ class LinkTimer:
             entries: the number of elements in the gradient.
             bits: the gradient's width.
         """
-        if not any(message.tag.kind != Kind.FRAME and len(message.data) > 1 for message in received):
+        if not any(
+            message.tag.kind != Kind.FRAME and len(message.data) > 1 for message in received
+        ):
             return
         seconds = _busy_seconds(received)
-        all_ready_at = max(start_time, *(message.due for message in received if message.tag.kind == Kind.FRAME))
+        all_ready_at = max(
+            start_time, *(message.due for message in received if message.tag.kind == Kind.FRAME)
+        )
         window = max(0.0, all_ready_at - min(message.due for message in received))
         share = _busy_seconds(received, until=all_ready_at) / seconds if seconds else 0.0
 
@@ -148,21 +156,31 @@ class LinkTimer:
             machine_messages = (message for message in received if message.author == machine)
             return connections[machine].trip + _busy_seconds(machine_messages)
 
-        remote_machines = (m for m, connection in connections.items() if not connection.leads_to_listener)
+        remote_machines = (
+            m for m, connection in connections.items() if not connection.leads_to_listener
+        )
         slowest = max(remote_machines, key=wait_for, default=-1)
-        seconds_without = _busy_seconds(message for message in received if message.author != slowest)
+        seconds_without = _busy_seconds(
+            message for message in received if message.author != slowest
+        )
         body_bytes = gradient_bytes(entries, bits)
         per_byte = seconds / body_bytes
         if body_bytes < MIN_TIMED_BYTES and seconds < MIN_TIMED_SECONDS:
             per_byte = min(per_byte, self.probed.up)
         # Connections wait in parallel, but the messages of one connection wait in sequence.
         messages = len(received) / max(1, len(connections))
-        host_delay = max((connection.host_delay for connection in connections.values()), default=0.0)
+        host_delay = max(
+            (connection.host_delay for connection in connections.values()), default=0.0
+        )
         is_busy = seconds < WAKE_UPS_OF_MESSAGE * messages * host_delay
         overlap = HiddenTransfer(window, share)
         if bits != self._bits:
             self._width_changes(bits)
-        self._add(TimedTransfer(per_byte, start_time, overlap, slowest, seconds_without / body_bytes, is_busy))
+        self._add(
+            TimedTransfer(
+                per_byte, start_time, overlap, slowest, seconds_without / body_bytes, is_busy
+            )
+        )
 
     def _width_changes(self, bits: float) -> None:
         if bits >= min(SAFE_BITS, self._bits):

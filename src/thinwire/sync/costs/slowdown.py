@@ -15,11 +15,17 @@ MIN_SOLO_STEPS = 3
 def slowdown_after(previous: Slowdown, reports: Reports, steps: float) -> Slowdown:
     """Returns the evidence after a further review, which follows the last one by `steps`."""
     active_reports = {machine: report for machine, report in reports.items() if report.has_share}
-    if len(active_reports) < 2 or not all(report.period and report.step.whole for report in active_reports.values()):
+    if len(active_reports) < 2 or not all(
+        report.period and report.step.whole for report in active_reports.values()
+    ):
         return previous  # New shares or bits are not measured yet.
     whole_seconds = whole_steps_alone(active_reports, MIN_SOLO_STEPS)
-    seconds_alone = min(whole_seconds[machine] + report.shared_work for machine, report in active_reports.items())
-    return previous.after(steps, min(report.period for report in active_reports.values()), seconds_alone)
+    seconds_alone = min(
+        whole_seconds[machine] + report.shared_work for machine, report in active_reports.items()
+    )
+    return previous.after(
+        steps, min(report.period for report in active_reports.values()), seconds_alone
+    )
 
 
 def fastest_subset(reports: Reports, slowdown: Slowdown, bits: float) -> list[int]:
@@ -36,5 +42,9 @@ def fastest_subset(reports: Reports, slowdown: Slowdown, bits: float) -> list[in
         other_reports = reports_without(slowest, active_reports)
         costs_without = costs_in(other_reports)
         host_overhead = max(0.0, overhead - (costs.seconds(bits) - costs.step))
-        subsets.append(Subset([*other_reports], costs_without.seconds(bits) - costs_without.step + host_overhead))
+        subsets.append(
+            Subset(
+                [*other_reports], costs_without.seconds(bits) - costs_without.step + host_overhead
+            )
+        )
     return slowdown.fastest_of(subsets, steps)

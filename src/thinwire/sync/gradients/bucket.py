@@ -63,7 +63,11 @@ class DenseBucket:
         self.codec.keep_error(self.u, body, self.bits, skip)
 
     def apply(
-        self, bodies: Sequence[Tensor], local_index: int | None, factor: float, skip: Tensor | None = None
+        self,
+        bodies: Sequence[Tensor],
+        local_index: int | None,
+        factor: float,
+        skip: Tensor | None = None,
     ) -> None:
         self.codec.apply(self.u, bodies, self.bits, local_index, factor, skip=skip)
 
@@ -132,10 +136,16 @@ class LowRankBucket:
                 self._keep_tile_error(tiles, decoded, skip)
 
     def apply(
-        self, bodies: Sequence[Tensor], local_index: int | None, factor: float, skip: Tensor | None = None
+        self,
+        bodies: Sequence[Tensor],
+        local_index: int | None,
+        factor: float,
+        skip: Tensor | None = None,
     ) -> None:
         if self._dense.blocks:
-            self._dense.apply([self._dense_part(body) for body in bodies], local_index, factor, skip)
+            self._dense.apply(
+                [self._dense_part(body) for body in bodies], local_index, factor, skip
+            )
         with self._in_float32():
             decoded_stacks = self._decode(bodies)
             for tiles, decoded in decoded_stacks if local_index is not None else ():
@@ -167,7 +177,9 @@ class LowRankBucket:
         numbers = self._zeros()
         random = torch.Generator(self.u.device).manual_seed(self._step)
         with self._in_float32():
-            for tiles, stack_numbers in zip(self._tiles, self._by_stack(numbers[None]), strict=True):
+            for tiles, stack_numbers in zip(
+                self._tiles, self._by_stack(numbers[None]), strict=True
+            ):
                 tiles.encode(self.u, stack_numbers[:, 0], random)
         body = self._quantize(numbers)
         if dense_body is None:

@@ -156,7 +156,9 @@ class GradientCodec:
         self._check_arguments(gradient, bits, factor)
         if not bodies:
             raise ConfigError("GradientCodec: bodies is empty; pass at least one, or skip the step")
-        if local_index is not None and not (type(local_index) is int and 0 <= local_index < len(bodies)):
+        if local_index is not None and not (
+            type(local_index) is int and 0 <= local_index < len(bodies)
+        ):
             whole(self, "local_index", local_index, 0, len(bodies) - 1)
         for body in bodies:
             self._check_size(body, bits)

@@ -51,7 +51,9 @@ class BlockOwners:
     def split(self, body: Tensor) -> Tensor:
         """Returns (N, bytes): the body of each shard."""
         order = self.shards.view(-1)
-        parts = (section.index_select(0, order) for section in _rows(body[None], len(self._positions)))
+        parts = (
+            section.index_select(0, order) for section in _rows(body[None], len(self._positions))
+        )
         return torch.cat([part.view(len(self.counts), -1) for part in parts], 1)
 
     def join(self, bodies: Tensor) -> Tensor:

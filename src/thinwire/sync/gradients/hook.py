@@ -171,7 +171,9 @@ class GradientHookState:
     def state_dict(self) -> dict[str, Any]:
         """Returns a copy of this rank's state on the CPU, which loads with `weights_only=True`."""
         tensors = {
-            name: {key: vector.to(host.CPU, copy=True) for key, vector in feedback._asdict().items()}
+            name: {
+                key: vector.to(host.CPU, copy=True) for key, vector in feedback._asdict().items()
+            }
             for name, feedback in self._feedback.items()
         }
         rank = dist.get_rank(self._group)
@@ -299,7 +301,9 @@ class GradientHookState:
         local, senders = self._groups
         reductions = [sent.reduction for sent in self._sent if sent.reduction is not None]
         if senders is not None:
-            skip = torch.stack([mark for reduction in reductions for mark in reduction.wait()]).any()
+            skip = torch.stack(
+                [mark for reduction in reductions for mark in reduction.wait()]
+            ).any()
             for reduction in reductions:
                 reduction.apply(1 / dist.get_world_size(self._group), skip)
         if local is not None:
@@ -397,7 +401,9 @@ class GradientHookState:
         """Groups the ranks by machine. Raises on all ranks if their bits or states differ."""
         group = self._group or dist.group.WORLD
         assert group is not None
-        checksum = sum(int(feedback.sizes.view(torch.int32).sum()) for feedback in self._feedback.values())
+        checksum = sum(
+            int(feedback.sizes.view(torch.int32).sum()) for feedback in self._feedback.values()
+        )
         token = int.from_bytes(os.urandom(7), "little")
         local_info = _RankInfo(
             WIDTHS.index(self._bits), self._steps, len(self._feedback), checksum % (1 << 63),

@@ -63,7 +63,9 @@ class TensorShape(NamedTuple):
             >>> TensorShape.of((256, 64, 3, 3))[:2], TensorShape.of((8, 512, 2048))[:2]
             ((256, 576), (4096, 2048))
         """
-        splits = [(math.prod(shape[:axis]), math.prod(shape[axis:])) for axis in range(len(shape) + 1)]
+        splits = [
+            (math.prod(shape[:axis]), math.prod(shape[axis:])) for axis in range(len(shape) + 1)
+        ]
         rows, columns = max(splits, key=min)
         return TensorShape(rows, columns, is_table and rows >= MIN_TABLE_ROWS)
 
@@ -297,7 +299,9 @@ def deal_tiles(layout: BucketLayout, loads: dict[int, int]) -> dict[int, range]:
     start = 0
     for index, owner in enumerate(owners):
         waiting = owners[index:]
-        even_load = (sum(loads[waiting_owner] for waiting_owner in waiting) + layout.blocks - start) / len(waiting)
+        even_load = (
+            sum(loads[waiting_owner] for waiting_owner in waiting) + layout.blocks - start
+        ) / len(waiting)
         stop = layout.nearest_cut(start + even_load - loads[owner])
         # The owner with the least load takes a tile even if that exceeds an even load.
         stop = max(stop, layout.next_cut(start))

@@ -60,11 +60,17 @@ def rank_groups(group: dist.ProcessGroup, machine_ids: Sequence[int], token: int
         return RankGroups(None, group)
     if group not in _GROUPS:
         rank = dist.get_rank(group)
-        neighbours = [other_rank for other_rank, other_id in enumerate(machine_ids) if other_id == machine_ids[rank]]
+        neighbours = [
+            other_rank
+            for other_rank, other_id in enumerate(machine_ids)
+            if other_id == machine_ids[rank]
+        ]
 
         def subgroup(ranks: Sequence[int], name: str) -> dist.ProcessGroup:
             global_ranks = [dist.get_global_rank(group, group_rank) for group_rank in ranks]
-            new_group: dist.ProcessGroup = make_group(global_ranks, f"thinwire-{token:x}-{name}", group)
+            new_group: dist.ProcessGroup = make_group(
+                global_ranks, f"thinwire-{token:x}-{name}", group
+            )
             return new_group
 
         local = subgroup(neighbours, f"machine-{neighbours[0]}") if len(neighbours) > 1 else None

@@ -98,7 +98,9 @@ class PaddedGradients:
         copy_each(*_present(views, gradients))
         # A skipped step has left NaN in the gaps.
         unwritten = [gap for gap in self._gaps[indices] if gap is not None]
-        unwritten += [view for view, gradient in zip(views, gradients, strict=True) if gradient is None]
+        unwritten += [
+            view for view, gradient in zip(views, gradients, strict=True) if gradient is None
+        ]
         if unwritten:
             zero_each(unwritten)
 
@@ -122,5 +124,7 @@ class PaddedGradients:
 def _present(
     views: Sequence[Tensor], gradients: Sequence[Tensor | None]
 ) -> tuple[list[Tensor], list[Tensor]]:
-    present_views = [view for view, gradient in zip(views, gradients, strict=True) if gradient is not None]
+    present_views = [
+        view for view, gradient in zip(views, gradients, strict=True) if gradient is not None
+    ]
     return present_views, [gradient for gradient in gradients if gradient is not None]

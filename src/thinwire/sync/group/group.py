@@ -107,7 +107,11 @@ class StepGroup:
         return self._early_reduction
 
     def exchange(
-        self, mean: GradientMean, bits: float, frame: Callable[[], StepFrame], contribution: Contribution
+        self,
+        mean: GradientMean,
+        bits: float,
+        frame: Callable[[], StepFrame],
+        contribution: Contribution,
     ) -> StoreCoroutine[Exchanged | None]:
         """Writes the mean of all members into `mean.flat`; returns None if no other member is left.
 
@@ -176,11 +180,18 @@ class StepGroup:
         self.mailbox.send(tag, json.dumps(relayed).encode(), self.members)
         if (yield from self._wait(lambda: {*self.members} - self.mailbox.received(tag).keys())):
             relays_by_member = self.mailbox.received(tag)
-            pairs = [(a, b) for a in self.members for b in json.loads(bytes(relays_by_member[a])) if a < b]
+            pairs = [
+                (a, b)
+                for a in self.members
+                for b in json.loads(bytes(relays_by_member[a]))
+                if a < b
+            ]
             self.routes = best_routes(self.members, pairs)
 
     def _unconnected(self) -> set[int]:
-        return {m for m, connection in self.mailbox.connections.items() if connection.state != "open"}
+        return {
+            m for m, connection in self.mailbox.connections.items() if connection.state != "open"
+        }
 
     def _forget_routes(self) -> None:
         self.routes = None if len(self.members) > 2 else Routes()
@@ -264,7 +275,9 @@ class StepGroup:
                 if (yield from self._quorum.must_vote(self.view, self.index - 1, ())):
                     yield from self._change_view(waited)
                 else:
-                    self._waits.remind(start_time, time, awaited, "to complete the last shared step")
+                    self._waits.remind(
+                        start_time, time, awaited, "to complete the last shared step"
+                    )
                     yield Pause(MAX_POLL)
             yield from mark_as_left(self.view, self._machine)
         finally:
@@ -321,7 +334,9 @@ class StepGroup:
             self.dismiss(list(mailbox.connections))
             if self.view.exchange <= self.index:
                 return
-        failed = {m for m, connection in mailbox.connections.items() if connection.state == "failed"}
+        failed = {
+            m for m, connection in mailbox.connections.items() if connection.state == "failed"
+        }
         connected = sorted(self._connected())
         vote = Vote(self.index, self.members, connected, sorted(self.newcomers), admitted)
         self._adopt((yield from self._quorum.agree(self.view, vote, self._connected, waited)))

@@ -129,7 +129,11 @@ class Mailbox:
 
     def forward_last_exchange(self, recipients: Collection[int]) -> None:
         """Forwards the messages that `recipients` need to complete the last exchange."""
-        last_messages = {tag: messages for tag, messages in self._messages.items() if tag.exchange < self.exchange}
+        last_messages = {
+            tag: messages
+            for tag, messages in self._messages.items()
+            if tag.exchange < self.exchange
+        }
         for machine in recipients:
             for tag, by_author in last_messages.items():
                 for author in sorted(by_author.keys() - {machine}):
@@ -148,8 +152,14 @@ class Mailbox:
             if tag.exchange > ended_exchange
             or ((tag.exchange, tag.view) == (ended_exchange, view) and tag.kind in kept_kinds)
         }
-        received = [m for m in self._timed_messages if (m.tag.exchange, m.tag.view) == (ended_exchange, view)]
-        self._timed_messages = [message for message in self._timed_messages if message.tag.exchange > ended_exchange]
+        received = [
+            m
+            for m in self._timed_messages
+            if (m.tag.exchange, m.tag.view) == (ended_exchange, view)
+        ]
+        self._timed_messages = [
+            message for message in self._timed_messages if message.tag.exchange > ended_exchange
+        ]
         self._announced = []
         if self.leaving:
             self._release_leaving()
@@ -164,7 +174,9 @@ class Mailbox:
 
     def still_reading(self) -> set[int]:
         """Returns the members dismissed from this view that may still be reading messages."""
-        return {machine for machine, connection in self._dismissed.items() if connection.state == "open"}
+        return {
+            machine for machine, connection in self._dismissed.items() if connection.state == "open"
+        }
 
     def close(self, flushes: bool) -> None:
         """Ends all connections."""
@@ -198,7 +210,9 @@ class MailOfAttempt(NamedTuple):
     exchange: int
     view: int
 
-    def send(self, kind: Kind, key: int, number: int, data: Bytes, recipients: Collection[int]) -> None:
+    def send(
+        self, kind: Kind, key: int, number: int, data: Bytes, recipients: Collection[int]
+    ) -> None:
         self.mailbox.send(Tag(kind, self.exchange, self.view, key, number), data, recipients)
 
     def received(self, kind: Kind, key: int, number: int) -> Mapping[int, Bytes]:

@@ -183,14 +183,18 @@ class Quorum:
 
     def _remove_presences(self, kept_name: str) -> StoreCoroutine[None]:
         names = yield Names(PRESENT)
-        if old_names := [name for name in names if name.startswith(f"{self._name}.") and name != kept_name]:
+        if old_names := [
+            name for name in names if name.startswith(f"{self._name}.") and name != kept_name
+        ]:
             yield Remove(tuple(f"{PRESENT}/{name}" for name in old_names))
 
     def _propose(self, view: View, ballot: _Ballot) -> StoreCoroutine[None]:
         if self._machine in ballot.left:
             raise Dropped
         voted = {m: exchange for m, exchange in ballot.voted.items() if m not in ballot.left}
-        vote_data = yield Get(tuple(f"{view.folder}/{m}.{exchange}" for m, exchange in voted.items()))
+        vote_data = yield Get(
+            tuple(f"{view.folder}/{m}.{exchange}" for m, exchange in voted.items())
+        )
         if None in vote_data:  # The store has changed since the ballot was read.
             return
         votes = {m: Vote(*json.loads(data)) for m, data in zip(voted, vote_data, strict=True)}
@@ -206,9 +210,13 @@ class Quorum:
             yield Create(f"{view.previous_folder}/{NEXT}", view.to_bytes())
         yield from self.show_presence(view)
         members = {(machine, incarnation) for machine, incarnation in view.members}
-        presences = [presence for presence in (yield from read_presences()) if presence[:2] in members]
+        presences = [
+            presence for presence in (yield from read_presences()) if presence[:2] in members
+        ]
         present = {presence.machine for presence in presences if presence.token == view.token}
-        elsewhere = {presence.machine for presence in presences if presence.number >= view.number} - present
+        elsewhere = {
+            presence.machine for presence in presences if presence.number >= view.number
+        } - present
         pairs = [name.split(".") for name in sorted(names) if name != NEXT]
         voted = {int(machine): int(suffix) for machine, suffix in pairs if suffix != LEFT}
         left = [int(machine) for machine, suffix in pairs if suffix == LEFT]

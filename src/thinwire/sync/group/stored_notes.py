@@ -85,7 +85,9 @@ class NoteFolder:
         if machine in active_machines:
             local_notes[machine] = note
             yield from self._post(note)
-        return local_notes | (yield from self._collect({*active_machines} - {machine}, previous, timeout))
+        return local_notes | (
+            yield from self._collect({*active_machines} - {machine}, previous, timeout)
+        )
 
     def _name(self, machine: int, incarnation: int) -> str:
         return f"{self._folder}/" + ".".join(map(str, (machine, incarnation, *self._turn)))

@@ -117,7 +117,9 @@ def next_view(view: View, votes: Mapping[int, Vote]) -> View:
         number=view.number + 1,
         members=[list(member) for member in view.members if member[0] in staying] + admitted,
         exchange=exchange,
-        newcomers=sorted(earlier_newcomers.intersection(staying) | {machine for machine, _ in admitted}),
+        newcomers=sorted(
+            earlier_newcomers.intersection(staying) | {machine for machine, _ in admitted}
+        ),
         behind=[machine for machine in staying if machine not in ahead],
         donor=min(ahead.keys() & staying, key=lambda m: (m in earlier_newcomers, m)),
         connected=[

@@ -257,7 +257,11 @@ class Candidate:
         # A machine that has only received a state must not take over from the sender.
         standing = Standing.ALONE if self._has_own_model else Standing.STANDS_BY
         # A machine that trains alone renews its bid only when the old bid would lose.
-        if bidder.local_bid is None or bidder.local_bid.standing != standing or bidder.is_outbid(bids):
+        if (
+            bidder.local_bid is None
+            or bidder.local_bid.standing != standing
+            or bidder.is_outbid(bids)
+        ):
             yield from self._member.bid(standing)
         return bidder.is_outbid(bids)
 

@@ -224,13 +224,17 @@ class Leader:
         is_measured = member.group is not None and member.costs.step > 0
         costs_without = member.costs if is_measured else self._replica.costs(machines)
         added_speed = sum(admission.relative_speed(want.first_step, outlook) for want in wants)
-        costs_together = costs._replace(step=costs_without.step * machines / (machines + added_speed))
+        costs_together = costs._replace(
+            step=costs_without.step * machines / (machines + added_speed)
+        )
         if admission.local_steps_gain(costs_together, costs_without, outlook.steps_left):
             return ""
         return f"{why_local(costs)}, and {admission.NO_GAIN}"
 
     def _refuse(self, name: str, want: Want, reason: str) -> StoreCoroutine[None]:
-        log_warning("refused", "training continues without machine %d, since %s", want.machine, reason)
+        log_warning(
+            "refused", "training continues without machine %d, since %s", want.machine, reason
+        )
         yield from self._turn_away(name, want, Offer({}, why_refused=reason))
 
     def _turn_away(self, name: str, want: Want, offer: Offer) -> StoreCoroutine[None]:
@@ -250,7 +254,9 @@ class Leader:
         self._gaps |= {want.machine: position - want.position for want in wants.values()}
         # Machines that start together have equal states, and need no transfer.
         digest = replica.digest() if member.group is None else None
-        up_to_date = {n for n, w in admitted.items() if (w.position, w.digest) == (position, digest)}
+        up_to_date = {
+            n for n, w in admitted.items() if (w.position, w.digest) == (position, digest)
+        }
         catching_up = {n for n, w in wants.items() if w.has_state and n not in admitted}
         stored_state = StoredState()
         if wants.keys() - up_to_date - catching_up:
@@ -262,7 +268,9 @@ class Leader:
         member.has_met = True
         if member.group is None and member.bidder.is_outbid((yield from member.read_bids())):
             return  # Another machine has founded a group meanwhile, or has a better model.
-        offer = Offer(replica.steps, stored_state.path, *member.assignment.to_json(), member.machine)
+        offer = Offer(
+            replica.steps, stored_state.path, *member.assignment.to_json(), member.machine
+        )
         offer = offer._replace(lineage=member.lineage.branches)
         for name in sorted(wants.keys() - admitted.keys()):
             yield from self._offer(name, wants[name], offer, has_state=name not in catching_up)

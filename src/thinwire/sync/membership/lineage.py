@@ -51,7 +51,9 @@ class Lineage:
             return 0
         ends = self._ends(position)
         other_ends = other._ends(other_position)
-        forks = [min(ends[branch], other_ends[branch]) for branch in ends.keys() & other_ends.keys()]
+        forks = [
+            min(ends[branch], other_ends[branch]) for branch in ends.keys() & other_ends.keys()
+        ]
         # Without a common branch, one of the machines has started again from a stored state.
         starts = [branch.first for branch in (*self.branches[:1], *other.branches[:1])]
         return max(0, position - max(forks or starts))

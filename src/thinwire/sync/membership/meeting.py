@@ -133,7 +133,9 @@ class Bidder:
     def is_outbid(self, bids: Mapping[int, Bid]) -> bool:
         """Returns whether any of the given bids is better than this machine's bid."""
         local_bid = self.local_bid
-        return local_bid is not None and any(bid.strength > local_bid.strength for bid in bids.values())
+        return local_bid is not None and any(
+            bid.strength > local_bid.strength for bid in bids.values()
+        )
 
     def withdraw(self) -> StoreCoroutine[None]:
         """Removes this machine's bid."""

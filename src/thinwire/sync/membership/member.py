@@ -150,7 +150,9 @@ class Member:
         in_group = {m for m, bid in bids.items() if bid.standing == Standing.IN_GROUP}
         probably_dead = self.quorum.late() | (in_group - present)
         position = self.setup.replica.position
-        return {m: bid for m, bid in bids.items() if m not in probably_dead or bid.position > position}
+        return {
+            m: bid for m, bid in bids.items() if m not in probably_dead or bid.position > position
+        }
 
     def bid(self, standing: Standing) -> StoreCoroutine[None]:
         """Posts a bid that tells the other machines this machine's standing and step count."""
@@ -168,7 +170,11 @@ class Member:
 
     def steps_alone(self) -> int:
         """Returns the number of steps that this machine has taken since it was last with others."""
-        local_branches = (branch for branch in self.lineage.branches[-1:] if branch.name == self._local_branch_name)
+        local_branches = (
+            branch
+            for branch in self.lineage.branches[-1:]
+            if branch.name == self._local_branch_name
+        )
         return max([0, *(self.setup.replica.position - branch.first for branch in local_branches)])
 
     def enter(self, view: View) -> StoreCoroutine[StepGroup]:
@@ -204,7 +210,9 @@ class Member:
         *earlier_plans, plan = self.assignment.plans
         if plan.how == FEWER:
             # Machines that were too slow for synchronous steps may join local steps as newcomers.
-            self.assignment = self.assignment._replace(plans=(*earlier_plans, plan.open_to_dropped()))
+            self.assignment = self.assignment._replace(
+                plans=(*earlier_plans, plan.open_to_dropped())
+            )
 
     @property
     def shares_steps(self) -> bool:

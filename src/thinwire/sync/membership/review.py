@@ -131,12 +131,16 @@ class Reviewer:
         """Returns the seconds that the group would lose by admitting this machine again."""
         member = self._member
         local_report = reports[member.machine]
-        transfer_seconds = admission.STATE_BYTES * local_report.link.entries * member.link.probed.down
+        transfer_seconds = (
+            admission.STATE_BYTES * local_report.link.entries * member.link.probed.down
+        )
         plan = member.assignment.newest
         if plan.how == FEWER:
             return transfer_seconds + self._trial_cost
         has_user_set_speed = any(report.step.speed for report in reports.values())
-        if member.machine in plan.members and (has_user_set_speed or len(plan.takers) == workload.cut.capacity):
+        if member.machine in plan.members and (
+            has_user_set_speed or len(plan.takers) == workload.cut.capacity
+        ):
             return math.inf  # No timing would give it a share.
         return transfer_seconds + MIN_STEPS * local_report.step.seconds
 
@@ -222,7 +226,9 @@ class Reviewer:
             return assignment
         slowdown.warn(step_reports, who_trains(kept_machines, reports))
         # If the link is the cause, the next admission may turn to local steps.
-        member.link.has_failed_steps |= member.machine not in kept_machines and member.choice.slow_steps > 0
+        member.link.has_failed_steps |= (
+            member.machine not in kept_machines and member.choice.slow_steps > 0
+        )
         member.choice = member.choice.afresh()
         self._trial_cost = slowdown.cost_of_trial
         self._slowdown = Slowdown()

@@ -238,7 +238,9 @@ class StepFrame(NamedTuple):
         )  # fmt: skip
         rates = [math.nan if rate is None else rate for rate in info.rates]
         keys, values = zip(*info.losses, strict=True) if info.losses else ((), ())
-        lists = struct.pack(_lists_format(*counts), *rates, *keys, *values, *info.missing, *info.changed)
+        lists = struct.pack(
+            _lists_format(*counts), *rates, *keys, *values, *info.missing, *info.changed
+        )
         return b"".join((head, lists, text, self.statistics))
 
 
@@ -332,7 +334,9 @@ def read_frame(data: Bytes, machine: int, local_frame: StepFrame) -> StepFrame:
         return frame  # It may belong to another optimizer, and the exchange is void.
     frame_name = f"the frame of machine {machine}"
     if info.layout != expected.layout:
-        raise Mismatch(f"{frame_name} belongs to a different optimizer or different tensors", [machine])
+        raise Mismatch(
+            f"{frame_name} belongs to a different optimizer or different tensors", [machine]
+        )
     raise FrameError(
         f"{frame_name} has {len(frame.statistics):,} bytes of statistics, and not "
         f"{len(local_frame.statistics):,}"

@@ -189,7 +189,9 @@ class GradientMean:
     def _low_rank_layouts(self, bits: float) -> list[BucketLayout]:
         if bits not in self._layouts:
             budget = Budget.of(self.shapes, bits)
-            self._layouts = {bits: [self._bucket_layout(bucket, budget) for bucket in self._buckets]}
+            self._layouts = {
+                bits: [self._bucket_layout(bucket, budget) for bucket in self._buckets]
+            }
         return self._layouts[bits]
 
     def _bucket_layout(self, bucket: _Bucket, budget: Budget) -> BucketLayout:

@@ -48,7 +48,9 @@ class Means:
 
     def entries(self) -> dict[str, Sequence[Tensor] | Tensor]:
         """Returns the entries of a state that let a newcomer decode the same gradients."""
-        current_sizes = {f"{SIZES}{number}": mean.sizes() for number, mean in self.by_number.items()}
+        current_sizes = {
+            f"{SIZES}{number}": mean.sizes() for number, mean in self.by_number.items()
+        }
         return dict(sorted((self._received_sizes | current_sizes).items()))
 
     def load(self, entries: Mapping[str, Any]) -> None:

@@ -70,7 +70,9 @@ class _BucketHooks:
                 self._add_all()
             return
         is_whole = len(order) == len(self._handles)
-        self._repeats = self._repeats + 1 if is_steady and is_whole and self._may_remove_hooks else 1
+        self._repeats = (
+            self._repeats + 1 if is_steady and is_whole and self._may_remove_hooks else 1
+        )
         self._last_order = order
         if self._repeats == STEADY_PASSES:
             stride = math.ceil(len(order) / KEPT_HOOKS) or 1

@@ -81,7 +81,9 @@ class Contribution(NamedTuple):
 class Mail(Protocol):
     """Sends and receives the messages of one attempt."""
 
-    def send(self, kind: Kind, key: int, number: int, data: Bytes, recipients: Collection[int]) -> None:
+    def send(
+        self, kind: Kind, key: int, number: int, data: Bytes, recipients: Collection[int]
+    ) -> None:
         """Sends a message to `recipients`, which may include this member."""
 
     def received(self, kind: Kind, key: int, number: int) -> Mapping[int, Bytes]:
@@ -181,12 +183,18 @@ class Reduction:
         versions = self._gradient_versions(bucket) if may_change else None
         if may_change:
             self._sent_gradients += self.mean.gradients(bucket)
-        body = self.mean.encode(bucket, self._bits, contribution.factor) if contribution.factor else None
+        body = (
+            self.mean.encode(bucket, self._bits, contribution.factor)
+            if contribution.factor
+            else None
+        )
         previous = self._sent.get(bucket)
         if previous is not None and previous.body is not None:
             self._staged_bytes -= previous.body.pinned_bytes
         number = 2 * bucket + (previous is not None)
-        sent = self._sent[bucket] = self._pending[bucket] = _SentBucket(number, versions, contribution, body)
+        sent = self._sent[bucket] = self._pending[bucket] = _SentBucket(
+            number, versions, contribution, body
+        )
         self._scatter(bucket, sent)
 
     def advance(self) -> set[int]:
@@ -215,7 +223,9 @@ class Reduction:
                 return missing
             self._pause()
 
-    def run(self, frame: StepFrame, contribution: Contribution) -> Generator[set[int], None, Frames]:
+    def run(
+        self, frame: StepFrame, contribution: Contribution
+    ) -> Generator[set[int], None, Frames]:
         """Yields the members that it waits for, applies the mean, and returns all frames.
 
         Raises:
@@ -224,11 +234,16 @@ class Reduction:
         frame = self._send_remaining(frame, contribution)
         # The key omits the layout, so that a member with other tensors is detected, not awaited.
         self._mail.send(Kind.FRAME, 0, 0, frame.to_bytes(), self._members)
-        while missing := {*self._members} - (received := self._mail.received(Kind.FRAME, 0, 0)).keys():
+        while (
+            missing := {*self._members} - (received := self._mail.received(Kind.FRAME, 0, 0)).keys()
+        ):
             self.drain_device()
             yield missing
         frames = Frames(
-            {m: frame if m == self._machine else read_frame(d, m, frame) for m, d in received.items()}
+            {
+                m: frame if m == self._machine else read_frame(d, m, frame)
+                for m, d in received.items()
+            }
         )
         if frames.is_void or frames.overflows:
             self.mean.skip()
@@ -359,7 +374,9 @@ class Reduction:
         factor = 1 / sum([frames.infos[machine].divisor for machine in counted])
         if self._owners:
             return self._apply_sums(frames, self._machine in counted, factor)
-        bodies_by_bucket = {bucket: self._counted_bodies(sent, counted) for bucket, sent in self._sent.items()}
+        bodies_by_bucket = {
+            bucket: self._counted_bodies(sent, counted) for bucket, sent in self._sent.items()
+        }
         for bucket, bodies in bodies_by_bucket.items():
             self.mean.apply(bucket, bodies, self._bits, factor)
         self.mean.step_ends(self._bits, frames.missing(), 1 / (factor * len(frames)))

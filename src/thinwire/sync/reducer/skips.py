@@ -32,7 +32,9 @@ class SkipWatch:
         culprits = sorted(machine for machine, info in infos.items() if info.overflows)
         unscaled = [machine for machine in culprits if not infos[machine].is_scaled]
         is_own_fault = self._machine in unscaled and any(info.is_sent for info in infos.values())
-        self._consecutive_local_overflows = self._consecutive_local_overflows + 1 if is_own_fault else 0
+        self._consecutive_local_overflows = (
+            self._consecutive_local_overflows + 1 if is_own_fault else 0
+        )
         self._consecutive_skips += 1
         if unscaled or self._consecutive_skips > MAX_SKIPS:
             self._unexpected_skips += 1

@@ -62,7 +62,9 @@ def check_of(
         is_finite=are_finite(weights),
         codec=checksum_of_tensors([sizes]),
         model=checksum_of_tensors([*weights, *buffers]),
-        weights=entries_of([_sample(weight, SAMPLE_ENTRIES // len(sampled_weights)) for weight in sampled_weights]),
+        weights=entries_of(
+            [_sample(weight, SAMPLE_ENTRIES // len(sampled_weights)) for weight in sampled_weights]
+        ),
         buffers=[sketches[n : n + SKETCH_ENTRIES] for n in range(0, len(sketches), SKETCH_ENTRIES)],
     )
 

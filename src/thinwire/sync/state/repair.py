@@ -185,7 +185,9 @@ class Repairs:
         yield from self._send(group, tag, occasion, weights, per_byte)
         return {}
 
-    def _receive(self, group: StepGroup, tag: Tag, local_weights: Weights) -> StoreCoroutine[Weights]:
+    def _receive(
+        self, group: StepGroup, tag: Tag, local_weights: Weights
+    ) -> StoreCoroutine[Weights]:
         leader = group.leader
         announcements = yield from group.collect(tag, [leader], TIMEOUT)
         sent = _SentWeights(*json.loads(bytes(announcements.get(leader, b"[]"))))

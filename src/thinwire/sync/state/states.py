@@ -101,7 +101,9 @@ def store_state(state: TrainingState, token: str, progress: Progress) -> StoreCo
     kept_states = {name, *[path for path in earlier_states if path != name][-1:]}
     names = sorted((yield Names(STATES)), key=len)  # Each index goes before its pieces.
     older_names = (path for path in names if position_of(path) <= position_of(name))
-    yield Remove(tuple(f"{STATES}/{n}" for n in older_names if n.partition("-")[0] not in kept_states))
+    yield Remove(
+        tuple(f"{STATES}/{n}" for n in older_names if n.partition("-")[0] not in kept_states)
+    )
     return f"{STATES}/{name}"
 
 

@@ -120,16 +120,24 @@ class StepSummary:
 
     def review_ends(self, reports: Reports, plan: int, costs: StepCosts) -> None:
         """Records a review's reports, and the resulting plan number and step costs."""
-        active_reports = {machine: report for machine, report in reports.items() if report.has_share}
+        active_reports = {
+            machine: report for machine, report in reports.items() if report.has_share
+        }
         if not active_reports:
             return
         whole_seconds = whole_steps_alone(reports)
-        solo_reports = {m: report.step._replace(whole=whole_seconds[m]) for m, report in reports.items()}
-        timed_machines = [m for m, report in solo_reports.items() if report.is_measured and report.whole]
+        solo_reports = {
+            m: report.step._replace(whole=whole_seconds[m]) for m, report in reports.items()
+        }
+        timed_machines = [
+            m for m, report in solo_reports.items() if report.is_measured and report.whole
+        ]
         contention = self._contention
         # Only the fastest machine is the baseline, so only its correction counts.
         if timed_machines:
-            contention = min(whole_seconds[m] for m in timed_machines) / min(reports[m].step.whole for m in timed_machines)
+            contention = min(whole_seconds[m] for m in timed_machines) / min(
+                reports[m].step.whole for m in timed_machines
+            )
         # Machines that share a host have slowed each other in the earlier steps, too.
         if plan == self._steady[0]:
             self._speed_up.correct(contention / self._contention)
@@ -137,11 +145,17 @@ class StepSummary:
         if (plan, self._bits) != self._steady:
             self._steady = plan, self._bits
             self._steady_since = self._steps
-        self._speed_up.take_reports(solo_reports, weight=max(1, self._steps - self._steps_at_review))
+        self._speed_up.take_reports(
+            solo_reports, weight=max(1, self._steps - self._steps_at_review)
+        )
         self._steps_at_review = self._steps
-        if measured := [solo_reports[machine] for machine in active_reports if solo_reports[machine].is_measured]:
+        if measured := [
+            solo_reports[machine] for machine in active_reports if solo_reports[machine].is_measured
+        ]:
             # The run cannot be faster than its fastest machine is at its own share.
-            self._max_speedup = max(self._max_speedup, 1 / min(measured, key=lambda report: report.whole).fraction)
+            self._max_speedup = max(
+                self._max_speedup, 1 / min(measured, key=lambda report: report.whole).fraction
+            )
             self._speed_up.limit = self._max_speedup
         if not self._has_forecast and self._speed_up.whole:
             self._forecast(active_reports)

@@ -81,4 +81,6 @@ def open_place(
     with loading_grpc():
         from thinwire.transport.listener.store import PortStore
     shared_key = read_key_file(key)
-    return EncryptedStore(PortStore(address, shared_key, follow, traffic, is_own, deputy), shared_key)
+    return EncryptedStore(
+        PortStore(address, shared_key, follow, traffic, is_own, deputy), shared_key
+    )

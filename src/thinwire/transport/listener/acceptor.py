@@ -96,7 +96,9 @@ def _listen(host: str, port: int) -> list[socket.socket]:
     """Returns a listening socket for each address of `host` that belongs to this machine."""
     if host in ("0.0.0.0", "::") and socket.has_dualstack_ipv6():
         return [socket.create_server(("::", port), family=socket.AF_INET6, dualstack_ipv6=True)]
-    address_infos = socket.getaddrinfo("0.0.0.0" if host == "::" else host, port, type=socket.SOCK_STREAM)
+    address_infos = socket.getaddrinfo(
+        "0.0.0.0" if host == "::" else host, port, type=socket.SOCK_STREAM
+    )
     families = {str(address[0]): family for family, *_, address in address_infos}
     listening = []
     with ExitStack() as stack:

@@ -106,7 +106,9 @@ class Connection:
         ]
         methods = [channel.stream_stream(f"/{SERVICE}/{METHOD}") for channel in self._channels]
         try:
-            refused_calls = [left_to_parent(call(iter(()), timeout=SILENCE / 2)) for call in methods]
+            refused_calls = [
+                left_to_parent(call(iter(()), timeout=SILENCE / 2)) for call in methods
+            ]
             proofs = [prove(self._challenge(refused, key), key) for refused in refused_calls]
         except BaseException:
             self._close_channels()

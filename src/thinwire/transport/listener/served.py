@@ -149,7 +149,9 @@ class ServedFolder:
 
     def _follow(self, client: _Client, subfolder: str, request: Follow) -> None:
         """Sends a client the names that currently exist; `_report` sends all later changes."""
-        names, objects = (tuple(checked_name(f"{subfolder}{f}/") for f in folders) for folders in request[:2])
+        names, objects = (
+            tuple(checked_name(f"{subfolder}{f}/") for f in folders) for folders in request[:2]
+        )
         client.follow, root = Follow(names, objects, request.ahead), self._store.path
         with self._lock:
             self._followers.add(client)
@@ -203,5 +205,7 @@ def _request_data(first: Message, requests: Iterator[Message]) -> Iterator[bytes
 
 
 def _failure(number: int, error: Exception) -> Message:
-    details = [error.errno or 0, error.strerror] if isinstance(error, OSError) else [None, str(error)]
+    details = (
+        [error.errno or 0, error.strerror] if isinstance(error, OSError) else [None, str(error)]
+    )
     return Message(Kind.FAILED, number, data=json.dumps(details).encode())

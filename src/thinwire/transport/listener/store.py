@@ -114,7 +114,9 @@ class PortStore(Store):
 
     def mute(self, folder: str, stems: Sequence[str]) -> None:
         if self._connection is not None:
-            self._connection.mute(Muted(self._full_name(folder), tuple(stems)) if stems else Muted())
+            self._connection.mute(
+                Muted(self._full_name(folder), tuple(stems)) if stems else Muted()
+            )
 
     def remove(self, names: Iterable[str]) -> None:
         for name in names:

@@ -63,7 +63,9 @@ class Stream:
         remote_salt = bytes(self._read(SECRET))
         name = purpose.encode()
         self._sending_keys = _ciphers(key, local_salt + remote_salt, b"%d %b" % (is_first, name))
-        self._receiving_keys = _ciphers(key, remote_salt + local_salt, b"%d %b" % (not is_first, name))
+        self._receiving_keys = _ciphers(
+            key, remote_salt + local_salt, b"%d %b" % (not is_first, name)
+        )
         self._send_cipher = next(self._sending_keys)
         self._receive_cipher = next(self._receiving_keys)
         self._bytes_sent_with_key = 0
@@ -99,7 +101,9 @@ class Stream:
         nonce = self._records_received.to_bytes(12, "little")
         self._records_received += 1
         try:
-            self._receive_cipher.decrypt_into(nonce, self._read(length + PIECE_TAG), None, buffer[:length])
+            self._receive_cipher.decrypt_into(
+                nonce, self._read(length + PIECE_TAG), None, buffer[:length]
+            )
         except InvalidTag:
             raise ConnectionError("a record was altered or repeated, or has another key") from None
         self._bytes_received_with_key += length + OVERHEAD

@@ -169,7 +169,9 @@ def _relay(first: socket.socket, second: socket.socket, traffic: Traffic | None)
     """Copies bytes in both directions, until either connection ends."""
     first.settimeout(None)
     second.settimeout(None)
-    reverse_thread = threading.Thread(None, _copy, "thinwire-relay", (second, first, traffic), daemon=True)
+    reverse_thread = threading.Thread(
+        None, _copy, "thinwire-relay", (second, first, traffic), daemon=True
+    )
     reverse_thread.start()
     _copy(first, second, traffic)
     reverse_thread.join()

@@ -130,7 +130,9 @@ class Dialer:
             break  # A call in the other direction would take the same path.
         return Dialed(stream, is_relayed=True)
 
-    def _call_directly(self, peer_address: str, name: str, register: RegisterSocket) -> Stream | None:
+    def _call_directly(
+        self, peer_address: str, name: str, register: RegisterSocket
+    ) -> Stream | None:
         """Calls another machine's peer port; returns None if that fails, or is not worth a try."""
         is_early = REAL.monotonic() < self._retry_at.get(peer_address, -math.inf)
         if not peer_address or is_early or self._keeps_going_silent(peer_address):
@@ -144,7 +146,9 @@ class Dialer:
             self._retry_at[peer_address] = REAL.monotonic() + RETRY_AFTER
         return None
 
-    def _fetch_call(self, own_address: str, peer_address: str, name: str, register: RegisterSocket) -> Stream | None:
+    def _fetch_call(
+        self, own_address: str, peer_address: str, name: str, register: RegisterSocket
+    ) -> Stream | None:
         """Asks this machine's peer port for another machine's call; returns None to decline it."""
         if self._keeps_going_silent(peer_address):
             return None
@@ -154,7 +158,9 @@ class Dialer:
             return switchboard.call(connected, self._key, name, is_own=True)
         return None
 
-    def _test_direct_call(self, pending: Stream, call: Call, is_own: bool, register: RegisterSocket) -> Stream | None:
+    def _test_direct_call(
+        self, pending: Stream, call: Call, is_own: bool, register: RegisterSocket
+    ) -> Stream | None:
         """Completes a direct call; returns None unless the other side's test record arrives."""
         with suppress(OSError):
             connected = register(switchboard.await_other_caller(pending, is_own))

@@ -148,7 +148,9 @@ class Downloader:
 
     def advance(self, kind: TransferKind, received: int, bytes_left: int) -> None:
         """Records that `received` more bytes have arrived, and that `bytes_left` remain."""
-        self._received_bytes = (0 if self._meter.current is None else self._received_bytes) + received
+        self._received_bytes = (
+            0 if self._meter.current is None else self._received_bytes
+        ) + received
         self._meter.update(kind, self._received_bytes, self._received_bytes + bytes_left)
         if received:
             self._progressed_at = self._system.monotonic()
@@ -162,7 +164,9 @@ class Downloader:
 
     def _others_have_model(self) -> bool:
         is_overdue = self._system.monotonic() - self._progressed_at > GUESS_TIMEOUT
-        return self._other_machines.have_model() and not (self._other_machines.is_guess and is_overdue)
+        return self._other_machines.have_model() and not (
+            self._other_machines.is_guess and is_overdue
+        )
 
     def backlog(self, round: int) -> StoreCoroutine[int]:
         """Returns the bytes of all updates from a round on."""
@@ -219,8 +223,12 @@ class Downloader:
         earliest: int | None = None
         while True:
             open_round = yield from self._open_round()
-            way = min((yield from self._ways(after, local_round, open_round)), key=_cost, default=None)
-            is_expensive = way is None or way.cost > MAX_MODELS * self._model_bytes + MIN_SAVED_BYTES
+            way = min(
+                (yield from self._ways(after, local_round, open_round)), key=_cost, default=None
+            )
+            is_expensive = (
+                way is None or way.cost > MAX_MODELS * self._model_bytes + MIN_SAVED_BYTES
+            )
             if way is not None and earliest is not None and way.round >= earliest:
                 is_expensive = False  # This machine has requested that checkpoint.
             # Without heartbeats, all machines might be starting, and each would ask the others.
@@ -249,14 +257,18 @@ class Downloader:
             self.keep_ranks_waiting()
             yield Pause(next(pauses))
 
-    def _ways(self, after: int, local_round: int | None, open_round: int) -> StoreCoroutine[list[_Way]]:
+    def _ways(
+        self, after: int, local_round: int | None, open_round: int
+    ) -> StoreCoroutine[list[_Way]]:
         """Returns the ways whose rounds the store still has."""
         replayable = {open_round, *numbers((yield Names("rounds")))}
         last = yield from self.last_manifest()
         total = _total_bytes(last)
         ways = []
         if local_round is not None and (local_round in replayable or local_round > open_round):
-            ways.append(_Way(total - (yield from total_before(self._config, local_round)), local_round))
+            ways.append(
+                _Way(total - (yield from total_before(self._config, local_round)), local_round)
+            )
         index = self._disk.checkpoint() if self._disk else None
         if self._disk is not None and index is not None and index.round > after:
             reached = self._disk.first_missing_round(index.round)
@@ -297,7 +309,9 @@ class Downloader:
         return sum(c.nbytes for number, c in enumerate(index.chunks) if str(number) not in cached)
 
     def _check_may_come(self, waited: float, description: str) -> None:
-        timeout = self._config.timeout if self._other_machines.may_get_model() else VISIBILITY_TIMEOUT
+        timeout = (
+            self._config.timeout if self._other_machines.may_get_model() else VISIBILITY_TIMEOUT
+        )
         if waited > timeout:
             damaged = "".join(f"state/{number} is damaged, and " for number in sorted(self.damaged))
             raise ModelLost(
@@ -386,7 +400,9 @@ class Downloader:
         bytes_left = replay_bytes + sum(chunk.nbytes for _, chunk in missing)
         # The chunks that this machine has now, in case it must send a request.
         missing_chunks = {chunk for _, chunk in missing}
-        local_checksums = ["" if chunk in missing_chunks else chunk.checksum for chunk in index.chunks]
+        local_checksums = [
+            "" if chunk in missing_chunks else chunk.checksum for chunk in index.chunks
+        ]
         self._local_copy = replace(local_copy)  # Drops the cached index, which is out of date.
         for name, chunk in missing:
             self.advance("model", 0, bytes_left)

@@ -34,7 +34,9 @@ def frozen_fingerprints(worker: Worker) -> Fingerprints:
         return {}
     found = fingerprints_of(worker.given, {id(p) for _, p in worker.named})
     # The handshake compares quantized weights.
-    return {name: fingerprint for name, fingerprint in found.items() if name not in worker.quantized}
+    return {
+        name: fingerprint for name, fingerprint in found.items() if name not in worker.quantized
+    }
 
 
 def _check_irreplaceable(proposal: Run, run: Run, place: str) -> None:
@@ -43,9 +45,15 @@ def _check_irreplaceable(proposal: Run, run: Run, place: str) -> None:
     run_checksums = frozen_in(run)
     local_prints = proposal[FINGERPRINTS]
     run_prints = run.get(FINGERPRINTS)
-    names = [*local_checksums, *run_checksums] if run_prints is None else [*local_prints, *run_prints]
+    names = (
+        [*local_checksums, *run_checksums] if run_prints is None else [*local_prints, *run_prints]
+    )
     for name in names:
-        if name in local_checksums and name in run_checksums and local_checksums[name][:2] == run_checksums[name][:2]:
+        if (
+            name in local_checksums
+            and name in run_checksums
+            and local_checksums[name][:2] == run_checksums[name][:2]
+        ):
             continue
         if run_prints is None:  # An earlier release has created the run.
             reason = "is missing or offloaded, or has another shape or dtype"
@@ -86,7 +94,9 @@ def frozen_to_replace(
     differing = {
         number: run_tensors[name].checksum
         for number, (name, local_tensor) in enumerate(frozen_in(proposal).items())
-        if name in run_tensors and local_tensor.dtype == run_tensors[name].dtype and local_tensor != run_tensors[name]
+        if name in run_tensors
+        and local_tensor.dtype == run_tensors[name].dtype
+        and local_tensor != run_tensors[name]
     }
     if not differing:
         return {}

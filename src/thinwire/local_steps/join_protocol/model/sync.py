@@ -171,7 +171,9 @@ class ModelSync:
         assert manifest is not None
         nbytes = sum(map(len, decision.frames.values()))
         cached_frames, self._cached_frames = self._cached_frames, {}
-        new = {m: frame for m, frame in decision.frames.items() if cached_frames.get(m) is not frame}
+        new = {
+            m: frame for m, frame in decision.frames.items() if cached_frames.get(m) is not frame
+        }
         self.provider.cache_round(worker, manifest, new, nbytes)
         if not has_posted:
             self._backlog -= nbytes

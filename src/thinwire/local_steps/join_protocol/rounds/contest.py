@@ -74,7 +74,11 @@ class ModelContest:
             last = yield from self._run.model.downloader.last_manifest()
             run_model = most_advanced_of(last)
             # An earlier attempt by this machine may have failed after writing its manifest.
-            if run_model is not None and run_model.step >= local_model.step and run_model.rank != self._machine:
+            if (
+                run_model is not None
+                and run_model.step >= local_model.step
+                and run_model.rank != self._machine
+            ):
                 log_warning(
                     "different-weights",
                     "machine %d has taken over, and the run keeps its model of step %d. This "
@@ -116,7 +120,9 @@ class ModelContest:
         """Returns whether another machine's checkpoint should replace a lost model."""
         peers = self._run.membership.peers
         partner_machines = partners(peers, self._run.membership.folder)
-        is_better = any((peers[m].first_step, -m) > (step, -self._machine) for m in partner_machines)
+        is_better = any(
+            (peers[m].first_step, -m) > (step, -self._machine) for m in partner_machines
+        )
         return is_better and self._run.site.round is None
 
     def replace_lost(self, state: RunState, step: int) -> StoreCoroutine[RoundManifest]:

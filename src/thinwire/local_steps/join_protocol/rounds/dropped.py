@@ -77,7 +77,9 @@ class Standby:
         if self._channel.view().stop:
             self._channel.halt()
         self._downloader.keep_ranks_waiting()
-        active_peers = {machine: peers[machine] for machine in self._active_machines if machine in peers}
+        active_peers = {
+            machine: peers[machine] for machine in self._active_machines if machine in peers
+        }
         steps = [peer.unpublished_step for peer in active_peers.values()]
         self._unpublished_step = max([self._unpublished_step, *steps])
         last = yield from self._downloader.last_manifest()

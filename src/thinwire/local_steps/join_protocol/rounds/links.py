@@ -68,7 +68,9 @@ def measure_links(
     if (yield from get("lists/0")) is not None:
         # The run is under way, and a probe would share the link with its rounds.
         route = yield from _with_relayed(route)
-        return _estimate_wait(route, (yield Get(tuple(f"links/{m}" for m in range(identity.machines)))))
+        return _estimate_wait(
+            route, (yield Get(tuple(f"links/{m}" for m in range(identity.machines))))
+        )
     name = f"links/{identity.machine}"
     deadline = (yield from now()) + TIMEOUT
     stored: dict[int, bytes] = {}

@@ -117,7 +117,11 @@ class UpdateMesh:
         if _machine_tokens(self._machine, tokens) != [self._token]:
             yield from self._replace_token(tokens, is_needed=len(running) >= 2)
         tokens_by_peer = {m: _machine_tokens(m, tokens) for m in running}
-        names = {m: ".".join(sorted((self._token, *peer_tokens))) for m, peer_tokens in tokens_by_peer.items() if peer_tokens}
+        names = {
+            m: ".".join(sorted((self._token, *peer_tokens)))
+            for m, peer_tokens in tokens_by_peer.items()
+            if peer_tokens
+        }
         for machine, link in list(self._links.items()):
             is_due = link.has_ended and link.made_in != self._round
             if link.name != names.get(machine) or (is_due and not link.connection.is_relayed):

@@ -87,7 +87,9 @@ class Planning:
             self._runner.pacer.follow_ratio(plan.steps, plan.shares, dealer.machine)
         if not self.leads:
             return
-        new_plans = [run_plan for run_plan in assignment.plans if run_plan.number > dealer.plans[-1].number]
+        new_plans = [
+            run_plan for run_plan in assignment.plans if run_plan.number > dealer.plans[-1].number
+        ]
         dealer.follow(assignment.plans)
         if self._runner.worker.site.rank:
             return

@@ -56,7 +56,9 @@ class SlowRounds:
         self._tries = 0
         self._has_warned = False
 
-    def take_round(self, plan: Plan, metadata: Metadata, round_start: Clock, is_disturbed: bool) -> None:
+    def take_round(
+        self, plan: Plan, metadata: Metadata, round_start: Clock, is_disturbed: bool
+    ) -> None:
         """Records a round in which this machine has posted.
 
         Args:
@@ -67,7 +69,9 @@ class SlowRounds:
         """
         active = {machine: metadata[machine] for machine in plan.takers if machine in metadata}
         reports = _reports_in(active).values()
-        whole_step_seconds = [report.whole for report in reports if report.is_measured and report.whole]
+        whole_step_seconds = [
+            report.whole for report in reports if report.is_measured and report.whole
+        ]
         is_timed = all(report.seconds and report.plan == plan.number for report in reports)
         is_complete = plan.splits_steps and 1 < len(active) == len(plan.takers)
         round_steps = round_start.steps - self._last_step
@@ -121,12 +125,16 @@ class SlowRounds:
         cost = self._slowdown.cost_of_trial + untimed + transfer_seconds
         self.retry_at = now + seconds_to_retry(self._tries, cost)
         if self._slowdown.reviews:
-            self._slowdown.warn(_reports_in(self._active_metadata), who_trains(plan.takers, self._active_metadata))
+            self._slowdown.warn(
+                _reports_in(self._active_metadata), who_trains(plan.takers, self._active_metadata)
+            )
         self._slowdown = Slowdown()
 
     def _overhead(self) -> float:
         """Returns the seconds that the rounds have added to each step."""
-        computing = max((entry.report.seconds for entry in self._active_metadata.values()), default=0.0)
+        computing = max(
+            (entry.report.seconds for entry in self._active_metadata.values()), default=0.0
+        )
         return max(0.0, self._slowdown.period - computing)
 
     def _fastest_subset(self) -> list[int]:

@@ -259,7 +259,9 @@ class MachineMembership:
         """Returns whether the model is final for the script that has just joined."""
         # Machines that all start again may mean to train for longer.
         is_saved = any(peer.state == "finished" for peer in self.peers.values())
-        if is_saved and repeats_own_end(self._machine, local_metadata.script.step, last, members.left):
+        if is_saved and repeats_own_end(
+            self._machine, local_metadata.script.step, last, members.left
+        ):
             return True
         return self.has_ended({self._machine: local_metadata}, last, members)
 
@@ -270,16 +272,24 @@ class MachineMembership:
         self._seen_steps |= {machine: entry.script.step for machine, entry in metadata.items()}
 
     def take_round(
-        self, state: RunState, local_metadata: RoundMetadata, manifest: RoundManifest, metadata: Metadata
+        self,
+        state: RunState,
+        local_metadata: RoundMetadata,
+        manifest: RoundManifest,
+        metadata: Metadata,
     ) -> None:
         """Updates the run state from a round in which this machine has posted."""
         self._last_steps |= {machine: entry.script.step for machine, entry in metadata.items()}
         state.finished_earlier = {
             machine: step
             for machine, step in self._last_steps.items()
-            if machine in manifest.left and machine not in metadata and step < local_metadata.script.step
+            if machine in manifest.left
+            and machine not in metadata
+            and step < local_metadata.script.step
         }
-        other_scripts = (entry.script for machine, entry in metadata.items() if machine != self._machine)
+        other_scripts = (
+            entry.script for machine, entry in metadata.items() if machine != self._machine
+        )
         state.join_blocks = [script.block for script in other_scripts if script.block]
         steps = {entry.script.step for entry in metadata.values()}
         state.steps_differ = len(steps) > 1 or 0 < len(metadata) < self.size

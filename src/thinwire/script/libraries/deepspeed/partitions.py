@@ -91,8 +91,12 @@ class RowShard:
         if same_layout and source.data_ptr() == target.data_ptr():
             return
         rank = self._mesh.get_local_rank()
-        to_send = [_overlap(source, source_ranges[rank], peer_range) for peer_range in target_ranges]
-        to_fill = [_overlap(target, target_ranges[rank], peer_range) for peer_range in source_ranges]
+        to_send = [
+            _overlap(source, source_ranges[rank], peer_range) for peer_range in target_ranges
+        ]
+        to_fill = [
+            _overlap(target, target_ranges[rank], peer_range) for peer_range in source_ranges
+        ]
         to_fill[rank].copy_(to_send[rank])
         if same_layout:
             return

@@ -63,7 +63,9 @@ def _counts_only_steps(loop: ast.For | ast.While) -> bool:
     if isinstance(loop, ast.For) and "enumerate(" in ast.unparse(loop.iter):
         counters.add(ast.unparse(getattr(loop.target, "elts", [loop.target])[0]))
     tests = [loop.test] if isinstance(loop, ast.While) else []
-    tests += (branch.test for branch in ast.walk(loop) if isinstance(branch, ast.If) and _acts(branch))
+    tests += (
+        branch.test for branch in ast.walk(loop) if isinstance(branch, ast.If) and _acts(branch)
+    )
     if not counters.isdisjoint(ast.unparse(node) for test in tests for node in ast.walk(test)):
         return False
     # The counter may index a cache, or determine a learning rate.

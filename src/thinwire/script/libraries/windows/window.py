@@ -70,7 +70,11 @@ class Window:
         The last one is run here, since the trainer steps its optimizer after that one.
         """
         local_batches = [(batch, True) for batch in self.own]
-        return [*local_batches[:-1], *((batch, False) for batch in self.others), *local_batches[-1:]]
+        return [
+            *local_batches[:-1],
+            *((batch, False) for batch in self.others),
+            *local_batches[-1:],
+        ]
 
     def begin(self, role: LoaderRole, tokens: int | Tensor | None = None) -> None:
         """Records that training on this window begins.
