@@ -447,7 +447,7 @@ class Manager:
             )
         except FrameError as error:
             if self._setup.local_steps == "impossible":
-                raise ConfigError(f"{error}. All machines must run the same program") from None
+                raise ConfigError(f"this machine cannot take synchronous steps: {error}") from None
             member.fall_back(str(error))  # Local steps compare the machines anew.
             drive(unless_stopped(declare_local(str(error))))
             drive(unless_stopped(member.leave_group()))

@@ -335,7 +335,9 @@ def read_frame(data: Bytes, machine: int, local_frame: StepFrame) -> StepFrame:
     frame_name = f"the frame of machine {machine}"
     if info.layout != expected.layout:
         raise Mismatch(
-            f"{frame_name} belongs to a different optimizer or different tensors", [machine]
+            f"{frame_name} belongs to a different optimizer or different tensors. All machines "
+            "must run the same program",
+            [machine],
         )
     raise FrameError(
         f"{frame_name} has {len(frame.statistics):,} bytes of statistics, and not "
