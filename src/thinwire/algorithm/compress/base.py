@@ -7,6 +7,10 @@ A `Sparsifier` decides which elements are kept, and a `Quantizer` decides how a 
 encoded. Either can be used alone. The missing half is then the lossless `Everything` or `Float32`,
 which together make `Identity`. The logic that all messages share is therefore written once, in this
 module, and each compressor stays short.
+
+A *group* is a range of the vector from which a sparsifier selects a fixed number of elements: a
+tensor, a chunk of a tensor, or the whole vector. A *block* is a range of kept values that share a
+scale. A message's `Layout` lists both; methods receive it as the argument `at`.
 """
 
 from __future__ import annotations
@@ -107,8 +111,8 @@ class Compressor(Value, ABC):
         """
         if not self.thins:
             return self
-        first, then = self.sparsifier, self.quantizer
-        return _thinned(first, then if isinstance(self, Chain) else None, stage(round))
+        sparsifier, quantizer = self.sparsifier, self.quantizer
+        return _thinned(sparsifier, quantizer if isinstance(self, Chain) else None, stage(round))
 
     @property
     def settled(self) -> Compressor:
@@ -142,10 +146,10 @@ class Compressor(Value, ABC):
         if self.thins:
             ends = self.changes[0], self.changes[-1]
             return min(self.in_round(round).contraction(spans) for round in ends)
-        at = self.layout(spans if isinstance(spans, Spans) else Spans.of(spans))
+        layout = self.layout(spans if isinstance(spans, Spans) else Spans.of(spans))
         sizes = {
             (length, kept)
-            for length, kept in zip(at.groups.diff().tolist(), at.counts.tolist(), strict=True)
+            for length, kept in zip(layout.groups.diff().tolist(), layout.counts.tolist(), strict=True)
             if length
         }
         gammas = [
@@ -161,9 +165,9 @@ class Compressor(Value, ABC):
         """
         if self.thins:
             return max(self.in_round(round).nbytes(spans) for round in self.changes)
-        at = self.layout(spans if isinstance(spans, Spans) else Spans.of(spans))
-        index = at.index_bytes if self.sparsifier.sends_index else 0
-        return index + 4 * self.quantizer.scales * at.n_blocks + self._code_bytes(at)
+        layout = self.layout(spans if isinstance(spans, Spans) else Spans.of(spans))
+        index = layout.index_bytes if self.sparsifier.sends_index else 0
+        return index + 4 * self.quantizer.scales * layout.n_blocks + self._code_bytes(layout)
 
     def fixed_width_bits(self, spans: Spans | int) -> int:
         """Returns the size of a message in bits, as the paper counts it.
@@ -171,15 +175,15 @@ class Compressor(Value, ABC):
         Each index into a domain of L elements counts ceil(log2 L) bits, each value counts the code
         width (32 if uncompressed), and each scale counts 32.
         """
-        at = self.layout(spans if isinstance(spans, Spans) else Spans.of(spans))
+        layout = self.layout(spans if isinstance(spans, Spans) else Spans.of(spans))
         index = 0
         if self.sparsifier.sends_index:
-            lengths = at.domains.diff().tolist()
+            lengths = layout.domains.diff().tolist()
             index = sum(
                 k * max(0, length - 1).bit_length()
-                for k, length in zip(at.domain_counts.tolist(), lengths, strict=True)
+                for k, length in zip(layout.domain_counts.tolist(), lengths, strict=True)
             )
-        return index + at.n_codes * self.quantizer.width + 32 * self.quantizer.scales * at.n_blocks
+        return index + layout.n_codes * self.quantizer.width + 32 * self.quantizer.scales * layout.n_blocks
 
     def compress(self, u: Tensor, key: Key, spans: Spans | None = None) -> Payload:
         """Compresses u, and returns the payload to send.
@@ -205,18 +209,18 @@ class Compressor(Value, ABC):
             spans: the tensors' names and shapes; None for a single vector.
         """
         C = self.in_round(key.round)
-        at = C.layout(Spans.of(len(u)) if spans is None else spans)
-        if len(u) != at.d or (isinstance(u, Tensor) and (u.shape, u.dtype) != ((at.d,), _FLOAT32)):
+        layout = C.layout(Spans.of(len(u)) if spans is None else spans)
+        if len(u) != layout.d or (isinstance(u, Tensor) and (u.shape, u.dtype) != ((layout.d,), _FLOAT32)):
             found = f"{u.dtype} {tuple(u.shape)}" if isinstance(u, Tensor) else f"of {len(u)}"
-            raise ConfigError(f"u is {found}; expected float32 ({at.d},)")
-        index, v = self.sparsifier.take(u, at, key)
-        return Kept(at, index, v, key)
+            raise ConfigError(f"u is {found}; expected float32 ({layout.d},)")
+        index, v = self.sparsifier.take(u, layout, key)
+        return Kept(layout, index, v, key)
 
     def payload_of(self, kept: Kept) -> Payload:
         """Quantizes the kept elements into a payload: the second half of `compress`."""
-        at, key = kept.layout, kept.key
-        v = self.sparsifier.weigh(kept.values, at)
-        return Payload(at, kept.index, self.quantizer.encode(v, at, key), key)
+        layout, key = kept.layout, kept.key
+        v = self.sparsifier.weigh(kept.values, layout)
+        return Payload(layout, kept.index, self.quantizer.encode(v, layout, key), key)
 
     def decompress(self, payload: Payload) -> Tensor:
         """Returns C(u) as a dense vector.
@@ -280,23 +284,23 @@ class Compressor(Value, ABC):
     @property
     def changes(self) -> tuple[int, ...]:
         """The rounds in which the density changes, starting with round 0."""
-        first = self.sparsifier
+        sparsifier = self.sparsifier
         if not self.thins:
             return (0,)
-        return stages(first.density or 1.0, first.thinning)
+        return stages(sparsifier.density or 1.0, sparsifier.thinning)
 
-    def _code_bytes(self, at: Layout) -> int:
+    def _code_bytes(self, layout: Layout) -> int:
         if not self.quantizer.scales:
-            return 4 * at.n_codes
+            return 4 * layout.n_codes
         form = 1 if self.quantizer.coding == "smallest" else 0
-        return form + kernels.packed_bytes(at.n_codes, self.quantizer.width)
+        return form + kernels.packed_bytes(layout.n_codes, self.quantizer.width)
 
 
 @lru_cache(maxsize=1024)
-def _thinned(first: Sparsifier, then: Quantizer | None, round: int) -> Compressor:
-    kept = share(first.density or 1.0, first.thinning, round)
-    plain = replace(first, density=kept, thinning=0.0)  # type: ignore[call-arg]
-    return plain if then is None else plain >> then
+def _thinned(sparsifier: Sparsifier, quantizer: Quantizer | None, round: int) -> Compressor:
+    density = share(sparsifier.density or 1.0, sparsifier.thinning, round)
+    fixed = replace(sparsifier, density=density, thinning=0.0)  # type: ignore[call-arg]
+    return fixed if quantizer is None else fixed >> quantizer
 
 
 @lru_cache(maxsize=4096)
@@ -331,12 +335,12 @@ def _counts(
     shares = spans.shares
     if scope == "global":
         shares = ((0, spans.d, sum(whole for _, _, whole in shares)),)
-    own = (
+    shard_ks = (
         max(1, k * high // whole - k * low // whole) if whole else 1 for low, high, whole in shares
     )
     return [
         replace(sparsifier, k=k).count(n, width)  # type: ignore[call-arg]
-        for n, k in zip(lengths, own, strict=True)
+        for n, k in zip(lengths, shard_ks, strict=True)
     ]
 
 
@@ -498,8 +502,8 @@ class Quantizer(Compressor):
 
 def decoded(codes: Codes, steps: Steps) -> Tensor:
     """Returns float32(low + code * step) for every code, (n,) float32."""
-    at = steps.blocks, steps.lows, steps.steps
-    return kernels.active(codes.packed.device).decode(codes.packed, codes.width, *at)
+    mapping = steps.blocks, steps.lows, steps.steps
+    return kernels.active(codes.packed.device).decode(codes.packed, codes.width, *mapping)
 
 
 @dataclass(frozen=True, repr=False)

@@ -72,8 +72,8 @@ class ByTensor(Compressor):
     rules: Mapping[str, Compressor] | Rules
 
     def __post_init__(self) -> None:
-        given = self.rules.items() if isinstance(self.rules, Mapping) else self.rules
-        rules = tuple((pattern, C) for pattern, C in given)
+        pairs = self.rules.items() if isinstance(self.rules, Mapping) else self.rules
+        rules = tuple((pattern, C) for pattern, C in pairs)
         for pattern, C in rules:
             if not isinstance(pattern, str):
                 raise ConfigError(
@@ -97,15 +97,15 @@ class ByTensor(Compressor):
 
     def check(self, names: Sequence[str]) -> None:
         """Raises a ConfigError if a pattern, perhaps misspelt, applies to none of these names."""
-        used = {self._rule_of(name) for name in names}
+        used = {self._rule_index(name) for name in names}
         for rule, (pattern, _) in enumerate(self._rules):
             if rule in used:
                 continue
-            taken = [name for name in names if fnmatchcase(name, pattern)]
+            matches = [name for name in names if fnmatchcase(name, pattern)]
             text = (
-                f"an earlier pattern has taken {taken[0]!r}; put it before that"
-                if taken
-                else f"no trainable tensor has such a name; there are {_some(names)}"
+                f"an earlier pattern has taken {matches[0]!r}; move this pattern before it"
+                if matches
+                else f"no trainable tensor has such a name; there are {_format_names(names)}"
             )
             raise ConfigError(f"compressor={{{pattern!r}: ...}}: {text}")
 
@@ -115,13 +115,13 @@ class ByTensor(Compressor):
 
     @property
     def sparsifier(self) -> Sparsifier:
-        raise self._no_single_one()
+        raise self._no_single_compressor_error()
 
     @property
     def quantizer(self) -> Quantizer:
-        raise self._no_single_one()
+        raise self._no_single_compressor_error()
 
-    def _no_single_one(self) -> ConfigError:
+    def _no_single_compressor_error(self) -> ConfigError:
         return ConfigError(f"{self!r}: this needs one compressor for all tensors")
 
     @property
@@ -163,13 +163,13 @@ class ByTensor(Compressor):
         return _joined(self, spans)
 
     def contraction(self, spans: Spans | int) -> float:
-        return min((run.compressor.contraction(run.spans) for run in self._of(spans)), default=1.0)
+        return min((run.compressor.contraction(run.spans) for run in self._runs_over(spans)), default=1.0)
 
     def nbytes(self, spans: Spans | int) -> int:
-        return sum(run.compressor.nbytes(run.spans) for run in self._of(spans))
+        return sum(run.compressor.nbytes(run.spans) for run in self._runs_over(spans))
 
     def fixed_width_bits(self, spans: Spans | int) -> int:
-        return sum(run.compressor.fixed_width_bits(run.spans) for run in self._of(spans))
+        return sum(run.compressor.fixed_width_bits(run.spans) for run in self._runs_over(spans))
 
     def compress(self, u: Tensor, key: Key, spans: Spans | None = None) -> Payload:
         if self.thins:
@@ -191,8 +191,8 @@ class ByTensor(Compressor):
         self, parts: Sequence[Payload], spans: Spans, key: Key, device: torch.device
     ) -> Payload:
         """Combines the payloads of all runs into one payload."""
-        nothing = host.empty(0, device=device)
-        return Payload(self.layout(spans), None, nothing, key, tuple(parts))
+        no_values = host.empty(0, device=device)
+        return Payload(self.layout(spans), None, no_values, key, tuple(parts))
 
     def put(self, out: Tensor, payload: Payload) -> None:
         for run, part in self.parts(payload):
@@ -206,10 +206,10 @@ class ByTensor(Compressor):
         """Returns each run with its part of a payload."""
         return list(zip(self.runs(payload.layout.spans), payload.parts, strict=True))
 
-    def _of(self, spans: Spans | int) -> tuple[Run, ...]:
+    def _runs_over(self, spans: Spans | int) -> tuple[Run, ...]:
         return self.runs(spans if isinstance(spans, Spans) else Spans.of(spans))
 
-    def _rule_of(self, name: str) -> int:
+    def _rule_index(self, name: str) -> int:
         for rule, (pattern, _) in enumerate(self._rules):
             if fnmatchcase(name, pattern):
                 return rule
@@ -227,46 +227,46 @@ def _thinned(by_tensor: ByTensor, round: int) -> ByTensor:
 @lru_cache(maxsize=4096)
 def _runs(by_tensor: ByTensor, spans: Spans) -> tuple[Run, ...]:
     rules, starts = by_tensor._rules, spans.starts.tolist()
-    found: list[Run] = []
-    named = enumerate(rules[by_tensor._rule_of(name)][1] for name in spans.names)
-    for C, together in groupby(named, key=lambda pair: pair[1]):
-        tensors = [t for t, _ in together]
+    runs: list[Run] = []
+    tensor_compressors = enumerate(rules[by_tensor._rule_index(name)][1] for name in spans.names)
+    for C, run_tensors in groupby(tensor_compressors, key=lambda pair: pair[1]):
+        tensors = [t for t, _ in run_tensors]
         a, b = tensors[0], tensors[-1] + 1
         if starts[a] == starts[b]:
             continue
-        own = Spans(spans.names[a:b], spans.shapes[a:b], spans.shares[a:b])
-        found.append(Run(len(found), C, a, slice(starts[a], starts[b]), own))
-    return tuple(found)
+        run_spans = Spans(spans.names[a:b], spans.shapes[a:b], spans.shares[a:b])
+        runs.append(Run(len(runs), C, a, slice(starts[a], starts[b]), run_spans))
+    return tuple(runs)
 
 
 @lru_cache(maxsize=4096)
 def _joined(by_tensor: ByTensor, spans: Spans) -> Layout:
-    each = [run.compressor.layout(run.spans) for run in by_tensor.runs(spans)]
+    layouts = [run.compressor.layout(run.spans) for run in by_tensor.runs(spans)]
 
-    def ends(starts: Sequence[Tensor]) -> Tensor:
-        joined, at = [host.ints([0])], 0
-        for one in starts:
-            joined.append(one[1:] + at)
-            at += int(one[-1])
+    def join_starts(starts_by_run: Sequence[Tensor]) -> Tensor:
+        joined, offset = [host.ints([0])], 0
+        for starts in starts_by_run:
+            joined.append(starts[1:] + offset)
+            offset += int(starts[-1])
         return torch.cat(joined)
 
-    def all_of(counts: Sequence[Tensor]) -> Tensor:
+    def join_counts(counts: Sequence[Tensor]) -> Tensor:
         return torch.cat([host.ints([]), *counts])
 
     return Layout(
         spans=spans,
-        groups=ends([at.groups for at in each]),
-        counts=all_of([at.counts for at in each]),
-        domains=ends([at.domains for at in each]),
-        domain_counts=all_of([at.domain_counts for at in each]),
-        blocks=ends([at.blocks for at in each]),
-        codes=ends([at.codes for at in each]),
+        groups=join_starts([layout.groups for layout in layouts]),
+        counts=join_counts([layout.counts for layout in layouts]),
+        domains=join_starts([layout.domains for layout in layouts]),
+        domain_counts=join_counts([layout.domain_counts for layout in layouts]),
+        blocks=join_starts([layout.blocks for layout in layouts]),
+        codes=join_starts([layout.codes for layout in layouts]),
     )
 
 
-def _some(names: Sequence[str]) -> str:
-    shown = ", ".join(repr(name) for name in names[:6])
-    return shown + (f" and {len(names) - 6} more" if len(names) > 6 else "")
+def _format_names(names: Sequence[str]) -> str:
+    listing = ", ".join(repr(name) for name in names[:6])
+    return listing + (f" and {len(names) - 6} more" if len(names) > 6 else "")
 
 
 def compressor_of(given: Compressor | Mapping[str, Compressor]) -> Compressor:

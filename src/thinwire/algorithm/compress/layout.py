@@ -69,12 +69,12 @@ def stages(density: float, thinning: float) -> tuple[int, ...]:
         >>> stages(0.1, 1.0)
         (0, 1, 2, 3, 4, 5, 6, 7, 9)
     """
-    found, round = [0], 0
+    first_rounds, round = [0], 0
     while share(density, thinning, round) > density:
         n = round + 1
         round += 1 << max(0, n.bit_length() - 3)
-        found.append(round)
-    return tuple(found)
+        first_rounds.append(round)
+    return tuple(first_rounds)
 
 
 Scope = Literal["tensor", "chunk", "global"]
@@ -139,10 +139,10 @@ class Layout:
         # Two elements share a random word.
         return kernels.words_from(self.skipped // 2, key.words)
 
-    def per_block(self, fact: Callable[[int], float]) -> Tensor:
-        """Applies `fact` to each block's length, and returns the results, (B,) float32."""
+    def per_block(self, of_length: Callable[[int], float]) -> Tensor:
+        """Applies `of_length` to each block's length, and returns the results, (B,) float32."""
         lengths = self.blocks.diff().tolist()
-        memo = {n: fact(n) for n in set(lengths)}
+        memo = {n: of_length(n) for n in set(lengths)}
         return host.floats([memo[n] for n in lengths])
 
 
@@ -171,14 +171,14 @@ def cut(spans: Spans, scope: Scope, chunk: int) -> Tensor:
 
 def pieces(lengths: Sequence[int], size: int) -> list[int]:
     """Splits each length into pieces of at most `size`, and returns the pieces' lengths."""
-    return [min(size, n - at) for n in lengths for at in range(0, n, size)]
+    return [min(size, n - start) for n in lengths for start in range(0, n, size)]
 
 
 def sums_within(counts: Tensor, groups: Tensor, domains: Tensor) -> Tensor:
     """Returns for each domain the sum of the counts of the groups inside it."""
-    upto = starts_of(counts)
-    at = torch.searchsorted(groups, domains, right=True) - 1
-    return upto[at].diff()
+    kept_before = starts_of(counts)
+    first_groups = torch.searchsorted(groups, domains, right=True) - 1
+    return kept_before[first_groups].diff()
 
 
 def check_kept(
@@ -312,7 +312,7 @@ class Steps:
 
 @dataclass(frozen=True, eq=False)
 class Payload:
-    """What one worker sends in one round, as tensors that are later packed into a frame's body.
+    """A compressed update, as tensors that are later packed into a frame's body.
 
     Args:
         layout: the layout of the message.

@@ -181,8 +181,8 @@ def encode_levels(
     packed = table.quantize_levels(v, blocks, lo, step, levels, words)
     scales = torch.stack([lo, step], 1)
     if scale == "fit":
-        at = steps_of(scales, blocks)
-        scales *= table.fit(v, packed, width, at.blocks, at.lows, at.steps).unsqueeze(1)
+        mapping = steps_of(scales, blocks)
+        scales *= table.fit(v, packed, width, mapping.blocks, mapping.lows, mapping.steps).unsqueeze(1)
     elif scale == "beta":
         scales *= (1 / (1 + beta)).unsqueeze(1)
     return Codes(packed, len(v), width, scales)

@@ -62,8 +62,8 @@ class Pending:
         delta, residual = self.delta, self.residual
         if high - low == len(self) and not self.is_halved:
             return self
-        own = delta.piece(low, high) if isinstance(delta, Difference) else delta[low:high]
-        return Pending(own, None if residual is None else residual[low:high].float(), self.decay)
+        delta_piece = delta.piece(low, high) if isinstance(delta, Difference) else delta[low:high]
+        return Pending(delta_piece, None if residual is None else residual[low:high].float(), self.decay)
 
     def for_kernels(self) -> PendingUpdate | None:
         """Returns u in the form that kernels read in place, or None if they cannot read it."""
@@ -89,13 +89,13 @@ class Pending:
         moved, m = self.delta[:], self.residual
         if m is None:
             return host.like(moved).copy_(moved) if isinstance(self.delta, Tensor) else moved
-        kept = m if self.decay == 1 else m * host.float_(self.decay)
+        decayed = m if self.decay == 1 else m * host.float_(self.decay)
         is_new = isinstance(self.delta, Difference)
-        return torch.add(moved, kept, out=moved if is_new else host.like(m))
+        return torch.add(moved, decayed, out=moved if is_new else host.like(m))
 
     def first_nonfinite(self, spans: Spans) -> int:
         """Returns the index of the first tensor in which u has a NaN or an infinity, or -1."""
-        for low, high in ((at.start, at.stop) for at in flat.cuts(spans.d)):
+        for low, high in ((chunk.start, chunk.stop) for chunk in flat.cuts(spans.d)):
             u, cuts = self.piece(low, high).vector(), spans.starts.clamp(low, high) - low
             if (broken := kernels.active(u.device).first_nonfinite(u, cuts)) >= 0:
                 return broken
@@ -106,11 +106,11 @@ class Pending:
         assert self.residual is not None
         table, lazy = kernels.active(self.residual.device), self.for_kernels()
         if lazy is None:
-            for at in flat.cuts(len(self)):
+            for chunk in flat.cuts(len(self)):
                 if self.decay == 1:
-                    self.residual[at].add_(self.delta[at])
+                    self.residual[chunk].add_(self.delta[chunk])
                 else:
-                    self.residual[at] = self.piece(at.start, at.stop).vector()
+                    self.residual[chunk] = self.piece(chunk.start, chunk.stop).vector()
         else:
             table.update_residual(lazy)
         if sent is not None:
@@ -131,6 +131,6 @@ def rounded(vector: Tensor, key: Key, first: int = 0) -> Tensor:
     """
     words = kernels.active(vector.device).words(len(vector), kernels.words_from(first, key.words))
     # bfloat16 keeps the high half of a float32's bits.
-    up = vector.view(torch.int32) + (words & 0xFFFF).to(torch.int32)
-    kept = (up & ~0xFFFF).view(torch.float32)
-    return torch.where(kept.isfinite(), kept, vector.to(torch.bfloat16).float())
+    dithered = vector.view(torch.int32) + (words & 0xFFFF).to(torch.int32)
+    truncated = (dithered & ~0xFFFF).view(torch.float32)
+    return torch.where(truncated.isfinite(), truncated, vector.to(torch.bfloat16).float())

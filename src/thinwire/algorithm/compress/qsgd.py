@@ -108,8 +108,8 @@ class QSGD(Quantizer):
         packed = table.quantize(v, at.blocks, norms, self.s, at.words(key.draw(ROUNDING)))
         units = norms / self.s
         if self.scale == "fit":
-            whole = Steps.around_zero(at.blocks, torch.ones_like(norms), self.s)
-            units = table.fit(v, packed, self.width, whole.blocks, whole.lows, whole.steps)
+            unit_steps = Steps.around_zero(at.blocks, torch.ones_like(norms), self.s)
+            units = table.fit(v, packed, self.width, unit_steps.blocks, unit_steps.lows, unit_steps.steps)
         elif self.scale == "beta":
             units = norms / (self.s * (1 + at.per_block(self.beta)))
         return Codes(packed, at.kept, self.width, units.unsqueeze(1))
@@ -168,5 +168,5 @@ class Ternary(Quantizer):
         return self._qsgd().steps(codes, at)
 
     def _qsgd(self) -> QSGD:
-        cut = self.scale, self.scope, self.bucket, self.coding
-        return QSGD(1, None, "max", *cut)
+        settings = self.scale, self.scope, self.bucket, self.coding
+        return QSGD(1, None, "max", *settings)

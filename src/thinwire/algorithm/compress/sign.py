@@ -124,7 +124,7 @@ class TwoLevel(Quantizer):
     def decode(self, values: Tensor | Codes, at: Layout, key: Key) -> Tensor:
         assert isinstance(values, Codes)
         # Adding 0 turns -0 into +0.
-        books = torch.cat([-values.scales, values.scales], 1) + 0.0
+        codebooks = torch.cat([-values.scales, values.scales], 1) + 0.0
         return kernels.active(values.packed.device).look_up(
-            values.packed, self.width, at.blocks, books
+            values.packed, self.width, at.blocks, codebooks
         )

@@ -65,10 +65,10 @@ class Slice:
     @cached_property
     def is_dense(self) -> bool:
         """Whether the slice keeps enough elements to use a mask, or keeps all and needs no mask."""
-        at = self.layout
+        layout = self.layout
         # A mask is encoded tensor by tensor, whereas an index is encoded in one call.
-        long = at.d >= LONG * max(1, (len(at.domains) - 1) // 8)
-        return is_sliceable(self.run.compressor) and long and SPARSE * at.kept > at.d
+        is_long = layout.d >= LONG * max(1, (len(layout.domains) - 1) // 8)
+        return is_sliceable(self.run.compressor) and is_long and SPARSE * layout.kept > layout.d
 
     @cached_property
     def kept_starts(self) -> Tensor:
@@ -81,11 +81,11 @@ class Slice:
 
         The order of summation and the packing of codes depend on that offset.
         """
-        at, before = self.layout, self.first % CHUNK
-        if before:
-            blocks = torch.cat([host.ints([0]), at.blocks + before])
-            at = replace(at, blocks=blocks, codes=blocks)
-        return replace(at, skipped=self.first - before)
+        layout, padding = self.layout, self.first % CHUNK
+        if padding:
+            blocks = torch.cat([host.ints([0]), layout.blocks + padding])
+            layout = replace(layout, blocks=blocks, codes=blocks)
+        return replace(layout, skipped=self.first - padding)
 
 
 def is_sliceable(C: Compressor) -> bool:
@@ -107,15 +107,15 @@ def slice_bytes(d: int, device: torch.device, vectors: bool = False) -> int:
 
 @lru_cache(maxsize=4096)
 def slices_of(
-    C: Compressor, spans: Spans, most: int | None, N: int, vectors: bool = False
+    C: Compressor, spans: Spans, max_bytes: int | None, N: int, vectors: bool = False
 ) -> tuple[tuple[Slice, ...], ...]:
     """Returns the slices of each run of tensors with one compressor.
 
     Args:
         C: the compressor of one round.
         spans: the tensors' names and shapes.
-        most: the memory budget in bytes for a slice's temporaries, which only a slice of a single
-            tensor may exceed; None for no limit.
+        max_bytes: the memory budget in bytes for a slice's temporaries, which only a slice of a
+            single tensor may exceed; None for no limit.
         N: the number of updates that are decoded together.
         vectors: whether each slice is computed as a vector, even if few elements are kept.
 
@@ -126,30 +126,30 @@ def slices_of(
         [(0, 900, 0), (900, 1000, 90)]
     """
     runs = C.runs(spans) if isinstance(C, ByTensor) else (Run(0, C, 0, slice(0, spans.d), spans),)
-    return tuple(_slices(run, most, N, vectors) for run in runs)
+    return tuple(_slices(run, max_bytes, N, vectors) for run in runs)
 
 
-def _slices(run: Run, most: int | None, N: int, vectors: bool) -> tuple[Slice, ...]:
+def _slices(run: Run, max_bytes: int | None, N: int, vectors: bool) -> tuple[Slice, ...]:
     C, spans = run.compressor, run.spans
-    whole = C.layout(spans)
-    if most is None or not is_sliceable(C):
-        return (Slice(run, run.entries.start, run.first, whole, 0),)
+    run_layout = C.layout(spans)
+    if max_bytes is None or not is_sliceable(C):
+        return (Slice(run, run.entries.start, run.first, run_layout, 0),)
     # Dense slices are made smaller than the memory budget allows, so that they stay in the cache.
-    dense = vectors or SPARSE * whole.kept > whole.d
-    costs = 16 * spans.starts.diff() if dense else 12 * max(N, 2) * whole.domain_counts
-    cuts, held = [0], 0
+    dense = vectors or SPARSE * run_layout.kept > run_layout.d
+    costs = 16 * spans.starts.diff() if dense else 12 * max(N, 2) * run_layout.domain_counts
+    cuts, used_bytes = [0], 0
     for t, cost in enumerate(costs.tolist()):
-        if held and cost and held + cost > most:
+        if used_bytes and cost and used_bytes + cost > max_bytes:
             cuts.append(t)
-            held = 0
-        held += cost
+            used_bytes = 0
+        used_bytes += cost
     slices, first = [], 0
     for a, b in zip(cuts, [*cuts[1:], len(costs)], strict=True):
-        at = C.layout(Spans(spans.names[a:b], spans.shapes[a:b], spans.shares[a:b]))
+        layout = C.layout(Spans(spans.names[a:b], spans.shapes[a:b], spans.shares[a:b]))
         slices.append(
-            Slice(run, run.entries.start + int(spans.starts[a]), run.first + a, at, first)
+            Slice(run, run.entries.start + int(spans.starts[a]), run.first + a, layout, first)
         )
-        first += at.kept
+        first += layout.kept
     return tuple(slices)
 
 
@@ -161,18 +161,18 @@ def select(u: Pending, part: Slice, key: Key) -> tuple[Tensor | None, Tensor]:
         None for every element. The values are (n,) float32, preceded by the zeros of
         `Slice.padded`.
     """
-    at, before = part.layout, part.first % CHUNK
+    layout, padding = part.layout, part.first % CHUNK
     if not part.is_dense:
         read = u.piece(part.low, part.high).to_read()
-        index, values = part.run.compressor.sparsifier.take(read, at, key)
-        return index, torch.cat([host.zeros(before, values.device), values]) if before else values
+        index, values = part.run.compressor.sparsifier.take(read, layout, key)
+        return index, torch.cat([host.zeros(padding, values.device), values]) if padding else values
     # Also compute the last elements of the previous slice, and zero them: this pads without a copy.
-    values = u.piece(part.low - before, part.high).vector()
-    values[:before] = 0
-    if at.kept == at.d:
+    values = u.piece(part.low - padding, part.high).vector()
+    values[:padding] = 0
+    if layout.kept == layout.d:
         return None, values
-    mask = kernels.active(values.device).keep_largest(values[before:], at.groups, at.counts)
-    return mask, values[: before + at.kept]
+    mask = kernels.active(values.device).keep_largest(values[padding:], layout.groups, layout.counts)
+    return mask, values[: padding + layout.kept]
 
 
 class Collected:
@@ -184,63 +184,63 @@ class Collected:
 
     def __init__(self, whole: Layout) -> None:
         self._n = whole.kept
-        self._all: Tensor | None = None
+        self._buffer: Tensor | None = None
         self._scales: list[Tensor] = []
         self._width = 0
         self._unfinished: Tensor | None = None
 
     def add(self, part: Slice, values: Tensor | Codes) -> None:
         """Appends the values of the next slice, which have the layout `Slice.padded`."""
-        before, end = part.first % CHUNK, part.first + part.layout.kept
+        padding, end = part.first % CHUNK, part.first + part.layout.kept
         if isinstance(values, Tensor):
-            if self._all is None:
-                self._all = host.empty(self._n, device=values.device)
-            self._all[part.first : end] = values[before:]
+            if self._buffer is None:
+                self._buffer = host.empty(self._n, device=values.device)
+            self._buffer[part.first : end] = values[padding:]
             return
         width, table = values.width, kernels.active(values.packed.device)
-        if self._all is None:
-            self._all = host.empty(packed_bytes(self._n, width), torch.uint8, values.packed.device)
+        if self._buffer is None:
+            self._buffer = host.empty(packed_bytes(self._n, width), torch.uint8, values.packed.device)
         self._width = width
-        self._scales.append(values.scales[1:] if before else values.scales)
+        self._scales.append(values.scales[1:] if padding else values.scales)
         # Codes are packed in blocks. The first block also holds the previous slice's last codes.
-        shared, n = part.first % BLOCK, values.n - before // BLOCK * BLOCK
+        shared, n = part.first % BLOCK, values.n - padding // BLOCK * BLOCK
         packed = values.packed[packed_bytes(values.n - n, width) :]
         if self._unfinished is not None and shared:
             block = packed[: packed_bytes(min(n, BLOCK), width)]
             codes = table.unpack(block, min(n, BLOCK), width)
             codes[:shared] = self._unfinished
             block.copy_(table.pack(codes, width))
-        self._all[packed_bytes(part.first - shared, width) :][: len(packed)] = packed
+        self._buffer[packed_bytes(part.first - shared, width) :][: len(packed)] = packed
         last = packed[packed_bytes(n // BLOCK * BLOCK, width) :]
         self._unfinished = table.unpack(last, n % BLOCK, width) if end < self._n else None
 
     def values(self) -> Tensor | Codes:
         """Returns the same result as calling `Quantizer.encode` on all values at once."""
-        assert self._all is not None
+        assert self._buffer is not None
         if not self._width:
-            return self._all
-        return Codes(self._all, self._n, self._width, torch.cat(self._scales))
+            return self._buffer
+        return Codes(self._buffer, self._n, self._width, torch.cat(self._scales))
 
 
 def values_between(C: Compressor, payload: Payload, first: int, last: int) -> Tensor:
     """Returns `C.values(payload)[first:last]`, and decodes little more than that."""
-    at, codes = payload.layout, payload.values
-    if not isinstance(codes, Codes) or not C.quantizer.by_block or last - first == at.kept:
+    layout, codes = payload.layout, payload.values
+    if not isinstance(codes, Codes) or not C.quantizer.by_block or last - first == layout.kept:
         values = C.values(payload)
         return values if last - first == len(values) else values[first:last]
     if first == last:
         return host.empty(0, device=payload.device)
-    low, high = first // BLOCK * BLOCK, min(at.kept, -(-last // BLOCK) * BLOCK)
-    own, blocks = _between(at, low, high)
+    low, high = first // BLOCK * BLOCK, min(layout.kept, -(-last // BLOCK) * BLOCK)
+    range_layout, blocks = _layout_between(layout, low, high)
     packed = codes.packed[packed_bytes(low, codes.width) : packed_bytes(high, codes.width)]
-    some = Codes(packed, high - low, codes.width, codes.scales[blocks])
-    return C.quantizer.decode(some, own, payload.key)[first - low : last - low]
+    range_codes = Codes(packed, high - low, codes.width, codes.scales[blocks])
+    return C.quantizer.decode(range_codes, range_layout, payload.key)[first - low : last - low]
 
 
 @lru_cache(maxsize=512)
-def _between(at: Layout, low: int, high: int) -> tuple[Layout, slice]:
+def _layout_between(layout: Layout, low: int, high: int) -> tuple[Layout, slice]:
     """Returns the layout of the codes low:high, and the range of blocks that they belong to."""
-    starts = at.blocks.numpy()
+    starts = layout.blocks.numpy()
     a, b = int(starts.searchsorted(low, "right")) - 1, int(starts.searchsorted(high))
     blocks = torch.from_numpy(starts[a : b + 1].clip(low, high) - low)
-    return replace(at, blocks=blocks, codes=blocks), slice(a, b)
+    return replace(layout, blocks=blocks, codes=blocks), slice(a, b)

@@ -1,4 +1,7 @@
-"""Limits a compressor's density by the current stage, so that updates fit a slow link."""
+"""Limits a compressor's density by the current stage, so that updates fit a slow link.
+
+A `Stage` holds the settings that `H="auto"` has chosen from some round on; see pacing.py.
+"""
 
 from __future__ import annotations
 
@@ -56,26 +59,26 @@ def in_stage(compressor: Compressor, round: int, sparsity: int) -> Compressor:
     """
     if sparsity == SHORT_WARM_UP:
         return compressor.in_round(round * (round + 2))
-    own = compressor.in_round(round)
-    return _limited(compressor, own, sparsity) if sparsity else own
+    current = compressor.in_round(round)
+    return _limited(compressor, current, sparsity) if sparsity else current
 
 
 @lru_cache(maxsize=1024)
-def _limited(agreed: Compressor, own: Compressor, sparsity: int) -> Compressor:
-    if isinstance(agreed, ByTensor):
-        assert isinstance(own, ByTensor)
-        pairs = zip(dict(agreed.rules).items(), dict(own.rules).values(), strict=True)
+def _limited(configured: Compressor, current: Compressor, sparsity: int) -> Compressor:
+    if isinstance(configured, ByTensor):
+        assert isinstance(current, ByTensor)
+        pairs = zip(dict(configured.rules).items(), dict(current.rules).values(), strict=True)
         return ByTensor(tuple((name, _limited(C, now, sparsity)) for (name, C), now in pairs))
-    first = own.sparsifier
-    if not (agreed.thins and isinstance(first, TopK) and first.scope == "tensor"):
-        return own
-    assert first.density is not None
-    density = max(1 / sparsity, agreed.sparsifier.density or 0.0)
+    sparsifier = current.sparsifier
+    if not (configured.thins and isinstance(sparsifier, TopK) and sparsifier.scope == "tensor"):
+        return current
+    assert sparsifier.density is not None
+    density = max(1 / sparsity, configured.sparsifier.density or 0.0)
     top_k: TopK
     if sparsity == FLUSH_SMALL:
-        top_k = FlushingTopK(density=first.density, small_dense=first.small_dense)
-    elif first.density > density:
-        top_k = LimitedTopK(density=density, small_dense=first.small_dense, unlimited=first.density)
+        top_k = FlushingTopK(density=sparsifier.density, small_dense=sparsifier.small_dense)
+    elif sparsifier.density > density:
+        top_k = LimitedTopK(density=density, small_dense=sparsifier.small_dense, unlimited=sparsifier.density)
     else:
-        return own
-    return top_k >> own.quantizer if isinstance(own, Chain) else top_k
+        return current
+    return top_k >> current.quantizer if isinstance(current, Chain) else top_k
